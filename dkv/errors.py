@@ -112,7 +112,7 @@ class Rule(NamedTuple):
 
 RULES: dict[Code, Rule] = {
     Code.INVALID: Rule("never", "invalid combination of arguments"),
-    Code.TOO_LARGE: Rule("never", "key, value or request exceeds the cluster's size limit"),
+    Code.TOO_LARGE: Rule("never", "key, value or request exceeds the node's size limit"),
     Code.CONDITION_FAILED: Rule("never", "key is not at the expected revision"),
     Code.SESSION_LOST: Rule(
         "never",

@@ -1,7 +1,7 @@
 """Builds a node's four actors from its data directory, for real nodes and for the simulator.
 
 A new directory gets a Raft log with one entry, the genesis entry, which each node derives from the
-cluster's identity (`ClusterSeed`) and limits. An existing directory is verified first. Its log must
+cluster's identity (`ClusterSeed`). An existing directory is verified first. Its log must
 agree with the state machine's store, and with the watermark: a small separate file that records
 what the log must at least contain.
 """
@@ -19,7 +19,7 @@ from dkv.kv.revision_gaps import genesis_gaps
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.kv.store import Stores
-from dkv.limits import INT_MAX, READ_CACHE_BYTES, ClusterLimits
+from dkv.limits import INT_MAX, READ_CACHE_BYTES, StateLimits
 from dkv.messages.entries import CONFIGURATION_KINDS, genesis, is_intact
 from dkv.messages.messages import PeerList
 from dkv.protocol.errors import InvalidRequestError
@@ -64,6 +64,7 @@ class NodeSpec(NamedTuple):
         read_serial: Returns the serial number of a member's certificate.
         sizes: How much work the state machine does in one step of a long job.
         cache_bytes: The capacity of the state machine's read cache.
+        state_limits: The state machine's constants, which must be equal on all members.
     """
 
     settings: Settings
@@ -76,6 +77,7 @@ class NodeSpec(NamedTuple):
     read_serial: SerialReader = no_serial
     sizes: StepSizes = STEP_SIZES
     cache_bytes: int = READ_CACHE_BYTES
+    state_limits: StateLimits = StateLimits()
 
 
 class Actors(NamedTuple):
@@ -88,7 +90,6 @@ class Actors(NamedTuple):
         gateway: Serves clients.
         boot_id: The random id of this run of the node.
         disk_id: The random id of the data directory.
-        limits: The cluster's limits, which may differ from the node's settings.
         seed: The cluster's identity, as stored in the data directory.
     """
 
@@ -98,7 +99,6 @@ class Actors(NamedTuple):
     gateway: Gateway
     boot_id: int
     disk_id: int
-    limits: ClusterLimits
     seed: ClusterSeed
 
 
@@ -148,12 +148,9 @@ def _assemble(
     recovered = start_checks.verify(log_store, watermark_store, store.meta())
     _check_settings_match(spec, recovered)
     boot_id = generate_id(rng)
-    limits = recovered.limits
     cluster_id = recovered.seed.cluster_id()
     directory = str(settings.data_dir)
-    identity = ClusterIdentity(
-        recovered.seed, limits, cluster_id, hard_state.genesis_checksum, directory
-    )
+    identity = ClusterIdentity(recovered.seed, cluster_id, hard_state.genesis_checksum, directory)
     # `recovered.start` is the persisted state from which Raft resumes.
     raft = Raft(recovered.start, boot_id, settings.raft, rng)
     consensus = Consensus(raft, identity, peer_list, spec.read_serial, spec.join_config)
@@ -170,7 +167,11 @@ def _assemble(
     )
     # The gaps are the ranges of revisions that a cluster skips when it is restored from a backup.
     state = State(
-        store, limits, cluster_id, gaps=genesis_gaps(recovered.seed), cache_bytes=spec.cache_bytes
+        store,
+        spec.state_limits,
+        cluster_id,
+        gaps=genesis_gaps(recovered.seed),
+        cache_bytes=spec.cache_bytes,
     )
     # `settings.policy` configures auto-compaction and the storage quota.
     machine = StateMachine(
@@ -179,8 +180,8 @@ def _assemble(
     counters = Counters()
     gateway = Gateway(
         settings.name,
-        limits,
-        Admission(limits, spec.verify, counters),
+        settings.limits,
+        Admission(settings.limits, spec.verify, counters),
         lambda: {
             "node": {
                 "name": settings.name,
@@ -198,9 +199,7 @@ def _assemble(
         spec.verify_member,
         settings.slow_request_us,
     )
-    return Actors(
-        consensus, log, machine, gateway, boot_id, hard_state.disk_id, limits, recovered.seed
-    )
+    return Actors(consensus, log, machine, gateway, boot_id, hard_state.disk_id, recovered.seed)
 
 
 def has_configuration(log_store: LogStore) -> bool:
@@ -275,7 +274,7 @@ def _create_log(
     spec: NodeSpec, log_store: LogStore, watermark_store: WatermarkStore, rng: Random
 ) -> HardState:
     settings = spec.settings
-    genesis_entry = genesis(spec.seed, settings.limits)
+    genesis_entry = genesis(spec.seed)
     hard_state = HardState(
         DIRECTORY_FORMAT,
         settings.name,
@@ -290,7 +289,6 @@ def _create_log(
 
 def _check_settings_match(spec: NodeSpec, recovered: start_checks.Recovered) -> None:
     """Raise `FatalError` or `Misconfigured` if the settings contradict the data directory."""
-    settings = spec.settings
     directory = spec.settings.data_dir
     configured_seed = spec.seed
     stored_seed = recovered.seed
@@ -321,11 +319,3 @@ def _check_settings_match(spec: NodeSpec, recovered: start_checks.Recovered) -> 
             f"recorded in {directory} are {', '.join(sorted(members))}; update --initial-cluster "
             "to match"
         )
-    for name, configured, stored in zip(
-        ClusterLimits._fields, settings.limits, recovered.limits, strict=True
-    ):
-        if configured < stored:
-            raise Misconfigured(
-                f"--{name.replace('_', '-')} is {configured}, but the cluster was created with "
-                f"{stored}; set it to at least {stored}"
-            )

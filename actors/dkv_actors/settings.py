@@ -11,7 +11,7 @@ from typing import NamedTuple
 from dkv.errors import Misconfigured
 from dkv.ids import Address, check_name
 from dkv.kv.retention import RetentionPolicy
-from dkv.limits import ClusterLimits, check_limits
+from dkv.limits import RequestLimits, check_limits
 from dkv.raft.settings import RaftSettings
 from dkv.release import MIN_SUPPORTED_LEVEL
 
@@ -44,7 +44,7 @@ class Settings(NamedTuple):
         token: The initial cluster token, which distinguishes otherwise identical clusters.
         joining: Whether an empty data directory joins a cluster instead of bootstrapping one.
         files: The certificates and keys, or None in insecure mode.
-        limits: The limits that all members of the cluster share.
+        limits: The largest requests that this node accepts.
         raft: Raft's timing and log retention.
         contacts: Client addresses of other nodes, through any of which this node may join.
         policy: How much history and how many bytes the key-value database may keep.
@@ -61,7 +61,7 @@ class Settings(NamedTuple):
     token: str = "dkv"
     joining: bool = False
     files: CertificateFiles | None = None
-    limits: ClusterLimits = ClusterLimits()
+    limits: RequestLimits = RequestLimits()
     raft: RaftSettings = RaftSettings()
     contacts: tuple[Address, ...] = ()
     policy: RetentionPolicy = RetentionPolicy()

@@ -30,11 +30,11 @@ from dkv.ids import BACKUP_DIGEST_BYTES
 from dkv.kv.access import unpack_access
 from dkv.kv.key_index import is_live
 from dkv.kv.keys import Keys, VersionChainError
-from dkv.kv.reads.backup import ACCESS_LIMIT, BackupLease
+from dkv.kv.reads.backup import BackupLease
 from dkv.kv.revision_gaps import Gap, merge_gaps
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Version, last_compacted_id, pack_versions
-from dkv.limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB, ClusterLimits
+from dkv.limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB
 from dkv.packing import pack, unpack
 
 OTHER_BACKUP_ADVICE = "Use another backup"
@@ -68,7 +68,6 @@ class BackupHeader(NamedTuple):
         row_sum: The sum of all version ids (each version is a database row), as a checksum.
         state_hash: The state machine's hash after that entry.
         sessions: The number of client sessions. The sessions themselves are not saved.
-        limits: The cluster-wide limits.
         wall: When the backup started, in Unix milliseconds.
         leases: The leases that have keys attached.
         access: The serialized grants and revocations, or empty if there are none.
@@ -84,7 +83,6 @@ class BackupHeader(NamedTuple):
     row_sum: int
     state_hash: int
     sessions: int
-    limits: ClusterLimits
     wall: int
     leases: tuple[BackupLease, ...] = ()
     access: bytes = b""
@@ -99,15 +97,13 @@ class BackupHeader(NamedTuple):
 
     def pack(self) -> bytes:
         """Serialize the header as a msgpack map."""
-        fields = self._asdict() | {"limits": self.limits.to_dict()}
-        return pack(fields)
+        return pack(self._asdict())
 
 
 def parse_header(fields: Mapping[str, Any], wall: int = 0) -> BackupHeader:
     """Validate and convert a header that was read from a file or received from a node.
 
-    Unknown fields are ignored, for forward compatibility. Unknown limits are an error, because
-    limits affect the outcome of commands.
+    Unknown fields are ignored, for forward compatibility.
 
     Args:
         fields: The decoded msgpack map.
@@ -118,11 +114,6 @@ def parse_header(fields: Mapping[str, Any], wall: int = 0) -> BackupHeader:
     """
     values: dict[str, Any] = {"wall": wall}
     values |= {name: fields[name] for name in BackupHeader._fields if name in fields}
-    limits = dict(fields["limits"])
-    # A node adds this fake limit if there are access rules. Old clients, which would silently drop
-    # the rules, then reject the backup for its unknown limit.
-    limits.pop(ACCESS_LIMIT, None)
-    values["limits"] = ClusterLimits(**limits)
     values["leases"] = tuple(parse_lease(*lease) for lease in fields.get("leases", ()))
     values["gaps"] = tuple(Gap(*pair) for pair in fields.get("gaps", ()))
     header = BackupHeader(**values)
@@ -160,6 +151,7 @@ class BackupSummary(NamedTuple):
         orphans: Keys whose lease is not in the backup. A restored cluster deletes them.
         gaps: The uncompacted revision gaps, from the header and inferred from the versions.
         warnings: What the conversion from etcd's format has omitted or changed.
+        largest_value_bytes: The size of the largest value in any version.
     """
 
     header: BackupHeader
@@ -172,6 +164,7 @@ class BackupSummary(NamedTuple):
     orphans: tuple[bytes, ...] = ()
     gaps: tuple[Gap, ...] = ()
     warnings: tuple[str, ...] = ()
+    largest_value_bytes: int = 0
 
 
 class BackupSource(Protocol):
@@ -397,6 +390,7 @@ def verify_backup(reader: BackupSource) -> BackupSummary:
     keys = Keys()
     version_count = 0
     cluster_time_ms = 0
+    largest_value_bytes = 0
     gap_finder = _GapFinder(reader.header)
     try:
         for batch in reader.versions():
@@ -404,6 +398,7 @@ def verify_backup(reader: BackupSource) -> BackupSummary:
             version_count += len(batch)
             cluster_time_ms = batch[-1].cluster_time_ms
             for version in batch:
+                largest_value_bytes = max(largest_value_bytes, len(version.value or b""))
                 gap_finder.add(version.id // MAX_SUB_REVISIONS)
     except (VersionChainError, ValueError, TypeError, OverflowError) as error:
         raise BackupError(f"the backup contains an inconsistent key history: {error}") from error
@@ -433,6 +428,7 @@ def verify_backup(reader: BackupSource) -> BackupSummary:
         orphans=orphans,
         gaps=gap_finder.finish(header.revision),
         warnings=tuple(reader.warnings),
+        largest_value_bytes=largest_value_bytes,
     )
 
 

@@ -364,7 +364,7 @@ class ClusterInfo(TypedDict):
         leader: The leader's name, or an empty string if unknown.
         term: The Raft term.
         members: The cluster's members.
-        limits: The cluster's limits by name, such as `value_bytes_max`.
+        limits: The responding node's size limits by name, such as `value_bytes_max`.
         cluster: The cluster id. It is empty until the node knows it.
         level: The cluster's feature level, which like etcd's cluster version determines the
             features that members may use. Nodes before version 0.5 omit it.

@@ -4,7 +4,6 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from dkv.ids import ClusterSeed
-from dkv.limits import ClusterLimits
 from dkv.messages.messages import ClusterMismatched
 
 _FINGERPRINT_BYTES = 8
@@ -15,14 +14,12 @@ class ClusterIdentity(NamedTuple):
 
     Attributes:
         seed: The bootstrap settings: initial members, cluster token and certificate authority.
-        limits: The limits, such as the maximum key size, that must be the same on all members.
         cluster_id: The id that is derived from `seed`.
-        genesis_checksum: The checksum of the first log entry, which contains `seed` and `limits`.
+        genesis_checksum: The checksum of the first log entry, which contains `seed`.
         directory: The path of the data directory, for error messages.
     """
 
     seed: ClusterSeed
-    limits: ClusterLimits
     cluster_id: bytes
     genesis_checksum: bytes
     directory: str
@@ -38,7 +35,6 @@ class ClusterIdentity(NamedTuple):
             names=tuple(sorted(self.seed.names)),
             token_check=token_hash.digest(),
             authority_check=self.seed.authority[:_FINGERPRINT_BYTES],
-            limits=tuple(self.limits),
         )
 
     def describe_mismatch(self, remote: ClusterMismatched) -> str:
@@ -54,13 +50,6 @@ class ClusterIdentity(NamedTuple):
             differences.append("--initial-cluster-token differs")
         if remote.authority_check != local.authority_check:
             differences.append("the peer's certificates were issued by a different CA")
-        limits = zip(ClusterLimits._fields, local.limits, remote.limits, strict=False)
-        for name, local_value, remote_value in limits:
-            if local_value != remote_value:
-                option = name.replace("_", "-")
-                differences.append(
-                    f"--{option} differs (peer: {remote_value}; local: {local_value})"
-                )
         if not differences:
             return "the two nodes were not restored from the same backup with the same --salt"
         return "; ".join(differences)

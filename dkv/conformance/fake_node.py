@@ -18,7 +18,7 @@ from dkv.limits import (
     MAX_MESSAGE_BYTES,
     MAX_UNAUTHENTICATED_MESSAGE_BYTES,
     SEQUENCE_WINDOW,
-    ClusterLimits,
+    RequestLimits,
 )
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.frames import RequestMessage, UnreadableFrameError, read_message
@@ -32,7 +32,7 @@ from dkv.security.certificate import CERTIFICATE_PEM_LABEL, Certificate
 from dkv.security.errors import CorruptFileError
 
 # Accept every operation that the current release supports.
-_VALIDATOR = Validator(ClusterLimits(), CURRENT_RELEASE.level)
+_VALIDATOR = Validator(RequestLimits(), CURRENT_RELEASE.level)
 _MARGIN_MS = 500  # A long poll returns this long before the request's deadline.
 
 

@@ -49,7 +49,6 @@ from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import (
     DEFAULT_REQUEST_TTL_MS,
     ETCD_MAX_ABANDONED_BYTES,
-    ETCD_MAX_REQUEST_BYTES,
     ETCD_MAX_REQUEST_S,
     ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES,
     KIB,
@@ -281,7 +280,7 @@ class Dispatcher:
         request: Message | AsyncIterator[Message]
         size = 0
         if method.streams_requests:
-            request = _receive_stream(exchange, account)
+            request = _receive_stream(exchange, call.node.max_request_bytes, account)
         else:
             request = await _receive_unary(exchange, call)
             size = estimate_message_bytes(request)
@@ -413,7 +412,9 @@ class _InputPause:
 
 async def _receive_unary(exchange: Exchange, call: Call) -> Message:
     is_trusted = call.user or call.node.singleton(Authenticator).allows_anonymous
-    max_bytes = ETCD_MAX_REQUEST_BYTES if is_trusted else ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES
+    max_bytes = (
+        call.node.max_request_bytes if is_trusted else ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES
+    )
     start_s = monotonic()
     request = await exchange.receive(max_bytes)
     if request is None:
@@ -426,11 +427,13 @@ async def _receive_unary(exchange: Exchange, call: Call) -> Message:
     return request
 
 
-async def _receive_stream(exchange: Exchange, account: ResourceAccount) -> AsyncIterator[Message]:
+async def _receive_stream(
+    exchange: Exchange, max_bytes: int, account: ResourceAccount
+) -> AsyncIterator[Message]:
     """Yield the requests of a stream. Each is charged until the next one replaces it."""
     charged_bytes = 0
     count = 0
-    while (request := await exchange.receive(ETCD_MAX_REQUEST_BYTES)) is not None:
+    while (request := await exchange.receive(max_bytes)) is not None:
         size = estimate_message_bytes(request)
         account.charge(size - charged_bytes)
         charged_bytes = size

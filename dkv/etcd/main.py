@@ -127,7 +127,7 @@ def _load_tls(settings: PortSettings) -> ServerTls | None:
 
 
 async def _accept(server: Port, node: NodeView) -> None:
-    # Handlers need the cluster's size limits, which the first poll of the node returns. Until then,
+    # Handlers need the node's size limits, which the first poll of the node returns. Until then,
     # clients wait in the listen backlog.
     while not node.poll_count:
         await asyncio.sleep(0.02)

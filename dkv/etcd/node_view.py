@@ -4,7 +4,6 @@ The etcd port is the child process that serves etcd's API as a client of its dkv
 """
 
 import asyncio
-import logging
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import TypeVar, cast
@@ -14,10 +13,8 @@ from dkv.etcd.call_stats import CallStats, MethodStats
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.settings import PortSettings
-from dkv.limits import MAX_TXN_LIST_LENGTH, SECOND, STALL_US, ClusterLimits
+from dkv.limits import SECOND, STALL_US
 from dkv.protocol import ops
-
-logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -65,18 +62,23 @@ class NodeView:
 
     @property
     def max_key_bytes(self) -> int:
-        """The cluster's limit on the length of a key."""
+        """The node's limit on the length of a key."""
         return self.cluster_info["limits"]["key_bytes_max"]
 
     @property
     def max_txn_ops(self) -> int:
-        """The cluster's limit for the operations in a branch of a transaction."""
-        return self.cluster_info["limits"].get("txn_ops_max", MAX_TXN_LIST_LENGTH)
+        """The node's limit for the operations in a branch of a transaction."""
+        return self.cluster_info["limits"]["txn_ops_max"]
 
     @property
     def max_value_bytes(self) -> int:
-        """The cluster's limit on the length of a value."""
+        """The node's limit on the length of a value."""
         return self.cluster_info["limits"]["value_bytes_max"]
+
+    @property
+    def max_request_bytes(self) -> int:
+        """The node's limit on the size of a request. JSON may be 1.5 times as large."""
+        return self.cluster_info["limits"]["request_bytes_max"]
 
     def singleton(self, factory: Callable[["NodeView"], T]) -> T:
         """Return the port-wide instance of a class, creating it on first use."""
@@ -147,8 +149,6 @@ class NodeView:
 
     async def _refresh(self) -> None:
         info = await self.kv.members()
-        if self._cluster_info is None:
-            _warn_about_low_limits(info["limits"])
         self._cluster_info = info
         self.poll_count += 1
         self._cluster_id = _hash_to_id(info["cluster"])
@@ -159,19 +159,3 @@ class NodeView:
 def _hash_to_id(data: bytes) -> int:
     """Return a 63-bit hash."""
     return int.from_bytes(blake2b(data, digest_size=8).digest()) >> 1
-
-
-def _warn_about_low_limits(limits: dict[str, int]) -> None:
-    value_bytes = limits["value_bytes_max"]
-    request_bytes = limits["request_bytes_max"]
-    defaults = ClusterLimits()
-    if value_bytes < defaults.value_bytes_max or request_bytes < defaults.request_bytes_max:
-        logger.warning(
-            "this cluster limits values to %d bytes and requests to %d bytes, but etcd "
-            "clients such as Kubernetes may send more. To raise the limits, restore a backup "
-            "with `dkv restore --value-bytes-max %d --request-bytes-max %d`",
-            value_bytes,
-            request_bytes,
-            max(value_bytes, defaults.value_bytes_max),
-            max(request_bytes, defaults.request_bytes_max),
-        )

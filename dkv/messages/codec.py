@@ -22,11 +22,15 @@ from msgspec import Meta
 from msgspec.msgpack import Decoder, encode
 
 from dkv.ids import CLUSTER_ID_BYTES, is_valid_name
-from dkv.limits import FRAME_MARGIN_BYTES, MAX_SESSION_CACHE_BYTES, MIB, ClusterLimits
-from dkv.messages.entries import CHECKSUM_BYTES, MAX_ENTRY_BYTES
+from dkv.limits import (
+    FRAME_MARGIN_BYTES,
+    MAX_REQUEST_BYTES,
+    MAX_SESSION_CACHE_BYTES,
+    MIB,
+)
+from dkv.messages.entries import CHECKSUM_BYTES
 from dkv.messages.messages import (
     CHUNK_BYTES,
-    MAX_APPEND_BYTES,
     MAX_ARRAY_ITEMS,
     PEER_MESSAGE_TYPES,
     PEER_PROTOCOL_VERSION,
@@ -41,6 +45,10 @@ MAX_MESSAGES_PER_FRAME = 4_096
 # The largest size of a client session in a snapshot. The last request may take a session beyond
 # its limit.
 MAX_SESSION_BYTES = MAX_SESSION_CACHE_BYTES + MIB
+# libzmq closes a connection that sends a larger frame. An `AppendEntries` holds MAX_APPEND_BYTES of
+# entries or a single larger entry, and the largest entry holds a single request. A snapshot `Chunk`
+# can be larger still: it holds CHUNK_BYTES, one more key version, and one session.
+MAX_PEER_FRAME_BYTES = MAX_REQUEST_BYTES + CHUNK_BYTES + MAX_SESSION_BYTES + 3 * FRAME_MARGIN_BYTES
 
 
 class DecodeError(Exception):
@@ -124,15 +132,3 @@ def _validate_envelope(envelope: Envelope) -> Envelope:
     ):
         raise DecodeError("received a peer message with an invalid sender")
     return envelope
-
-
-def max_peer_frame_bytes(limits: ClusterLimits) -> int:
-    """Return the size limit of a peer frame. libzmq closes a connection that exceeds it.
-
-    An `AppendEntries` holds MAX_APPEND_BYTES of entries or a single larger entry, and an entry
-    holds MAX_ENTRY_BYTES of requests or a single larger request. A snapshot `Chunk` can be larger
-    still: it holds CHUNK_BYTES, one more key version, and one session.
-    """
-    largest_entry = max(MAX_ENTRY_BYTES, limits.request_bytes_max) + FRAME_MARGIN_BYTES
-    largest_chunk = largest_entry + CHUNK_BYTES + MAX_SESSION_BYTES
-    return max(MAX_APPEND_BYTES, largest_chunk) + 2 * FRAME_MARGIN_BYTES

@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.msgpack import encode
 
 from dkv.ids import INSECURE_PRINCIPAL, ClusterSeed
-from dkv.limits import INT_MAX, MIB, ClusterLimits
+from dkv.limits import INT_MAX, MIB
 from dkv.packing import pack, pack_array_header, unpack, unpack_fast
 
 CHECKSUM_BYTES = 8
@@ -33,7 +33,7 @@ _DIGEST_BYTES = 16
 class EntryKind(IntEnum):
     """The type of an entry. A node exits on an unknown kind, which a newer release has written."""
 
-    GENESIS = 0  # Index 1, term 0: the cluster's identity and its limits.
+    GENESIS = 0  # Index 1, term 0: the cluster's identity.
     NOOP = 1  # A new leader's first entry (Raft thesis §6.4).
     INITIAL_CONFIG = 2  # The first configuration: the members that voted in the first election.
     BOOTSTRAPPED = 3  # Every member has acknowledged INITIAL_CONFIG, so clients may be served.
@@ -152,17 +152,12 @@ def entry_bytes(entry: Entry) -> int:
     return len(entry.payload) + ENTRY_HEADER_BYTES
 
 
-def genesis(seed: ClusterSeed, limits: ClusterLimits) -> Entry:
-    """Create a cluster's first entry. Members with equal settings create identical entries.
-
-    Args:
-        seed: The settings that identify the cluster.
-        limits: The limits that all members must share.
-    """
+def genesis(seed: ClusterSeed) -> Entry:
+    """Create a cluster's first entry. Members with equal settings create identical entries."""
     # These are the CA's public key, the initial cluster token, the initial members' names, and a
     # salt that only a restored or recovered cluster has. `backup` identifies the restored file.
     identity = (seed.authority, seed.token, seed.names, seed.salt)
-    fields = (seed.cluster_id(), identity, tuple(limits.to_dict().values()))
+    fields = (seed.cluster_id(), identity)
     payload = pack((*fields, seed.backup) if seed.backup else fields)
     return create_entry(
         NO_CHECKSUM,
@@ -175,10 +170,10 @@ def genesis(seed: ClusterSeed, limits: ClusterLimits) -> Entry:
     )
 
 
-def read_genesis(entry: Entry) -> tuple[ClusterSeed, ClusterLimits]:
-    """Return the seed and the limits in a GENESIS entry."""
-    _cluster_id, identity, limits, *backup = unpack(entry.payload, use_list=False)
-    return ClusterSeed(*identity, *backup[:1]), ClusterLimits(*limits)
+def read_genesis(entry: Entry) -> ClusterSeed:
+    """Return the seed in a GENESIS entry."""
+    _cluster_id, identity, *backup = unpack(entry.payload, use_list=False)
+    return ClusterSeed(*identity, *backup[:1])
 
 
 class Caller(Struct, frozen=True, array_like=True, gc=False):

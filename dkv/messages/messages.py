@@ -761,7 +761,7 @@ Reason = Literal[
     "level_held",  # --feature-level-max caps the feature level, or was set after the level rose
     "listening",  # the node is listening on its client and peer ports
     "local_settings",  # peer addresses cannot be saved, or local_settings.db was corrupt
-    "misfit",  # cluster mismatch: a peer's initial members, token, CA, limits or salt differ
+    "misfit",  # cluster mismatch: a peer's initial members, token, CA or salt differ
     "open",  # the node is serving clients
     "quota",  # this node's data has reached --quota, or is below it again
     "reached",  # a member is reachable again
@@ -861,13 +861,11 @@ class ClusterMismatched(PeerMessage, frozen=True, tag=91):
         names: The initial members.
         token_check: A hash of the initial cluster token.
         authority_check: A hash of the certificate authority's key.
-        limits: The values of `dkv.limits.ClusterLimits`.
     """
 
     names: Array[str]
     token_check: bytes
     authority_check: bytes
-    limits: Array[Uint]
 
 
 class DiskReplaced(PeerMessage, frozen=True, tag=92):

@@ -70,7 +70,7 @@ def register(op_class: type[_OperationT]) -> type[_OperationT]:
 
 
 # -- Shared argument types and templates for `kind` ------------------------------------------------
-_KEY_LIMIT = "key_bytes_max"  # A maximum that is a string names one of the cluster's limits.
+_KEY_LIMIT = "key_bytes_max"  # A maximum that is a string names a field of `RequestLimits`.
 _Key = Annotated[bytes, Rules(1, _KEY_LIMIT, scope=Scope.KEY)]
 _RangeStart = Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.RANGE)]
 _RangeEnd = Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.NOTHING)]
@@ -672,7 +672,7 @@ class Space(Operation, frozen=True):
 # -- Node status, membership and authentication ----------------------------------------------------
 @register
 class Members(Operation, frozen=True):
-    """Read this node's view of the members, the leader and the cluster's limits."""
+    """Read this node's view of the members, the leader and its own size limits."""
 
     kind = replace(
         _LOCAL,
@@ -819,7 +819,7 @@ class Introduce(Operation, frozen=True):
         # The cluster is identified by the CA's key (`authority`), the cluster token and the initial
         # members' names. For a restored cluster, `salt` and `backup` also identify the restore.
         # `open` says whether the cluster has been bootstrapped.
-        returns="{authority bin, token str, names array, salt bin, limits map, members array, "
+        returns="{authority bin, token str, names array, salt bin, members array, "
         "open bool, backup bin}",
         role=Role.NONE,
         allows_nodes=True,

@@ -70,7 +70,7 @@ class Argument(NamedTuple):
         name: The name of the field.
         type: bytes, int, str or bool.
         maximum: The highest value of an int, or the greatest length of bytes or str. A string
-            refers to the field of `ClusterLimits` that holds the number.
+            refers to the field of `RequestLimits` that holds the number.
         default: The value to use if the argument is omitted or nil.
         minimum: The lowest value, or the smallest length.
         required: Whether the argument must be present.

@@ -19,6 +19,7 @@ from dkv.limits import (
     KIB,
     MAX_MESSAGE_BYTES,
     MAX_TXN_DEPTH,
+    MAX_TXN_LIST_LENGTH,
     MAX_TXN_PARTS,
 )
 from dkv.packing import UNPACK_ERRORS, Unpacker, UnpackError, pack, unpack
@@ -97,6 +98,12 @@ class TxnBody(Struct, frozen=True):
             else:
                 yield op
 
+    def is_long(self) -> bool:
+        """Return whether only a node with a raised --txn-ops-max accepts the transaction."""
+        if max(len(self.compares), len(self.then), len(self.otherwise)) > MAX_TXN_LIST_LENGTH:
+            return True
+        return any(op.is_long() for op in self.then + self.otherwise if isinstance(op, TxnBody))
+
 
 class WriteFlags(Struct, frozen=True):
     """What a write request may do, whichever branches its transactions take.
@@ -109,6 +116,7 @@ class WriteFlags(Struct, frozen=True):
         revokes: It revokes a lease inside a transaction, which visits all keys of the lease. If the
             transaction then fails, the keys remain, so a client can cause that work repeatedly.
         parts: The number of compares and operations in its transactions.
+        is_long: It exceeds the lowest --txn-ops-max, so a node may reject it.
     """
 
     writes: bool = True
@@ -117,6 +125,7 @@ class WriteFlags(Struct, frozen=True):
     is_heavy: bool = False
     revokes: bool = False
     parts: int = 0
+    is_long: bool = False
 
     @property
     def must_be_alone(self) -> bool:
@@ -124,8 +133,9 @@ class WriteFlags(Struct, frozen=True):
 
         All operations of a request are applied without a pause. If a request had a thousand that
         each read or copy a lot of data, it would block the node for seconds and use gigabytes.
+        A long transaction is alone because the gateway can only reject a request as a whole.
         """
-        return self.reads or self.is_heavy
+        return self.reads or self.is_heavy or self.is_long
 
 
 def classify_txn(txn: TxnBody) -> WriteFlags:
@@ -147,7 +157,7 @@ def classify_txn(txn: TxnBody) -> WriteFlags:
             needs_space |= part.kind.needs_space
             is_heavy |= type(part) is ops.DeleteRange or copies_values(part)
             revokes |= type(part) is ops.Revoke
-    return WriteFlags(writes, needs_space, reads, is_heavy, revokes, len(parts))
+    return WriteFlags(writes, needs_space, reads, is_heavy, revokes, len(parts), txn.is_long())
 
 
 def estimate_part_count(data: bytes) -> int:

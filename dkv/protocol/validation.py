@@ -1,6 +1,6 @@
 """Validate untrusted operations: their names, and the number, types and sizes of their arguments.
 
-The result depends only on the operation, the cluster's limits and the cluster's feature level, the
+The result depends only on the operation, the given limits and the cluster's feature level, the
 version of the feature set that all members support. All replicas therefore decide alike,
 whichever release of dkv they run.
 
@@ -15,7 +15,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct, ValidationError, convert, defstruct
 
 from dkv.errors import Code
-from dkv.limits import ClusterLimits
+from dkv.limits import RequestLimits
 from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
 from dkv.protocol.ops import CLASSES, OPERATIONS, Get, Put
 from dkv.protocol.schema import Argument, Operation, OperationKind
@@ -29,13 +29,13 @@ _TYPE_DESCRIPTIONS = {
 
 
 class Validator:
-    """Validates operations against a cluster's limits and feature level.
+    """Validates operations against size limits and a feature level.
 
     Attributes:
         level: The feature level. Operations and arguments of higher levels are rejected.
     """
 
-    def __init__(self, limits: ClusterLimits, level: int) -> None:
+    def __init__(self, limits: RequestLimits, level: int) -> None:
         self.limits = limits
         self._max_key_bytes = limits.key_bytes_max
         self._max_value_bytes = limits.value_bytes_max
@@ -108,13 +108,13 @@ def _enabled_arguments(kind: OperationKind, level: int) -> list[Argument]:
     return [argument for argument in kind.arguments if argument.level <= level]
 
 
-def _resolve_maximum(argument: Argument, limits: ClusterLimits) -> int:
-    # The maximum is either a number or the name of a field of `ClusterLimits`.
+def _resolve_maximum(argument: Argument, limits: RequestLimits) -> int:
+    # The maximum is either a number or the name of a field of `RequestLimits`.
     maximum = argument.maximum
     return maximum if isinstance(maximum, int) else int(getattr(limits, maximum))
 
 
-def _check_value(argument: Argument, value: Any, limits: ClusterLimits) -> None:
+def _check_value(argument: Argument, value: Any, limits: RequestLimits) -> None:
     name = argument.name
     if value is None:
         if argument.required:
@@ -139,7 +139,7 @@ def _check_value(argument: Argument, value: Any, limits: ClusterLimits) -> None:
 
 
 @lru_cache(maxsize=256)
-def _build_schema(name: str, limits: ClusterLimits, level: int) -> type[Struct]:
+def _build_schema(name: str, limits: RequestLimits, level: int) -> type[Struct]:
     """Return a msgspec type that matches exactly the valid forms of an operation.
 
     The operation's own class cannot serve, because limits and level are known only at run time.

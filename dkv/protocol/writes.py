@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from dkv.errors import Code
-from dkv.limits import MAX_CONDITION_BYTES
+from dkv.limits import MAX_CONDITION_BYTES, MAX_TXN_LIST_LENGTH
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.schema import Operation, RawOp
@@ -25,7 +25,8 @@ from dkv.protocol.validation import Validator
 
 _MUST_BE_ALONE_MESSAGE = (
     "this write must be sent in a separate request. Within a session, a write cannot be batched "
-    "if it copies or keeps existing values, or if it is a transaction with reads or key ranges"
+    "if it copies or keeps existing values, or if it is a transaction with reads, key ranges, or "
+    f"more than {MAX_TXN_LIST_LENGTH} conditions or operations in a branch"
 )
 
 

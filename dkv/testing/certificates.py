@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dkv.client.calls import Prefixes, list_prefixes
 from dkv.errors import Misconfigured
 from dkv.ids import INSECURE_PRINCIPAL, check_name
-from dkv.limits import ClusterLimits
+from dkv.limits import MAX_KEY_BYTES
 from dkv.protocol import ops
 from dkv.protocol.schema import Role
 from dkv.security.certificate import CLIENT_ROLES
@@ -106,7 +106,7 @@ def build_grants(
 
 def _validate_prefix(value: object) -> bytes:
     prefix = value.encode() if isinstance(value, str) else value
-    max_bytes = ClusterLimits().key_bytes_max
+    max_bytes = MAX_KEY_BYTES
     if not isinstance(prefix, bytes) or len(prefix) > max_bytes:
         raise Misconfigured(
             f"a prefix must be str or bytes, at most {max_bytes} bytes long, not {value!r:.80}"

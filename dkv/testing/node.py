@@ -18,7 +18,7 @@ from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import NONCE_BYTES, ClusterSeed
 from dkv.kv.state import State
-from dkv.limits import MAX_LEASE_TTL_MS, ClusterLimits
+from dkv.limits import MAX_LEASE_TTL_MS, RequestLimits, StateLimits
 from dkv.messages.address import ClientConnection, Instant, Local
 from dkv.messages.entries import (
     NO_CHECKSUM,
@@ -60,7 +60,7 @@ _NO_RAFT = (
 )
 # Tests advance the cluster's clock to expire leases. Clients track their sessions with the real
 # clock, and would not expect them to expire too. So sessions get a very long TTL.
-_LIMITS = ClusterLimits(session_ttl_ms=MAX_LEASE_TTL_MS)
+_LIMITS = StateLimits(session_ttl_ms=MAX_LEASE_TTL_MS)
 
 
 class ReplyFrame(NamedTuple):
@@ -91,13 +91,13 @@ class MemoryNode:
         self.state = State(store, _LIMITS, seed.cluster_id())
         self.certificates = Certificates(lambda: _now().wall_ms)
         # `Admission` authenticates and validates client requests for the gateway.
-        admission = Admission(_LIMITS, self.certificates.verify, counters)
+        admission = Admission(RequestLimits(), self.certificates.verify, counters)
         # 1 is the boot id, which identifies a run of the node's process.
         machine = StateMachine(self.state, store, _NAME, 1, Counters())
         self._machine = machine
         gateway = Gateway(
             _NAME,
-            _LIMITS,
+            RequestLimits(),
             admission,
             self._status,
             counters,

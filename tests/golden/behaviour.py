@@ -31,21 +31,22 @@ from dkv.kv.reads.watch_poll import WatchPoll
 from dkv.kv.response import OperationRejectedError
 from dkv.kv.state import State
 from dkv.kv.steps import run_to_completion
-from dkv.limits import INT_MAX, ClusterLimits
+from dkv.limits import INT_MAX, RequestLimits
 from dkv.messages.codec import decode_frame, encode_frame
-from dkv.messages.entries import Caller, Entry, read_genesis
+from dkv.messages.entries import Caller, Entry
 from dkv.packing import pack
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import Get, Watch, named_arguments
 from dkv.protocol.txn import decode_txn
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
+from tests.storage.golden.log import LIMITS
 from tests.support.replica import Replica
 
 Record = dict[str, Any]
 
 DIRECTORY = Path(__file__).parent
-VALIDATION_LIMITS = ClusterLimits(key_bytes_max=8, value_bytes_max=12, request_bytes_max=4_096)
+VALIDATION_LIMITS = RequestLimits(key_bytes_max=8, value_bytes_max=12)
 _COMPRESSED_PREFIX = "zlib:"
 
 
@@ -78,9 +79,7 @@ def reencode_frames(records: list[Record]) -> Iterator[Any]:
 
 def replay_log(records: list[Record]) -> Iterator[Any]:
     """Apply the entries and execute the reads, and yield the outcome of each."""
-    # The first log entry, the genesis entry, holds the cluster's limits.
-    _bootstrap_settings, limits = read_genesis(Entry(*unpack_input(records[0]["entry"])))
-    state = Replica(limits).state
+    state = Replica(LIMITS).state
     for record in records:
         if "entry" in record:
             results = Applier(state).apply(Entry(*unpack_input(record["entry"])))

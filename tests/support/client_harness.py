@@ -11,7 +11,7 @@ from typing import Any
 from dkv.client.grouping import Call, CallResult
 from dkv.client.retries import RetryEngine
 from dkv.errors import RULES, Applied, Code, RequestError
-from dkv.limits import SECOND, ClusterLimits
+from dkv.limits import SECOND, RequestLimits
 from dkv.packing import pack
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage, read_message
@@ -69,7 +69,7 @@ class ClientHarness:
         self.renewed_certificate: bytes | None = None  # Returned by the next reload.
         self.outcomes: list[tuple[CallResult | None, RequestError | None]] = []
         self._silent = silent
-        self._validator = Validator(ClusterLimits(), CURRENT_RELEASE.level)
+        self._validator = Validator(RequestLimits(), CURRENT_RELEASE.level)
         self._members_requests: list[SentOperation] = []
         addresses = [f"{name}:3000" for name in NODES[:nodes]]
         self.retries = RetryEngine(addresses, self, Random(1), certificate=certificate)

@@ -14,7 +14,7 @@ from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.access import UNRESTRICTED
 from dkv.kv.response import pack_rejection, pack_response
-from dkv.limits import MS, ClusterLimits
+from dkv.limits import MS, RequestLimits
 from dkv.messages.address import ClientConnection, Instant, Local
 from dkv.messages.codec import decode_batch, encode_batch
 from dkv.messages.messages import (
@@ -85,9 +85,9 @@ class GatewayHarness:
         self,
         *,
         secure: bool = False,
-        limits: ClusterLimits | None = None,
+        limits: RequestLimits | None = None,
     ) -> None:
-        self.limits = limits or ClusterLimits()
+        self.limits = limits or RequestLimits()
         self.counters = Counters()
         self.admission = Admission(self.limits, verify if secure else None, self.counters)
         self.gateway = Gateway(

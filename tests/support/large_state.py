@@ -17,7 +17,7 @@ from msgspec.structs import astuple
 
 from dkv.counters import Counters
 from dkv.kv.state import State
-from dkv.limits import MAX_IMPLICIT_KEYS, NEVER_US, ClusterLimits
+from dkv.limits import MAX_IMPLICIT_KEYS, NEVER_US, StateLimits
 from dkv.messages.address import Instant, Outbox
 from dkv.messages.entries import (
     TRUSTED_CALLER,
@@ -60,7 +60,7 @@ class _MeteredStateMachine:
         self._costs = costs
         data_directory = DataDirectory(directory, wake=self._committed.set)
         cleanup.callback(data_directory.close)
-        state = State(data_directory.state_store(7), ClusterLimits())
+        state = State(data_directory.state_store(7), StateLimits())
         self.machine = StateMachine(state, data_directory, "n1", 1, Counters())
         self.now_us = 1
         self.run()

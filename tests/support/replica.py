@@ -16,7 +16,7 @@ from dkv.kv.reads.get import get
 from dkv.kv.response import unpack_response
 from dkv.kv.state import State
 from dkv.kv.steps import Steps, run_to_completion
-from dkv.limits import INT_MAX, ClusterLimits
+from dkv.limits import INT_MAX, StateLimits
 from dkv.messages.entries import (
     NO_CHECKSUM,
     TRUSTED_CALLER,
@@ -86,9 +86,9 @@ class SteppedRead:
 class Replica:
     """A state machine to which a test applies entries directly."""
 
-    def __init__(self, limits: ClusterLimits | None = None, disk: SimDisk | None = None) -> None:
+    def __init__(self, limits: StateLimits | None = None, disk: SimDisk | None = None) -> None:
         self.disk = disk or SimDisk()
-        self.limits = limits or ClusterLimits()
+        self.limits = limits or StateLimits()
         self.state = State(MemoryStateStore(self.disk, 1), self.limits)
         self.cluster_time_ms = 0  # The next entry's timestamp, by which leases expire.
 
@@ -171,7 +171,7 @@ class Replica:
         self.state.mark_loaded()
 
 
-def create_bootstrapped_replica(limits: ClusterLimits | None = None) -> Replica:
+def create_bootstrapped_replica(limits: StateLimits | None = None) -> Replica:
     """Return a replica that is bootstrapped at the current release's feature level."""
     replica = Replica(limits)
     replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))

@@ -16,21 +16,19 @@ from dkv.backup.file_format import (
 from dkv.ids import ClusterSeed
 from dkv.kv.reads.backup import backup_metadata
 from dkv.kv.version import Version
-from dkv.limits import ClusterLimits
 from dkv.messages.entries import Entry
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.interfaces import HardState
 from dkv_actors.storage.restore import restore
 from tests.support.replica import Replica
 
-LIMITS = ClusterLimits(value_bytes_max=2_000_000, request_bytes_max=2_100_000)
 # A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members, and a
 # salt that distinguishes a restored cluster from the original.
 SEED = ClusterSeed(b"a" * 32, "token", ("n1", "n2"), b"s" * 16)
 
 
 def build_replica() -> Replica:
-    replica = Replica(LIMITS)
+    replica = Replica()
     for number in range(400):
         replica.put(b"%d" % (number % 150), bytes(number * 50))
     replica.execute("delete_range", start=b"7", end=b"8")

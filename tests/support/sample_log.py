@@ -1,12 +1,11 @@
 """The first log entry and the initial hard state of a single-node cluster."""
 
 from dkv.ids import ClusterSeed
-from dkv.limits import ClusterLimits
 from dkv.messages.entries import genesis
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 
 # A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
-GENESIS = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
+GENESIS = genesis(ClusterSeed(b"", "", ("n1",)))
 HARD_STATE = HardState(
     format=DIRECTORY_FORMAT,
     name="n1",

@@ -24,8 +24,9 @@ from dkv.limits import (
     MAX_CONNECTIONS,
     MAX_NAME_BYTES,
     MAX_UNAUTHENTICATED_MESSAGE_BYTES,
+    REQUEST_CEILINGS,
     SEQUENCE_WINDOW,
-    ClusterLimits,
+    RequestLimits,
 )
 from dkv.messages.address import Instant
 from dkv.messages.messages import FromClient
@@ -41,7 +42,7 @@ from dkv.protocol.frames import (
 )
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Operation, OperationKind, RawOp, Role
-from dkv.protocol.txn import WriteFlags, copies_values
+from dkv.protocol.txn import WriteFlags, copies_values, decode_txn
 from dkv.protocol.validation import Validator
 from dkv.protocol.writes import classify_writes
 from dkv.release import BOOTSTRAP_LEVEL
@@ -69,6 +70,7 @@ _RAW_OPEN_SESSION = ops.OpenSession().to_wire()
 # Each new session may evict another session of the same principal. Without this limit, a single
 # message could evict a large number of them.
 _MAX_NEW_SESSIONS_PER_MESSAGE = 16
+_MIN_PART_BYTES = 6  # The shortest part of a transaction is a `list` without arguments.
 _SCALAR_TYPES = frozenset((bytes, int, str, bool, type(None)))
 
 
@@ -94,7 +96,7 @@ class Admission:
     """Turns frames from clients into pending or rejected requests.
 
     Args:
-        limits: The cluster's size limits.
+        limits: This node's size limits.
         verify: Verifies certificates. None disables security, so that all clients are admins.
         counters: Counts the rejections.
 
@@ -105,7 +107,7 @@ class Admission:
         is_access_current: False while the node is catching up, so that `access` may be outdated.
     """
 
-    def __init__(self, limits: ClusterLimits, verify: Verifier | None, counters: Counters) -> None:
+    def __init__(self, limits: RequestLimits, verify: Verifier | None, counters: Counters) -> None:
         # The lowest feature level, `BOOTSTRAP_LEVEL`, applies until the cluster's level is known.
         self.validator = Validator(limits, BOOTSTRAP_LEVEL)
         self.access = UNRESTRICTED
@@ -114,6 +116,7 @@ class Admission:
         self._is_level_stale = True
         # Accepts every operation that this release knows, even if the cluster has not enabled it.
         self._max_level_validator = Validator(limits, INT_MAX)
+        self._ceiling_validator = Validator(REQUEST_CEILINGS, INT_MAX)
         self._verify = verify
         self._counters = counters
         # An LRU cache of verified certificates by User-Id. It includes revoked certificates.
@@ -253,7 +256,7 @@ class Admission:
                 raise InvalidRequestError(Code.BAD_REQUEST, reason)
             _check_role(principal, kind)
         # The flags summarize the writes, for example whether they need disk space.
-        flags = classify_writes(writes, self._max_level_validator)
+        flags = self._classify(writes)
         first_kind = next(iter(kinds.values()))
         first_op = writes[0] if isinstance(writes[0], Operation) else None
         return PendingRequest(
@@ -306,14 +309,29 @@ class Admission:
         flags = _DEFAULT_FLAGS
         if kind.route == "write":
             try:
-                flags = classify_writes(group, self._max_level_validator)
+                flags = self._classify(group)
             except InvalidRequestError as error:
                 return self._reject(reply_to, error, principal, raw_ops[0])
         return PendingRequest(reply_to, principal, message, kind, raw_ops, group[0], flags, now_us)
 
+    def _classify(self, writes: Sequence[Operation | RawOp]) -> WriteFlags:
+        """Return what a request's writes may do, or raise `InvalidRequestError`.
+
+        A batch enters the log even with invalid writes, so it is judged as the state machine will
+        judge it. It cannot evade this node's limits: a batch has no room for an oversized value,
+        and must not contain a long transaction.
+        """
+        is_batch = len(writes) > 1
+        return classify_writes(
+            writes, self._ceiling_validator if is_batch else self._max_level_validator
+        )
+
     def _parse_and_authorize(self, principal: Principal, raw_op: RawOp) -> Operation:
         op = self.validator.parse(raw_op)
         _check_role(principal, op.kind)
+        # The state machine validates a read-only transaction, but does not know --txn-ops-max.
+        if type(op) is ops.Read and len(op.body) > _MIN_PART_BYTES * self._limits.txn_ops_max:
+            decode_txn(op.body, self.validator)
         if principal.is_node and isinstance(op, ops.Join) and op.name != principal.name:
             reason = (
                 "permission denied: this certificate can only be used to join as node "

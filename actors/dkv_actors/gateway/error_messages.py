@@ -10,6 +10,7 @@ from dkv.kv.access import Access
 from dkv.kv.response import OperationFailure
 from dkv.kv.role_changes import RoleChange
 from dkv.kv.roles import Conflict
+from dkv.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
@@ -133,10 +134,9 @@ def explain_write_error(
             f"permission denied: {caller.name} cannot use {resource} that belongs to another user"
         )
     if code is Code.TOO_LARGE:
-        limits = validator.limits
         return (
             f"the {op.kind.name} operation would write a key or value that is too large (limits: "
-            f"{limits.key_bytes_max} bytes per key, {limits.value_bytes_max} bytes per value)"
+            f"{MAX_KEY_BYTES} bytes per key, {MAX_VALUE_BYTES} bytes per value)"
         )
     return _DEFAULT_EXPLANATIONS.get(code, "")
 

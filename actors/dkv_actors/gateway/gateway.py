@@ -31,7 +31,7 @@ from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.access import unpack_access
-from dkv.limits import MAX_REQUESTS_PER_CONNECTION, MS, NEVER_US, SECOND, ClusterLimits
+from dkv.limits import MAX_REQUESTS_PER_CONNECTION, MS, NEVER_US, SECOND, RequestLimits
 from dkv.messages.address import Instant, Local, Outbox
 from dkv.messages.messages import (
     AccessChanged,
@@ -101,7 +101,7 @@ class Gateway:
 
     Args:
         node: This node's name.
-        limits: The cluster's limits, which clients can query.
+        limits: This node's size limits, which clients can query.
         admission: Authenticates and validates requests.
         get_node_status: Returns the status of the node and of its other actors, by name.
         counters: The gateway's event counters.
@@ -123,7 +123,7 @@ class Gateway:
     def __init__(
         self,
         node: str,
-        limits: ClusterLimits,
+        limits: RequestLimits,
         admission: Admission,
         get_node_status: Callable[[], dict[str, Any]],
         counters: Counters,

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.response import pack_response
-from dkv.limits import MS, NEVER_US, WATCH_MARGIN_MS, ClusterLimits
+from dkv.limits import MS, NEVER_US, WATCH_MARGIN_MS, RequestLimits
 from dkv.messages.address import STATE_MACHINE
 from dkv.messages.messages import (
     AppliedUpTo,
@@ -63,7 +63,7 @@ class LocalRequests:
         replies: ReplySender,
         admission: Admission,
         unsent: UnsentResponses,
-        limits: ClusterLimits,
+        limits: RequestLimits,
         seed: ClusterSeed,
         get_status: Callable[[], dict[str, Any]],
     ) -> None:
@@ -270,7 +270,6 @@ class LocalRequests:
             "salt": self._seed.salt,
             "backup": self._seed.backup,
             "open": True,  # The cluster is bootstrapped.
-            "limits": self._limits.to_dict(),
             "members": [{**_describe_member(member), "key": member.key} for member in members],
         }
 

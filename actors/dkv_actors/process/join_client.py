@@ -10,10 +10,9 @@ from typing import Any
 
 from dkv.errors import Code, Denied, EvictedError, ExitCode, FatalError, Misconfigured, RequestError
 from dkv.ids import WILDCARD_HOSTS, Address, ClusterSeed
-from dkv.limits import ClusterLimits
 from dkv.protocol import ops
 from dkv.raft.configuration import Configuration, unpack_configuration
-from dkv_actors.process.joining import ClusterInfo, JoinPendingError
+from dkv_actors.process.joining import JoinPendingError
 from dkv_actors.settings import Settings
 
 _TIMEOUT_S = 5.0
@@ -27,19 +26,18 @@ class NetworkJoinClient:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
 
-    def discover(self) -> ClusterInfo:
+    def discover(self) -> ClusterSeed:
         """Fetch the cluster's identity. See `JoinClient.discover`."""
         self._own_addresses()  # Report a missing --host before any file is written.
         response = self._request(ops.Introduce())
         # These two fields identify the restore, if the cluster was restored from a backup.
         salt = response["salt"]
         backup = response["backup"]
-        return ClusterInfo(
+        return (
             # The CA's public key, the initial cluster token and the initial members' names.
             ClusterSeed(
                 response["authority"], response["token"], tuple(response["names"]), salt, backup
-            ),
-            ClusterLimits(**response["limits"]),
+            )
         )
 
     def join(self, disk_id: int) -> Configuration:

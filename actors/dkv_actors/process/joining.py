@@ -9,23 +9,10 @@ Joining takes two steps:
 Both steps are idempotent, so a node that crashes between them can simply be restarted.
 """
 
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from dkv.ids import ClusterSeed
-from dkv.limits import ClusterLimits
 from dkv.raft.configuration import Configuration
-
-
-class ClusterInfo(NamedTuple):
-    """What a member reports about its cluster.
-
-    Attributes:
-        seed: The values from which the cluster's id is derived, such as the initial cluster token.
-        limits: The cluster-wide limits.
-    """
-
-    seed: ClusterSeed
-    limits: ClusterLimits
 
 
 class JoinPendingError(Exception):
@@ -41,7 +28,7 @@ class JoinClient(Protocol):
     Both methods raise `JoinPendingError` if a retry may succeed, and `FatalError` if it cannot.
     """
 
-    def discover(self) -> ClusterInfo:
+    def discover(self) -> ClusterSeed:
         """Fetch the cluster's identity from any member."""
 
     def join(self, disk_id: int) -> Configuration:

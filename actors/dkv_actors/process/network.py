@@ -7,8 +7,8 @@ from typing import Any
 import zmq
 
 from dkv.host.c_random import seed_c_random
-from dkv.limits import client_frame_bytes_max
-from dkv.messages.codec import max_peer_frame_bytes
+from dkv.limits import MAX_CLIENT_FRAME_BYTES
+from dkv.messages.codec import MAX_PEER_FRAME_BYTES
 from dkv_actors.assembly import Actors
 from dkv_actors.net.authenticator import ZapHandler
 from dkv_actors.net.client_certificates import ClientCertificates
@@ -74,13 +74,12 @@ class Network:
         )
         actors.gateway.on_certificate = self.client_certificates.record
         self.zap_handler.start()  # The ports reject all connections until the handler runs.
-        frame_bytes_max = max_peer_frame_bytes(actors.limits)
         peer_port = PeerPort(
             context,
             settings.listen_peer,
             PEER_DOMAIN,
             credentials.peer_keys,
-            frame_bytes_max,
+            MAX_PEER_FRAME_BYTES,
             actors.consensus.counters,
             connections[PEER_DOMAIN],
         )
@@ -89,7 +88,7 @@ class Network:
             settings.listen_client,
             CLIENT_DOMAIN,
             credentials.server_keys,
-            client_frame_bytes_max(actors.limits),
+            MAX_CLIENT_FRAME_BYTES,
             actors.gateway.counters,
             connections[CLIENT_DOMAIN],
             actors.gateway.unsent,  # Tracks the replies that clients have not read yet.
@@ -98,7 +97,7 @@ class Network:
             context,
             settings.name,
             credentials.peer_keys,
-            frame_bytes_max,
+            MAX_PEER_FRAME_BYTES,
             actors.consensus.counters,
             self.zap_handler.incoming_peers,
             members.resolver,

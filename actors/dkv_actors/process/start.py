@@ -31,7 +31,7 @@ from dkv_actors.assembly import (
     open_log,
 )
 from dkv_actors.net.credentials import NodeCredentials
-from dkv_actors.process.joining import ClusterInfo, JoinClient, JoinPendingError
+from dkv_actors.process.joining import JoinClient, JoinPendingError
 from dkv_actors.process.logger import log_event
 from dkv_actors.process.member_addresses import MemberAddresses
 from dkv_actors.settings import Settings
@@ -112,15 +112,13 @@ def start(
     if join_client is not None and (must_join or (settings.joining and not is_member)):
         while True:
             try:
-                cluster, config = _join(
+                seed, config = _join(
                     settings, seed.authority, join_client, log_store, watermark_store
                 )
                 break
             except JoinPendingError as error:
                 on_join_pending(str(error))
                 time.sleep(_JOIN_RETRY_S)
-        seed = cluster.seed
-        settings = settings._replace(limits=cluster.limits)
         members.adopt(config)
         members.save()
         message = f"{settings.name} joined the cluster as a learner and is catching up"
@@ -146,23 +144,22 @@ def _join(
     join_client: JoinClient,
     log_store: LogStore,
     watermark_store: WatermarkStore,
-) -> tuple[ClusterInfo, Configuration]:
+) -> tuple[ClusterSeed, Configuration]:
     """Attempt to join once. Discovery is repeated because the cluster may have changed."""
-    cluster = join_client.discover()
-    seed = cluster.seed
+    seed = join_client.discover()
     if seed.authority != authority:
         raise FatalError(
             ExitCode.NOT_JOINED,
             "cannot join the cluster: it uses a different CA than this node; check --certs",
         )
-    spec = NodeSpec(settings._replace(limits=cluster.limits), seed, PeerList(()))
+    spec = NodeSpec(settings, seed, PeerList(()))
     hard_state = open_log(spec, log_store, watermark_store, SystemRandom())
-    if hard_state.genesis_checksum != genesis(seed, cluster.limits).checksum:
+    if hard_state.genesis_checksum != genesis(seed).checksum:
         raise EvictedError(
             ExitCode.WRONG_DIRECTORY,
             "the data directory is left over from an attempt to join a different cluster",
         )
-    return cluster, join_client.join(hard_state.disk_id)
+    return seed, join_client.join(hard_state.disk_id)
 
 
 def detect_existing_cluster(

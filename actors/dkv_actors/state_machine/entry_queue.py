@@ -88,7 +88,7 @@ class EntryQueue:
     ) -> None:
         self.waiting: deque[QueuedEntry] = deque()
         self.applying: Steps[EntryResults] | None = None
-        self.applied = AppliedEntries(state.limits, state.applied_index)
+        self.applied = AppliedEntries(state.limits.requests, state.applied_index)
         self.expiry = ExpiryReporter()
         self._state = state
         self._applier = Applier(state)

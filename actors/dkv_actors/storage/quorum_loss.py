@@ -24,6 +24,7 @@ from dkv.kv.state import State
 from dkv.kv.steps import run_to_completion
 from dkv.kv.store import STATE_COMMIT_BYTES
 from dkv.kv.version import Version
+from dkv.limits import StateLimits
 from dkv.messages.entries import LogPosition, entry_bytes
 from dkv.messages.messages import CHUNK_BYTES
 from dkv_actors.state_machine.state_check import check_store
@@ -136,7 +137,7 @@ def _replay(directory: Path, exit_stack: ExitStack) -> tuple[Survivor, State]:
     # The seed holds the cluster's bootstrap settings, which are stored in entry 1 (genesis).
     # They include the gaps: the ranges of revisions that earlier restores have skipped.
     state = State(
-        store, recovered.limits, recovered.seed.cluster_id(), gaps=genesis_gaps(recovered.seed)
+        store, StateLimits(), recovered.seed.cluster_id(), gaps=genesis_gaps(recovered.seed)
     )
     if not state.is_loaded:
         run_to_completion(check_store(store, state.keys))

@@ -208,7 +208,7 @@ def _provisional_revision(seed: ClusterSeed, summary: BackupSummary) -> int:
 def _genesis(seed: ClusterSeed, summary: BackupSummary) -> Entry:
     jump = Gap(summary.header.revision + 1, _provisional_revision(seed, summary) - 1)
     gaps = RevisionGaps((*summary.gaps, jump))
-    return genesis(seed._replace(backup=summary.digest + gaps.pack()), summary.header.limits)
+    return genesis(seed._replace(backup=summary.digest + gaps.pack()))
 
 
 def base_position(seed: ClusterSeed, summary: BackupSummary) -> LogPosition:

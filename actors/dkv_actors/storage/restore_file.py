@@ -6,12 +6,11 @@ settings, which include a salt so that the id differs from the old cluster's.
 
 import secrets
 import select
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from hashlib import blake2b
 from pathlib import Path
 from random import SystemRandom
-from types import MappingProxyType
 from typing import NamedTuple
 
 from dkv.backup.file_format import BackupSummary
@@ -19,7 +18,7 @@ from dkv.errors import Misconfigured
 from dkv.host.files import inherited_descriptor
 from dkv.ids import ClusterSeed, check_name
 from dkv.kv.version import Version
-from dkv.limits import MAX_RESTORE_AHEAD_HOURS, ClusterLimits, Timing, check_limits
+from dkv.limits import MAX_RESTORE_AHEAD_HOURS
 from dkv_actors.storage.restore import clear_if_unused, restore
 from dkv_actors.storage.restore_source import Coordination, Reporter, VerifiedBackup
 
@@ -31,7 +30,7 @@ class RestoreResult(NamedTuple):
 
     Attributes:
         backup: What was restored.
-        summary: The backup's summary, with the new cluster's limits.
+        summary: The backup's summary.
         seed: The new cluster's identity.
         is_new: False if the directory already contained this restore.
     """
@@ -49,7 +48,6 @@ def restore_verified(
     seed: ClusterSeed,
     reporter: Reporter,
     until: datetime | None = None,
-    limit_overrides: Mapping[str, int] = MappingProxyType({}),
 ) -> RestoreResult:
     """Create a data directory from a backup. This is idempotent.
 
@@ -62,14 +60,11 @@ def restore_verified(
         until: The deadline of a conditional restore (see `find_skip_reason`). If set, the seed's
             salt is derived from the deadline and the backup. All members then get the same cluster
             id without communicating, while any other restore gets a different id.
-        limit_overrides: Higher values for fields of `ClusterLimits`.
 
     Raises:
-        Misconfigured: A limit is invalid, or the directory contains other data.
+        Misconfigured: The directory contains other data.
     """
     summary = backup.summary
-    limits = _override_limits(summary.header.limits, limit_overrides)
-    summary = summary._replace(header=summary.header._replace(limits=limits))
     if until is not None:
         source = b"%d " % until.timestamp() + summary.digest
         seed = seed._replace(salt=blake2b(source, digest_size=SALT_BYTES).digest())
@@ -86,22 +81,6 @@ def _read_with_progress(
         yield batch
         count += len(batch)
         reporter.progress(step, count, backup.summary.versions)
-
-
-def _override_limits(
-    backup_limits: ClusterLimits, limit_overrides: Mapping[str, int]
-) -> ClusterLimits:
-    """Return the backup's limits with the overrides applied. Limits can only be increased."""
-    for limit, size in limit_overrides.items():
-        if size < getattr(backup_limits, limit):
-            raise Misconfigured(
-                f"--{limit.replace('_', '-')} must be at least {getattr(backup_limits, limit)} "
-                f"(the limit in the backup), got {size}"
-            )
-    limits = backup_limits._replace(**limit_overrides)
-    if limit_overrides:
-        check_limits(limits, Timing())
-    return limits
 
 
 def plan_coordination(

@@ -17,7 +17,6 @@ from typing import NamedTuple
 from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
-from dkv.limits import ClusterLimits
 from dkv.messages.entries import (
     CONFIGURATION_KINDS,
     NO_CHECKSUM,
@@ -55,7 +54,6 @@ class Recovered(NamedTuple):
         config_indexes: The indexes of the configuration entries in the log.
         start: The state from which Raft starts.
         seed: The bootstrap settings that identify the cluster.
-        limits: The cluster-wide limits.
     """
 
     hard_state: HardState
@@ -65,7 +63,6 @@ class Recovered(NamedTuple):
     config_indexes: tuple[int, ...]
     start: RecoveredState
     seed: ClusterSeed
-    limits: ClusterLimits
 
 
 def create(
@@ -114,7 +111,7 @@ def verify(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) -> 
         hard_state = _reset_log_to_snapshot(log_store, hard_state, meta)
         reader = _read_log(log_store, hard_state, watermark, meta)
     _check_state(hard_state, meta, reader.applied_position)
-    seed, limits = read_seed(hard_state)
+    seed = read_seed(hard_state)
     return Recovered(
         hard_state=hard_state,
         watermark=watermark,
@@ -125,14 +122,13 @@ def verify(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) -> 
         config_indexes=tuple(reader.config_indexes),
         start=reader.start(meta, seed),
         seed=seed,
-        limits=limits,
     )
 
 
-def read_seed(hard_state: HardState) -> tuple[ClusterSeed, ClusterLimits]:
-    """Return the bootstrap settings and the limits of the cluster that a directory belongs to.
+def read_seed(hard_state: HardState) -> ClusterSeed:
+    """Return the bootstrap settings of the cluster that a directory belongs to.
 
-    Both come from log entry 1, the genesis entry, of which the hard state keeps a copy.
+    They come from log entry 1, the genesis entry, of which the hard state keeps a copy.
     """
     first_entry = Entry(
         index=1,

@@ -20,14 +20,13 @@ from dkv.host.files import open_input
 from dkv.host.platforms import require_posix
 from dkv.host.text import printable_lines
 from dkv.kv.retention import RetentionPolicy
-from dkv.limits import MIB, MS, RETENTION, ClusterLimits, Timing
+from dkv.limits import MIB, MS, RETENTION, RequestLimits, Timing
 from dkv.redaction import redact
 from dkv_cli.entry_point import LazyCommand, Program, restore_default_signals, run
 from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.node.settings import (
     CERTIFICATE_OPTIONS,
     build_etcd_spec,
-    build_limits,
     build_settings,
     explicit_options,
 )
@@ -51,7 +50,7 @@ dkv runs a node of a replicated key-value store. To get started, choose one of t
 Use `dkvctl` to read and write keys, for example `dkvctl put greeting hello`.
 Run `dkv --help` to list all options.
 """
-_DEFAULT_LIMITS = ClusterLimits()
+_DEFAULT_LIMITS = RequestLimits()
 _DEFAULT_TIMING = Timing()
 # This policy covers the history of keys. `RETENTION` has the defaults for the Raft log.
 _DEFAULT_RETENTION_POLICY = RetentionPolicy()
@@ -59,46 +58,15 @@ _FROM_DEFAULT = click.core.ParameterSource.DEFAULT
 _FROM_FILE = click.core.ParameterSource.DEFAULT_MAP
 
 
-_LIMIT_HELP = {
-    "key_bytes_max": "Maximum size of a key.",
-    "value_bytes_max": "Maximum size of a value.",
-    "request_bytes_max": "Maximum size of a request: at least the key and value limits plus 1 KiB.",
-    "session_ttl_ms": "Time in milliseconds after which an idle client session expires.",
-    "sessions_max": "Maximum number of client sessions.",
-    "sessions_per_name_max": "Maximum number of sessions per client certificate name.",
-    "state_hash_entries": "Number of log entries between state consistency checks.",
-    "txn_ops_max": "Maximum number of operations in a transaction's branch, from 128 to 4096.",
-}
-
-
-def _legacy_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the hidden options that --initial-cluster, --host and --certs supersede.
-
-    They remain supported (docs/stability.md) and override the newer options.
-    """
-    attributes_by_option: dict[str, dict[str, Any]] = {
-        "join": {"default": ""},
-        "advertise_nodes": {"default": ""},
-        **{name: {"type": FILE} for name in CERTIFICATE_OPTIONS},
-    }
-    for name, attributes in attributes_by_option.items():
-        command = click.option(f"--{name.replace('_', '-')}", hidden=True, **attributes)(command)
-    return command
-
-
-def _limit_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add an option for each cluster-wide limit. All members need the same limits."""
-    for name, default in reversed(list(_DEFAULT_LIMITS._asdict().items())):
-        message = f"{_LIMIT_HELP[name]} Set at bootstrap; must be the same on all members."
-        kind = SIZE if "_bytes_" in name else int
-        option = click.option(
-            f"--{name.replace('_', '-')}",
-            type=kind,
-            default=default,
-            show_default=True,
-            help=message,
+def _certificate_file_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add an option for each file that a node reads from --certs."""
+    for name, file in reversed(CERTIFICATE_OPTIONS.items()):
+        port = "peer" if name.startswith("peer_") else "client"
+        message = (
+            f"File for the {port} port to use instead of `{file.format(name='NAME')}` in the "
+            "--certs directory."
         )
-        command = option(command)
+        command = click.option(f"--{name.replace('_', '-')}", type=FILE, help=message)(command)
     return command
 
 
@@ -181,6 +149,13 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     "[default: {name}]",
 )
 @click.option(
+    "--advertise-nodes",
+    default="",
+    metavar="NAME=HOST:PORT,…",
+    help="Client addresses of the members, if clients use other hosts than peers do.  "
+    "[default: from --initial-cluster]",
+)
+@click.option(
     "--initial-cluster-token",
     type=IDENTIFIER,
     default="dkv",
@@ -194,7 +169,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     help="Directory with the files created by `dkvctl certs`: NAME.cert, NAME.key, server.cert, "
     "server.key, trust, and the certificates of the other initial members.",
 )
-@_legacy_options
+@_certificate_file_options
 @click.option(
     "--insecure",
     is_flag=True,
@@ -213,17 +188,12 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     default=_DEFAULT_TIMING.election_us_min // MS,
     show_default=True,
     help="Time in milliseconds that a follower waits for a heartbeat before it starts an "
-    "election. The actual timeout is randomised between one and two times this value.",
-)
-@click.option(
-    "--step-down-timeout-ms",
-    type=int,
-    default=_DEFAULT_TIMING.step_down_us // MS,
-    show_default=True,
-    help="Time in milliseconds after which a leader steps down if it cannot reach a quorum.",
+    "election. The actual timeout is randomised between one and two times this value. A leader "
+    "steps down if it cannot reach a quorum for twice this time.",
 )
 @click.option(
     "--log-keep-all",
+    hidden=True,  # The chaos tests replay the whole log.
     is_flag=True,
     help="Keep all Raft log entries instead of deleting old ones. The log grows without limit.",
 )
@@ -354,7 +324,20 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     show_default=True,
     help="Log requests that take longer than this many milliseconds. Set to 0 to disable.",
 )
-@_limit_options
+@click.option(
+    "--value-bytes-max",
+    type=SIZE,
+    default=_DEFAULT_LIMITS.value_bytes_max,
+    show_default=True,
+    help="Maximum size of a value that clients may write through this node, from 256KiB to 16MiB.",
+)
+@click.option(
+    "--txn-ops-max",
+    type=int,
+    default=_DEFAULT_LIMITS.txn_ops_max,
+    show_default=True,
+    help="Maximum number of operations in a transaction's branch, from 128 to 4096.",
+)
 @click.option(
     "--log-format",
     type=click.Choice(["text", "json"]),
@@ -398,14 +381,7 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
     resolve_exclusive_options(
         params, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib")
     )
-    if (
-        ctx.get_parameter_source("value_bytes_max") is _FROM_DEFAULT
-        and not build_limits(params).fits_largest_put
-    ):
-        # The configured request limit is too small for a value of the default maximum size. Use the
-        # smaller default of earlier releases, so that existing configurations stay valid.
-        params["value_bytes_max"] = 1 * MIB
-    settings = build_settings(params, explicit_options(ctx))
+    settings = build_settings(params)
     # The settings of the child process that serves etcd's API, if it is enabled.
     etcd = build_etcd_spec(params, explicit_options(ctx), settings)
     # The node may restart itself with exec, and then parses its options again. The env file could

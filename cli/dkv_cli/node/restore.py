@@ -4,10 +4,9 @@ The new cluster's id is derived from a seed (`ClusterSeed`): its CA, token and i
 backup's hash, and a salt that all members of one restore share.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import click
@@ -45,7 +44,7 @@ from dkv_cli.entry_point import PosixCommand
 from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.node.addresses import parse_initial_cluster
 from dkv_cli.node.restore_output import print_result, show_progress
-from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, SIZE
+from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER
 
 Command = Callable[..., None]
 
@@ -189,27 +188,6 @@ def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
     "Cannot be combined with --salt.",
 )
 @click.option(
-    "--value-bytes-max",
-    type=SIZE,
-    envvar="DKV_VALUE_BYTES_MAX",
-    help="Raise the maximum value size of the new cluster. Must be the same on all members.  "
-    "[default: the limit in the backup]",
-)
-@click.option(
-    "--txn-ops-max",
-    type=int,
-    envvar="DKV_TXN_OPS_MAX",
-    help="Raise the maximum number of operations in a transaction's branch. Must be the same on "
-    "all members.  [default: the limit in the backup]",
-)
-@click.option(
-    "--request-bytes-max",
-    type=SIZE,
-    envvar="DKV_REQUEST_BYTES_MAX",
-    help="Raise the maximum request size of the new cluster. Must be the same on all members.  "
-    "[default: the limit in the backup]",
-)
-@click.option(
     "--skip-hash-check",
     is_flag=True,
     help="Accept an etcd database that has no integrity hash, such as a copy of member/snap/db "
@@ -244,11 +222,6 @@ def restore(
     communicates with members of the old one. If the command is interrupted, rerun it.
     """
     check_target(to_time, to_revision)
-    sizes = {
-        limit: params.pop(limit)
-        for limit in ("value_bytes_max", "request_bytes_max", "txn_ops_max")
-    }
-    limit_overrides = {limit: size for limit, size in sizes.items() if size is not None}
     options = parse_restore_options(params)
     name = options.name
     directory = data_dir or Path(f"{options.name}.dkv")
@@ -271,7 +244,7 @@ def restore(
     identities = load_identities(identity_files)
     source = RestoreSource(url, identities, Target(to_time, to_revision), timeline, skip_hash_check)
     coordination = plan_coordination(seed, until, is_new_salt=salt is None)
-    result = restore_member(source, directory, name, seed, until, limit_overrides, coordination)
+    result = restore_member(source, directory, name, seed, until, coordination)
     if coordination and coordination.is_first:
         _print_next_step(result, name)
 
@@ -299,7 +272,6 @@ def restore_member(
     name: str,
     seed: ClusterSeed,
     until: datetime | None = None,
-    limit_overrides: Mapping[str, int] = MappingProxyType({}),
     coordination: Coordination | None = None,
 ) -> RestoreResult:
     """Create a member's data directory from a backup, and print a summary.
@@ -310,7 +282,7 @@ def restore_member(
         show_progress() as reporter,
         open_verified(source, directory, reporter, coordination) as backup,
     ):
-        result = restore_verified(backup, directory, name, seed, reporter, until, limit_overrides)
+        result = restore_verified(backup, directory, name, seed, reporter, until)
     print_result(result, source, name, directory)
     click.echo(f"salt        {result.seed.salt.hex()}")
     return result

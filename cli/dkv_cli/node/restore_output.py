@@ -11,6 +11,7 @@ from dkv.host.clock import now_ms
 from dkv.kv.access import Access, unpack_access
 from dkv.kv.access_summary import access_summary
 from dkv.kv.revision_gaps import clock_revision
+from dkv.limits import DEFAULT_VALUE_BYTES
 from dkv_actors.storage.restore_file import RestoreResult
 from dkv_actors.storage.restore_source import Reporter, RestoreSource
 from dkv_cli.output import print_note
@@ -29,7 +30,6 @@ def print_result(result: RestoreResult, source: RestoreSource, name: str, direct
     backup, summary, seed, is_new = result
     for warning in summary.warnings:
         print_note(f"warning: {warning}")
-    limits = summary.header.limits
     message = "" if is_new else " (already restored; no changes made)"
     keys = format_count(summary.keys, "key")
     click.echo(
@@ -56,10 +56,12 @@ def print_result(result: RestoreResult, source: RestoreSource, name: str, direct
         advice = "; reapply any revocations made since the backup"
     click.echo(f"access      {grants}, {revocations}{advice}")
     _print_users(unpack_access(summary.header.access), is_secured=bool(seed.authority))
-    click.echo(
-        f"limits      --value-bytes-max {limits.value_bytes_max} "
-        f"--request-bytes-max {limits.request_bytes_max}"
-    )
+    if summary.largest_value_bytes > DEFAULT_VALUE_BYTES:
+        print_note(
+            f"warning: the backup contains a value of {summary.largest_value_bytes} bytes, which "
+            "exceeds the default size limit. Clients can read it, but to let them write such "
+            f"values, start every node with --value-bytes-max {summary.largest_value_bytes} or more"
+        )
     click.echo("revisions   will jump forward on first start, based on the leader's clock")
     # The old cluster may have issued revisions after the backup. To avoid reusing them, the new
     # cluster jumps to a revision computed from the time. Warn if this clock is unusable for that.

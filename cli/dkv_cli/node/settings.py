@@ -12,10 +12,9 @@ from dkv.ids import (
     check_name,
     parse_address,
     parse_members,
-    split_addresses,
 )
 from dkv.kv.retention import RetentionPolicy
-from dkv.limits import MIB, MS, RETENTION, ClusterLimits, LogRetention, Timing
+from dkv.limits import MIB, MS, RETENTION, LogRetention, RequestLimits, Timing
 from dkv.raft.settings import RaftSettings
 from dkv.security.errors import CertificateError
 from dkv_actors.settings import CertificateFiles, Settings
@@ -41,13 +40,8 @@ def explicit_options(ctx: click.Context) -> set[str]:
     return {name for name in ctx.params if ctx.get_parameter_source(name) is source}
 
 
-def build_settings(params: dict[str, Any], explicit: set[str]) -> Settings:
+def build_settings(params: dict[str, Any]) -> Settings:
     """Convert click's parameters to node settings.
-
-    Args:
-        params: The option values by name.
-        explicit: The options that were set on the command line, which override conflicting
-            environment variables.
 
     Raises:
         Misconfigured: An option is invalid.
@@ -63,10 +57,10 @@ def build_settings(params: dict[str, Any], explicit: set[str]) -> Settings:
         heartbeat_us=params["heartbeat_interval_ms"] * MS,
         election_us_min=params["election_timeout_ms"] * MS,
         election_us_max=2 * params["election_timeout_ms"] * MS,
-        step_down_us=params["step_down_timeout_ms"] * MS,
+        step_down_us=2 * params["election_timeout_ms"] * MS,
     )
     retention = _build_log_retention(params["log_keep_entries"], params["log_keep_mib"])
-    topology = _resolve_topology(params, explicit, listen_peer, listen_client)
+    topology = _resolve_topology(params, listen_peer, listen_client)
     return Settings(
         name=name,
         data_dir=params["data_dir"] or Path(f"{name}.dkv"),
@@ -78,7 +72,7 @@ def build_settings(params: dict[str, Any], explicit: set[str]) -> Settings:
         joining=topology.joining,
         token=params["initial_cluster_token"],
         files=_find_certificate_files(params),
-        limits=build_limits(params),
+        limits=RequestLimits(params["value_bytes_max"], params["txn_ops_max"]),
         raft=RaftSettings(
             timing,
             None if params["log_keep_all"] else retention,
@@ -95,11 +89,6 @@ def build_settings(params: dict[str, Any], explicit: set[str]) -> Settings:
         slow_request_us=params["slow_request_ms"] * MS,
         metrics=_parse_metrics_address(params["metrics_address"]),
     )
-
-
-def build_limits(params: dict[str, Any]) -> ClusterLimits:
-    """Collect the cluster-wide limits from click's parameters."""
-    return ClusterLimits(*(params[field] for field in ClusterLimits._fields))
 
 
 def build_etcd_spec(
@@ -139,23 +128,15 @@ class _Topology(NamedTuple):
     joining: bool  # Whether a node without data joins a cluster instead of bootstrapping one.
 
 
-def _resolve_topology(
-    params: dict[str, Any], explicit: set[str], peer: Address, client: Address
-) -> _Topology:
+def _resolve_topology(params: dict[str, Any], peer: Address, client: Address) -> _Topology:
     """Resolve all node addresses. `peer` and `client` are this node's listen addresses."""
     name = params["name"]
     pattern = params["host"].strip()  # A host name in which {name} stands for a node's name.
     members, clients = parse_initial_cluster(
         params["initial_cluster"], pattern, peer.port, client.port
     )
-    join_entries = split_addresses(params["join"], "--join")
-    join_addresses = tuple(
-        parse_address(address, "--join") for address in join_entries if address.strip()
-    )
-    if "join" in explicit and "initial_cluster" not in explicit:
-        members = {member: address for member, address in members.items() if member == name}
     is_unlisted = bool(members) and name not in members
-    if name not in members and (pattern or (is_unlisted and not join_addresses)):
+    if name not in members and (pattern or is_unlisted):
         host = pattern or ("" if peer.host in WILDCARD_HOSTS else peer.host)
         own_addresses = parse_initial_cluster(name, host, peer.port, client.port)
         members = members | own_addresses.peers
@@ -167,11 +148,11 @@ def _resolve_topology(
         for member, address in members.items()
         if member != name
     ]
-    joins_existing = bool(join_addresses) or params["initial_cluster_state"] == "existing"
+    joins_existing = params["initial_cluster_state"] == "existing"
     return _Topology(
         members=members,
         advertised=clients,
-        contacts=join_addresses or tuple(dict.fromkeys(others)),
+        contacts=tuple(dict.fromkeys(others)),
         joining=is_unlisted or joins_existing,
     )
 

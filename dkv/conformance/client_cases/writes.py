@@ -121,6 +121,12 @@ def stale_sequence_on_retry(harness: Harness) -> None:
     _expect_uncertain_after_rejected_retry(harness, "stale")
 
 
+@client_case("C64", node_count=2)
+def stricter_node_rejects_retry(harness: Harness) -> None:
+    """Check that `too_large` on a retry leaves the outcome unknown, because limits may differ."""
+    _expect_uncertain_after_rejected_retry(harness, "too_large")
+
+
 def _expect_uncertain_after_rejected_retry(harness: Harness, code: str) -> None:
     """Ignore the first attempt, and reject the retry with `code`.
 

@@ -18,7 +18,13 @@ from dkv.etcd.snapshot.bolt import BoltReader, CorruptFileError
 from dkv.etcd.snapshot.layout import VersionDetails
 from dkv.host.text import quote_key
 from dkv.kv.version import Version, id_at
-from dkv.limits import MAX_REVISION, MAX_SUB_REVISIONS, MIB, ClusterLimits
+from dkv.limits import (
+    MAX_KEY_BYTES,
+    MAX_REVISION,
+    MAX_SUB_REVISIONS,
+    MAX_VALUE_BYTES,
+    MIB,
+)
 
 AUTHOR = "etcd"  # etcd records neither who made a change nor when.
 # Stands for a predecessor that etcd has compacted. No version has this id, which is in revision 0.
@@ -44,14 +50,11 @@ class History:
         oversized_revision: The last revision with too many changes, or 0.
         missing_revision: The last revision that has no row although a later one does, or 0.
         id_sum: The sum of the version ids of all rows.
-        largest_value_bytes: The size of the largest value, if above `limits`; otherwise the limit.
     """
 
-    def __init__(self, database: BoltReader, limits: ClusterLimits) -> None:
+    def __init__(self, database: BoltReader) -> None:
         self._database = database
-        self._max_key_bytes = limits.key_bytes_max
         self.oversized_revision = 0
-        self.largest_value_bytes = limits.value_bytes_max
         self.missing_revision = 0
         self.id_sum = 0
         revision = 1
@@ -64,9 +67,6 @@ class History:
                 self.id_sum += id_at(revision, sub_revision)
             if sub_revision >= MAX_SUB_REVISIONS:
                 self.oversized_revision = revision
-            if len(value) > self.largest_value_bytes:
-                size = len(pb.KeyValue.FromString(value).value)
-                self.largest_value_bytes = max(self.largest_value_bytes, size)
         marks = [database.get(layout.META, key) for key in layout.COMPACTION_KEYS]
         self.compacted = max((layout.unpack_revision(mark)[0] for mark in marks if mark), default=0)
         # A compaction can remove the newest row, if that is a tombstone.
@@ -87,10 +87,16 @@ class History:
         for row in self._compacted_rows() if self.oversized_revision else self._rows():
             version_id = id_at(row.revision, row.sub_revision)
             key = row.item.key
-            if len(key) > self._max_key_bytes:
+            if len(key) > MAX_KEY_BYTES:
                 raise BackupError(
-                    f"key {quote_key(key)} is longer than {self._max_key_bytes} bytes; delete it "
+                    f"key {quote_key(key)} is longer than {MAX_KEY_BYTES} bytes; delete it "
                     "in etcd, compact past the deletion, and save a new snapshot"
+                )
+            if len(row.item.value) > MAX_VALUE_BYTES:
+                raise BackupError(
+                    f"the value of key {quote_key(key)} is too large for dkv (limit "
+                    f"{MAX_VALUE_BYTES} bytes); delete it in etcd, compact past the deletion, and "
+                    "save a new snapshot"
                 )
             previous_id = self._link(row, live_ids.pop(key, 0), tombstone_ids.pop(key, 0))
             (tombstone_ids if row.is_tombstone else live_ids)[key] = version_id

@@ -35,9 +35,6 @@ from dkv.limits import (
     MAX_SUB_REVISIONS,
     MIB,
     MIN_LEASE_TTL_MS,
-    ClusterLimits,
-    Timing,
-    check_limits,
 )
 from dkv.packing import unpack
 
@@ -55,7 +52,6 @@ _DEFAULT_HEADER = BackupHeader(
     row_sum=0,
     state_hash=0,
     sessions=0,
-    limits=ClusterLimits(),
     wall=0,
 )
 
@@ -84,7 +80,7 @@ class SnapshotReader:
             self._database = BoltReader(file, self.offset)
             self._check_buckets()
             saved = self._read_saved_header()
-            self._history = History(self._database, saved.limits)
+            self._history = History(self._database)
             self._check_history(saved)
             self.header = self._build_header(saved)
 
@@ -156,7 +152,6 @@ class SnapshotReader:
         try:
             header = parse_header(unpack(packed))
             check_saved_access(header.access)
-            check_limits(msgspec.convert(list(header.limits), ClusterLimits), Timing())
         except (ValueError, TypeError, LookupError, AttributeError, Misconfigured):
             raise CorruptFileError("dkv's header is malformed, or from a newer version") from None
         return header
@@ -180,7 +175,6 @@ class SnapshotReader:
         header = _DEFAULT_HEADER._replace(
             revision=self._history.revision,
             compacted=self._history.compacted,
-            limits=self._fit_limits(saved.limits),
             leases=self._read_leases(saved),
             gaps=saved.gaps,
         )
@@ -198,23 +192,6 @@ class SnapshotReader:
         return header._replace(
             cluster=saved.cluster, wall=saved.wall, leases=saved.leases, access=saved.access
         )
-
-    def _fit_limits(self, limits: ClusterLimits) -> ClusterLimits:
-        """Raise the limits if etcd, with a higher --max-request-bytes, has stored larger values."""
-        size = self._history.largest_value_bytes
-        if size == limits.value_bytes_max:
-            return limits
-        request_bytes = max(limits.request_bytes_max, size + MIB // 2)
-        limits = limits._replace(value_bytes_max=size, request_bytes_max=request_bytes)
-        try:
-            check_limits(limits, Timing())
-        except Misconfigured:
-            raise BackupError(
-                f"{self._name} contains a value of {size} bytes, which is too large for dkv; "
-                "delete it in etcd, compact past the deletion, and save a new snapshot"
-            ) from None
-        self.warnings.append(f"the size limits are raised to fit a value of {size} bytes")
-        return limits
 
     def _read_leases(self, saved: BackupHeader) -> tuple[BackupLease, ...]:
         ttls_ms: dict[int, int] = {}

@@ -17,9 +17,9 @@ from dkv.etcd.errors import too_many_requests
 from dkv.etcd.transport.connection import CALL_BYTES, IO_CHUNK_BYTES, Connection
 from dkv.etcd.transport.http2_session import Headers, Http2Session
 from dkv.etcd.transport.response_body import ResponseBody
-from dkv.limits import ETCD_MAX_REQUEST_BYTES, ETCD_MAX_STREAMS, ETCD_STALL_S
+from dkv.limits import ETCD_MAX_STREAMS, ETCD_STALL_S, MAX_REQUEST_BYTES
 
-_MAX_UNREAD_BYTES = 2 * ETCD_MAX_REQUEST_BYTES
+_MAX_UNREAD_BYTES = 2 * MAX_REQUEST_BYTES
 _CANCEL_RETRY_S = 0.1
 
 # Control frames are rate-limited by a token bucket, which refills over time. A well-behaved client

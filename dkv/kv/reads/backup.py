@@ -30,15 +30,9 @@ from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Version, last_compacted_id, last_id_in
-from dkv.limits import MAX_GRANT_BYTES
 from dkv.messages.messages import CHUNK_BYTES
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
-
-# dkvctl 0.3 does not know the header field `access`. It would ignore the field, and silently lose
-# the access rules. It does reject unknown limits, though. So a backup with access rules gets this
-# extra key in its header's `limits`, which makes that release fail instead.
-ACCESS_LIMIT = "grant_bytes_max"
 
 
 class BackupLease(NamedTuple):
@@ -60,7 +54,6 @@ class BackupMetadata(TypedDict):
     row_sum: int
     state_hash: int
     sessions: int
-    limits: dict[str, int]
     access: bytes
     gaps: tuple[Gap, ...]
     leases: list[BackupLease]
@@ -232,7 +225,6 @@ def backup_metadata(state: State) -> BackupMetadata:
         "row_sum": state.id_sum & SUM_MASK,
         "state_hash": state.state_hash & SUM_MASK,
         "sessions": len(state.sessions),
-        "limits": state.limits.to_dict() | ({ACCESS_LIMIT: MAX_GRANT_BYTES} if access else {}),
         "access": access,
         "gaps": state.incarnation.gaps.ranges,
         "leases": leases,

@@ -15,7 +15,7 @@ from msgspec import Struct
 from dkv.errors import Code
 from dkv.kv.apply import EntryResults
 from dkv.kv.response import unpack_response
-from dkv.limits import INT_MAX, MS, TAIL_HISTORY_BYTES, ClusterLimits
+from dkv.limits import INT_MAX, MS, TAIL_HISTORY_BYTES, RequestLimits
 from dkv.messages.address import Instant
 from dkv.messages.entries import KIND_LABELS, Entry, Request, read_batch
 from dkv.messages.messages import EntryTimes, TailQuery
@@ -90,7 +90,7 @@ class AppliedEntries:
         last: The index of the last applied entry.
     """
 
-    def __init__(self, limits: ClusterLimits, applied_index: int) -> None:
+    def __init__(self, limits: RequestLimits, applied_index: int) -> None:
         # Accept the operations of every release, even those that the cluster has not enabled.
         self._validator = Validator(limits, INT_MAX)
         self._max_key_bytes = limits.key_bytes_max

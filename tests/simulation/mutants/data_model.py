@@ -75,7 +75,7 @@ DATA_MODEL = (
                 Applier,
                 "_execute",
                 "state.validator.parse",
-                "type(state.validator)(state.limits, state.feature_level + 1).parse",
+                "type(state.validator)(state.limits.requests, state.feature_level + 1).parse",
             ),
         ),
     ),

@@ -9,8 +9,7 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
-from dkv.limits import FRAME_MARGIN_BYTES, KIB, MIB, MS, SECOND
-from dkv.messages.codec import max_peer_frame_bytes
+from dkv.limits import DEFAULT_VALUE_BYTES, FRAME_MARGIN_BYTES, KIB, MIB, MS, SECOND, RequestLimits
 from dkv.messages.entries import MAX_ENTRY_BYTES, EntryKind, read_batch
 from dkv.messages.messages import AppendEntries
 from tests.support.simulator.world import World
@@ -52,7 +51,7 @@ def test_large_burst_is_split_into_entries_that_fit_in_frames() -> None:
     assert 5 <= len(batches) <= 8  # 5 MiB need about this many entries.
     # The margin is the room that is reserved for headers.
     assert max(size for _count, size in batches) <= MAX_ENTRY_BYTES + FRAME_MARGIN_BYTES
-    assert max(frame_sizes) <= max_peer_frame_bytes(world.limits) - FRAME_MARGIN_BYTES
+    assert max(frame_sizes) <= RequestLimits().request_bytes_max + FRAME_MARGIN_BYTES
     world.run(SECOND)
     assert len({node.state.state_hash for node in world.nodes.values()}) == 1
 
@@ -64,7 +63,7 @@ def test_large_value_gets_its_own_entry() -> None:
     request_ids = [world.submit(leader, "put", key=b"%d" % n, value=value) for n in range(5)]
     assert all(world.wait_for_outcome(request_id).ok for request_id in request_ids)
     assert [count for count, _size in batch_sizes(world, leader)] == [1] * 5
-    rejection = world.put(leader, b"k", bytes(world.limits.value_bytes_max + 1))
+    rejection = world.put(leader, b"k", bytes(DEFAULT_VALUE_BYTES + 1))
     assert (rejection.code, rejection.applied) == ("too_large", "no")
 
 

@@ -4,7 +4,7 @@ A session numbers a client's writes, so that the cluster can deduplicate retries
 simulated cluster that runs in virtual time.
 """
 
-from dkv.limits import SECOND, ClusterLimits
+from dkv.limits import SECOND, StateLimits
 from tests.support.requests import session_header
 from tests.support.simulator.world import World
 
@@ -12,7 +12,7 @@ TEN_YEARS_MS = 10 * 365 * 86_400_000
 
 
 def test_wall_clock_jump_affects_only_key_timestamps() -> None:
-    world = World(seed=1, limits=ClusterLimits(session_ttl_ms=10_000))
+    world = World(seed=1, limits=StateLimits(session_ttl_ms=10_000))
     # `serve` starts the nodes, and returns the name of the leader.
     leader = world.serve()
     session = world.open_session(leader)
@@ -38,7 +38,7 @@ def test_wall_clock_jump_affects_only_key_timestamps() -> None:
 
 def test_full_outage_does_not_expire_sessions() -> None:
     """Expiry uses a clock that resumes from the last log entry, so downtime does not count."""
-    world = World(seed=2, limits=ClusterLimits(session_ttl_ms=3_000))
+    world = World(seed=2, limits=StateLimits(session_ttl_ms=3_000))
     leader = world.serve()
     session = world.open_session(leader)
     for name in world.names:

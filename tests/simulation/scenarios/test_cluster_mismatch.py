@@ -10,7 +10,7 @@ import pytest
 
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
-from dkv.limits import SECOND, ClusterLimits
+from dkv.limits import SECOND
 from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World
 
@@ -69,10 +69,6 @@ RESTART_MISMATCHES: dict[str, tuple[dict[str, Any], str]] = {
         {"seed": ClusterSeed(b"", "other", ("n1", "n2", "n3"))},
         "but data directory /data/n2 was created with '",
     ),
-    "limits": (
-        {"limits": ClusterLimits(value_bytes_max=1000)},
-        "--value-bytes-max is 1000, but the cluster was created with 1572864",
-    ),
     "name": ({"name": "n3"}, "/data/n2 belongs to node n2, not n3"),
 }
 
@@ -127,10 +123,6 @@ BOOTSTRAP_MISMATCHES: dict[str, tuple[dict[str, Any], str]] = {
     "authority": (
         {"seed": ClusterSeed(b"another", "", ("n1", "n2", "n3"))},
         "certificates were issued by a different CA",
-    ),
-    "limits": (
-        {"limits": ClusterLimits(key_bytes_max=100)},
-        "--key-bytes-max differs (peer: 100; local: 4096)",
     ),
 }
 

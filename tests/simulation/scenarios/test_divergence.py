@@ -10,7 +10,7 @@ its `peer_filter` returns False.
 import pytest
 
 from dkv.errors import ExitCode, FatalError
-from dkv.limits import SECOND, ClusterLimits
+from dkv.limits import SECOND, RequestLimits, StateLimits
 from dkv.messages.entries import EntryKind
 from dkv.messages.messages import StateHashed
 from dkv.monitoring.health_rules import problem_seen_by_leader
@@ -19,7 +19,7 @@ from tests.support.seeds import seeds
 from tests.support.simulator.world import World, accept_all
 
 # Compare the state hashes every 16 log entries.
-LIMITS = ClusterLimits(state_hash_entries=16)
+LIMITS = StateLimits(state_hash_entries=16)
 
 
 def write(world: World, endpoint: str, count: int) -> None:
@@ -41,7 +41,7 @@ def test_diverged_replica_exits_and_others_continue(victim: str) -> None:
     world.run(SECOND)
     state = world.nodes[name].state
     # With a lower limit, this replica rejects values that the others accept.
-    lower_limits = LIMITS._replace(value_bytes_max=10)
+    lower_limits = RequestLimits(value_bytes_max=10)
     # The feature level, dkv's equivalent of etcd's cluster version, stays the same.
     state.validator = Validator(lower_limits, state.feature_level)
     for number in range(40):

@@ -11,7 +11,7 @@ its `peer_filter` returns False.
 import pytest
 
 from dkv.kv.retention import RetentionPolicy
-from dkv.limits import MS, SECOND, ClusterLimits
+from dkv.limits import MS, SECOND, StateLimits
 from dkv.messages.messages import DiskPressure
 from tests.support.seeds import seeds
 from tests.support.simulator.plans import update_plan
@@ -20,7 +20,7 @@ from tests.support.simulator.world import World, accept_all
 
 @pytest.mark.parametrize("seed", seeds(3))
 def test_session_expires_although_expire_entry_was_lost_with_leader(seed: int) -> None:
-    world = World(seed, limits=ClusterLimits(session_ttl_ms=3_000))
+    world = World(seed, limits=StateLimits(session_ttl_ms=3_000))
     old_leader = world.serve()
     assert world.call(old_leader, "open_session").ok
     raft = world.nodes[old_leader].raft

@@ -14,7 +14,7 @@ from random import Random
 
 import pytest
 
-from dkv.limits import MS, SECOND, ClusterLimits
+from dkv.limits import MS, SECOND, StateLimits
 from dkv.messages.messages import HeartbeatResponse
 from dkv.release import CURRENT_RELEASE, Release
 from tests.simulation.scenarios.helpers import (
@@ -46,7 +46,7 @@ def get_cap_log_severities(world: World, name: str) -> list[str]:
 def test_capped_cluster_can_be_downgraded_under_load(seed: int) -> None:
     # Compare the replicas' state hashes every 64 entries. With `SHORT_LOG`, lagging members need
     # snapshots.
-    world = World(seed, limits=ClusterLimits(state_hash_entries=64), retention=SHORT_LOG)
+    world = World(seed, limits=StateLimits(state_hash_entries=64), retention=SHORT_LOG)
     rng = Random(seed)
     world.serve()
     clients = [LoadClient(world, number) for number in range(2)]

@@ -20,7 +20,7 @@ from dkv.limits import (
     MS,
     RETENTION,
     SECOND,
-    ClusterLimits,
+    RequestLimits,
 )
 from dkv.messages.address import Local
 from dkv.messages.entries import WINDOW_BYTES, entry_bytes
@@ -98,8 +98,8 @@ def test_restart_with_lower_limit_trims_idle_log() -> None:
 
 def test_member_catches_up_with_entries_that_are_larger_than_fetch() -> None:
     # MAX_FETCH_BYTES limits one read of entries from the log on disk.
-    limits = ClusterLimits(value_bytes_max=MAX_FETCH_BYTES, request_bytes_max=2 * MAX_FETCH_BYTES)
-    world = World(1, limits=limits, traced=False)
+    limits = RequestLimits(value_bytes_max=MAX_FETCH_BYTES)
+    world = World(1, request_limits=limits, traced=False)
     leader = world.serve()
     offline_node = pick_follower(world)
     world.crash(offline_node)

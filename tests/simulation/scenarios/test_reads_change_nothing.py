@@ -20,7 +20,7 @@ import pytest
 from dkv.kv.leases import LeasedKeys, Leases
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
-from dkv.limits import MS, SECOND, ClusterLimits
+from dkv.limits import MS, SECOND, StateLimits
 from dkv.packing import pack
 from dkv.protocol.ops import OPERATIONS, named_arguments, operation
 from dkv.protocol.schema import RawOp
@@ -69,7 +69,7 @@ class ReadWorkload(RandomOperations):
 
     def __init__(self, seed: int) -> None:
         # Compare state hashes every 16 entries. `traced=False` skips hashing the messages.
-        self.world = World(seed, limits=ClusterLimits(state_hash_entries=16), traced=False)
+        self.world = World(seed, limits=StateLimits(state_hash_entries=16), traced=False)
         self.world.serve()
         rng = Random(seed)
         self.reader = rng.choice(self.world.names)

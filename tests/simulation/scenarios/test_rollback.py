@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from dkv.errors import Code, ExitCode, FatalError
-from dkv.limits import SECOND, ClusterLimits, LogRetention
+from dkv.limits import SECOND, LogRetention, StateLimits
 from dkv.messages.entries import LogPosition
 from dkv.messages.messages import AppendEntries, Heartbeat, InstallSnapshot, PreVote
 from tests.support.seeds import seeds
@@ -364,7 +364,7 @@ def test_state_of_another_directory_is_rejected() -> None:
 
 @pytest.mark.ci
 def test_state_older_than_base_of_its_log_is_rejected() -> None:
-    world = World(seed=15, limits=ClusterLimits())
+    world = World(seed=15, limits=StateLimits())
     leader = world.serve()
     victim = next(name for name in world.names if name != leader)
     world.crash(victim)

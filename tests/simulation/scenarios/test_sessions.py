@@ -6,13 +6,13 @@ simulated cluster that runs in virtual time.
 
 import pytest
 
-from dkv.limits import MS, SECOND, SESSION_IDLE_MS, ClusterLimits
+from dkv.limits import MS, SECOND, SESSION_IDLE_MS, StateLimits
 from tests.support.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 
 # Each principal may have three sessions.
-LIMITS = ClusterLimits(sessions_per_name_max=3)
+LIMITS = StateLimits(sessions_per_name_max=3)
 IDLE_US = (SESSION_IDLE_MS + 100) * MS
 
 

@@ -17,7 +17,7 @@ from dkv.kv.retention import RetentionPolicy
 from dkv.kv.state import State
 from dkv.kv.store import Meta
 from dkv.kv.version import Version, pack_versions, unpack_versions, version_bytes
-from dkv.limits import KIB, MS, NEVER_US, SECOND, ClusterLimits
+from dkv.limits import KIB, MS, NEVER_US, SECOND, StateLimits
 from dkv.messages.address import Instant
 from dkv.messages.entries import (
     EntryKind,
@@ -52,7 +52,7 @@ class StateMachineHarness:
     def __init__(self, directory: Path, quota: int = 0) -> None:
         self.quota_log_levels: list[str] = []
         self.store = SqliteStateStore(directory / "state.db", 7)
-        self.state = State(self.store, ClusterLimits())
+        self.state = State(self.store, StateLimits())
         policy = RetentionPolicy(quota=quota)
         self._machine = StateMachine(
             self.state, MemoryStores(SimDisk()), "n1", 1, Counters(), policy

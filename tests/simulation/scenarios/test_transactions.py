@@ -44,7 +44,7 @@ def test_new_operations_are_rejected_until_all_members_support_them() -> None:
 def test_replicated_results_contain_no_error_text() -> None:
     """Rewording an error must not change the state hash. Golden tests cover the results."""
     replica = create_bootstrapped_replica()
-    invalid_ops = ("txn", b"junk"), txn(PUT, PUT), txn(("fly",)), ("revoke", 9), txn(*[PUT] * 129)
+    invalid_ops = ("txn", b"junk"), txn(PUT, PUT), txn(("fly",)), ("revoke", 9), txn(*[PUT] * 4_097)
     # `first` is the session's sequence number for the first operation.
     responses = replica.request(*invalid_ops, session=replica.session(), first=1)
     assert len({response.code for response in responses} - {Code.OK}) == len(invalid_ops)

@@ -16,7 +16,7 @@ from random import Random
 import pytest
 
 from dkv.errors import ExitCode
-from dkv.limits import MS, RETENTION, SECOND, ClusterLimits, LogRetention
+from dkv.limits import MS, RETENTION, SECOND, LogRetention, StateLimits
 from dkv.release import CURRENT_RELEASE
 from tests.simulation.scenarios.helpers import PUT_NEW, SHORT_LOG, wait_for_upgrade
 from tests.support.next_release import NEXT
@@ -101,7 +101,7 @@ class NewFeatureClient:
 def test_new_features_are_rejected_until_last_node_is_upgraded(seed: int) -> None:
     """Nodes are upgraded one by one under load, with random crashes, restarts and downgrades."""
     # The replicas compare their state hashes every 64 entries.
-    world = World(seed, limits=ClusterLimits(state_hash_entries=64))
+    world = World(seed, limits=StateLimits(state_hash_entries=64))
     rng = Random(seed)
     world.serve()
     clients = [LoadClient(world, number) for number in range(3)]

@@ -11,7 +11,7 @@ its `peer_filter` returns False.
 
 import pytest
 
-from dkv.limits import MS, SECOND, ClusterLimits
+from dkv.limits import MS, SECOND, StateLimits
 from dkv.messages.messages import AppendEntries, PreVote, Propose
 from tests.support.requests import session_header
 from tests.support.seeds import seeds
@@ -90,7 +90,7 @@ def test_retry_gets_response_of_first_attempt() -> None:
 
 
 def test_retry_after_its_session_expired_is_rejected_and_not_executed() -> None:
-    world = World(seed=4, limits=ClusterLimits(session_ttl_ms=2_000))
+    world = World(seed=4, limits=StateLimits(session_ttl_ms=2_000))
     leader = world.serve()
     session = world.open_session(leader)
     assert world.call(leader, "put", session_header(session, 1), key=b"k", value=b"1").ok
@@ -102,7 +102,7 @@ def test_retry_after_its_session_expired_is_rejected_and_not_executed() -> None:
 
 
 def test_session_in_use_does_not_expire() -> None:
-    world = World(seed=5, limits=ClusterLimits(session_ttl_ms=2_000))
+    world = World(seed=5, limits=StateLimits(session_ttl_ms=2_000))
     leader = world.serve()
     session = world.open_session(leader)
     for _ in range(6):

@@ -14,7 +14,7 @@ from dkv.backup.encryption import read_identities
 from dkv.client import Client
 from dkv.kv.access import Access, unpack_access
 from dkv.kv.key_index import is_live
-from dkv.limits import MIB, MS, SECOND, ClusterLimits
+from dkv.limits import MIB, MS, SECOND, StateLimits
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
 from dkv_actors.storage.restore_source import Reporter, RestoreSource, open_verified
@@ -103,7 +103,7 @@ def test_export_imports_the_keys_without_a_lease(tmp_path: Path) -> None:
 def test_lease_with_10_000_keys_expires() -> None:
     expected = recorded_states()["format-4"]
     [lease] = [lease for lease in expected.leases if len(lease["keys"]) == 10_000]
-    limits = ClusterLimits(value_bytes_max=2 * MIB, request_bytes_max=4 * MIB, txn_ops_max=256)
+    limits = StateLimits(value_bytes_max=2 * MIB, request_bytes_max=4 * MIB, txn_ops_max=256)
     world = World(seed=1, names=["n1"], limits=limits)
     restore_node(world, "n1", read_file("format-4.dkv"))
     state = world.nodes[world.serve()].state

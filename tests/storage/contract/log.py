@@ -13,7 +13,6 @@ from random import Random
 from typing import Any
 
 from dkv.ids import ClusterSeed
-from dkv.limits import ClusterLimits
 from dkv.messages.entries import (
     Entry,
     EntryKind,
@@ -30,7 +29,7 @@ from dkv_actors.storage.watermark import FileWatermarkStore
 from tests.storage.contract.steps import Step, assert_same, capture_result
 from tests.support.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
 
-GENESIS = genesis(ClusterSeed(b"", "contract", ("n1",)), ClusterLimits())
+GENESIS = genesis(ClusterSeed(b"", "contract", ("n1",)))
 # Throughout this file, 7 is the id of the node's data directory. Votes refer to such ids.
 HARD_STATE = HardState(DIRECTORY_FORMAT, "n1", 7, False, GENESIS.payload, GENESIS.checksum)
 _MAX_INDEX = 2**62

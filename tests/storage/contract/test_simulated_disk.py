@@ -17,7 +17,6 @@ from dkv.errors import ExitCode, FatalError
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.kv.version import Version, id_at
-from dkv.limits import ClusterLimits
 from dkv.messages.entries import EntryKind, create_entry, genesis
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
 from tests.support.stores import (
@@ -30,7 +29,7 @@ from tests.support.stores import (
 from tests.support.stores.disk import LOG, STATE, WATERMARK
 
 # The first entry of the log, derived from the cluster's bootstrap settings.
-GENESIS = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
+GENESIS = genesis(ClusterSeed(b"", "", ("n1",)))
 SECOND_ENTRY = create_entry(
     GENESIS.checksum,
     index=2,

@@ -19,7 +19,7 @@ from dkv.kv.access import ANONYMOUS_KEY
 from dkv.kv.apply import Applier, EntryResults
 from dkv.kv.response import OperationFailure, unpack_response
 from dkv.kv.state import State
-from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, ClusterLimits
+from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, RequestLimits, StateLimits
 from dkv.messages.entries import (
     TRUSTED_CALLER,
     Caller,
@@ -30,7 +30,6 @@ from dkv.messages.entries import (
     pack_bootstrapped,
     pack_request,
     pack_state_hash,
-    read_genesis,
 )
 from dkv.packing import pack, unpack
 from dkv.protocol.ops import operation
@@ -40,9 +39,8 @@ from dkv.release import CURRENT_RELEASE
 from tests.storage.golden import txns_and_leases
 from tests.support.replica import Replica
 
-LIMITS = ClusterLimits(
-    key_bytes_max=24,
-    value_bytes_max=64,
+LIMITS = StateLimits(
+    requests=RequestLimits(key_bytes_max=24, value_bytes_max=64),
     session_ttl_ms=60_000,
     sessions_max=3,
     sessions_per_name_max=2,
@@ -87,7 +85,7 @@ def generate_records() -> list[dict[str, Any]]:
 def replay(log: list[dict[str, Any]], *, restarts: bool = False) -> Iterator[Outcome]:
     """Apply a log. With `restarts`, commit, reload and compact the state after every entry."""
     entries = [Entry(*unpack(bytes.fromhex(record["entry"]), use_list=False)) for record in log]
-    replica = Replica(read_genesis(entries[0])[1])
+    replica = Replica(LIMITS)
     for entry in entries:
         outcome = _summarize(replica.state, Applier(replica.state).apply(entry))
         if restarts:
@@ -182,9 +180,7 @@ def _put(key: bytes, value: bytes = b"v", expected: int | None = None) -> RawOp:
 def _bootstrap(log: _LogBuilder) -> None:
     # The seed holds the bootstrap settings: CA key, cluster token and member names.
     seed = ClusterSeed(b"", "golden", ("n1", "n2"))
-    log.apply_entry(
-        "the cluster's seed and limits", EntryKind.GENESIS, genesis(seed, LIMITS).payload
-    )
+    log.apply_entry("the cluster's seed", EntryKind.GENESIS, genesis(seed).payload)
     log.apply_entry("a new leader's first entry", EntryKind.NOOP)
     log.apply_entry(
         "the first configuration", EntryKind.INITIAL_CONFIG, pack_members(m[:2] for m in MEMBERS)

@@ -219,7 +219,6 @@ def inspect_directory(directory: Path) -> dict[str, Any]:
         "last": [recovered.last.index, recovered.last.term, recovered.last.checksum.hex()],
         # The seed holds the bootstrap settings.
         "cluster": recovered.seed.cluster_id().hex(),
-        "limits": recovered.limits.to_dict(),
         "members": [list(member) for member in config.members],
         "voters": list(config.voters),
         "formed": [

@@ -9,7 +9,7 @@ from dkv.backup.object_store import ObjectStore
 from dkv.backup.segments import SegmentHeader, pack_segment
 from dkv.kv.reads.backup import BackupLease, access_rules_tag
 from dkv.kv.version import Version, id_at
-from dkv.limits import MAX_SUB_REVISIONS, ClusterLimits
+from dkv.limits import MAX_SUB_REVISIONS
 
 
 class ScriptedHistory:
@@ -95,7 +95,6 @@ class ScriptedHistory:
             row_sum=sum(version.id for version in self.versions),
             state_hash=0,
             sessions=0,
-            limits=ClusterLimits(),
             wall=item.created_ms,
             leases=leases,
             access=self._access,

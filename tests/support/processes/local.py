@@ -18,7 +18,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 # Node settings that a user may have left in the environment. `dkv local` must ignore them.
 _STRAY_VARIABLES = {
     "DKV_INSECURE": "1",
-    "DKV_JOIN": "10.0.0.1:3000",
+    "DKV_ADVERTISE_NODES": "n1=10.0.0.1:3000",
     "DKV_ELECTION_TIMEOUT_MS": "50",
 }
 

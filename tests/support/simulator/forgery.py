@@ -113,7 +113,7 @@ def forge_messages(raft: Any, stolen_identity: MemberRecord, rng: Random) -> lis
         Hello(_HUGE, (member,)),
         DiskReplaced(True),
         Removed(_HUGE),
-        ClusterMismatched((), b"", b"", ()),
+        ClusterMismatched((), b"", b""),
     ]
 
 

@@ -37,8 +37,9 @@ from dkv.limits import (
     READ_CACHE_BYTES,
     RETENTION,
     SECOND,
-    ClusterLimits,
     LogRetention,
+    RequestLimits,
+    StateLimits,
     Timing,
 )
 from dkv.messages.address import ClientConnection, Instant, Local, PeerConnection
@@ -190,7 +191,8 @@ class World(AdminMixin, Network):
         seed: int,
         names: Iterable[str] = ("n1", "n2", "n3"),
         *,
-        limits: ClusterLimits | None = None,
+        limits: StateLimits | None = None,
+        request_limits: RequestLimits | None = None,
         timing: Timing | None = None,
         retention: LogRetention = RETENTION,
         token: str = "",
@@ -200,7 +202,7 @@ class World(AdminMixin, Network):
         traced: bool = True,
     ) -> None:
         super().__init__(seed, names)
-        self.limits = limits or ClusterLimits()
+        self.limits = limits or StateLimits()
         self.timing = timing or Timing()
         peer_list = PeerList(
             tuple(MemberAddress(n, f"{n}:2380", fake_key(n), f"{n}:3000") for n in self.names),
@@ -212,12 +214,18 @@ class World(AdminMixin, Network):
         self.nodes = {
             name: Node(
                 NodeSpec(
-                    Settings(name, Path("/data", name), limits=self.limits, raft=raft),
+                    Settings(
+                        name,
+                        Path("/data", name),
+                        limits=request_limits or RequestLimits(),
+                        raft=raft,
+                    ),
                     cluster_seed,
                     peer_list,
                     read_serial=parse_serial,
                     sizes=sizes,
                     cache_bytes=cache_bytes,
+                    state_limits=self.limits,
                 )
             )
             for name in self.names

@@ -8,7 +8,7 @@ from dkv.kv.apply import Applier
 from dkv.kv.key_index import is_live
 from dkv.kv.state import State
 from dkv.kv.store import Meta
-from dkv.limits import ClusterLimits
+from dkv.limits import StateLimits
 from dkv.messages.entries import Entry
 from dkv_actors.storage.interfaces import Watermark
 from tests.support.storage_workload.marks import (
@@ -60,7 +60,7 @@ class History:
         self.fatal_error = ""
         self.metas: dict[int, Meta] = {}
         self.live_data: dict[int, tuple[object, ...]] = {}
-        self.model = State(MemoryStateStore(SimDisk(), 1), ClusterLimits())
+        self.model = State(MemoryStateStore(SimDisk(), 1), StateLimits())
 
     def record(self, mark: Mark) -> None:
         match mark:

@@ -58,7 +58,7 @@ def forge_envelope_from_disk(data_dir: Path) -> Envelope:
         config = hard_state.configuration()
         for entry in entries:
             config = apply_entry(entry, config) if entry.kind in CONFIGURATION_KINDS else config
-        bootstrap, _limits = read_genesis(entries[0])
+        bootstrap = read_genesis(entries[0])
     cluster_id = bootstrap.cluster_id()
     return Envelope(
         cluster_id=cluster_id,

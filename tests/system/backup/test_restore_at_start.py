@@ -110,8 +110,8 @@ def test_joining_node_without_the_backup_hash_restarts_its_join(tmp_path: Path) 
             hard_state = log.hard_state()
             assert hard_state is not None
             # The first log entry (genesis) is derived from the bootstrap settings (seed).
-            seed, limits = read_seed(hard_state)
-            first_entry = genesis(seed._replace(backup=b""), limits)
+            seed = read_seed(hard_state)
+            first_entry = genesis(seed._replace(backup=b""))
             log.set_hard_state(
                 hard_state._replace(
                     genesis=first_entry.payload, genesis_checksum=first_entry.checksum

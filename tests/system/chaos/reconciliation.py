@@ -22,8 +22,9 @@ from typing import NamedTuple
 from dkv.kv.apply import Applier
 from dkv.kv.state import State
 from dkv.kv.version import Version
+from dkv.limits import StateLimits
 from dkv.linearizability import Operation
-from dkv.messages.entries import NO_CHECKSUM, Entry, is_intact, read_genesis
+from dkv.messages.entries import NO_CHECKSUM, Entry, is_intact
 from dkv_actors.storage.log_db import SqliteLogStore
 from tests.support.stores import MemoryStateStore, SimDisk
 
@@ -58,8 +59,7 @@ class Replay(NamedTuple):
 def replay(entries: list[Entry]) -> Replay:
     disk = SimDisk()
     # The first entry holds the cluster's bootstrap settings and limits.
-    _bootstrap, limits = read_genesis(entries[0])
-    state = State(MemoryStateStore(disk, 1), limits)
+    state = State(MemoryStateStore(disk, 1), StateLimits())
     for entry in entries:
         Applier(state).apply(entry)
     versions = [version for _row, (version, _checksum) in sorted(disk.versions.items())]

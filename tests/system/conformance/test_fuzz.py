@@ -16,7 +16,7 @@ import pytest
 
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.limits import MIB, ClusterLimits, client_frame_bytes_max
+from dkv.limits import MAX_CLIENT_FRAME_BYTES, MIB, RequestLimits
 from dkv.messages.address import Instant
 from dkv.messages.messages import FromClient
 from dkv.protocol.errors import InvalidRequestError
@@ -32,7 +32,7 @@ MAX_LINES = 20_000
 MAX_ALLOCATED_BYTES = 10 * MIB
 _TIMESTAMP = b"\xd6\xff" + bytes(4)  # msgpack decodes this extension without calling `ext_hook`.
 _NOW = Instant(1_000_000, 1_700_000_000_000)
-_LIMITS = ClusterLimits()
+_LIMITS = RequestLimits()
 # msgpack fragments that are invalid, declare huge contents, or have boundary lengths.
 _EDGE_CASES = (
     b"\xc1",
@@ -145,7 +145,7 @@ def test_mutated_frames_are_handled_at_bounded_cost(count: int) -> None:
 
 def _large_payloads() -> Iterator[tuple[str, bytes]]:
     """The most expensive contents that fit into the largest frame."""
-    size = client_frame_bytes_max(_LIMITS) - 100
+    size = MAX_CLIENT_FRAME_BYTES - 100
     count = size.to_bytes(4)
     yield "empty maps", b"\xdd" + count + b"\x80" * size
     yield "empty arrays", b"\xdd" + count + b"\x90" * size

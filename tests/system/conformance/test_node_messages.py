@@ -19,7 +19,7 @@ from dkv.limits import (
     MAX_REQUEST_TTL_MS,
     MAX_TXN_DEPTH,
     MAX_TXN_LIST_LENGTH,
-    ClusterLimits,
+    RequestLimits,
 )
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.ops import OPERATIONS, operation
@@ -83,7 +83,7 @@ def test_argument_of_wrong_type_is_rejected(connection: RawConnection) -> None:
 
 
 def test_argument_limits_are_inclusive(connection: RawConnection) -> None:
-    limits = ClusterLimits()
+    limits = RequestLimits()
     longest = b"any".ljust(limits.key_bytes_max, b"k")
     largest = bytes(limits.value_bytes_max)
     expect_ok(connection.send(_put(longest)))

@@ -8,7 +8,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.limits import ClusterLimits
+from dkv.limits import RequestLimits
 from dkv.protocol.frames import Reply, RequestMessage, read_message, read_replies
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.txn import decode_txn, pack_txn
@@ -20,7 +20,7 @@ VECTORS = {vector["name"]: vector for vectors in load_vectors().values() for vec
 MESSAGES = [name for name in VECTORS if name.startswith("message: ")]
 REPLIES = [name for name in VECTORS if name.startswith("reply: ")]
 # `level` is the cluster version, which determines the available operations.
-VALIDATOR = Validator(ClusterLimits(), CURRENT_RELEASE.level)
+VALIDATOR = Validator(RequestLimits(), CURRENT_RELEASE.level)
 
 
 def load_vector(name: str) -> tuple[bytes, Any]:

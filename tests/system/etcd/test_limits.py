@@ -22,11 +22,11 @@ from dkv.limits import (
     ETCD_MAX_ABANDONED_BYTES,
     ETCD_MAX_HEADER_BYTES,
     ETCD_MAX_REPLY_BYTES,
-    ETCD_MAX_REQUEST_BYTES,
     ETCD_MAX_REQUEST_PARTS,
     ETCD_MAX_STREAMS,
     ETCD_MAX_USER_BYTES,
     MIB,
+    RequestLimits,
 )
 from dkv.security.issuing.provisioning import provision_cluster
 from tests.support.etcd import raw
@@ -82,13 +82,30 @@ def flood(connection: socket.socket, frames: bytes, times: int) -> bool:
 def test_oversized_request_is_rejected_without_buffering(node: Cluster) -> None:
     memory = MemoryMonitor(node.etcd.pid())
     with node.etcd.grpc() as etcd, node.etcd.json() as gateway:
-        for size in (ETCD_MAX_REQUEST_BYTES, 64 * MIB):
+        for size in (RequestLimits().request_bytes_max, 64 * MIB):
             with pytest.raises(EtcdError, match="larger than max") as raised:
                 etcd("KV.Put", key=b"k", value=bytes(size))
             assert raised.value.code == 8
         assert gateway("/v3/kv/put", b" " * (64 * MIB))[0] == 429
         assert gateway("/v3/kv/range", b'{"key": "aw=="}'.rjust(3 * MIB))[0] == 200
     assert memory.peak_growth_mib < 32
+
+
+def test_restart_raises_size_limits(tmp_path: Path) -> None:
+    value = bytes(5 * MIB)
+    puts = [{"request_put": {"key": b"%d" % number}} for number in range(200)]
+    with Cluster(tmp_path, 1, secure=False, etcd="http") as cluster:
+        cluster.serve()
+        cluster.stop()
+        cluster.start(value_bytes_max="6MiB", txn_ops_max="1024")
+        cluster.etcd.wait_healthy()
+        with cluster.etcd.grpc() as etcd, cluster.client() as kv:
+            kv.put("native", value)
+            etcd("KV.Put", key=b"etcd", value=value)
+            assert [len(item.value) for item in kv.list()] == [len(value)] * 2
+            assert etcd("KV.Txn", success=puts)["succeeded"]
+            with pytest.raises(EtcdError, match="too large"):
+                etcd("KV.Put", key=b"etcd", value=bytes(6 * MIB + 1))
 
 
 def test_remaining_data_of_rejected_request_keeps_connection_open(node: Cluster) -> None:

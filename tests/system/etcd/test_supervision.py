@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import ExitCode
-from dkv.limits import MIB
 from dkv.security.issuing.writing import replace_file
 from dkv.security.trust_file import load_trust
 from tests.support.processes.certificates import (
@@ -34,7 +33,7 @@ def is_running(pid: int) -> bool:
 
 
 def test_killed_child_is_restarted_logged_and_counted(tmp_path: Path) -> None:
-    options = ("--log-format=json", f"--value-bytes-max={MIB}")
+    options = ("--log-format=json",)
     with Cluster(tmp_path, 1, secure=False, metrics=True, etcd="http", options=options) as cluster:
         cluster.serve()
         # Only the child may load the HTTP, protobuf (`_upb`) and TLS libraries.
@@ -49,10 +48,7 @@ def test_killed_child_is_restarted_logged_and_counted(tmp_path: Path) -> None:
         assert cluster.stop() == {"n1": 0}
         lines = map(json.loads, cluster.read_log("n1").splitlines())
         port_lines = [line for line in lines if line["reason"] == "etcd"]
-        startup = [
-            ("info", f"serving the etcd API on {cluster.etcd.address()}"),
-            ("warning", "--value-bytes-max"),
-        ]
+        startup = [("info", f"serving the etcd API on {cluster.etcd.address()}")]
         expected = [("warning", "authentication"), *startup, ("warning", "signal 9"), *startup]
         for line, (level, subject) in zip(port_lines, expected, strict=True):
             assert line["level"] == level
@@ -77,7 +73,6 @@ def test_hung_child_does_not_outlive_its_node(
         kv.put("k", "v")
     assert fresh_node.stop() == {"n1": 0}
     assert not is_running(second_pid)
-    assert "--value-bytes-max" not in fresh_node.read_log("n1")
     assert "warning etcd" in fresh_node.read_log("n1").partition("stopping")[2]
 
 

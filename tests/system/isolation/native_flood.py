@@ -17,7 +17,7 @@ import zmq
 from dkv.limits import (
     KIB,
     SEQUENCE_WINDOW,
-    ClusterLimits,
+    StateLimits,
 )
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
@@ -103,9 +103,9 @@ def open_all_sessions(node: Cluster) -> list[int]:
     """Open as many sessions as a user may have, and return their ids."""
     sessions = []
     with ProtocolClient(node, "n1", ATTACKER) as client:
-        for _ in range(ClusterLimits().sessions_per_name_max):
+        for _ in range(StateLimits().sessions_per_name_max):
             client.send(operation("open_session"), ttl_ms=_TTL_MS)
-        for _ in range(ClusterLimits().sessions_per_name_max):
+        for _ in range(StateLimits().sessions_per_name_max):
             reply = client.receive()
             if not reply.errors:
                 session, _ttl_ms = reply.results[0]

@@ -27,7 +27,7 @@ from tests.support.processes.releases import (
 from tests.support.raw_client import RawClient
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
-OPTIONS = ("--log-keep-entries=32", "--state-hash-entries=16")
+OPTIONS = ("--log-keep-entries=32",)
 LEVEL_CAP = f"--feature-level-max={CURRENT_RELEASE.level}"
 TTL_S = 600
 

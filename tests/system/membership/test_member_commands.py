@@ -20,7 +20,6 @@ from tests.support.processes.cluster import Cluster, StartCluster
 from tests.support.waiting import wait_until
 
 # Larger than the default limit on a client frame.
-_LARGE_VALUE_BYTES = 6 * 2**20
 
 
 @pytest.mark.parametrize("secure", [True, pytest.param(False, marks=pytest.mark.nightly)])
@@ -199,30 +198,6 @@ def test_leadership_is_shown_and_transferred(cluster: Cluster) -> None:
     code, report, stderr = admin.run("leader", "transfer", transferee)
     assert (code, report["leader"]) == (Exit.DONE, transferee), stderr
     assert admin.run("leader", "show").json["leader"] == transferee
-
-
-@pytest.mark.nightly
-def test_joining_node_adopts_cluster_limits(
-    tmp_path: Path,
-) -> None:
-    raised_limits = {
-        "value_bytes_max": str(_LARGE_VALUE_BYTES),
-        "request_bytes_max": str(2 * _LARGE_VALUE_BYTES),
-    }
-    with Cluster(tmp_path) as cluster:
-        cluster.start(**raised_limits)
-        cluster.wait_serving()
-        code, _, stderr = AdminShell(cluster).run_and_start_node("n4", "member", "add", "n4")
-        assert code == Exit.DONE, stderr
-        with cluster.client("n4") as kv:
-            kv.put(b"big", bytes(_LARGE_VALUE_BYTES))
-            item = kv.get(b"big")
-        assert item is not None
-        assert item.value == bytes(_LARGE_VALUE_BYTES)
-        cluster.kill("n4")
-        cluster.start("n4", initial_cluster=None)
-        with cluster.client("n4") as kv:
-            kv.put(b"big", bytes(_LARGE_VALUE_BYTES))
 
 
 def test_member_set_works_as_used_by_helm_hooks(tmp_path: Path) -> None:

@@ -152,7 +152,7 @@ def test_invalid_membership_requests_return_specific_codes(shared_node: Cluster)
 def test_member_killed_right_after_joining_finds_its_peers(
     cluster: Cluster,
 ) -> None:
-    """The new member's options contain no peer address, because it uses `--join`.
+    """The new member restarts without any peer address in its options.
 
     Peer messages name the process that they are meant for, and a restarted node ignores those for
     its previous process. The node must therefore contact its peers first, to announce the restart.
@@ -160,15 +160,10 @@ def test_member_killed_right_after_joining_finds_its_peers(
     with cluster.client() as kv:
         kv.execute(ops.MemberAdd(name="n4", learner=False, peer_address="", client_address=""))
     cluster.prepare_join("n4")
-    join_options = {
-        "join": ",".join(cluster.endpoints(*cluster.processes)),
-        "initial_cluster": None,
-        "initial_cluster_state": None,
-    }
-    cluster.start("n4", **join_options)
+    cluster.start("n4")
     wait_until(lambda: cluster.log_messages("n4", "joining", "info"), "n4 joins", interval_s=0)
     cluster.kill("n4")
-    cluster.start("n4", **join_options)
+    cluster.start("n4", initial_cluster=None, advertise_nodes=None)
     cluster.wait_serving("n4")
 
 

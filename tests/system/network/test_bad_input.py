@@ -25,13 +25,12 @@ from zmq.utils import z85
 
 from dkv.client import Client
 from dkv.limits import (
+    MAX_CLIENT_FRAME_BYTES,
     MAX_OPERATIONS_PER_MESSAGE,
     MAX_REQUESTS_IN_FLIGHT,
     MIB,
-    ClusterLimits,
-    client_frame_bytes_max,
 )
-from dkv.messages.codec import max_peer_frame_bytes
+from dkv.messages.codec import MAX_PEER_FRAME_BYTES
 from dkv.messages.messages import AppendEntries
 from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage, pack_message, read_message
@@ -151,7 +150,7 @@ def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AttackHarness]
 # -- malformed frames -----------------------------------------------------------------------------
 @pytest.mark.parametrize("principal", ["admin", ""], ids=["admin", "unauthenticated"])
 def test_oversized_client_frame_closes_connection(harness: AttackHarness, principal: str) -> None:
-    oversized_frame = bytes(client_frame_bytes_max(ClusterLimits()) + 1)
+    oversized_frame = bytes(MAX_CLIENT_FRAME_BYTES + 1)
     with (
         harness.expect_no_harm(),
         ProtocolClient(harness.cluster, harness.target, principal) as client,
@@ -162,7 +161,7 @@ def test_oversized_client_frame_closes_connection(harness: AttackHarness, princi
 
 def test_oversized_peer_frame_closes_connection(harness: AttackHarness) -> None:
     with harness.expect_no_harm(), harness.impersonate_peer(harness.target) as peer:
-        peer.send_frames(bytes(max_peer_frame_bytes(ClusterLimits()) + 1))
+        peer.send_frames(bytes(MAX_PEER_FRAME_BYTES + 1))
         peer.wait_for_disconnect()
 
 

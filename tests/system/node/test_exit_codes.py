@@ -146,9 +146,9 @@ def test_uncreatable_data_directory_fails_startup(single_node: Cluster) -> None:
 
 
 def test_limits_that_contradict_each_other_are_refused(single_node: Cluster) -> None:
-    code, line = start_expecting_exit(single_node, request_bytes_max="1000")
+    code, line = start_expecting_exit(single_node, value_bytes_max="1000")
     assert code == ExitCode.MISCONFIGURED
-    assert "request-bytes-max" in line
+    assert "value-bytes-max" in line
 
 
 def test_options_can_come_from_the_environment_and_dotenv(

@@ -18,10 +18,10 @@ FOLLOWERS = ("n2", "n3")
     params=[True, pytest.param(False, marks=pytest.mark.nightly)], ids=["secure", "insecure"]
 )
 def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]:
-    """A cluster that n1 leads, and in which no timeout can change the leader."""
+    """A cluster that n1 leads, and in which no follower's election timeout expires."""
     with Cluster(tmp_path, secure=request.param) as cluster:
-        cluster.start(*FOLLOWERS, election_timeout_ms=HOUR_MS, step_down_timeout_ms=HOUR_MS)
-        cluster.start("n1", step_down_timeout_ms=HOUR_MS)
+        cluster.start(*FOLLOWERS, election_timeout_ms=HOUR_MS)
+        cluster.start("n1", election_timeout_ms="2000")  # It has 4 s to reconnect after a reset.
         cluster.wait_serving()
         yield cluster
 

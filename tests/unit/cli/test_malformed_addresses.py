@@ -16,7 +16,6 @@ MALFORMED_ADDRESS = "$HOST:2380"
         (dkv, ["--listen-peer-address", MALFORMED_ADDRESS]),
         (dkv, ["--initial-cluster", f"n1={MALFORMED_ADDRESS}"]),
         (dkv, ["--advertise-nodes", f"n1={MALFORMED_ADDRESS}"]),
-        (dkv, ["--join", MALFORMED_ADDRESS]),
         (dkv, ["--metrics-address", MALFORMED_ADDRESS]),
         (cli, ["--endpoint", MALFORMED_ADDRESS, "get", "k"]),
         (cli, ["member", "add", "n2", MALFORMED_ADDRESS]),
@@ -32,6 +31,6 @@ def test_error_points_at_invalid_character(program: click.Command, args: list[st
 
 
 def test_environment_variables_are_validated_like_options() -> None:
-    variables = {"DKV_INSECURE": "1", "DKV_JOIN": "10.0.0.1:3000,$HOST:3000"}
+    variables = {"DKV_INSECURE": "1", "DKV_METRICS_ADDRESS": "$HOST:3000"}
     result = CliRunner().invoke(dkv, env=variables)
-    assert "--join '$HOST:3000': invalid character '$'" in str(result.exception)
+    assert "--metrics-address '$HOST:3000': invalid character '$'" in str(result.exception)

@@ -51,7 +51,7 @@ def test_error_messages_escape_terminal_control_sequences(shell: Shell) -> None:
         ("dkvctl", ("conformance", "client", "--", escape_sequence)),
         ("dkv", ("--initial-cluster", escape_sequence)),
         ("dkv", ("inspect", escape_sequence)),
-        ("dkv", ("--insecure", "--env-file", "/dev/null", f"--join={escape_sequence}")),
+        ("dkv", ("--insecure", "--env-file", "/dev/null", f"--metrics-address={escape_sequence}")),
     ):
         result = shell.run(program, *args)
         assert result.returncode in (2, ExitCode.MISCONFIGURED)

@@ -22,7 +22,7 @@ from dkv.cluster.admin_requests import AdminRequest
 from dkv.cluster.identity import ClusterIdentity
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed, check_name, parse_members
-from dkv.limits import INT_MAX, KIB, ClusterLimits, Timing
+from dkv.limits import INT_MAX, KIB, RequestLimits, Timing
 from dkv.messages.address import Instant, PeerConnection
 from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.messages import (
@@ -89,7 +89,7 @@ def test_unreadable_frame_is_dropped(frame: bytes) -> None:
 
 def test_oversized_request_is_rejected() -> None:
     """For even larger frames, the socket closes the connection before the gateway sees them."""
-    limits = ClusterLimits()
+    limits = RequestLimits()
     assert send_invalid_op("put", b"k", bytes(limits.request_bytes_max)) == TOO_LARGE
 
 
@@ -133,7 +133,7 @@ def test_unknown_operation_is_rejected() -> None:
 # -- Peer messages ---------------------------------------------------------------------------------
 # The bootstrap settings, from which the cluster id is derived.
 SEED = ClusterSeed(b"", "token", ("n1", "n2", "n3"))
-IDENTITY = ClusterIdentity(SEED, ClusterLimits(), SEED.cluster_id(), bytes(8), "/data/n1")
+IDENTITY = ClusterIdentity(SEED, SEED.cluster_id(), bytes(8), "/data/n1")
 LEADER_ENVELOPE = Envelope(
     IDENTITY.cluster_id,
     IDENTITY.genesis_checksum,
@@ -427,7 +427,7 @@ def test_message_with_non_peer_tag_is_malformed() -> None:
 
 # -- Limits, names, logging and authorization ------------------------------------------------------
 def test_gateway_rejects_oversized_keys_and_values() -> None:
-    limits = ClusterLimits()
+    limits = RequestLimits()
     for key_size, value_size, expected_error in (
         (limits.key_bytes_max, limits.value_bytes_max, None),
         (limits.key_bytes_max + 1, 0, ("too_large", "no")),
@@ -469,7 +469,7 @@ def test_control_characters_from_peer_are_escaped(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     node = ConsensusHarness()
-    mismatch = ClusterMismatched((CONTROL_TEXT,), bytes(8), b"", ())
+    mismatch = ClusterMismatched((CONTROL_TEXT,), bytes(8), b"")
     outbox = node.receive(replace(LEADER_ENVELOPE, cluster_id=bytes(16)), mismatch)
     log_lines = [msg for _destination, msg in outbox if isinstance(msg, LogLine)]
     configure_logging("n1", "debug")

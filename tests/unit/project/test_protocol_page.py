@@ -8,7 +8,7 @@ import pytest
 
 from dkv import limits
 from dkv.conformance import rules
-from dkv.limits import INT_MAX, MIB, ClusterLimits
+from dkv.limits import INT_MAX, MIB, RequestLimits
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Argument, OperationKind, Role
 from tests.support.results import parse_result_type
@@ -72,17 +72,13 @@ def test_operation_arguments_and_result_are_documented(name: str) -> None:
 
 
 # -- limits and rules ----------------------------------------------------------------------------
-def test_documented_cluster_limits_match_defaults() -> None:
-    defaults = ClusterLimits()
+def test_documented_request_limits_match_defaults() -> None:
+    defaults = RequestLimits()
     expected_values = {
         "key_bytes_max": f"{defaults.key_bytes_max:,}",
         "value_bytes_max": f"{defaults.value_bytes_max / MIB} MiB",
         "request_bytes_max": f"{defaults.request_bytes_max // MIB} MiB",
-        "session_ttl_ms": f"{defaults.session_ttl_ms:,}",
-        "sessions_max`, `sessions_per_name_max": (
-            f"{defaults.sessions_max:,}, {defaults.sessions_per_name_max:,}"
-        ),
-        "state_hash_entries": f"{defaults.state_hash_entries:,}",
+        "txn_ops_max": f"{defaults.txn_ops_max}",
     }
     assert [
         name for name, value in expected_values.items() if f"| `{name}` | {value} | " not in PAGE
@@ -90,7 +86,9 @@ def test_documented_cluster_limits_match_defaults() -> None:
 
 
 def test_documented_fixed_limits_match_constants() -> None:
+    state = limits.StateLimits()
     phrases = (
+        f"{state.sessions_max:,} sessions, and {state.sessions_per_name_max:,} per",
         f"{limits.MAX_TXN_LIST_LENGTH} comparisons or operations in one array",
         f"{limits.MAX_TXN_PARTS:,} comparisons and {limits.MAX_TXN_PARTS:,} operations in total",
         f"{limits.MAX_TXN_DEPTH} levels",

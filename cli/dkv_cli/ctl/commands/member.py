@@ -235,23 +235,18 @@ def _print_next_step(member_list: MemberList, name: str, peer_address: str) -> N
         message = f"{name} is invited to join the cluster"
     else:
         message = f"{name} can now rejoin with an empty data directory"
-    join_addresses = [
-        other["client_address"]
-        for other in member_list["members"]
-        if other["client_address"] and other["name"] != name
-    ]
-    print_note(f"{message}. {format_start_instructions(name, join_addresses, peer_address)}")
+    print_note(f"{message}. {format_start_instructions(name, peer_address)}")
 
 
-def format_start_instructions(name: str, join_addresses: list[str], peer_address: str) -> str:
-    """Return instructions for starting a new node, given the other members' client addresses."""
+def format_start_instructions(name: str, peer_address: str) -> str:
+    """Return instructions for starting a new node."""
     host = parse_address(peer_address).host if peer_address else "HOST"
     return (
         "If the node is already running, it joins automatically. Otherwise, start it with an empty "
         f"data directory, the same options as the other members, and --name {name}.\n"
         f"  If those options do not include the new node's address, add --host {host}\n"
-        "  If none of the nodes in --initial-cluster is still a member, add "
-        f"--join {','.join(join_addresses) or 'HOST:PORT'}"
+        "  If none of the nodes in --initial-cluster is still a member, list the current "
+        "members there instead"
     )
 
 

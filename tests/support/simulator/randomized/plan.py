@@ -16,7 +16,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, NamedTuple
 
-from dkv.limits import READ_CACHE_BYTES, RETENTION, ClusterLimits, LogRetention
+from dkv.limits import READ_CACHE_BYTES, RETENTION, LogRetention, StateLimits
 from dkv.messages.messages import CHUNK_BYTES
 from tests.support.simulator.randomized.faults import CORRUPTION_KINDS, LEADER
 
@@ -47,7 +47,7 @@ class Plan(NamedTuple):
     size: int
     clients: int
     queues: bool  # Whether frames for an unreachable node are queued instead of dropped.
-    limits: ClusterLimits
+    limits: StateLimits
     sync_us: tuple[int, int]  # The minimum and maximum duration of an fsync.
     steps: tuple[Step, ...]
     compacts: bool  # Whether clients request compactions.
@@ -64,7 +64,7 @@ def generate_plan(seed: int, seconds: int = SECONDS) -> Plan:
     rng = Random(f"plan {seed}")
     churn_rng = Random(f"churning {seed}")
     size = rng.choice(CLUSTER_SIZES)
-    limits = ClusterLimits(
+    limits = StateLimits(
         state_hash_entries=rng.choice((16, 64, 1_024)),
         session_ttl_ms=rng.choice((10_000, 60_000, 600_000)),
         sessions_per_name_max=Random(f"crowd {seed}").choice((1_000, 1_000, 1, 2)),

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from dkv.kv.steps import STEP_SIZES, StepSizes
-from dkv.limits import RETENTION, ClusterLimits, LogRetention, Timing
+from dkv.limits import RETENTION, LogRetention, StateLimits, Timing
 from dkv.messages import messages
 from dkv.messages.address import Local
 from dkv.messages.codec import decode_frame, encode_frame
@@ -118,7 +118,7 @@ class ScriptCluster:
         seed: int,
         *,
         timing: Timing | None = None,
-        limits: ClusterLimits | None = None,
+        limits: StateLimits | None = None,
         retention: LogRetention = RETENTION,
         sizes: StepSizes = STEP_SIZES,
         append_bytes: int = MAX_APPEND_BYTES,

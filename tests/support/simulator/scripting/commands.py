@@ -19,8 +19,8 @@ from dkv.limits import (
     MS,
     RETENTION,
     SECOND,
-    ClusterLimits,
     LogRetention,
+    StateLimits,
     Timing,
 )
 from dkv.messages.messages import MAX_APPEND_BYTES
@@ -88,7 +88,7 @@ class Interpreter:
             setting.split("=") if "=" in setting else (setting, "") for setting in settings
         )
         timing = Timing()
-        limits = ClusterLimits()
+        limits = StateLimits()
         # With this option, a leader that has lost its quorum does not step down.
         if "no_step_down" in options:
             timing = timing._replace(step_down_us=3_600 * SECOND)

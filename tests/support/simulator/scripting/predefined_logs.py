@@ -46,7 +46,7 @@ def _build_disk(
     # A node's `plan` is the configuration with which it starts.
     plan = world.nodes[name].plan
     # `plan.seed` is not a random seed: it holds the bootstrap settings that define the cluster id.
-    genesis_entry = genesis(plan.seed, plan.settings.limits)
+    genesis_entry = genesis(plan.seed)
     entries = [genesis_entry]
     for index, entry_term in enumerate(terms, 2):
         kind, payload = _build_payload(index, entry_term, disk_ids)

@@ -6,7 +6,7 @@
 import pytest
 
 from dkv.counters import Counters
-from dkv.limits import ClusterLimits
+from dkv.limits import RequestLimits
 from dkv.messages.address import Instant
 from dkv.messages.messages import FromClient
 from dkv.protocol.frames import pack_message
@@ -24,7 +24,7 @@ CERTIFICATE = Certificate(
 @pytest.mark.parametrize("offset_ms", [-1_000, -1, 0, 1, 500, 999, 1_000, 1_001, 2_000])
 def test_connection_is_authorized_exactly_while_certificate_is_valid(offset_ms: int) -> None:
     principal = Principal(CERTIFICATE.name, Role.WRITER, CERTIFICATE.not_after)
-    admission = Admission(ClusterLimits(), lambda _text, _user, _wall_s: principal, Counters())
+    admission = Admission(RequestLimits(), lambda _text, _user, _wall_s: principal, Counters())
 
     def is_admitted(op: RawOp, wall_ms: int) -> bool:
         msg = FromClient(b"c1", "key", pack_message(1, (op,)))

@@ -150,7 +150,6 @@ def test_only_nodes_and_admins_can_fetch_join_information(role: str, is_allowed:
     result = response.outcome.result
     # These are the CA's public key and the names of the initial members.
     assert (result["authority"], result["names"]) == (b"authority", ("n1", "n2", "n3"))
-    assert result["limits"] == harness.limits.to_dict()
     assert result["members"] == (
         {"name": "n1", "peer_address": "h:1", "client_address": "h:2", "key": b"K1"},
     )

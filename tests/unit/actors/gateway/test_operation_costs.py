@@ -7,7 +7,7 @@ would therefore make every turn long, and delay all other users.
 
 import pytest
 
-from dkv.limits import ClusterLimits
+from dkv.limits import RequestLimits
 from dkv.messages.address import Instant
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import RawOp
@@ -47,7 +47,7 @@ def measure_flood(user: str, ops: tuple[RawOp, ...], turns: int) -> float:
 
 def test_every_operation_has_a_valid_example() -> None:
     """An invalid operation would be rejected before it costs anything."""
-    validator = Validator(ClusterLimits(), CURRENT_RELEASE.level)
+    validator = Validator(RequestLimits(), CURRENT_RELEASE.level)
     for name, kind in OPERATIONS.items():
         assert validator.check(build_operation(name, b"app/")) is kind
 

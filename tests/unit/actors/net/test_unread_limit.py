@@ -21,9 +21,8 @@ from dkv.limits import (
     MIB,
     MS,
     SECOND,
-    ClusterLimits,
 )
-from dkv.messages.codec import max_peer_frame_bytes
+from dkv.messages.codec import MAX_PEER_FRAME_BYTES
 from dkv.messages.entries import WINDOW_BYTES
 from dkv_actors.gateway.principal import KeyHolder
 from dkv_actors.net.connections import Connections
@@ -71,7 +70,7 @@ def test_connection_over_unread_limit_is_closed() -> None:
 
 
 def test_connections_within_flow_control_window_stay_open() -> None:
-    largest = max_peer_frame_bytes(ClusterLimits(request_bytes_max=24 * MIB))
+    largest = MAX_PEER_FRAME_BYTES
     listener = FakeListener("app", "app", "anonymous")
     listener.received = [WINDOW_BYTES + largest, largest, CLIENT_WINDOW_BYTES + MIB]
     assert listener.check() == []

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from dkv.ids import ClusterSeed
-from dkv.limits import MAX_ARCHIVED_DIRECTORIES, ClusterLimits
+from dkv.limits import MAX_ARCHIVED_DIRECTORIES
 from dkv.messages.entries import genesis
 from dkv_actors.storage import archive
 from dkv_actors.storage.data_dir import list_node_files
@@ -27,7 +27,7 @@ FILES = ["log.db", "state.db", "watermark"]
 
 def create_node_files(directory: Path, disk_id: int, entries: int = 2) -> None:
     # The first log entry holds the cluster's bootstrap settings (the seed) and limits.
-    first_entry = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
+    first_entry = genesis(ClusterSeed(b"", "", ("n1",)))
     hard_state = HardState(
         DIRECTORY_FORMAT, "n1", disk_id, False, first_entry.payload, first_entry.checksum
     )

@@ -24,7 +24,6 @@ from dkv.kv.keys import Keys
 from dkv.kv.steps import run_to_completion
 from dkv.kv.store import Meta
 from dkv.kv.version import Version, id_at
-from dkv.limits import ClusterLimits
 from dkv.messages.entries import Entry, EntryKind, create_entry, genesis, is_intact
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
@@ -32,7 +31,7 @@ from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.state_db import SqliteStateStore
 
 # The first log entry holds the cluster's bootstrap settings (the seed) and limits.
-GENESIS = genesis(ClusterSeed(b"", "dkv", ("n1",)), ClusterLimits())
+GENESIS = genesis(ClusterSeed(b"", "dkv", ("n1",)))
 
 
 def make_log(directory: Path) -> Path:

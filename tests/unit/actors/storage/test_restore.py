@@ -20,14 +20,13 @@ from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.kv.state import State
 from dkv.kv.steps import run_to_completion
 from dkv.kv.version import Version
-from dkv.limits import MAX_REVISION
+from dkv.limits import MAX_REVISION, StateLimits
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.restore import base_position, restore
 from tests.support.sample_backup import (
     BACKUP,
-    LIMITS,
     SEED,
     build_replica,
     open_backup,
@@ -51,7 +50,7 @@ def test_restored_directory_passes_start_checks_and_has_all_data(tmp_path: Path)
     state_store = data_directory.state_store(hard_state.disk_id)
     recovered = start_checks.verify(log_store, watermark_store, state_store.meta())
     # `seed.backup` identifies the backup, and `start` is the state with which Raft is initialized.
-    assert (recovered.seed._replace(backup=b""), recovered.limits) == (SEED, LIMITS)
+    assert recovered.seed._replace(backup=b"") == SEED
     assert recovered.seed.backup.startswith(summarize_sample().digest)
     assert recovered.last == recovered.start.base == base_position(SEED, summarize_sample())
     assert (recovered.start.name, recovered.start.voted_for, recovered.start.joining) == (
@@ -62,7 +61,7 @@ def test_restored_directory_passes_start_checks_and_has_all_data(tmp_path: Path)
     # The new cluster has yet to bootstrap, so it knows its members' names but not their disk ids.
     assert not recovered.start.config_history[-1].has_initial_config
     assert recovered.start.config_history[-1].names == ("n1", "n2")
-    state = State(state_store, LIMITS)
+    state = State(state_store, StateLimits())
     run_to_completion(check_store(state_store, state.keys))
     assert dict(state.key_index.items()) == dict(replica.state.key_index.items())
     assert state.applied_index == replica.state.applied_index

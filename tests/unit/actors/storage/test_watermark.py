@@ -14,7 +14,6 @@ from dkv.counters import Counters
 from dkv.errors import ExitCode, FatalError
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
-from dkv.limits import ClusterLimits
 from dkv.messages.address import Instant
 from dkv.messages.entries import entry_position, genesis
 from dkv.messages.messages import DeclareDataLost
@@ -181,7 +180,7 @@ def test_a_power_cut_during_a_write_leaves_the_older_slot() -> None:
 
 
 # The first log entry holds the cluster's bootstrap settings (the seed) and limits.
-GENESIS = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
+GENESIS = genesis(ClusterSeed(b"", "", ("n1",)))
 # 7 is the id of this node's data directory. Votes and the state's metadata (`Meta`) use that id.
 HARD_STATE = HardState(
     DIRECTORY_FORMAT, "n1", 7, False, GENESIS.payload, GENESIS.checksum, term=5, voted_for=7

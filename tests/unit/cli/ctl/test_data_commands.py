@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dkv.client import ConditionFailed
-from dkv.limits import DEFAULT_LIST_LIMIT, ClusterLimits
+from dkv.limits import DEFAULT_LIST_LIMIT, MAX_KEY_BYTES
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
@@ -261,7 +261,7 @@ def test_only_put_detaches_a_key_from_its_lease_and_warns(ctl: Ctl, tmp_path: Pa
 
 
 def test_key_of_maximum_length_is_copied(ctl: Ctl) -> None:
-    ctl.kv.put("a/".ljust(ClusterLimits().key_bytes_max, "k"), "")
+    ctl.kv.put("a/".ljust(MAX_KEY_BYTES, "k"), "")
     assert ctl.kv.copy("a/", "b/") == 1
 
 

@@ -35,7 +35,7 @@ def certificate_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 def parse_options(args: str) -> tuple[ChildSpec | None, Settings]:
     context = dkv.make_context("dkv", args.split(), auto_envvar_prefix="DKV")
-    settings = build_settings(context.params, explicit_options(context))
+    settings = build_settings(context.params)
     return build_etcd_spec(context.params, explicit_options(context), settings), settings
 
 

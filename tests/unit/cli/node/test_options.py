@@ -9,45 +9,38 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import Misconfigured
-from dkv.ids import Address
+from dkv.limits import SECOND
 from dkv_actors.settings import Settings, check_settings
 from dkv_cli.node.main import dkv
-from dkv_cli.node.settings import build_settings, explicit_options
-
-MEMBERS = "n1=10.0.0.1:2380,n2=10.0.0.2:2380"
+from dkv_cli.node.settings import build_settings
 
 
 def parse_settings(monkeypatch: pytest.MonkeyPatch, *args: str, **variables: str) -> Settings:
     for name, value in variables.items():
         monkeypatch.setenv(f"DKV_{name.upper()}", value)
     context = dkv.make_context("dkv", ["--insecure", *args], auto_envvar_prefix="DKV")
-    settings = build_settings(context.params, explicit_options(context))
+    settings = build_settings(context.params)
     check_settings(settings)
     return settings
 
 
-def test_join_option_overrides_addresses_from_environment(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    settings = parse_settings(
-        monkeypatch, "--join=10.1.0.2:3000", initial_cluster=MEMBERS, advertise_nodes=MEMBERS
-    )
-    # The node keeps only its own address, and learns the others from the cluster.
-    assert settings.members == {"n1": Address("10.0.0.1", 2380)}
-    assert settings.contacts == (Address("10.1.0.2", 3000),)
+def test_election_timeout_alone_sets_step_down_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    timing = parse_settings(monkeypatch, "--election-timeout-ms=5000").raft.timing
+    assert timing.step_down_us == 10 * SECOND
 
 
-@pytest.mark.parametrize("source", ["command line", "variable"])
-def test_addresses_from_same_source_as_join_are_kept(
-    monkeypatch: pytest.MonkeyPatch, source: str
-) -> None:
-    if source == "command line":
-        settings = parse_settings(
-            monkeypatch, f"--initial-cluster={MEMBERS}", "--join=10.1.0.2:3000"
-        )
-    else:
-        settings = parse_settings(monkeypatch, initial_cluster=MEMBERS, join="10.1.0.2:3000")
-    assert set(settings.members) == {"n1", "n2"}
+@pytest.mark.parametrize(
+    "option",
+    [
+        "--value-bytes-max=255KiB",
+        "--value-bytes-max=17MiB",
+        "--txn-ops-max=127",
+        "--txn-ops-max=4097",
+    ],
+)
+def test_limit_out_of_range_is_rejected(monkeypatch: pytest.MonkeyPatch, option: str) -> None:
+    with pytest.raises(Misconfigured, match=option.partition("=")[0]):
+        parse_settings(monkeypatch, option)
 
 
 @pytest.mark.parametrize(
@@ -94,7 +87,7 @@ def test_file_option_overrides_certs_directory() -> None:
     context = dkv.make_context("dkv", ["--name=a", "--certs=c", "--peer-key-file=k"])
     # The certificate, key and trust (CA) file for the peer port, then those for the client port.
     files = ("c/a.cert", "k", "c/trust", "c/server.cert", "c/server.key", "c/trust")
-    assert build_settings(context.params, set()).files == tuple(map(Path, files))
+    assert build_settings(context.params).files == tuple(map(Path, files))
 
 
 def test_options_do_not_clash_with_kubernetes_variables() -> None:
@@ -112,7 +105,6 @@ def test_options_do_not_clash_with_kubernetes_variables() -> None:
         ("--initial-cluster=n1=a --initial-cluster-state=existing", False),
         ("--initial-cluster=n1,n2", False),
         ("--initial-cluster=n2", False),
-        ("--join=a:1", False),
     ],
 )
 def test_options_determine_single_node_bootstrap(

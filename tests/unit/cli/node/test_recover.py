@@ -22,7 +22,7 @@ from dkv.ids import ClusterSeed
 from dkv.kv.apply import Applier
 from dkv.kv.revision_gaps import Gap
 from dkv.kv.state import State
-from dkv.limits import ClusterLimits
+from dkv.limits import StateLimits
 from dkv.messages.entries import (
     TRUSTED_CALLER,
     Entry,
@@ -47,7 +47,7 @@ from dkv_cli.node.recover import describe_loss, recover
 from dkv_cli.node.restore import restore
 from tests.support.sample_backup import open_backup
 
-LIMITS = ClusterLimits()
+LIMITS = StateLimits()
 SEED = ClusterSeed(b"", "token", ("n1", "n2", "n3"))
 
 
@@ -73,7 +73,7 @@ class Log(NamedTuple):
     admin_ops: tuple[RawOp, ...] = ()
 
     def entries(self) -> list[Entry]:
-        entries = [genesis(SEED._replace(token=self.token), LIMITS)]
+        entries = [genesis(SEED._replace(token=self.token))]
         for number, term in enumerate(self.terms, 2):
             op = ("put", b"k%d" % number, b"%d" % term) if term else ("delete", b"k2")
             payload = pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, (op,)),))
@@ -383,7 +383,7 @@ def test_joining_node_without_data_cannot_be_recovered(tmp_path: Path) -> None:
     log_store = data_directory.log_store()
     watermark_store = data_directory.watermark_store()
     state_store = data_directory.state_store(7)
-    genesis_entry = genesis(SEED, LIMITS)
+    genesis_entry = genesis(SEED)
     watermark_store.write(start_checks.EMPTY_WATERMARK)
     log_store.create(
         HardState(DIRECTORY_FORMAT, "n4", 7, True, genesis_entry.payload, genesis_entry.checksum),

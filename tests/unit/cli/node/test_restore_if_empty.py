@@ -23,7 +23,6 @@ from dkv_cli.node.restore import restore
 from tests.support.processes.cluster import make_certificates
 from tests.support.replica import Replica
 from tests.support.sample_backup import (
-    LIMITS,
     back_up,
     read_disk_id,
     read_genesis_entry,
@@ -33,7 +32,7 @@ from tests.support.sample_backup import (
 
 
 def build_backup(value: bytes) -> bytes:
-    replica = Replica(LIMITS)
+    replica = Replica()
     replica.put(b"k", value)
     return back_up(replica)
 
@@ -66,8 +65,7 @@ def run_restore(
 
 def read_seed(directory: Path) -> ClusterSeed:
     """Return the bootstrap settings in the first log entry, which determine the cluster id."""
-    seed, _limits = read_genesis(read_genesis_entry(directory))
-    return seed
+    return read_genesis(read_genesis_entry(directory))
 
 
 def test_cluster_id_depends_on_backup_and_deadline(tmp_path: Path) -> None:

@@ -137,7 +137,7 @@ def test_tenth_member_is_rejected() -> None:
 # Start instructions
 
 
-def test_start_instructions_include_name_host_and_join_addresses() -> None:
-    message = format_start_instructions("n4", ["a:1", "b:2"], "h:5")
-    for option in ("--name n4", "--host h\n", "--join a:1,b:2"):
+def test_start_instructions_include_name_and_host() -> None:
+    message = format_start_instructions("n4", "h:5")
+    for option in ("--name n4", "--host h\n", "--initial-cluster"):
         assert option in message

@@ -26,7 +26,6 @@ from dkv.backup.file_format import (
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.reads.backup import backup_metadata
 from dkv.kv.version import Version
-from dkv.limits import ClusterLimits
 from dkv.packing import pack, unpack
 from tests.support.replica import Replica
 
@@ -240,9 +239,7 @@ def test_versions_beyond_header_revision_are_rejected() -> None:
         verify(forge_backup(lambda v: v, {"revision": 6}))
 
 
-@pytest.mark.parametrize(
-    "header", [{"index": "x"}, {"cluster": 7}, {"limits": ClusterLimits(), "term": None}]
-)
+@pytest.mark.parametrize("header", [{"index": "x"}, {"cluster": 7}, {"term": None}])
 def test_malformed_header_is_rejected(header: dict[str, object]) -> None:
     with pytest.raises(BackupError, match="cannot parse the backup header"):
         verify(forge_backup(lambda v: v, header))

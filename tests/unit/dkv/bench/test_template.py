@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dkv.bench.template import build_template, format_key
-from dkv.limits import INT_MAX, ClusterLimits
+from dkv.limits import INT_MAX, RequestLimits
 from dkv.protocol.frames import RequestMessage, read_message
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
@@ -26,7 +26,7 @@ def decode_message(frame: bytes) -> tuple[Any, ...]:
     assert isinstance(message, RequestMessage)
     assert message_id == message.id
     for op in message.ops:
-        Validator(ClusterLimits(), CURRENT_RELEASE.level).check(op)
+        Validator(RequestLimits(), CURRENT_RELEASE.level).check(op)
     return (
         message.session,
         message.first_sequence,

@@ -19,7 +19,6 @@ from dkv.cluster.identity import ClusterIdentity
 from dkv.cluster.key_rotation import no_serial
 from dkv.cluster.peer_filter import PeerFilter
 from dkv.ids import ClusterSeed
-from dkv.limits import ClusterLimits
 from dkv.messages.address import Instant, Peer
 from dkv.messages.codec import encode_frame
 from dkv.messages.messages import (
@@ -46,7 +45,7 @@ def create_filter(harness: RaftHarness) -> PeerFilter:
     return PeerFilter(
         harness.raft,
         address_book,
-        ClusterIdentity(SEED, ClusterLimits(), CLUSTER_ID, GENESIS_CHECKSUM, "/data/n1"),
+        ClusterIdentity(SEED, CLUSTER_ID, GENESIS_CHECKSUM, "/data/n1"),
     )
 
 

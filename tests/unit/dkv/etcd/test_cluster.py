@@ -5,7 +5,6 @@
 
 import pytest
 
-from dkv.etcd.node_view import _warn_about_low_limits
 from dkv.etcd.services.cluster import client_urls
 from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
@@ -52,8 +51,3 @@ def test_advertised_url_overrides_client_address() -> None:
     settings = PortSettings("n1", "", Address("", 9), advertised=advertised)
     urls = client_urls(settings, members, "https", "")
     assert urls == {"n1": "http://elsewhere:7", "n2": "https://n2.outside:9", "n3": ""}
-
-
-def test_low_cluster_limits_cause_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    _warn_about_low_limits({"value_bytes_max": 1000, "request_bytes_max": 5000})
-    assert "this cluster limits values to 1000 bytes and requests to 5000 bytes" in caplog.text

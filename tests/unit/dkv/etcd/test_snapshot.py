@@ -19,7 +19,7 @@ from dkv.etcd.snapshot.writer import SnapshotWriter
 from dkv.kv.access import UNRESTRICTED, Grant, Revocation, unpack_access
 from dkv.kv.reads.backup import BackupLease
 from dkv.kv.version import Version, id_at
-from dkv.limits import MAX_LEASE_ID, MAX_SUB_REVISIONS, MIB, ClusterLimits
+from dkv.limits import MAX_LEASE_ID, MAX_SUB_REVISIONS, MIB
 from dkv_actors.storage.restore_file import restore_verified
 from dkv_actors.storage.restore_source import Reporter, RestoreSource, open_verified
 from tests.support.sample_backup import SEED
@@ -49,7 +49,6 @@ HEADER = BackupHeader(
     row_sum=sum(version.id for version in VERSIONS),
     state_hash=0,
     sessions=0,
-    limits=ClusterLimits(key_bytes_max=100),
     wall=5,
     leases=(BackupLease(9, 2_500, "anna"),),
     access=ACCESS.pack(),
@@ -126,10 +125,10 @@ def test_what_is_changed_is_named() -> None:
     writer.bucket(layout.LEASES).add(lease.ID.to_bytes(8, signed=True), lease.SerializeToString())
     writer.bucket(b"future")
     summary = verify(finish(writer))
-    topics = ("future", "revision 3 is missing", "limits are raised", "lease -5")
+    topics = ("future", "revision 3 is missing", "lease -5")
     assert all(topic in text for topic, text in zip(topics, summary.warnings, strict=True))
     assert summary.header.leases == (BackupLease(MAX_LEASE_ID, 60_000, ""),)
-    assert summary.header.limits.value_bytes_max == 2 * MIB
+    assert summary.largest_value_bytes == 2 * MIB
     assert not summary.orphans
 
 

@@ -15,7 +15,7 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from dkv.errors import CODE_BY_NAME
-from dkv.limits import INT_MAX, ClusterLimits
+from dkv.limits import INT_MAX, RequestLimits, StateLimits
 from dkv.messages.codec import DecodeError, decode_frame, encode_frame
 from dkv.messages.entries import CHECKSUM_BYTES, EntryKind, pack_batch
 from dkv.messages.messages import AppendEntries, Envelope, Propose, ReplicatedEntry
@@ -31,7 +31,7 @@ from tests.support.gateway_harness import GatewayHarness
 from tests.support.replica import create_bootstrapped_replica, unpack_op_responses
 from tests.unit.dkv.fuzz.reads import execute_read
 
-LIMITS = ClusterLimits(key_bytes_max=8, value_bytes_max=16, request_bytes_max=2_000)
+LIMITS = RequestLimits(key_bytes_max=8, value_bytes_max=16)
 VALIDATOR = Validator(LIMITS, CURRENT_RELEASE.level)
 
 NUMBERS = st.sampled_from((-(2**63), -1, 0, 1, 2, 255, 1_024, INT_MAX, 2**63, 2**64 - 1))
@@ -141,7 +141,7 @@ def send_and_check(gateway: GatewayHarness, frame: bytes, user: str) -> None:
 def test_any_client_frame_is_handled_and_accepted_writes_apply(frame: bytes) -> None:
     gateway = GatewayHarness(limits=LIMITS)
     send_and_check(gateway, frame, "insecure")
-    replica = create_bootstrapped_replica(LIMITS)
+    replica = create_bootstrapped_replica(StateLimits(requests=LIMITS))
     for msg in gateway.actor_messages:
         if isinstance(msg, Propose):
             outcome = replica.apply_entry(EntryKind.COMMANDS, pack_batch("n1", 1, 1, msg.requests))
@@ -178,8 +178,8 @@ def test_validated_operation_has_well_typed_arguments(elements: list[Any]) -> No
 def test_replicas_respond_identically_to_any_logged_operations(
     elements: list[Any],
 ) -> None:
-    first = create_bootstrapped_replica(LIMITS)
-    second = create_bootstrapped_replica(LIMITS)
+    first = create_bootstrapped_replica(StateLimits(requests=LIMITS))
+    second = create_bootstrapped_replica(StateLimits(requests=LIMITS))
     ops = _round_trip(elements)
     assert first.request(*ops) == second.request(*ops)
     assert first.state.meta() == second.state.meta()
@@ -196,7 +196,7 @@ def test_any_valid_read_gets_response(elements: list[Any]) -> None:
         return
     if kind.route != "read":
         return
-    replica = create_bootstrapped_replica(LIMITS)
+    replica = create_bootstrapped_replica(StateLimits(requests=LIMITS))
     replica.put(b"k", b"v")
     assert unpack_op_responses(execute_read(replica, op))[0].revision in (0, 1)
 

@@ -13,8 +13,15 @@ from dkv.errors import Code
 from dkv.kv.reads.txn import FILL
 from dkv.kv.response import unpack_response
 from dkv.kv.sessions import CachedResponse
-from dkv.limits import INT_MAX, MAX_TXN_LIST_LENGTH, SEQUENCE_WINDOW, ClusterLimits
-from dkv.messages.codec import max_peer_frame_bytes
+from dkv.limits import (
+    INT_MAX,
+    MAX_TXN_LIST_LENGTH,
+    MAX_VALUE_BYTES,
+    SEQUENCE_WINDOW,
+    RequestLimits,
+    StateLimits,
+)
+from dkv.messages.codec import MAX_PEER_FRAME_BYTES
 from dkv.messages.entries import (
     EntryKind,
     compute_digest,
@@ -55,7 +62,7 @@ class Fuzzer(RandomOperations):
 
     def __init__(self, seed: int) -> None:
         super().__init__(Random(seed), lambda: self.reference.state.revision)
-        limits = ClusterLimits(key_bytes_max=22, value_bytes_max=19)
+        limits = StateLimits(requests=RequestLimits(key_bytes_max=22, value_bytes_max=19))
         self.reference = create_bootstrapped_replica(limits)
         self.subject = create_bootstrapped_replica(limits)
         # The response to the last successful write.
@@ -163,5 +170,5 @@ def test_largest_session_fits_in_snapshot_chunk() -> None:
     # A session caches the responses of up to SEQUENCE_WINDOW writes, to deduplicate retries.
     for sequence in range(INT_MAX - SEQUENCE_WINDOW, INT_MAX):
         session.add(CachedResponse(sequence, count=1, digest=compute_digest(b""), packed=response))
-    max_version_bytes = CHUNK_BYTES + replica.limits.value_bytes_max
-    assert max_version_bytes + len(session.pack()) < max_peer_frame_bytes(replica.limits)
+    max_version_bytes = CHUNK_BYTES + MAX_VALUE_BYTES
+    assert max_version_bytes + len(session.pack()) < MAX_PEER_FRAME_BYTES

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.kv.apply import Applier
-from dkv.limits import ClusterLimits
+from dkv.limits import RequestLimits, StateLimits
 from dkv.messages.entries import Entry, EntryKind, pack_state_hash
 from dkv.protocol.schema import RawOp
 from tests.support.outcome import GetResult
@@ -111,8 +111,8 @@ def test_invalid_operation_does_not_affect_rest_of_request(op: RawOp, code: Code
     assert replica.state.revision == 2
 
 
-def test_clusters_limits_are_checked_again_when_applying() -> None:
-    replica = Replica(ClusterLimits(key_bytes_max=2, value_bytes_max=3))
+def test_fixed_ceilings_are_checked_when_applying() -> None:
+    replica = Replica(StateLimits(requests=RequestLimits(key_bytes_max=2, value_bytes_max=3)))
     assert replica.put(b"kk", b"vvv").code is Code.OK
     assert replica.put(b"kkk", b"").code is Code.TOO_LARGE
     assert replica.put(b"k", b"vvvv").code is Code.TOO_LARGE
@@ -191,7 +191,7 @@ def test_state_hash_depends_on_key_and_value() -> None:
 
 def test_replica_that_diverges_from_majority_stops_permanently() -> None:
     """A STATE_HASH entry carries the hash that a majority reported for a log index."""
-    replica = Replica(ClusterLimits(state_hash_entries=3))
+    replica = Replica(StateLimits(state_hash_entries=3))
     # Hashes are compared at the first entry of a term, and here at every third index.
     replica.put(b"a", b"0")
     replica.put(b"a", b"1")

@@ -20,7 +20,7 @@ from dkv.kv.results import ListResult
 from dkv.kv.state import State
 from dkv.kv.store import Store
 from dkv.kv.version import Version, id_at, version_bytes
-from dkv.limits import INT_MAX, KIB, ClusterLimits
+from dkv.limits import INT_MAX, KIB, StateLimits
 from dkv_actors.storage.state_db import SqliteStateStore
 from tests.support.replica import Replica
 
@@ -32,7 +32,7 @@ class SqliteReplica(Replica):
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
-        self.state = State(SqliteStateStore(directory / "state.db", 1), ClusterLimits())
+        self.state = State(SqliteStateStore(directory / "state.db", 1), StateLimits())
 
 
 def fill(replica: Replica, start: int, stop: int, size: int = 40) -> None:

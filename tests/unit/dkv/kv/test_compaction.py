@@ -13,7 +13,7 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.compaction import compact
 from dkv.kv.state import State
-from dkv.limits import ClusterLimits
+from dkv.limits import StateLimits
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from dkv_actors.storage.state_db import SqliteStateStore
@@ -179,7 +179,7 @@ def test_compaction_is_done_in_small_steps() -> None:
 @pytest.mark.ci
 def test_sqlite_reuses_deleted_space_and_returns_it_when_idle(tmp_path: Path) -> None:
     store = SqliteStateStore(tmp_path / "state.db", 7)
-    state = State(store, ClusterLimits())
+    state = State(store, StateLimits())
     replica = create_bootstrapped_replica()
     replica.state = state
 

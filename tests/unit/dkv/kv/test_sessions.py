@@ -21,13 +21,13 @@ from dkv.limits import (
     MAX_SESSION_BYTES_PER_PRINCIPAL,
     SEQUENCE_WINDOW,
     SESSION_IDLE_MS,
-    ClusterLimits,
+    StateLimits,
 )
 from dkv.messages.entries import Caller, EntryKind, create_entry, pack_bootstrapped
 from dkv.release import CURRENT_RELEASE
 from tests.support.replica import OpResponse, Replica, write_as
 
-LIMITS = ClusterLimits()
+LIMITS = StateLimits()
 
 
 def put_in_session(
@@ -199,7 +199,7 @@ def test_sessions_are_limited_to_1000_per_principal_and_10000_in_total() -> None
 
 
 def test_principal_at_limit_evicts_its_longest_idle_session() -> None:
-    replica = Replica(ClusterLimits(sessions_per_name_max=3))
+    replica = Replica(StateLimits(sessions_per_name_max=3))
     first, second, third = (replica.session("anna") for _ in range(3))
     other = replica.session("bert")
     replica.cluster_time_ms += SESSION_IDLE_MS - 1
@@ -217,7 +217,7 @@ def test_principal_at_limit_evicts_its_longest_idle_session() -> None:
 def test_global_limit_evicts_from_principal_with_most_sessions() -> None:
     """A flood from one principal does not evict others' sessions, however long they are idle."""
     sessions = Sessions(
-        ClusterLimits(sessions_max=6, sessions_per_name_max=6), Records({}), last_id=0
+        StateLimits(sessions_max=6, sessions_per_name_max=6), Records({}), last_id=0
     )
     quiet_session = sessions.open("quiet", 0)
     assert quiet_session is not None
@@ -232,7 +232,7 @@ def test_global_limit_evicts_from_principal_with_most_sessions() -> None:
 
 def test_restarted_replica_evicts_same_session() -> None:
     """A restart changes the order in which a replica holds its sessions in memory."""
-    limits = ClusterLimits(sessions_per_name_max=4)
+    limits = StateLimits(sessions_per_name_max=4)
     replicas = Replica(limits), Replica(limits)
     for replica in replicas:
         session_ids = [replica.session() for _ in range(4)]
@@ -327,7 +327,7 @@ def test_session_ids_skip_ahead_only_in_new_term() -> None:
 
 
 def test_admin_gets_session_at_global_limit() -> None:
-    replica = Replica(ClusterLimits(sessions_max=2, sessions_per_name_max=2))
+    replica = Replica(StateLimits(sessions_max=2, sessions_per_name_max=2))
     replica.apply_entry(
         EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level, b"randomid")
     )

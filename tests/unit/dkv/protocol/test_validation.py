@@ -12,7 +12,7 @@ from msgspec import ValidationError, convert
 from msgspec.structs import replace
 
 from dkv.errors import Code
-from dkv.limits import INT_MAX, MAX_LIST_LIMIT, MAX_RANGE_DELETE_KEYS, ClusterLimits
+from dkv.limits import INT_MAX, MAX_LIST_LIMIT, MAX_RANGE_DELETE_KEYS, RequestLimits
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import OPERATIONS, named_arguments, operation
@@ -21,7 +21,7 @@ from dkv.protocol.schema import Argument
 from dkv.protocol.validation import Validator, _build_schema
 from dkv.release import CURRENT_RELEASE
 
-LIMITS = ClusterLimits()
+LIMITS = RequestLimits()
 VALIDATOR = Validator(LIMITS, CURRENT_RELEASE.level)
 
 
@@ -188,7 +188,7 @@ def test_every_argument_may_reach_its_limit_and_no_more(op: str) -> None:
         if argument.required
     }
     for argument in arguments:
-        # A maximum that is a string names the field of `ClusterLimits` that holds the number.
+        # A maximum that is a string names the field of `RequestLimits` that holds the number.
         maximum = (
             getattr(LIMITS, argument.maximum)
             if isinstance(argument.maximum, str)
