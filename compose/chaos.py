@@ -196,7 +196,7 @@ def main() -> int:
         "--history",
         str(history),
     )
-    load = subprocess.Popen(("dkvctl", "--timeout", "3", *check, "--force"))
+    load = subprocess.Popen(("dkvctl", "--timeout", "3s", *check, "--force"))
     try:
         count = inject_faults(Random(seed), nodes, time.monotonic() + seconds)
         log(f"injected {count} faults; waiting for the linearizability check to finish")

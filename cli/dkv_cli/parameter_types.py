@@ -100,11 +100,18 @@ FILE_OR_DIRECTORY = _Path(readable=False, allow_dash=True, path_type=Path)
 
 # -- numbers with units --------------------------------------------------------------------------
 class Duration(click.ParamType[float]):
-    """A duration such as 500ms, 90s, 10m, 1h or 7d. The bounds and bare numbers are seconds."""
+    """A duration such as 500ms, 90s, 10m, 1h or 7d. The bounds are in seconds.
+
+    Any duration but 0 needs a unit, because other tools read a bare number differently: etcd's
+    retention, for example, is in hours. `needs_unit=False` is for an option called --seconds.
+    """
 
     name = "duration"
 
-    def __init__(self, minimum: float = 0, maximum: float = 1e9) -> None:
+    def __init__(
+        self, minimum: float = 0, maximum: float = 1e9, *, needs_unit: bool = True
+    ) -> None:
+        self._needs_unit = needs_unit
         self._minimum = minimum
         self._maximum = maximum
 
@@ -118,6 +125,8 @@ class Duration(click.ParamType[float]):
                 f"{value!r} is not a valid duration (examples: 500ms, 90s, 10m, 1h, 7d)", param, ctx
             )
         seconds = float(match[1]) * _SECONDS_PER_UNIT[match[2] or "s"]
+        if seconds and not match[2] and self._needs_unit:
+            self.fail(f"{value!r} needs a unit, such as {value}s, {value}m or {value}h", param, ctx)
         if not self._minimum <= seconds <= self._maximum:
             message = (
                 f"must be between {self._minimum:g} and {self._maximum:.0f} seconds, got {value}"

@@ -45,5 +45,5 @@ def test_writes_watches_and_locks_survive_the_leader(local: Local) -> None:
         values = {item.key: item.text for item in kv.list("app/")}
         assert values == {b"app/etcd": "1", b"app/before": "2", b"app/after": "3"}
 
-    result = local.ctl(f"--timeout={WAIT_TIMEOUT_S}", "lock", "job", "--", "echo", "held")
+    result = local.ctl(f"--timeout={WAIT_TIMEOUT_S}s", "lock", "job", "--", "echo", "held")
     assert (result.returncode, result.stdout) == (0, "held\n"), result.stderr

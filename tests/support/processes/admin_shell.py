@@ -38,7 +38,7 @@ class AdminShell:
         running_nodes = [n for n in self._cluster.names if n in self._cluster.processes]
         endpoints = ",".join(self._cluster.endpoints(*running_nodes))
         global_options = [f"--endpoint={endpoints}", *self._options, "-o", "json"]
-        return [*global_options, f"--timeout={self._cluster.wait_timeout_s}", *args]
+        return [*global_options, f"--timeout={self._cluster.wait_timeout_s}s", *args]
 
     def command(self, *args: str) -> list[str]:
         return [sys.executable, "-m", "dkv_cli.ctl.main", *self._arguments(*args)]

@@ -339,7 +339,7 @@ class Cluster:
         """
         files = [f"--{option}={path}" for option, path in self.client_options(principal).items()]
         options = files if self.secure else ["--insecure"]
-        options += [f"--endpoint={self.endpoints()[0]}", f"--timeout={self.wait_timeout_s}"]
+        options += [f"--endpoint={self.endpoints()[0]}", f"--timeout={self.wait_timeout_s}s"]
         result = CliRunner().invoke(cli, [*options, *line.split()], input=stdin)
         assert result.exit_code == code, result.output
         return result.output

@@ -36,7 +36,7 @@ class Terminal(ExitStack):
         self._directory = directory
         self._environment = {k: v for k, v in environment.items() if not k.startswith("DKV")} | {
             "PATH": f"{Path(sys.executable).parent}:{environment['PATH']}",
-            "DKVCTL_TIMEOUT": "60",
+            "DKVCTL_TIMEOUT": "60s",
         }
 
     def run_until(self, prefix: str | None = None) -> None:

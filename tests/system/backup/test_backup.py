@@ -72,7 +72,7 @@ def test_backup_taken_under_load_restores_to_the_same_hash(
     with cluster.client() as kv:
         fill(kv, 3_000, 4_000)
     with BackgroundWriter(cluster) as load:
-        with ctl.start("snapshot", "save", "-", "--timeout=30") as process:
+        with ctl.start("snapshot", "save", "-", "--timeout=30s") as process:
             assert isinstance(process.stdout, TextIOWrapper)
             first_chunk = process.stdout.buffer.read(1_000_000)
             cluster.kill("n3")
@@ -154,7 +154,7 @@ def test_save_requires_an_admin_and_overwrites_only_with_force(
     assert ctl.run("snapshot", "save", "b.dkv", *writer).code == Exit.DENIED
     assert ctl.run("snapshot", "save", "none/b.dkv").code == Exit.USAGE
     node.stop()
-    assert ctl.run("snapshot", "save", "b.dkv", "--timeout=0.1").code == Exit.UNAVAILABLE
+    assert ctl.run("snapshot", "save", "b.dkv", "--timeout=0.1s").code == Exit.UNAVAILABLE
     assert [p.name for p in tmp_path.glob("b.dkv*")] == []
 
 

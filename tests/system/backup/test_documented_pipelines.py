@@ -65,9 +65,9 @@ def test_gpg_pipeline_saves_a_backup_that_survives_an_outage(
         }
         try:
             assert run_shell(create_key, tmp_path, **variables) == 0
-            assert run_shell(save, tmp_path, DKVCTL_TIMEOUT="60", **variables) == 0
+            assert run_shell(save, tmp_path, DKVCTL_TIMEOUT="60s", **variables) == 0
             single_node.stop()
-            assert run_shell(save, tmp_path, DKVCTL_TIMEOUT="0.2", **variables) != 0
+            assert run_shell(save, tmp_path, DKVCTL_TIMEOUT="0.2s", **variables) != 0
             assert run_shell(verify, tmp_path, **variables) == 0
         finally:
             run_shell("gpgconf --kill all", tmp_path, **variables)

@@ -35,7 +35,7 @@ def save(pods: Cluster) -> bytes:
     pods.options.append("--initial-cluster-state=existing")
     command = [sys.executable, "-m", "dkv_cli.ctl.main", "snapshot", "save", "-"]
     command += [f"--certs={pods.directory / 'certs'}", f"--endpoint={pods.endpoints()[0]}"]
-    return subprocess.check_output([*command, f"--timeout={pods.wait_timeout_s}"])
+    return subprocess.check_output([*command, f"--timeout={pods.wait_timeout_s}s"])
 
 
 def boot(pods: Cluster, backup: bytes, until: str, *names: str) -> None:

@@ -63,7 +63,7 @@ def start(memory: MemoryCluster, standalone_shell: Shell) -> Iterator[Start]:
             if preexec is not None:
                 preexec()
 
-        args = shlex.split(f"--endpoint {memory.endpoint} --insecure --timeout 30 {command_line}")
+        args = shlex.split(f"--endpoint {memory.endpoint} --insecure --timeout 30s {command_line}")
         if script:
             args += ["--", "sh", "-c", script]
         process = standalone_shell.start(

@@ -25,7 +25,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.cli.proxy import run_proxy
 
 STORE_BYTES = 12_000_000
-UNREACHABLE_OPTIONS = ("--insecure", "--timeout=0.2", "--endpoint=127.0.0.1:1")
+UNREACHABLE_OPTIONS = ("--insecure", "--timeout=0.2s", "--endpoint=127.0.0.1:1")
 FILE_WRITING_COMMANDS = (
     ("export", "new"),
     ("snapshot", "save", "new"),
@@ -64,7 +64,7 @@ def _stall_halfway(
         return any(file.stat().st_size for file in set(shell.directory.iterdir()) - old_files)
 
     with run_proxy(lambda: node.nodes["n1"].client_port, hold_back) as address:
-        options = ("--insecure", "--pin", f"--endpoint={address}", "--timeout=60")
+        options = ("--insecure", "--pin", f"--endpoint={address}", "--timeout=60s")
         with shell.start("dkvctl", *options, *args) as process:
             try:
                 wait_until(lambda: remaining_bytes < 0 and has_written_data(), "a partial file")

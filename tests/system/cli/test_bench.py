@@ -38,7 +38,7 @@ def test_each_put_is_one_revision_and_no_key_is_left_behind(
     # --single sends one operation per message, --route=spread uses all nodes, and --no-session
     # disables the deduplication of retries.
     for extra_args in ((), ("--single", "--clients=2", "--route=spread"), ("--no-session",)):
-        report = run_bench(ctl, "put", "--seconds=1.5", "--warmup=0.2", *extra_args)
+        report = run_bench(ctl, "put", "--seconds=1.5", "--warmup=0.2s", *extra_args)
         assert report["errors"] == {}
         assert report["puts"]["count"] == report["operations"] > 0
         # "all" also counts the puts outside the measured interval.
@@ -125,6 +125,6 @@ def test_errors_have_the_usual_exit_codes(shared_cluster: Cluster, tmp_path: Pat
     code, output = ctl.run("bench", "put", *follower_only)
     assert code == Exit.UNAVAILABLE, output
     assert "specify it with --endpoint, or use --route spread" in output
-    code, output = ctl.run("bench", "mixed", "--endpoint=127.0.0.1:1", "--timeout=0.2")
+    code, output = ctl.run("bench", "mixed", "--endpoint=127.0.0.1:1", "--timeout=0.2s")
     assert code == Exit.UNAVAILABLE, output
     assert "127.0.0.1:1" in output

@@ -63,7 +63,7 @@ def test_hash_check_compares_nodes_and_reports_unreachable_ones(
     assert len({(row["index"], row["state_hash"]) for row in rows}) == 1
     follower = next(name for name in cluster.names if name != cluster.leader())
     cluster.kill(follower)
-    code, output = ctl.run("check", "hash", "--timeout=3")
+    code, output = ctl.run("check", "hash", "--timeout=3s")
     assert code == Exit.UNAVAILABLE
     assert output.count("equal") == 2
     assert f"{follower}: " in output
@@ -71,8 +71,8 @@ def test_hash_check_compares_nodes_and_reports_unreachable_ones(
 
 def test_without_a_cluster_a_check_fails_and_leaves_no_file(tmp_path: Path) -> None:
     ctl = Ctl(Cluster(tmp_path / "cluster"), tmp_path)
-    assert ctl.run("check", "hash", "--timeout=0.1").code == Exit.UNAVAILABLE
-    assert ctl.run("check", "linearizable", "--timeout=0.1").code == Exit.UNAVAILABLE
+    assert ctl.run("check", "hash", "--timeout=0.1s").code == Exit.UNAVAILABLE
+    assert ctl.run("check", "linearizable", "--timeout=0.1s").code == Exit.UNAVAILABLE
     assert not list(tmp_path.glob("*.jsonl"))
 
 

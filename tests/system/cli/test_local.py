@@ -50,7 +50,7 @@ def test_tutorial(local: Local) -> None:
     local.wait_for("dkvctl context use local")
     # A bundle is a single file with a client's credentials and the cluster's endpoints.
     for option in ("--context=local", "--bundle=.local/certs/admin.dkvkey"):
-        assert local.ctl(option, "get", "greeting", "--timeout", "20").stdout.strip() == "hi"
+        assert local.ctl(option, "get", "greeting", "--timeout", "20s").stdout.strip() == "hi"
     with (local.directory / "second").open("w+b") as sink, local.launch(sink) as second:
         assert second.wait(WAIT_TIMEOUT_S) == ExitCode.LOCKED
     assert "--dir" in (local.directory / "second").read_text()
@@ -64,7 +64,7 @@ def test_configuration_guide(local: Local) -> None:
         service = terminal.leave_running()
         terminal.run_until()
         assert service.stdout.readline() == "running with {'colour': 'green'}\n"
-        assert local.ctl("access", "remove", "web", "--timeout", "60").returncode == 0
+        assert local.ctl("access", "remove", "web", "--timeout", "60s").returncode == 0
         assert "dkv.errors.Denied" in service.communicate()[0]
 
 
@@ -123,7 +123,7 @@ def test_removed_node_is_not_restarted_and_the_cluster_keeps_serving(local: Loca
     assert local.stop() == 0
     local.start()
     local.wait_for(f"dkvctl member add {follower}")
-    assert local.ctl("get", "greeting", "--timeout", "20").stdout.strip() == "hello"
+    assert local.ctl("get", "greeting", "--timeout", "20s").stdout.strip() == "hello"
     assert local.stop() == 0
 
 

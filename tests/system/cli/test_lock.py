@@ -180,7 +180,7 @@ def test_command_is_killed_if_dkvctl_is_paused_past_the_ttl(start: Start, tmp_pa
     os.mkfifo(pipe := tmp_path / "pipe")
     # The FIFO becomes readable (EOF) when the command, its only writer, exits.
     fifo_reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
-    holder = start("lock job --ttl 4", f"exec 3>{pipe}; echo; exec sleep 200")
+    holder = start("lock job --ttl 4s", f"exec 3>{pipe}; echo; exec sleep 200")
     holder.read_line()
     assert not select.select([fifo_reader], [], [], 0)[0]
     holder.process.send_signal(SIGSTOP)

@@ -73,16 +73,16 @@ def test_top_shows_node_progress_and_actor_load(cluster: Cluster, tmp_path: Path
     cluster.kill(next(name for name in cluster.names if name != cluster.leader()))
 
     def sample_if_writing() -> list[Any] | None:
-        code, output = ctl.run("top", "--once", "--interval=0.5", "-o", "json")
+        code, output = ctl.run("top", "--once", "--interval=0.5s", "-o", "json")
         assert code == Exit.DONE, output
         nodes = json.loads(output)["nodes"]
         return nodes if any(node.get("write_p99_us") for node in nodes) else None
 
-    with ctl.start("bench", "put", "--seconds=600", "--warmup=0.1") as load, ExitStack() as stack:
+    with ctl.start("bench", "put", "--seconds=600", "--warmup=0.1s") as load, ExitStack() as stack:
         stack.callback(load.kill)
         nodes = wait_until(sample_if_writing, "top shows the benchmark's writes")
         live_nodes = [node for node in nodes if "error" not in node]
-        code, table = ctl.run("top", "--once", "--interval=0.5")
+        code, table = ctl.run("top", "--once", "--interval=0.5s")
     assert code == Exit.DONE, table
     assert len(live_nodes) == len(nodes) - 1 == 2
     assert {node["role"] for node in live_nodes} == {"leader", "follower"}
@@ -100,7 +100,7 @@ def test_top_shows_node_progress_and_actor_load(cluster: Cluster, tmp_path: Path
 
 
 def test_top_prints_a_table_per_interval_into_a_pipe(shared_node: Cluster, tmp_path: Path) -> None:
-    with Ctl(shared_node, tmp_path).start("top", "--interval=0.2") as top:
+    with Ctl(shared_node, tmp_path).start("top", "--interval=0.2s") as top:
         assert top.stdout is not None
         watchdog = threading.Timer(WAIT_TIMEOUT_S, top.kill)
         watchdog.start()

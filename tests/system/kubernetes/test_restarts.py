@@ -72,7 +72,7 @@ def test_probes_do_not_kill_node_that_loads_a_million_keys(dkv: Namespace) -> No
         with workload.step("dkv-0 starts with them"):
             dkv.delete_pods("dkv-0")
         # With --pin, dkvctl uses only this endpoint, instead of discovering the other nodes.
-        pin_options = ("--endpoint", "dkv-0.dkv-peers:3000", "--pin", "--timeout", "60")
+        pin_options = ("--endpoint", "dkv-0.dkv-peers:3000", "--pin", "--timeout", "60s")
         count = ("list", "many/", "--count-only")
         assert dkv.kubectl("exec", "client", "--", "dkvctl", *pin_options, *count) == "1000000"
     assert [dkv.restarts(pod) for pod in INITIAL_MEMBERS] == [0, 0, 0]

@@ -34,7 +34,7 @@ def test_member_add_and_interrupted_replace_complete(
     assert "n4 is a voter" in stderr
     assert "n4 joined the cluster" in cluster.log_messages("n4", "joining", "info")[0]
 
-    code, _, stderr = admin.run("member", "replace", "n4", "n5", "--wait", "0.5")
+    code, _, stderr = admin.run("member", "replace", "n4", "n5", "--wait", "0.5s")
     assert (code, admin.roles()["n5"]) == (Exit.FAILED, "invited"), stderr
     assert admin.run("health").code == Exit.UNHEALTHY
     code, _, stderr = admin.run_and_start_node("n5", "member", "replace", "n4", "n5")
@@ -133,8 +133,8 @@ def test_dead_member_fails_health_and_blocks_removal_of_another(cluster: Cluster
     assert admin.run("health", "--ready").code == Exit.DONE
     cluster.kill(live_follower)
     assert admin.run("health", "--live").code == Exit.DONE
-    assert admin.run("health", "--ready", "--timeout=0.5").code == Exit.UNHEALTHY
-    assert admin.run("health", "--timeout=0.5").code == Exit.UNHEALTHY
+    assert admin.run("health", "--ready", "--timeout=0.5s").code == Exit.UNHEALTHY
+    assert admin.run("health", "--timeout=0.5s").code == Exit.UNHEALTHY
 
 
 # --pin restricts the client to the given endpoints.
@@ -168,7 +168,7 @@ def test_status_lag_excludes_time_spent_waiting_for_dead_endpoint(
     cluster.kill(dead_node)
     cert_options = [f"--{name}={path}" for name, path in cluster.client_options().items()]
     endpoints = ",".join(cluster.endpoints(leader, dead_node))
-    arguments = [f"--endpoint={endpoints}", *cert_options, "--timeout=5", "status", "-o", "json"]
+    arguments = [f"--endpoint={endpoints}", *cert_options, "--timeout=5s", "status", "-o", "json"]
     with ThreadPoolExecutor() as pool, cluster.client(leader) as kv:
         end_s = time.monotonic() + 3
         status = pool.submit(CliRunner().invoke, cli, arguments)
@@ -215,7 +215,7 @@ def test_member_set_works_as_used_by_helm_hooks(tmp_path: Path) -> None:
                 "set",
                 *all_nodes,
                 "--no-wait",
-                f"--wait={COMMAND_TIMEOUT_S}",
+                f"--wait={COMMAND_TIMEOUT_S}s",
             ]
             early_command = pool.submit(CliRunner().invoke, cli, args)
             cluster.start()
@@ -250,6 +250,6 @@ def test_member_set_does_not_trust_stale_member_list(cluster: Cluster) -> None:
     cluster.stop("n1", "n2")
     cluster.start("n3")
     assert admin.run("health", "--live").code == Exit.DONE
-    args = ["member", "set", "n1", "n2", "n3", "--no-wait", "--yes", "--wait=1", "--timeout=1"]
+    args = ["member", "set", "n1", "n2", "n3", "--no-wait", "--yes", "--wait=1s", "--timeout=1s"]
     code, _, stderr = admin.run(*args)
     assert code == Exit.UNAVAILABLE, stderr

@@ -212,7 +212,7 @@ def address_families(directory: Path, dns: NameServer) -> None:
             )
             for host in reachable_hosts:
                 result = dkvctl(
-                    "--pin", f"--endpoint={host}:{port}", "--timeout=20", "put", "k", "v"
+                    "--pin", f"--endpoint={host}:{port}", "--timeout=20s", "put", "k", "v"
                 )
                 assert result.returncode == 0, (listen, host, result)
             socket.create_connection((reachable_hosts[0].strip("[]"), metrics_port), 5).close()
@@ -252,7 +252,7 @@ def without_ipv6(directory: Path, dns: NameServer) -> None:
             )
             for host in ("127.0.0.1", "both.test"):
                 result = dkvctl(
-                    "--pin", f"--endpoint={host}:{port}", "--timeout=20", "put", "k", "v"
+                    "--pin", f"--endpoint={host}:{port}", "--timeout=20s", "put", "k", "v"
                 )
                 assert result.returncode == 0, (preload, host, result)
             assert cluster.stop() == {"n1": 0}

@@ -34,7 +34,10 @@ class InProcessCtl:
             f"--{option}={self.credentials_dir / path.name}"
             for option, path in self._cluster.client_options(principal).items()
         ]
-        options += [f"--endpoint={endpoint or ','.join(self._cluster.endpoints())}", "--timeout=20"]
+        options += [
+            f"--endpoint={endpoint or ','.join(self._cluster.endpoints())}",
+            "--timeout=20s",
+        ]
         args = shlex.split(line.replace("NAME", self.name).replace("DIR", str(self.certs)))
         result = CliRunner().invoke(cli, [*options, *args], catch_exceptions=False)
         assert result.exit_code == code, result.output

@@ -153,7 +153,7 @@ def test_removing_grant_fails_election_leader_candidate_and_observer(
 
 def test_one_grant_suffices_for_commands_within_its_prefix(ctl: InProcessCtl, name: str) -> None:
     ctl.run("access grant NAME --write NAME/")
-    lease = ctl.output("lease grant 60 -o raw", principal=name).strip()
+    lease = ctl.output("lease grant 60s -o raw", principal=name).strip()
     for line, expected_text in (
         ("put NAME/a/1 one", ""),
         (f"put NAME/leased v --lease {lease}", ""),
@@ -408,7 +408,7 @@ def test_a_refused_revocation_changes_nothing(ctl: InProcessCtl, admin: Client, 
     ctl.run("certs revoke NAME --dir DIR", Exit.DENIED, "writer")
     dead_endpoint = f"127.0.0.1:{free_ports(1)[0]}"
     result = ctl.run(
-        "certs revoke NAME --dir DIR --timeout 0.1", Exit.UNAVAILABLE, endpoint=dead_endpoint
+        "certs revoke NAME --dir DIR --timeout 0.1s", Exit.UNAVAILABLE, endpoint=dead_endpoint
     )
     assert "nothing was revoked" in result.stderr
     assert state() == before

@@ -130,7 +130,7 @@ def expect_unavailable(
 
 def dkvctl_exit_code(endpoint: str, credentials: Credentials, home: Path) -> int:
     files = [f"--{name}={path}" for name, path in credentials.items()]
-    shell = Shell(home, f"--endpoint={endpoint}", "--pin", f"--timeout={WAIT_TIMEOUT_S}", *files)
+    shell = Shell(home, f"--endpoint={endpoint}", "--pin", f"--timeout={WAIT_TIMEOUT_S}s", *files)
     return shell.ctl("get", "k").returncode
 
 

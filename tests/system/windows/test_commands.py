@@ -40,7 +40,7 @@ main()
 def _environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    monkeypatch.setenv("DKVCTL_TIMEOUT", str(WAIT_TIMEOUT_S))
+    monkeypatch.setenv("DKVCTL_TIMEOUT", f"{WAIT_TIMEOUT_S}s")
 
 
 @pytest.fixture
@@ -147,7 +147,7 @@ def test_administration_of_secured_cluster(cluster: Cluster) -> None:
     for line in (
         "context use test",
         "put a 1",
-        "lease grant 60",
+        "lease grant 60s",
         "status",
         "top --once",
         "member list",

@@ -66,15 +66,21 @@ def test_printed_text_has_one_line_and_no_terminal_controls(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "seconds"), [("500ms", 0.5), ("1.5", 1.5), ("90s", 90), ("10m", 600), ("7d", 604_800)]
+    ("text", "seconds"),
+    [("500ms", 0.5), ("1.5s", 1.5), ("0", 0), ("90s", 90), ("10m", 600), ("7d", 604_800)],
 )
-def test_duration_has_a_unit_or_is_in_seconds(text: str, seconds: float) -> None:
+def test_duration_is_converted_to_seconds(text: str, seconds: float) -> None:
     assert DURATION.convert(text, None, None) == seconds
 
 
 @pytest.mark.parametrize("text", ["nan", "inf", "1e3", "-1", "1_000", "٣", "10 m", "5\r", "5M"])
 def test_invalid_durations_are_rejected(text: str) -> None:
     assert "is not a valid duration" in _get_error(DURATION, text)
+
+
+def test_duration_needs_a_unit_unless_its_option_has_one() -> None:
+    assert "needs a unit" in _get_error(DURATION, "8")
+    assert Duration(needs_unit=False).convert("8", None, None) == 8
 
 
 def test_duration_has_bounds() -> None:

@@ -42,15 +42,15 @@ _OVERHEAD_BYTES = 1 * KIB  # A generous estimate of an operation's size without 
 )
 @click.option(
     "--seconds",
-    type=Duration(0.1, 86_400),
+    type=Duration(0.1, 86_400, needs_unit=False),
     default=10.0,
     help="Duration of the measurement, in seconds.",
 )
 @click.option(
     "--warmup",
     type=Duration(0, 3_600),
-    default=1.0,
-    help="Duration of the warm-up before the measurement, in seconds.",
+    default="1s",
+    help="Duration of the warm-up before the measurement, such as 5s.",
 )
 @click.option(
     "--single",

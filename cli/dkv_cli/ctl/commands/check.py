@@ -42,7 +42,7 @@ def check() -> None:
 @check.command(cls=CtlCommand)
 @click.option(
     "--seconds",
-    type=Duration(0.1, 3600),
+    type=Duration(0.1, 3600, needs_unit=False),
     default=10.0,
     show_default=True,
     help="Duration of the test, in seconds.",

@@ -32,7 +32,7 @@ def lease() -> None:
 def grant(global_options: GlobalOptions, ttl: float) -> None:
     """Create a lease with the given TTL, such as 30s or 10m, and print its ID.
 
-    In a script: id=$(dkvctl lease grant 30 -o raw)
+    In a script: id=$(dkvctl lease grant 30s -o raw)
     """
     with global_options.client() as client:
         _print_ttl(global_options.output_format, client.grant(ttl), ttl)

@@ -30,7 +30,7 @@ class Ctl:
 
     def run(self, line: str, code: int = 0, stdin: bytes = b"") -> Result:
         line = line.replace(os.sep, "/")  # shlex would drop the backslashes of a Windows path.
-        args = shlex.split(f"--endpoint {self.cluster.endpoint} --insecure --timeout 30 {line}")
+        args = shlex.split(f"--endpoint {self.cluster.endpoint} --insecure --timeout 30s {line}")
         result = CliRunner().invoke(cli, args, input=stdin, catch_exceptions=False)
         assert result.exit_code == code, result.output
         return result
@@ -204,7 +204,7 @@ def test_txn_accepts_the_etcdctl_input_format(ctl: Ctl) -> None:
 
 
 def test_lease_lifecycle(ctl: Ctl) -> None:
-    (lease,) = ctl.lines("lease grant 30 -o raw")
+    (lease,) = ctl.lines("lease grant 30s -o raw")
     for key in "abcde":
         ctl.run(f"put {key} 1 --lease {lease}")
     ctl.run("put a 2 --keep-lease")
@@ -317,7 +317,7 @@ def test_prefix_revert_matches_its_dry_run_and_can_be_undone(ctl: Ctl) -> None:
         "put c/a 2",
         "delete c/b",
         "put c/c 1",
-        "put c/d 1 --ttl 9",
+        "put c/d 1 --ttl 9s",
     ):
         ctl.run(line)
     before = ctl.keys()
@@ -333,7 +333,7 @@ def test_prefix_revert_matches_its_dry_run_and_can_be_undone(ctl: Ctl) -> None:
 
 
 def test_key_is_reverted_unless_its_lease_has_expired(ctl: Ctl) -> None:
-    for line in ("put k a", "put k b --ttl 5", "put k c"):
+    for line in ("put k a", "put k b --ttl 5s", "put k c"):
         ctl.run(line)
     assert ctl.lines("revert k 1") == ["k  revision 4, reverted to revision 1"]
     assert ctl.json("revert k 1") == {"reverted": 0}

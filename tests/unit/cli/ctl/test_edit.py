@@ -46,7 +46,7 @@ class EditHarness:
             "EDITOR": shlex.join(["sh", "-c", script]),
             "DKVCTL_ENDPOINT": self.cluster.endpoint,
             "DKVCTL_INSECURE": "1",
-            "DKVCTL_TIMEOUT": "60",
+            "DKVCTL_TIMEOUT": "60s",
         }
         command = [*DKVCTL, "edit", *(args or ["k"])]
         process = subprocess.run(
