@@ -183,7 +183,7 @@ def detect_existing_cluster(
         if not actors.consensus.is_bootstrapping():
             return
         with suppress(JoinPendingError, DkvError):
-            remote_seed = join_client.discover().seed
+            remote_seed = join_client.discover()
             is_same_cluster = (
                 remote_seed.authority == local_seed.authority
                 and remote_seed.token == local_seed.token
