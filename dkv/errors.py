@@ -262,7 +262,7 @@ RULES: dict[Code, Rule] = {
     ),
 }
 
-CODE_BY_NAME = {code.name.lower(): code for code in Code}
+CODE_BY_NAME = {code.name.lower(): code for code in Code if code is not Code.DEFERRED}
 
 
 class ExitCode(IntEnum):

@@ -108,6 +108,9 @@ class _LeaseTracker:
     def _attach(self, version: Version) -> None:
         lease = 0 if version.value is None else version.lease
         old_lease = self._keys.lease_by_key.get(version.key)
+        if version.value is None and version.lease == old_lease:
+            # The lease has ended, even if the restore point precedes the deletion of its last key.
+            self._keys.orphaned.add(version.lease)
         self._keys.attach(version.key, lease)
         if old_lease and not self._keys.count(old_lease):
             del self._leases[old_lease]
@@ -117,6 +120,10 @@ class _LeaseTracker:
             self._fallbacks[lease] = BackupLease(lease, DEFAULT_LEASE_TTL_MS, version.author)
             self._leases[lease] = self._header_leases.get(lease, self._fallbacks[lease])
 
+    def finish_base(self) -> None:
+        """Note which leases had ended. Unlike a segment's header, that of a base is exact."""
+        self._keys.find_orphans(self._header_leases)
+
     def look_ahead(self, versions: Iterable[Version]) -> None:
         """Process the current object's versions after the restore point."""
         for version in versions:
@@ -125,7 +132,9 @@ class _LeaseTracker:
                 self._leases[version.lease] = self._fallbacks[version.lease]
 
     def finish(self) -> tuple[BackupLease, ...]:
-        return tuple(sorted(self._leases.values()))
+        return tuple(
+            self._leases[lease] for lease in sorted(self._leases.keys() - self._keys.orphaned)
+        )
 
 
 class _ChainReader:
@@ -180,6 +189,7 @@ class _ChainReader:
                 self._on_progress(base.offset, self._total_bytes)
                 self._on_versions(batch)
                 yield batch
+        self._leases.finish_base()
         self._finish_object(base.digest)
 
     def _read_segment(self, item: BackupObject) -> Iterator[list[Version]]:

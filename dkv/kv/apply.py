@@ -47,10 +47,8 @@ from dkv.kv.txn import DELETION, KeyWrite, TxnEvaluator, WriteSet
 from dkv.kv.version_cache import VersionCache
 from dkv.limits import (
     KIB,
-    MAX_IMPLICIT_KEY_BYTES,
     MAX_SESSION_CACHE_BYTES,
     MAX_SUB_REVISIONS,
-    take_within_size,
 )
 from dkv.messages.entries import (
     TRUSTED_CALLER,
@@ -357,7 +355,7 @@ class Applier:
         if op.end and op.end <= op.start:
             raise OperationRejectedError(Code.INVALID)
         keys, has_more = self._state.existing_keys(op.start, op.end, op.limit)
-        batch = take_within_size(MAX_IMPLICIT_KEY_BYTES, keys, len)
+        batch = EntryBudget().select(keys)
         self._delete_keys(batch)
         return DeleteRangeResult(len(batch), has_more or len(batch) < len(keys))
 

@@ -163,8 +163,9 @@ def measure_turns(
         keys = [b"l%d" % number for number in range(MAX_IMPLICIT_KEYS)]
         leader.write(*[operation("put", key=key, value=b"", lease=1) for key in keys])
         leader.apply_entry(EntryKind.EXPIRE, b"", cluster_time_ms=2_000)
-    with measure("one request that deletes 32,000 keys"):
-        leader.write(*[operation("delete_range", start=b"k", limit=1_000)] * 32)
+    with measure("entries that delete 4,000 keys each"):
+        for _ in range(8):
+            leader.write(*[operation("delete_range", start=b"k", limit=1_000)] * 4)
     with measure("a snapshot that replaces a large state"):
         follower.receive_snapshot(leader)
         assert follower.count_keys() == key_count - 32_000

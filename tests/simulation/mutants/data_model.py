@@ -14,18 +14,22 @@ from dkv.client.lock import _Contender
 from dkv.client.lock_contenders import QueuePosition
 from dkv.kv import compaction
 from dkv.kv.apply import Applier
+from dkv.kv.entry_budget import EntryBudget
 from dkv.kv.leases import LeasedKeys, Leases
 from dkv.kv.reads import list_leases as lease_list
 from dkv.kv.reads.watch_poll import WatchPoll
 from dkv.kv.state import State
 from dkv.kv.txn import TxnEvaluator
 from dkv.raft import lease_timer, proposals
+from dkv_actors.gateway import admission
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_feature_levels
+from tests.simulation.scenarios.test_large_writes import check_deferred_writes_execute_once
 from tests.simulation.scenarios.test_lease_share import check_lease_fair_share
 from tests.simulation.scenarios.test_reads_change_nothing import read_at_one_replica
 from tests.support.simulator import fault_profiles
+from tests.unit.dkv.kv.test_entry_budget import check_entries_stay_within_budget
 
 # The leader forgets the next expiry deadline as soon as it proposes the EXPIRE entry for it.
 EXPIRY_FORGOTTEN = Edit(
@@ -36,6 +40,37 @@ EXPIRY_FORGOTTEN = Edit(
 )
 
 DATA_MODEL = (
+    # -- the budget of an entry ------------------------------------------------------------------
+    Mutant(
+        "budget_is_per_operation",
+        "Each operation gets a whole budget, so an entry can write without bound.",
+        check_entries_stay_within_budget,
+        (Edit(EntryBudget, "spend", "self._spent = total", "pass"),),
+    ),
+    Mutant(
+        "budget_ignores_values",
+        "An entry can copy any number of large values.",
+        check_entries_stay_within_budget,
+        (Edit(EntryBudget, "spend", "total.value_bytes > max_value_bytes", "False"),),
+    ),
+    Mutant(
+        "deferred_request_starts_over",
+        "A deferred request executes its finished operations again.",
+        check_deferred_writes_execute_once,
+        (Edit(Applier, "_execute", "if unfinished else", "if False else"),),
+    ),
+    Mutant(
+        "deferred_request_lacks_session",
+        "Writes without a session share a request with a deferred one, and execute twice.",
+        check_deferred_writes_execute_once,
+        (Edit(admission, "_grouping_key", "(ops.DeleteRange, ops.Revoke)", "()"),),
+    ),
+    Mutant(
+        "restart_forgets_orphans",
+        "After a restart, a replica keeps the remaining keys of a large lease that has ended.",
+        check_entries_stay_within_budget,
+        (Edit(State, "mark_loaded", "self.leased_keys.find_orphans(self.leases.by_id)", "pass"),),
+    ),
     # -- transactions ----------------------------------------------------------------------------
     Mutant(
         "compare_sees_an_operation",

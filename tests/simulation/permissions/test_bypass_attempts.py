@@ -9,6 +9,7 @@ The operation "read" is a read-only transaction, "space" reports disk usage by k
 """
 
 from typing import Any
+from unittest.mock import patch
 
 import msgpack
 import pytest
@@ -221,10 +222,11 @@ def test_list_of_leases_has_only_own_leases_and_readable_keys(world: Authenticat
     assert list_lease_keys(world, ANYBODY) == {WEB_LEASE: (), BANK_LEASE: ()}
 
 
+# With the real page size, only a restored lease can have more than one page of keys.
+@patch("dkv.kv.reads.list_leases.MAX_LIST_BYTES", 256 * KIB)
 def test_lease_page_token_does_not_leak_hidden_key(world: AuthenticatedWorld) -> None:
-    keys = [b"config/%03d" % n + bytes(4 * KIB - 10) for n in range(257)]  # More than a page.
-    for first in range(0, len(keys), 100):
-        world.execute_all(txn(*[leased_put(key, WEB_LEASE) for key in keys[first : first + 100]]))
+    keys = [b"config/%03d" % n + bytes(4 * KIB - 10) for n in range(65)]  # More than a page.
+    world.execute_all(txn(*[leased_put(key, WEB_LEASE) for key in keys]))
     _rows, token = world.call_as(WEB, ("leases", WEB_LEASE)).result
     assert token.startswith(b"config/")
     world.execute_all(("access_remove", "web", b"config/"))

@@ -13,10 +13,11 @@ continues a paginated read.
 from contextlib import ExitStack
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 from dkv.client import Do
 from dkv.kv.version import last_id_in
-from dkv.limits import MAX_IMPLICIT_KEYS, MAX_SPACE_PREFIXES, MS, SECOND
+from dkv.limits import KIB, MAX_IMPLICIT_KEYS, MAX_SPACE_PREFIXES, MS, SECOND
 from dkv.messages.address import Local
 from dkv.protocol.cursor import Cursor
 from dkv.protocol.ops import named_arguments, operation
@@ -45,12 +46,14 @@ def fill(world: World) -> None:
     """Write enough data that every paginated read has a second page."""
     leases = range(1, MAX_IMPLICIT_KEYS // 8 + 2)
     execute_writes(world, "n1", [("grant", lease, _LONG_TTL_MS) for lease in leases])
-    execute_writes(world, "n1", [leased_put(b"%04096d" % n, 1) for n in range(260)])
+    execute_writes(world, "n1", [leased_put(b"%04096d" % n, 1 + n % 2) for n in range(260)])
     execute_writes(world, "n1", [("put", b"g%d/k" % n, b"") for n in range(MAX_SPACE_PREFIXES)])
     for value in (b"1", b"2"):
         assert world.put("n1", b"k", value).ok
 
 
+# With the real page size, only a restored lease can have more than one page of keys.
+@patch("dkv.kv.reads.list_leases.MAX_LIST_BYTES", 256 * KIB)
 def collect_follow_ups(world: World) -> dict[str, RawOp]:
     """Start every kind of multi-request interaction, and return the follow-up request of each."""
     session = world.open_session("n1")

@@ -77,7 +77,7 @@ def generate_records() -> list[dict[str, Any]]:
     _revoke_certificates(log)
     _add_users(log)
     _queue_for_lock(log)
-    _write_several_revisions(log)
+    _exceed_entry_budget(log)
     _use_roles(log)
     return log.records
 
@@ -461,7 +461,7 @@ def _queue_for_lock(log: _LogBuilder) -> None:
         log.write("a contender finds its predecessor", _request_from(ADMIN, ("txn", body)))
 
 
-def _write_several_revisions(log: _LogBuilder) -> None:
+def _exceed_entry_budget(log: _LogBuilder) -> None:
     lease = 2**63 - 1
     log.write("a lease id of 63 bits", _request_from(ADMIN, ("grant", lease, 9_000)))
     puts = [("put", b"seed/%d" % number, b"", None, lease) for number in range(65)]
@@ -469,9 +469,19 @@ def _write_several_revisions(log: _LogBuilder) -> None:
     copies = [
         _request_from(ADMIN, ("copy", b"seed/", b"many/%d/" % number)) for number in range(64)
     ]
-    log.write("more keys than fit into a revision", *copies)
+    log.write("the last copy does not fit into the entry", *copies)
+    log.write("it fits into the next", copies[-1])
     body = pack(((), (("delete_range", b"many/", b"many0"), _put(b"with the deletion")), ()))
-    log.write("one write takes two revisions", _request_from(ADMIN, ("txn", body)))
+    log.write("a transaction exceeds a whole entry", _request_from(ADMIN, ("txn", body)))
+    log.advance_time(SESSION_IDLE_MS + 1)  # An idle session can be evicted for the new one.
+    [[session, _ttl_ms]] = log.write(
+        "a session for deletes", _request_from(ADMIN, ("open_session",))
+    )
+    request = _request_from(
+        ADMIN, *[("delete_range", b"many/", b"many0")] * 5, session=session, sequence=1
+    )
+    log.write("the last delete is deferred", request)
+    log.write("a retry continues, and another gets the cached response", request, request)
 
 
 def _revoke_certificates(log: _LogBuilder) -> None:

@@ -26,7 +26,7 @@ Change = Put | DeletePrefix | EndLease
 
 
 class Write(NamedTuple):
-    """Changes that took effect together. If they took several revisions, `revision` is the last."""
+    """Changes that took effect together."""
 
     revision: int
     wall_ms: int

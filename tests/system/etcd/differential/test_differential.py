@@ -11,7 +11,7 @@ import pytest
 from dkv.etcd.proto import etcd_pb2 as pb
 from tests.system.etcd.differential.comparison import Comparison
 from tests.system.etcd.differential.differences import DIFFERENCES
-from tests.system.etcd.differential.state import Call
+from tests.system.etcd.differential.state import ROOT, Call
 from tests.system.etcd.differential.stores import running_stores
 
 DOCUMENT = Path(__file__).parents[4] / "docs/etcd-api.md"
@@ -65,6 +65,21 @@ def test_rare_calls_of_a_restricted_user() -> None:
             comparison.send(call)
     assert comparison.counts["etcdserver: permission denied"] == 1
     assert comparison.counts["etcdserver: lease already exists"] == 1
+
+
+@pytest.mark.parametrize(("key_count", "extra_revisions"), [(256, 0), (257, 1)])
+def test_large_delete_differs_only_in_its_revisions(key_count: int, extra_revisions: int) -> None:
+    """256 keys of the maximum size fill one batch."""
+    responses = []
+    with running_stores() as stores:
+        for store in stores:
+            client = store.clients[ROOT]
+            for number in range(key_count):
+                client("KV.Put", key=(b"k%d" % number).ljust(4_096))
+            responses.append(client("KV.DeleteRange", key=b"k", range_end=b"l", prev_kv=True))
+    actual, expected = responses
+    assert actual.pop("header")["revision"] == expected.pop("header")["revision"] + extra_revisions
+    assert actual == expected
 
 
 def test_every_permitted_difference_is_documented() -> None:

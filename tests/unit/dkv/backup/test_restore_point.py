@@ -36,7 +36,7 @@ class Backup(ScriptedHistory):
         self.warnings: list[str] = []
         super().__init__(self.store, recipients=tuple(key.recipient for key in identities))
 
-    def restore(self, **target: int) -> RestorePoint:
+    def restore(self, orphan_count: int = 0, **target: int) -> RestorePoint:
         """Read a point, and check that it has exactly the history up to its revision."""
         repository = Repository(self.store, self.identities, DownloadCache(io.BytesIO()))
         [timeline] = repository.timelines()
@@ -46,7 +46,7 @@ class Backup(ScriptedHistory):
         assert [item for part in read_versions(repository, point.plan) for item in part] == expected
         assert point.summary.header.row_sum == point.summary.row_sum
         assert point.summary.header.revision == point.plan.revision
-        assert not point.summary.orphans
+        assert len(point.summary.orphans) == orphan_count
         return point
 
     def failure(self, **target: int) -> str:
@@ -202,6 +202,22 @@ def test_lease_is_not_confused_with_a_later_one_that_has_its_id() -> None:
     backup.upload_segment(LEASE_WITH_REUSED_ID)
     leases = [backup.restore(revision=n).summary.header.leases for n in range(2, 9)]
     assert leases == [(LEASE,), (LEASE,), (), (DEFAULT_LEASE,), (), (LEASE_WITH_REUSED_ID,), ()]
+
+
+def test_lease_that_has_lost_its_first_keys_is_not_restored() -> None:
+    backup = Backup()
+    backup.write(b"a", b"b", lease=7)
+    backup.upload_segment(LEASE)
+    backup.write(b"a", value=None, lease=7)
+    backup.upload_segment()
+    assert backup.restore(orphan_count=1).summary.header.leases == ()
+
+
+def test_lease_that_ended_before_the_base_is_not_restored() -> None:
+    backup = Backup()
+    backup.write(b"a", lease=7)
+    backup.upload_base()
+    assert backup.restore(orphan_count=1).summary.header.leases == ()
 
 
 def test_lease_comes_from_the_base_or_gets_the_default() -> None:

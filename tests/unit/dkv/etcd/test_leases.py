@@ -109,7 +109,8 @@ async def test_keys_and_leases_are_listed_beyond_one_page(port: PortFixture) -> 
             then=[Do.grant(lease, 2_000 - lease) for lease in range(first, first + 128)]
         )
     keys = [b"%04d" % number + bytes(4_000) for number in range(300)]
-    await asyncio.gather(*[port.kv.put(key, "", lease=1) for key in keys])
+    with patch("dkv.kv.txn.MAX_IMPLICIT_KEY_BYTES", sum(map(len, keys))):  # As after a restore.
+        await asyncio.gather(*[port.kv.put(key, "", lease=1) for key in keys])
     await asyncio.gather(*[port.kv.put(key + b"x", "", lease=2 + n) for n, key in enumerate(keys)])
     for lease in (0, 1):  # Both the list of all leases and lease 1's keys need several pages.
         # dkv's "leases" operation lists one lease's keys, or all leases if the id is 0.
@@ -122,6 +123,7 @@ async def test_keys_and_leases_are_listed_beyond_one_page(port: PortFixture) -> 
         await leases.time_to_live(port.call, pb.LeaseTimeToLiveRequest(ID=1, keys=True))
     ).keys == keys
     assert (await leases.time_to_live(port.call, pb.LeaseTimeToLiveRequest(ID=1))).keys == []
+    await asyncio.gather(*map(port.kv.delete, keys[250:]))  # The rest fit into one revision.
     before = (await port.kv.page()).revision
     assert (
         await leases.revoke(port.call, pb.LeaseRevokeRequest(ID=1))
