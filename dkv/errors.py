@@ -313,6 +313,20 @@ class FatalError(DkvError):
         self.exit_code = exit_code
 
 
+class ObsoleteDirectoryError(FatalError):
+    """A release before 1.0 wrote a data directory, so its data must be moved with a backup."""
+
+    def __init__(self, directory: str, restore_command: str = "dkv restore backup.dkv") -> None:
+        super().__init__(
+            ExitCode.WRONG_DIRECTORY,
+            f"{directory} was written by dkv 0.5 or older, and this version cannot use it. To keep "
+            "its data, start the cluster with dkv 0.5 and run `dkvctl snapshot save backup.dkv` "
+            "with that version. Then stop the cluster, move the directory aside, and run "
+            f"`{restore_command}` with this version (see docs/operations/upgrade.md). To start "
+            "empty instead, only move the directory aside",
+        )
+
+
 class EvictedError(FatalError):
     """The cluster will never accept this data directory as a member.
 

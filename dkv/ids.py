@@ -247,10 +247,7 @@ class ClusterSeed(NamedTuple):
         names: The names of the initial members.
         salt: Empty for a new cluster, and 16 bytes for a restored or recovered cluster.
         backup: For a restored cluster, the hash of the backup file, so that members restored from
-            different files reject each other. The hash is followed by the ranges of revisions that
-            the restore skipped, because the old cluster may have used them after the backup.
-            Storing the ranges here lets them survive a downgrade: dkv 0.4 preserves this field
-            without parsing it.
+            different files reject each other.
     """
 
     authority: bytes

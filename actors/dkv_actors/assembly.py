@@ -15,7 +15,6 @@ from dkv.cluster.key_rotation import SerialReader, no_serial
 from dkv.counters import Counters
 from dkv.errors import Code, ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed, generate_id
-from dkv.kv.revision_gaps import genesis_gaps
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.kv.store import Stores
@@ -165,14 +164,7 @@ def _assemble(
         recovered.config_indexes,
         Counters(),
     )
-    # The gaps are the ranges of revisions that a cluster skips when it is restored from a backup.
-    state = State(
-        store,
-        spec.state_limits,
-        cluster_id,
-        gaps=genesis_gaps(recovered.seed),
-        cache_bytes=spec.cache_bytes,
-    )
+    state = State(store, spec.state_limits, cluster_id, cache_bytes=spec.cache_bytes)
     # `settings.policy` configures auto-compaction and the storage quota.
     machine = StateMachine(
         state, stores, settings.name, boot_id, Counters(), settings.policy, spec.sizes

@@ -35,7 +35,7 @@ from dkv.cluster.identity import ClusterIdentity
 from dkv.errors import EvictedError, ExitCode, FatalError
 from dkv.ids import UNKNOWN
 from dkv.messages.address import Local, Peer
-from dkv.messages.codec import DecodeError, decode_frame
+from dkv.messages.codec import DecodeError, decode_frame, describe_version_mismatch
 from dkv.messages.messages import (
     AppendAccepted,
     AppendEntries,
@@ -250,6 +250,9 @@ class PeerFilter:
         try:
             envelope, messages = decode_frame(frame)
         except DecodeError:
+            if message := describe_version_mismatch(frame):
+                line = LogLine(severity="warning", reason="peer_version", message=message)
+                raft.send(Local.EVENT_LOOP, line)
             return raft.me, self._drop("peer_frame_malformed")
 
         cached = self._verified_senders.get(envelope.name)

@@ -11,7 +11,7 @@ RULES: dict[str, str] = {
     # messages: checked in every test case
     "C1": (
         "Each message must be a single ZeroMQ frame that contains the msgpack array "
-        "`[2, id, session, first, lowest, ttl_ms, operations]`."
+        "`[3, id, session, first, lowest, ttl_ms, operations]`."
     ),
     "C2": (
         "A message id must not be reused on a connection, except in authentication "

@@ -16,8 +16,9 @@ from itertools import islice
 from types import MappingProxyType
 from typing import NamedTuple
 
-from dkv.kv.records import Records, lease_of_record, lease_record_id
+from dkv.kv.records import Records
 from dkv.kv.sorted_set import SortedSet
+from dkv.kv.store import RecordId, RecordKind
 from dkv.limits import MAX_LEASE_ID
 from dkv.packing import pack, unpack
 
@@ -123,8 +124,7 @@ class Leases:
         self._records = records
         self._by_id = {
             lease: LeaseRecord(*unpack(packed))
-            for record_id, packed in records.packed()
-            if (lease := lease_of_record(record_id))
+            for lease, packed in records.of_kind(RecordKind.LEASE).items()
         }
         self.by_id = MappingProxyType(self._by_id)
         self._count_by_owner = Counter([record.owner for record in self._by_id.values()])
@@ -147,7 +147,7 @@ class Leases:
             self.ids.add(lease)
             self._count_by_owner[record.owner] += 1
         self._by_id[lease] = record
-        self._records.put(lease_record_id(lease), record)
+        self._records.put(RecordId(RecordKind.LEASE, lease), record)
         self._expiry_queue.add(_expiry_key(lease, record))
 
     def remove(self, lease: int) -> None:
@@ -158,7 +158,7 @@ class Leases:
         if not self._count_by_owner[record.owner]:
             del self._count_by_owner[record.owner]
         self.ids.remove(lease)
-        self._records.remove(lease_record_id(lease))
+        self._records.remove(RecordId(RecordKind.LEASE, lease))
 
     def next_expiry(self) -> int:
         """Return the earliest deadline, or 0 if there are no leases."""

@@ -1,24 +1,18 @@
 """Change tracking and checksums for the state that is updated in place.
 
 A stored version of a key never changes, but sessions, leases and a few cluster-wide values do. Each
-of these is stored as a *record*: an integer id and opaque bytes. Commits, checksums and snapshots
-treat all records alike. In state.db and in snapshot messages, records of every kind go by the name
-`sessions`.
+of these is stored as a *record*: a `RecordId` and opaque bytes. Commits, checksums and snapshots
+treat all records alike.
 """
 
 from typing import Protocol
 from zlib import crc32
 
-from dkv.kv.store import SUM_MASK
-from dkv.limits import MAX_LEVEL_3_LEASE_ID
+from dkv.kv.store import SUM_MASK, RecordId, RecordKind
 
-# A lease's record id is above this base, or negative (see `lease_record_id`). A session's record id
-# is the session id, which lies between NONCE_RECORD and GAPS_RECORD.
-LEASE_RECORD_BASE = MAX_LEVEL_3_LEASE_ID + 1
-
-NONCE_RECORD = 0  # The random part of the cluster's id (`dkv.kv.incarnation`).
-GAPS_RECORD = LEASE_RECORD_BASE - 1  # The revisions skipped by restores (`dkv.kv.revision_gaps`).
-ACCESS_RECORD = LEASE_RECORD_BASE  # The access rules (`dkv.kv.access`).
+NONCE_RECORD = RecordId(RecordKind.NONCE)
+GAPS_RECORD = RecordId(RecordKind.GAPS)
+ACCESS_RECORD = RecordId(RecordKind.ACCESS)
 
 
 class Packable(Protocol):
@@ -28,19 +22,9 @@ class Packable(Protocol):
         """Serialize the object."""
 
 
-def lease_record_id(lease: int) -> int:
-    """Return the id of a lease's record. It fits into SQLite's signed 64-bit integers."""
-    return LEASE_RECORD_BASE + lease if lease <= MAX_LEVEL_3_LEASE_ID else -lease
-
-
-def lease_of_record(record_id: int) -> int:
-    """Return the id of the lease that a record holds, or 0 for a record of another kind."""
-    return -record_id if record_id < 0 else max(record_id - LEASE_RECORD_BASE, 0)
-
-
-def record_checksum(record_id: int, packed: bytes) -> int:
+def record_checksum(record_id: RecordId, packed: bytes) -> int:
     """Return the CRC-32 of a record's id and content."""
-    return crc32(packed, record_id & 0xFFFFFFFF)
+    return crc32(packed, crc32(b"%d,%d" % record_id))
 
 
 class Records:
@@ -52,24 +36,24 @@ class Records:
         packed: The committed records by id. This object takes ownership of the dict.
     """
 
-    def __init__(self, packed: dict[int, bytes]) -> None:
+    def __init__(self, packed: dict[RecordId, bytes]) -> None:
         self._packed = packed
         # The records that have changed since they were last serialized.
-        self._dirty: dict[int, Packable] = {}
+        self._dirty: dict[RecordId, Packable] = {}
         # The ids of the records that the next commit must write or delete.
-        self._unwritten: set[int] = set()
+        self._unwritten: set[RecordId] = set()
         self._checksum_sum = sum(record_checksum(*item) for item in packed.items())
 
-    def put(self, record_id: int, record: Packable) -> None:
+    def put(self, record_id: RecordId, record: Packable) -> None:
         """Add or replace a record, or mark a mutable record as modified."""
         self._dirty[record_id] = record
 
-    def remove(self, record_id: int) -> None:
+    def remove(self, record_id: RecordId) -> None:
         """Delete a record."""
         self._dirty.pop(record_id, None)
         self._invalidate(record_id)
 
-    def get(self, record_id: int) -> bytes:
+    def get(self, record_id: RecordId) -> bytes:
         """Return a serialized record, or empty bytes if it does not exist."""
         self._pack_dirty()
         return self._packed.get(record_id, b"")
@@ -79,12 +63,16 @@ class Records:
         self._pack_dirty()
         return self._checksum_sum & SUM_MASK
 
-    def packed(self) -> list[tuple[int, bytes]]:
+    def packed(self) -> list[tuple[RecordId, bytes]]:
         """Return the id and serialized content of every record, sorted by id."""
         self._pack_dirty()
         return sorted(self._packed.items())
 
-    def take_changes(self) -> tuple[list[tuple[int, bytes]], list[int]]:
+    def of_kind(self, kind: RecordKind) -> dict[int, bytes]:
+        """Return the serialized records of one kind by their number, in ascending order."""
+        return {key.number: packed for key, packed in self.packed() if key.kind == kind}
+
+    def take_changes(self) -> tuple[list[tuple[RecordId, bytes]], list[RecordId]]:
         """Collect the changes since the previous call, for `Store.commit`.
 
         Returns:
@@ -109,7 +97,7 @@ class Records:
             self._checksum_sum += record_checksum(record_id, packed)
         self._dirty.clear()
 
-    def _invalidate(self, record_id: int) -> None:
+    def _invalidate(self, record_id: RecordId) -> None:
         self._unwritten.add(record_id)
         if record_id in self._packed:
             self._checksum_sum -= record_checksum(record_id, self._packed.pop(record_id))

@@ -7,9 +7,9 @@ inside the gap as compacted.
 
 The jump is decided in two steps:
 
-1. `dkv restore` makes a provisional jump, and records the gaps in the genesis entry, the first log
-   entry. That entry must be identical on all members. The command runs on each member at a
-   different time, so this jump cannot depend on a clock.
+1. `dkv restore` makes a provisional jump, and records the gaps in the restored state, which must
+   be identical on all members. The command runs on each member at a different time, so this jump
+   cannot depend on a clock.
 2. Before it serves any client, the new cluster commits a BOOTSTRAPPED entry, which carries the
    first leader's clock to all members. Applying it replaces the provisional jump: the revision
    becomes the number of microseconds since 2020. No cluster writes a million revisions per second,
@@ -19,7 +19,6 @@ The jump is decided in two steps:
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from dkv.ids import BACKUP_DIGEST_BYTES, ClusterSeed
 from dkv.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS
 from dkv.packing import pack, unpack
 
@@ -33,7 +32,7 @@ _REVISIONS_PER_MS = 1_000
 _MAX_CLOCK_REVISION = MAX_REVISION - 2**48
 
 MAX_RESTORABLE_REVISION = MAX_REVISION - 4 * _JUMP_SPREAD
-# Bounds the size of the genesis entry.
+# Bounds the time that checking a revision takes.
 _MAX_GAPS = 64
 
 
@@ -113,12 +112,6 @@ def gaps_from_pairs(pairs: Iterable[Iterable[int]]) -> RevisionGaps:
     return RevisionGaps(tuple([Gap(first, last) for first, last in pairs]))
 
 
-def genesis_gaps(seed: ClusterSeed) -> RevisionGaps:
-    """Return the gaps that `dkv restore` has put into a cluster's genesis entry."""
-    # The seed holds the bootstrap settings. Its `backup` is the backup's hash, then the gaps.
-    return unpack_gaps(seed.backup[BACKUP_DIGEST_BYTES:])
-
-
 def merge_gaps(gaps: Iterable[Gap]) -> tuple[Gap, ...]:
     """Sort gaps and merge those that overlap.
 
@@ -170,7 +163,7 @@ def final_gaps(provisional: RevisionGaps, wall_ms: int) -> RevisionGaps:
     """Return the final gaps of a restored cluster, whose revisions continue after the last gap.
 
     Args:
-        provisional: The gaps in the genesis entry.
+        provisional: The gaps that `dkv restore` has stored.
         wall_ms: The Unix time in the BOOTSTRAPPED entry.
     """
     ranges = provisional.ranges

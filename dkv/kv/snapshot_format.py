@@ -45,7 +45,7 @@ def running_checksum(
     previous_checksum: bytes,
     version_id: int,
     packed_versions: bytes,
-    records: Sequence[tuple[int, bytes]],
+    records: Sequence[tuple[int, int, bytes]],
     packed_meta: bytes,
 ) -> bytes:
     """Extend a snapshot's checksum chain by one chunk.
@@ -54,7 +54,7 @@ def running_checksum(
         previous_checksum: The running checksum of the preceding chunk.
         version_id: The id after which the chunk's versions start.
         packed_versions: The chunk's serialized versions, or empty.
-        records: The id and content of each record in the chunk.
+        records: The kind, number and content of each record in the chunk.
         packed_meta: The chunk's serialized metadata, or empty.
 
     Returns:

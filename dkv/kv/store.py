@@ -13,6 +13,7 @@ store sends a `StateCommitted` message when it completes. Reads see all versions
 """
 
 from collections.abc import Iterable
+from enum import IntEnum
 from typing import NamedTuple, Protocol
 
 from dkv.errors import FatalError
@@ -29,6 +30,28 @@ READ_AHEAD_VERSIONS = 256
 # Committing at half that size lets one half be written while the other half is being applied.
 STATE_COMMIT_BYTES = WINDOW_BYTES // 2
 SUM_MASK = 2**64 - 1
+
+
+class RecordKind(IntEnum):
+    """What a record holds. The values are stored in state.db and sent in snapshots."""
+
+    SESSION = 1
+    LEASE = 2
+    ACCESS = 3  # The access rules (`dkv.kv.access`).
+    NONCE = 4  # The random part of the cluster's id (`dkv.kv.incarnation`).
+    GAPS = 5  # The revisions that restores have skipped (`dkv.kv.revision_gaps`).
+
+
+class RecordId(NamedTuple):
+    """Identifies a record.
+
+    Attributes:
+        kind: A `RecordKind`.
+        number: The id of the session or lease. The other kinds have one record, with number 0.
+    """
+
+    kind: int
+    number: int = 0
 
 
 class Meta(NamedTuple):
@@ -90,7 +113,7 @@ class Store(Protocol):
     def meta(self) -> Meta:
         """Return the metadata of the most recent commit, even if that commit is in flight."""
 
-    def records(self) -> Iterable[tuple[int, bytes]]:
+    def records(self) -> Iterable[tuple[RecordId, bytes]]:
         """Wait for any commit in flight, and return the id and content of every record."""
 
     # -- versions --------------------------------------------------------------------------------
@@ -180,7 +203,7 @@ class Store(Protocol):
 
     # -- commits ---------------------------------------------------------------------------------
     def commit(
-        self, meta: Meta, changed: Iterable[tuple[int, bytes]], deleted: Iterable[int]
+        self, meta: Meta, changed: Iterable[tuple[RecordId, bytes]], deleted: Iterable[RecordId]
     ) -> None:
         """Start making all changes durable, after waiting for any commit in flight.
 

@@ -18,8 +18,8 @@ from operator import or_
 from types import GenericAlias
 from typing import Annotated, Literal
 
-from msgspec import Meta
-from msgspec.msgpack import Decoder, encode
+from msgspec import Meta, Raw, Struct
+from msgspec.msgpack import Decoder, decode, encode
 
 from dkv.ids import CLUSTER_ID_BYTES, is_valid_name
 from dkv.limits import (
@@ -118,6 +118,30 @@ def decode_frame(frame: bytes) -> tuple[Envelope, list[Message]]:
         raise DecodeError(error) from error
     _version, envelope, messages = contents
     return _validate_envelope(envelope), messages
+
+
+class _Sender(Struct, array_like=True):
+    """The fields with which the envelope starts in every version of the protocol."""
+
+    cluster_id: Raw
+    genesis_checksum: Raw
+    name: str
+
+
+def describe_version_mismatch(frame: bytes) -> str:
+    """Return a log message if a frame has another version of the protocol, or else ""."""
+    try:
+        version, sender, _messages = decode(frame, type=tuple[int, _Sender, Raw])
+    except (ValueError, RecursionError):
+        return ""
+    if version == PEER_PROTOCOL_VERSION or not is_valid_name(sender.name):
+        return ""
+    release = "dkv 0.5 or older" if version < PEER_PROTOCOL_VERSION else "a newer dkv"
+    return (
+        f"ignoring peer {sender.name}: it runs {release} (peer protocol {version}, expected "
+        f"{PEER_PROTOCOL_VERSION}), which cannot share a cluster with this version; see "
+        "docs/operations/upgrade.md"
+    )
 
 
 @lru_cache(64)  # A member sends the same envelope with every frame.

@@ -36,7 +36,7 @@ from dkv.release import BOOTSTRAP_LEVEL
 MAX_APPEND_BYTES = 1 * MIB  # Entry bytes per AppendEntries. A larger entry is sent alone.
 CHUNK_BYTES = 256 * KIB  # Target size of a snapshot chunk, which one key version may exceed.
 MAX_ARRAY_ITEMS = 65_536
-PEER_PROTOCOL_VERSION = 2
+PEER_PROTOCOL_VERSION = 3
 
 _T = TypeVar("_T")
 
@@ -153,10 +153,11 @@ class ClientRead(Struct, frozen=True, array_like=True, gc=False):
     principal: str = ""
 
 
-class SessionRecord(NamedTuple):
-    """A packed row of the table that stores sessions and leases, as sent in a snapshot."""
+class SnapshotRecord(NamedTuple):
+    """A session, lease or other record (see `dkv.kv.records`), as sent in a snapshot."""
 
-    record_id: Annotated[int, Meta(ge=-INT_MAX, le=INT_MAX)]
+    kind: Uint
+    number: Uint
     packed: bytes
 
 
@@ -446,7 +447,7 @@ class ReadChunk(LocalMessage, frozen=True):
     configuration: bytes
     version_id: int
     copy_index: int
-    session_offset: int
+    record_offset: int
     checksum: bytes
 
 
@@ -763,6 +764,7 @@ Reason = Literal[
     "local_settings",  # peer addresses cannot be saved, or local_settings.db was corrupt
     "misfit",  # cluster mismatch: a peer's initial members, token, CA or salt differ
     "open",  # the node is serving clients
+    "peer_version",  # a peer runs a version of dkv that cannot share a cluster with this one
     "quota",  # this node's data has reached --quota, or is below it again
     "reached",  # a member is reachable again
     "reload",  # certificates were reloaded, or the reload failed
@@ -1042,18 +1044,18 @@ class InstallSnapshot(PeerMessage, frozen=True, tag=130):
 class ChunkRequest(PeerMessage, frozen=True, tag=131):
     """Request the next chunk of a snapshot. Any sufficiently up-to-date member can respond.
 
-    A snapshot consists of all key versions, followed by a point-in-time copy of the sessions.
+    A snapshot consists of all key versions, followed by a point-in-time copy of the records.
 
     Attributes:
         version_id: The last key version received.
-        copy_index: The log index at which the sender copied the sessions, once they are being sent.
-        session_offset: The number of session records received from that copy.
+        copy_index: The log index at which the sender copied the records, once they are being sent.
+        record_offset: The number of records received from that copy.
         checksum: The running checksum of everything received so far.
     """
 
     version_id: Uint
     copy_index: Uint
-    session_offset: Uint
+    record_offset: Uint
     checksum: bytes
 
 
@@ -1062,19 +1064,19 @@ class Chunk(PeerMessage, frozen=True, tag=132):
 
     Attributes:
         version_id: The key version that precedes `versions`.
-        session_offset: The number of session records that precede `sessions`.
+        record_offset: The number of records that precede `records`.
         checksum: The running checksum of the `ChunkRequest`, extended by this chunk.
         versions: Packed key versions, in order.
-        sessions: Session records. Only set once all versions have been sent.
+        records: Sessions, leases and other records. Only set once all versions have been sent.
         meta: The state's packed metadata. Only set once all versions have been sent.
-        has_more: Whether more session records follow.
+        has_more: Whether more records follow.
     """
 
     version_id: Uint
-    session_offset: Uint
+    record_offset: Uint
     checksum: bytes
     versions: bytes
-    sessions: Array[SessionRecord]
+    records: Array[SnapshotRecord]
     meta: bytes
     has_more: bool
 

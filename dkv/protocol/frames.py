@@ -1,7 +1,7 @@
 """Encode and decode the ZeroMQ frames that clients and nodes exchange.
 
-    client → node      [2, id, session, first, lowest, ttl_ms, [operation, …]]
-    node → client      [2, [id, op_index, errors, revision, results], …]
+    client → node      [3, id, session, first, lowest, ttl_ms, [operation, …]]
+    node → client      [3, [id, op_index, errors, revision, results], …]
 
 docs/protocol.md specifies the fields. In `RequestMessage`, `first` and `lowest` are called
 `first_sequence` and `lowest_sequence`. One special client is the etcd port, the node's child
@@ -31,7 +31,8 @@ from dkv.packing import Unpacker, UnpackError, pack, pack_array_header, unpack, 
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.schema import RawOp
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
+_OBSOLETE_VERSION = 2  # Clients before dkv 1.0 send this.
 
 # A request's header and the name of its first operation always fit into this many bytes.
 _PEEK_BYTES = 96
@@ -83,6 +84,26 @@ class RequestMessage(Struct, frozen=True, array_like=True, gc=False):
 
 class UnreadableFrameError(Exception):
     """A frame does not start with the protocol version and an id, so it cannot get a reply."""
+
+
+class ObsoleteClientError(UnreadableFrameError):
+    """The frame is from a client before dkv 1.0.
+
+    Attributes:
+        reply_frame: A rejection in that client's protocol, without which it would only time out.
+    """
+
+    def __init__(self, message_id: int) -> None:
+        super().__init__()
+        # These keys belong to the old protocol, so they must not follow `build_error`.
+        error = {
+            "code": "unsupported",
+            "applied": "no",
+            "retry": "never",
+            "leader": "",
+            "words": "this client is too old for the cluster; upgrade it to dkv 1.0 or newer",
+        }
+        self.reply_frame = pack((_OBSOLETE_VERSION, (message_id, 0, (error,), 0, ())))
 
 
 class ArrayLimit:
@@ -205,7 +226,11 @@ def peek_user(frame: bytes) -> str:
 
 
 def _check_version_and_id(version: object, message_id: object) -> None:
-    if version != PROTOCOL_VERSION or type(message_id) is not int or not 0 <= message_id <= INT_MAX:
+    if type(message_id) is not int or not 0 <= message_id <= INT_MAX:
+        raise UnreadableFrameError
+    if version != PROTOCOL_VERSION:
+        if version == _OBSOLETE_VERSION:
+            raise ObsoleteClientError(message_id)
         raise UnreadableFrameError
 
 
@@ -239,7 +264,7 @@ def _describe_invalid_fields(fields: list[Any]) -> InvalidRequestError:
             return InvalidRequestError(
                 Code.BAD_REQUEST, f"`{name}` must be between 0 and {maximum}"
             )
-    message = "malformed request: expected [2, id, session, first, lowest, ttl_ms, [operation, …]]"
+    message = "malformed request: expected [3, id, session, first, lowest, ttl_ms, [operation, …]]"
     return InvalidRequestError(Code.BAD_REQUEST, message)
 
 

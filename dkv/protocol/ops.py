@@ -699,14 +699,13 @@ class Tail(Operation, frozen=True):
     """Long-poll for summaries of the log entries that were applied after the index `after`.
 
     `prefix` and `author` filter the operations in the entries, and `brief` omits the operations.
-    `after_term`, `settled` and `committed` are ignored, but keep their positions on the wire.
     """
 
     kind = replace(
         _LOCAL,
         # `first` is the oldest index available, and `saved` the last persisted index.
         returns="{items array, after int, first int, applied int, cluster bin, role str, leader "
-        "str, term int, last int, saved int, commit int, after_term int, settled int}",
+        "str, term int, last int, saved int, commit int}",
         role=Role.ADMIN,
         is_long_poll=True,
         weight=_HEAVY_WEIGHT,
@@ -714,14 +713,11 @@ class Tail(Operation, frozen=True):
     )
 
     after: int = 0
-    after_term: int = 0
-    settled: int = 0
     limit: Annotated[int, Rules(1, MAX_TAIL_ENTRIES)] = MAX_TAIL_ENTRIES
     wait_ms: Annotated[int, Rules(0, MAX_TAIL_WAIT_MS)] = 0
     prefix: Annotated[bytes | None, Rules(0, _KEY_LIMIT, scope=Scope.NOTHING)] = None
     author: Annotated[str | None, Rules(0, MAX_NAME_BYTES)] = None
     brief: bool = False
-    committed: bool = False
 
 
 @register

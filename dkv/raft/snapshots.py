@@ -52,7 +52,7 @@ def handle_chunk_request(raft: Raft, leader: Leader, sender: Peer, msg: ChunkReq
         # The remaining fields are the follower's position in the snapshot, which is opaque to Raft.
         version_id=msg.version_id,
         copy_index=msg.copy_index,
-        session_offset=msg.session_offset,
+        record_offset=msg.record_offset,
         checksum=msg.checksum,
     )
     raft.send(STATE_MACHINE, request)

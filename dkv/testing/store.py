@@ -7,7 +7,7 @@ written or deleted. Their ids increase in the order of the changes.
 from collections.abc import Iterable
 
 from dkv.kv.sorted_set import SortedSet
-from dkv.kv.store import SLICE_BYTES, Meta
+from dkv.kv.store import SLICE_BYTES, Meta, RecordId
 from dkv.kv.version import Version, version_bytes
 from dkv.limits import INT_MAX
 
@@ -28,7 +28,7 @@ class DictStore:
         """Return the metadata of the last commit."""
         return self._meta
 
-    def records(self) -> Iterable[tuple[int, bytes]]:
+    def records(self) -> Iterable[tuple[RecordId, bytes]]:
         """Return no session, lease or access records, because they are needed only at a restart."""
         return ()
 

@@ -33,6 +33,7 @@ from dkv.messages.messages import FromClient
 from dkv.protocol import ops
 from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
 from dkv.protocol.frames import (
+    ObsoleteClientError,
     RequestMessage,
     UnreadableFrameError,
     peek_operations,
@@ -83,6 +84,7 @@ class RejectedRequest(NamedTuple):
         message: The explanation.
         sender: The principal's name, if known.
         raw_op: The first operation, if the message was decoded.
+        reply_frame: The complete reply, if the client cannot read this version of the protocol.
     """
 
     reply_to: ReplyAddress
@@ -90,6 +92,7 @@ class RejectedRequest(NamedTuple):
     message: str
     sender: str = ""
     raw_op: RawOp = ()
+    reply_frame: bytes = b""
 
 
 class Admission:
@@ -181,6 +184,13 @@ class Admission:
                 message = self._unauthenticated_error(msg.user_id)
             else:
                 message_id, message = read_message(msg.frame)
+        except ObsoleteClientError as error:
+            self._counters.add("client_version_obsolete")
+            return (
+                RejectedRequest(
+                    ReplyAddress(msg.client, 0), Code.UNSUPPORTED, "", reply_frame=error.reply_frame
+                ),
+            )
         except UnreadableFrameError:
             self._counters.add("client_messages_malformed")
             return ()

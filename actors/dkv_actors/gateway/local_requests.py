@@ -219,9 +219,6 @@ class LocalRequests:
             "first": msg.first_index,
             "applied": msg.applied_index,
             "cluster": self._cluster_id,
-            # These two fields are unused, but they are part of the response format.
-            "after_term": 0,
-            "settled": 0,
         }
         # "last", "saved" and "commit" are the last appended, persisted and committed indexes.
         for field in ("role", "leader", "term", "last", "saved", "commit"):

@@ -17,7 +17,7 @@ from dkv.admin.contexts import offer_context
 from dkv.client import Client
 from dkv.client.contexts import Context
 from dkv.client.target import TargetOptions
-from dkv.errors import DkvError, ExitCode, FatalError
+from dkv.errors import DkvError, ExitCode, FatalError, ObsoleteDirectoryError
 from dkv.host.file_lock import lock_file
 from dkv.host.parent_death import ParentWatchdog
 from dkv.host.tcp_port import listen
@@ -33,6 +33,7 @@ from dkv_actors.local.etcd_ports import LocalEtcd
 from dkv_actors.local.restore import restore_nodes
 from dkv_actors.storage.restore_file import RestoreResult, generate_salt
 from dkv_actors.storage.restore_source import Reporter, RestoreSource
+from dkv_actors.storage.watermark import is_obsolete_directory
 
 _NODE_NAMES = ("n1", "n2", "n3")
 _CLUSTER_TOKEN = "local"
@@ -121,7 +122,7 @@ class LocalCluster:
         agent_command: The command that starts the backup agent (see `LocalAgent`), if any.
 
     Raises:
-        FatalError: Another local cluster uses the directory, or a port is unavailable.
+        FatalError: The directory is in use or from before dkv 1.0, or a port is unavailable.
         CertificateError: The certificates cannot be created.
     """
 
@@ -137,6 +138,8 @@ class LocalCluster:
         console: Console,
         agent_command: Sequence[str] = (),
     ) -> None:
+        if any(is_obsolete_directory(directory / name) for name in _NODE_NAMES):
+            raise ObsoleteDirectoryError(str(directory), "dkv local --restore backup.dkv")
         _lock_directory(directory)
         _check_ports(peer_port, client_port)
         _ensure_certificates(directory, console)

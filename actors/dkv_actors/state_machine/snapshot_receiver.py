@@ -7,8 +7,8 @@ A transfer has two phases:
 
 1. The key versions arrive in id order, and are periodically committed to disk.
 2. The rest of the state arrives, copied as of one log entry. It consists of metadata and of
-   records, such as sessions, leases and access rules. (A chunk's `sessions` field carries records
-   of all kinds.) If the checksums in the metadata do not match the data, the transfer starts over.
+   records, such as sessions, leases and access rules. If the checksums in the metadata do not match
+   the data, the transfer starts over.
 
 To keep the node responsive, slow work such as verifying the staging store runs as a job: a
 generator that `JobRunner` advances in short steps.
@@ -28,7 +28,7 @@ from dkv.kv.sessions import Sessions
 from dkv.kv.snapshot_format import running_checksum, unpack_meta
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US
-from dkv.kv.store import Meta, Store, Stores
+from dkv.kv.store import Meta, RecordId, Store, Stores
 from dkv.kv.version import unpack_versions
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS
 from dkv.messages.address import Local
@@ -87,7 +87,7 @@ class SnapshotReceiver:
         self._packed_meta: bytes = b""
         # The log index at which the sender copied the metadata and records.
         self._copy_index = 0
-        self.records: list[tuple[int, bytes]] = []
+        self.records: list[tuple[RecordId, bytes]] = []
 
     @property
     def last_id(self) -> int:
@@ -129,7 +129,7 @@ class SnapshotReceiver:
             request = ChunkRequest(
                 version_id=self.last_id,
                 copy_index=self._copy_index,
-                session_offset=len(self.records),
+                record_offset=len(self.records),
                 checksum=self._checksum,
             )
             outbox.append((Local.CONSENSUS, request))
@@ -152,9 +152,9 @@ class SnapshotReceiver:
             return None
         # Different metadata means that the sender has made a new copy of the records.
         is_new_copy = chunk.meta != self._packed_meta
-        if chunk.session_offset != (0 if is_new_copy else len(self.records)):
+        if chunk.record_offset != (0 if is_new_copy else len(self.records)):
             return None
-        parts = (chunk.version_id, chunk.versions, chunk.sessions, chunk.meta)
+        parts = (chunk.version_id, chunk.versions, chunk.records, chunk.meta)
         if running_checksum(self._checksum, *parts) != chunk.checksum:
             self._counters.add("chunks_unsound")  # The exported name for checksum mismatches.
             return None
@@ -180,7 +180,9 @@ class SnapshotReceiver:
             self.records = []
         self._checksum = chunk.checksum
         self._packed_meta = chunk.meta
-        self.records.extend(chunk.sessions)
+        self.records.extend(
+            (RecordId(kind, number), packed) for kind, number, packed in chunk.records
+        )
         # These values come from another node, and will be copied into messages between this node's
         # actors. Validate them with `convert` now, so that those messages cannot fail to decode.
         convert(self.last_id, Uint)
@@ -226,7 +228,6 @@ class SnapshotReceiver:
             old.limits,
             old.incarnation.bootstrap_id,
             keys,
-            old.incarnation.gaps,
             old.read_cache.capacity_bytes,
         )
 

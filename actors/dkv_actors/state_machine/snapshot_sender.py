@@ -5,7 +5,7 @@ track the progress of a transfer: the receiver states its position in each reque
 that is far enough ahead can serve the next chunk.
 
 The rest of the state is mutable. It consists of metadata and of records, such as client sessions
-and leases. The messages call every record a session (`SessionRecord`, `session_offset`).
+and leases.
 
 The mutable state is copied when the last versions are sent. If the records need several chunks, the
 sender keeps that copy until they have all been sent. Requests identify the copy by its applied
@@ -17,9 +17,10 @@ from dataclasses import dataclass
 
 from dkv.kv.snapshot_format import pack_meta, running_checksum
 from dkv.kv.state import State
+from dkv.kv.store import RecordId
 from dkv.kv.version import Version, pack_versions, version_bytes
 from dkv.limits import MAX_SUB_REVISIONS, SECOND, take_within_size
-from dkv.messages.messages import Chunk, ChunkRead, ReadChunk, SessionRecord
+from dkv.messages.messages import Chunk, ChunkRead, ReadChunk, SnapshotRecord
 
 # A transfer counts as abandoned after this long without a request.
 TRANSFER_TIMEOUT_US = 5 * SECOND
@@ -31,7 +32,7 @@ class _StateCopy:
 
     applied_index: int
     packed_meta: bytes
-    records: list[tuple[int, bytes]]
+    records: list[tuple[RecordId, bytes]]
     last_request_us: int
 
 
@@ -47,7 +48,7 @@ class SnapshotSender:
         copy = self._copies_by_member.get(request.member)
         if request.copy_index and copy is not None and copy.applied_index == request.copy_index:
             copy.last_request_us = now_us
-            return self._read_records(request, copy, request.session_offset, versions=())
+            return self._read_records(request, copy, request.record_offset, versions=())
         # A version's id is its revision times MAX_SUB_REVISIONS, plus its sub-revision.
         if request.version_id // MAX_SUB_REVISIONS > state.revision:
             return None
@@ -63,7 +64,7 @@ class SnapshotSender:
         copy = _StateCopy(state.applied_index, packed_meta, records, now_us)
         # Records from different copies must not be mixed. If the member has received records from a
         # copy with another applied index, start again at the first record.
-        offset = request.session_offset if request.copy_index == copy.applied_index else 0
+        offset = request.record_offset if request.copy_index == copy.applied_index else 0
         return self._read_records(request, copy, offset, versions)
 
     def _drop_abandoned_copies(self, now_us: int) -> None:
@@ -78,7 +79,7 @@ class SnapshotSender:
         size = sum(map(version_bytes, versions))
         records = []
         for record_id, packed in copy.records[offset:]:
-            records.append(SessionRecord(record_id, packed))
+            records.append(SnapshotRecord(*record_id, packed))
             size += len(packed)
             if size >= self._chunk_bytes:
                 break
@@ -93,7 +94,7 @@ class SnapshotSender:
 def _build_chunk(
     request: ReadChunk,
     versions: Sequence[Version],
-    records: Sequence[SessionRecord] = (),
+    records: Sequence[SnapshotRecord] = (),
     record_offset: int = 0,
     packed_meta: bytes = b"",
     *,
@@ -105,10 +106,10 @@ def _build_chunk(
     )
     chunk = Chunk(
         version_id=request.version_id,
-        session_offset=record_offset,
+        record_offset=record_offset,
         checksum=checksum,
         versions=packed_versions,
-        sessions=tuple(records),
+        records=tuple(records),
         meta=packed_meta,
         has_more=has_more,
     )

@@ -20,7 +20,13 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, Misconfigured
+from dkv.errors import (
+    REPLACE_MEMBER_ADVICE,
+    ExitCode,
+    FatalError,
+    Misconfigured,
+    ObsoleteDirectoryError,
+)
 from dkv.host.file_lock import lock_file
 from dkv.host.files import sync_directory
 from dkv.messages.messages import LogLine
@@ -28,7 +34,7 @@ from dkv_actors.storage.disk_space import FileDiskSpace, has_free_space
 from dkv_actors.storage.file_guard import FileGuard
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.state_db import SqliteStateStore
-from dkv_actors.storage.watermark import FileWatermarkStore
+from dkv_actors.storage.watermark import FileWatermarkStore, is_obsolete_directory
 
 # The lock file is not listed: it contains no data, and exists before the directory is checked.
 _NODE_FILE_PATTERNS = (
@@ -129,7 +135,7 @@ class DataDirectory:
         log: The log store, once `log_store` has opened it.
 
     Raises:
-        FatalError: The directory cannot be written or is in use.
+        FatalError: The directory cannot be written, is in use, or is from before dkv 1.0.
     """
 
     def __init__(
@@ -138,6 +144,8 @@ class DataDirectory:
         warn: Callable[[str], None] = lambda _message: None,
         wake: Callable[[], None] = lambda: None,
     ) -> None:
+        if is_obsolete_directory(directory):
+            raise ObsoleteDirectoryError(str(directory))
         self.path = directory
         self._warn = warn
         self._wake = wake

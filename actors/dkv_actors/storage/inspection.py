@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from dkv.errors import ExitCode, FatalError, Misconfigured
+from dkv.errors import ExitCode, FatalError, Misconfigured, ObsoleteDirectoryError
 from dkv.formatting.json_values import JsonObject
 from dkv.host.file_lock import lock_file
 from dkv.kv.access_summary import access_summary
@@ -21,7 +21,7 @@ from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import open_state
 from dkv_actors.storage.interfaces import HardState
 from dkv_actors.storage.log_db import SqliteLogStore
-from dkv_actors.storage.watermark import FileWatermarkStore
+from dkv_actors.storage.watermark import FileWatermarkStore, is_obsolete_directory
 
 # The state patterns also match state.N.db, which holds a snapshot from the leader.
 _FILE_PATTERNS = ("log.db*", "state*.db", "state*.db-wal", "watermark")
@@ -33,10 +33,12 @@ def copy_data_directory(directory: Path) -> Iterator[Path]:
 
     Raises:
         Misconfigured: The path is not a data directory.
-        FatalError: A running node has locked the directory.
+        FatalError: A running node has locked the directory, or it is from before dkv 1.0.
     """
     if not (directory / "log.db").exists():
         raise Misconfigured(f"{directory} is not a data directory: log.db not found")
+    if is_obsolete_directory(directory):
+        raise ObsoleteDirectoryError(str(directory))
     _check_not_in_use(directory)
     with tempfile.TemporaryDirectory(prefix="dkv-inspect-") as copy:
         for file in (file for pattern in _FILE_PATTERNS for file in directory.glob(pattern)):

@@ -15,10 +15,7 @@ from dkv.raft import configuration
 from dkv.raft.configuration import Configuration, initial_configuration, read_records
 from dkv.release import BOOTSTRAP_LEVEL
 
-DIRECTORY_FORMAT = 2  # The format version of log.db.
-# The newest readable version, with the same layout as format 2. dkv 0.4 writes it when it restores
-# a backup that contains access permissions.
-MAX_DIRECTORY_FORMAT = 3
+DIRECTORY_FORMAT = 4  # The format version of log.db. Lower versions are from before dkv 1.0.
 
 
 class HardState(NamedTuple):

@@ -12,13 +12,12 @@ from pathlib import Path
 from msgspec.structs import astuple
 
 from dkv.counters import Histogram
-from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
+from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, ObsoleteDirectoryError
 from dkv.messages.entries import Entry, LogPosition, compute_checksum
 from dkv.packing import unpack
 from dkv_actors.storage.file_guard import FileGuard
 from dkv_actors.storage.interfaces import (
     DIRECTORY_FORMAT,
-    MAX_DIRECTORY_FORMAT,
     HardState,
 )
 from dkv_actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, storage_error
@@ -95,17 +94,12 @@ class SqliteLogStore:
     def _decode_hard_state(self, packed: bytes) -> HardState:
         format_version, *fields = unpack(packed, use_list=False)
         if format_version < DIRECTORY_FORMAT:
-            raise FatalError(
-                ExitCode.WRONG_DIRECTORY,
-                f"data directory {self._db.path.parent} is too old for this version of dkv; back "
-                "it up with `dkvctl snapshot save` using the version that created it, then "
-                "restore the backup with dkv 0.4",
-            )
-        if format_version > MAX_DIRECTORY_FORMAT:
+            raise ObsoleteDirectoryError(str(self._db.path.parent))
+        if format_version > DIRECTORY_FORMAT:
             raise FatalError(
                 ExitCode.NEWER_NEEDED,
                 f"data directory {self._db.path.parent} has format {format_version}, but this "
-                f"version of dkv only supports formats up to {MAX_DIRECTORY_FORMAT}; install the "
+                f"version of dkv only supports formats up to {DIRECTORY_FORMAT}; install the "
                 "newer version that wrote it",
             )
         hard_state = HardState(format_version, *fields)

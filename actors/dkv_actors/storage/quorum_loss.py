@@ -19,7 +19,7 @@ from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.kv.apply import Applier
 from dkv.kv.key_index import is_live
 from dkv.kv.reads.backup import backup_metadata
-from dkv.kv.revision_gaps import Gap, genesis_gaps
+from dkv.kv.revision_gaps import Gap
 from dkv.kv.state import State
 from dkv.kv.steps import run_to_completion
 from dkv.kv.store import STATE_COMMIT_BYTES
@@ -135,10 +135,7 @@ def _replay(directory: Path, exit_stack: ExitStack) -> tuple[Survivor, State]:
     applied = store.meta().applied_index
     recovered = start_checks.verify(log_store, watermark_store, store.meta())
     # The seed holds the cluster's bootstrap settings, which are stored in entry 1 (genesis).
-    # They include the gaps: the ranges of revisions that earlier restores have skipped.
-    state = State(
-        store, StateLimits(), recovered.seed.cluster_id(), gaps=genesis_gaps(recovered.seed)
-    )
+    state = State(store, StateLimits(), recovered.seed.cluster_id())
     if not state.is_loaded:
         run_to_completion(check_store(store, state.keys))
     base = recovered.hard_state.base

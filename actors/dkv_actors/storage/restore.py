@@ -35,7 +35,7 @@ from dkv.host.files import sync_directory
 from dkv.ids import ClusterSeed, generate_id
 from dkv.kv.access import unpack_access
 from dkv.kv.leases import LeaseRecord, Leases
-from dkv.kv.records import ACCESS_RECORD, Records
+from dkv.kv.records import ACCESS_RECORD, GAPS_RECORD, Records
 from dkv.kv.revision_gaps import MAX_RESTORABLE_REVISION, Gap, RevisionGaps, clockless_revision
 from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
 from dkv.kv.version import Version, version_bytes
@@ -205,10 +205,13 @@ def _provisional_revision(seed: ClusterSeed, summary: BackupSummary) -> int:
     return clockless_revision(summary.header.revision, int.from_bytes(seed.cluster_id()))
 
 
-def _genesis(seed: ClusterSeed, summary: BackupSummary) -> Entry:
+def _provisional_gaps(seed: ClusterSeed, summary: BackupSummary) -> RevisionGaps:
     jump = Gap(summary.header.revision + 1, _provisional_revision(seed, summary) - 1)
-    gaps = RevisionGaps((*summary.gaps, jump))
-    return genesis(seed._replace(backup=summary.digest + gaps.pack()))
+    return RevisionGaps((*summary.gaps, jump))
+
+
+def _genesis(seed: ClusterSeed, summary: BackupSummary) -> Entry:
+    return genesis(seed._replace(backup=summary.digest))
 
 
 def base_position(seed: ClusterSeed, summary: BackupSummary) -> LogPosition:
@@ -238,6 +241,7 @@ def write_state(
     # Leases and access rules are stored as records, separately from the keys. Each lease gets its
     # full TTL, counted from the backup's time on the cluster's replicated clock.
     records = Records({})
+    records.put(GAPS_RECORD, _provisional_gaps(seed, summary))
     leases = Leases(records)
     for lease, ttl_ms, owner in summary.header.leases:
         leases.set(lease, LeaseRecord(ttl_ms, summary.cluster_time_ms + ttl_ms, owner))

@@ -7,7 +7,7 @@ There are three tables, and every row has a checksum (`chk`):
 
     chunks    About one page of consecutive key versions per row (`chunks.py`). A chunk's id is a
               lower bound on the ids of its versions. Compaction removes superseded versions.
-    sessions  Client sessions, and other records such as leases and permissions (`dkv.kv.records`).
+    records   Client sessions, leases and permissions (`dkv.kv.records`).
     meta      One row with the format version and `Meta`: the applied index, revision and so on.
 
 Anything that is not committed here can be replayed from the Raft log. So a commit happens only
@@ -32,7 +32,7 @@ from dkv.counters import Histogram
 from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv.kv.records import record_checksum
 from dkv.kv.sorted_set import SortedSet
-from dkv.kv.store import READ_AHEAD_VERSIONS, SLICE_BYTES, Meta
+from dkv.kv.store import READ_AHEAD_VERSIONS, SLICE_BYTES, Meta, RecordId
 from dkv.kv.version import Version, unpack_newest_versions, unpack_versions, version_bytes
 from dkv.limits import INT_MAX
 from dkv.packing import pack, unpack
@@ -51,7 +51,10 @@ FORMAT = 5
 
 _SCHEMA = """
 CREATE TABLE chunks (id INTEGER PRIMARY KEY, body BLOB NOT NULL, chk INTEGER NOT NULL);
-CREATE TABLE sessions (id INTEGER PRIMARY KEY, state BLOB NOT NULL, chk INTEGER NOT NULL);
+CREATE TABLE records (
+    kind INTEGER NOT NULL, id INTEGER NOT NULL, state BLOB NOT NULL, chk INTEGER NOT NULL,
+    PRIMARY KEY (kind, id)
+);
 CREATE TABLE meta (id INTEGER PRIMARY KEY CHECK (id = 1), state BLOB NOT NULL, chk INTEGER NOT NULL)
 """
 _SELECT_CHUNK = "SELECT body FROM chunks WHERE id = ?"
@@ -124,7 +127,7 @@ class SqliteStateStore:
             self._db.close(orderly=False)
             raise error if isinstance(error, FatalError) else self.to_fatal_error(error) from error
 
-    # -- meta and sessions -----------------------------------------------------------------------
+    # -- meta and records ------------------------------------------------------------------------
     def meta(self) -> Meta:
         """Return the metadata of the latest commit, even while that commit is in flight."""
         return self._meta
@@ -142,15 +145,18 @@ class SqliteStateStore:
             )
         return Meta(*fields)
 
-    def records(self) -> Iterable[tuple[int, bytes]]:
+    def records(self) -> Iterable[tuple[RecordId, bytes]]:
         """Return the id and encoded content of every record, waiting for a commit in flight."""
         self.poll_commit(wait=True)
-        rows = self._read("SELECT id, state, chk FROM sessions ORDER BY id").fetchall()
-        for record_id, packed, checksum in rows:
-            is_valid = isinstance(record_id, int) and isinstance(packed, bytes)
+        rows = self._read("SELECT kind, id, state, chk FROM records ORDER BY kind, id").fetchall()
+        records = []
+        for kind, number, packed, checksum in rows:
+            record_id = RecordId(kind, number)
+            is_valid = type(kind) is int and type(number) is int and type(packed) is bytes
             if not is_valid or record_checksum(record_id, packed) != checksum:
-                raise self._corruption_error(f"session {record_id}")
-        return [(record_id, packed) for record_id, packed, _checksum in rows]
+                raise self._corruption_error(f"record {number} of kind {kind}")
+            records.append((record_id, packed))
+        return records
 
     # -- versions --------------------------------------------------------------------------------
     def load(self, after: int) -> list[Version]:
@@ -373,7 +379,7 @@ class SqliteStateStore:
 
     # -- commits ---------------------------------------------------------------------------------
     def commit(
-        self, meta: Meta, changed: Iterable[tuple[int, bytes]], deleted: Iterable[int]
+        self, meta: Meta, changed: Iterable[tuple[RecordId, bytes]], deleted: Iterable[RecordId]
     ) -> None:
         """Wait for the previous commit, then pass all buffered changes to the writer thread.
 

@@ -6,11 +6,11 @@ before SQLite 3.51.3. An error stops the thread and is passed to the store, wher
 
 A commit stores key versions in the `chunks` table, where each row holds about one page of
 consecutive versions. It stores mutable records, such as client sessions, leases and permissions, in
-the `sessions` table. See `state_db` for details.
+the `records` table. See `state_db` for details.
 """
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from queue import Empty, SimpleQueue
 from threading import Thread
 from typing import NamedTuple
@@ -18,6 +18,7 @@ from zlib import crc32
 
 from dkv.counters import Histogram
 from dkv.kv.records import record_checksum
+from dkv.kv.store import RecordId
 from dkv.kv.version import Version, pack_versions
 from dkv_actors.storage.chunks import (
     UNDERFULL_BYTES,
@@ -33,6 +34,8 @@ _CHUNKS_PER_INSERT = 32
 # The thread reports progress after deleting this many rows, so that it does not appear to hang.
 # Deleting is slow, because the thread must reacquire the GIL after each row.
 _DELETES_PER_STEP = 32
+_DELETE_CHUNK = "DELETE FROM chunks WHERE id = ?"
+_DELETE_RECORD = "DELETE FROM records WHERE kind = ? AND id = ?"
 # Idle time before each vacuum step. While any lease exists, the leader appends an entry every
 # second, which causes a commit here. With a wait of a second or more, vacuuming would never start.
 _IDLE_S = 0.5
@@ -64,14 +67,14 @@ class Transaction(NamedTuple):
     Attributes:
         changes: The new versions and modified chunks.
         packed_meta: The encoded metadata row.
-        changed_records: The id and encoded content of each row to store in the `sessions` table.
+        changed_records: The id and encoded content of each row to store in the `records` table.
         deleted_records: The ids of the rows to delete from that table.
     """
 
     changes: Changes
     packed_meta: bytes
-    changed_records: Iterable[tuple[int, bytes]]
-    deleted_records: Iterable[int]
+    changed_records: Iterable[tuple[RecordId, bytes]]
+    deleted_records: Iterable[RecordId]
 
 
 class StateWriter:
@@ -159,13 +162,13 @@ class StateWriter:
         db.execute("BEGIN IMMEDIATE")
         written_chunks = self._write_chunks(transaction.changes)
         records = dict(transaction.changed_records)
-        self._delete("sessions", records)
+        self._delete(_DELETE_RECORD, list(records))
         for record_id, packed in records.items():
             self._begin_step()
-            row = (record_id, packed, record_checksum(record_id, packed))
-            db.execute("INSERT INTO sessions VALUES (?, ?, ?)", row)
+            row = (*record_id, packed, record_checksum(record_id, packed))
+            db.execute("INSERT INTO records VALUES (?, ?, ?, ?)", row)
             self.dirty_pages += len(packed) // PAGE_BYTES
-        self._delete("sessions", transaction.deleted_records)
+        self._delete(_DELETE_RECORD, list(transaction.deleted_records))
         self._write_meta(transaction.packed_meta)
         db.check_lengths()  # Fails if another process has resized the database or its WAL.
         self._begin_step()
@@ -177,20 +180,18 @@ class StateWriter:
         self._update_page_counts()
         return written_chunks
 
-    def _delete(self, table: str, ids: Iterable[int]) -> None:
-        """Delete rows by id.
+    def _delete(self, statement: str, rows: Sequence[tuple[int, ...]]) -> None:
+        """Execute a DELETE statement with each row's primary key.
 
         Modified rows are also deleted and then reinserted, because SQLite merges nearly empty pages
         after a DELETE, but not after replacing a row with a shorter one.
         """
-        rows = [(row_id,) for row_id in ids]
         for start in range(0, len(rows), _DELETES_PER_STEP):
             self._begin_step()
-            statement = f"DELETE FROM {table} WHERE id = ?"
             self._db.connection.executemany(statement, rows[start : start + _DELETES_PER_STEP])
 
     def _write_chunks(self, changes: Changes) -> list[WrittenChunk]:
-        self._delete("chunks", sorted(changes.chunks))
+        self._delete(_DELETE_CHUNK, [(chunk_id,) for chunk_id in sorted(changes.chunks)])
         chunks = sorted(
             (chunk_id, versions) for chunk_id, versions in changes.chunks.items() if versions
         )

@@ -51,7 +51,7 @@ def compare_directories(directories: Iterable[Path]) -> Comparison:
             ):
                 intact[directory] = survivor
         except FatalError as error:
-            if error.exit_code is ExitCode.LOCKED:
+            if error.exit_code in (ExitCode.LOCKED, ExitCode.WRONG_DIRECTORY):
                 raise
             unusable[directory] = error
     best = list(intact)[most_up_to_date(list(intact.values()))] if intact else None

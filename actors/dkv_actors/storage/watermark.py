@@ -31,10 +31,23 @@ from dkv_actors.storage.interfaces import Watermark
 from dkv_actors.storage.sqlite import storage_error
 
 SLOT_BYTES = 4096
-_MAGIC = b"dkvwitn1"  # An arbitrary signature, fixed by the file format.
+_MAGIC = b"dkvmark2"
+_OBSOLETE_MAGIC = b"dkvwitn1"  # Releases before 1.0 wrote this.
 _HEADER = struct.Struct(f">8sQqqqq{CHECKSUM_BYTES}s")
 _DIGEST_BYTES = 16
 _ACK = struct.Struct(">qq")
+
+
+def is_obsolete_directory(directory: Path) -> bool:
+    """Return whether a release before 1.0 wrote a data directory, without changing any file.
+
+    log.db also records its format, but SQLite rewrites a database and its WAL when it opens them.
+    """
+    try:
+        with (directory / "watermark").open("rb") as file:
+            return any(file.read(SLOT_BYTES).startswith(_OBSOLETE_MAGIC) for _slot in range(2))
+    except OSError:
+        return False  # The directory is new, or the startup checks will report the problem.
 
 
 class FileWatermarkStore:

@@ -3,7 +3,7 @@
 namespace dkv {
 namespace {
 
-constexpr int protocol = 2;
+constexpr int protocol = 3;
 
 using Packer = msgpack::packer<msgpack::sbuffer>;
 

@@ -44,7 +44,7 @@ void requests_match_the_golden_vector() {
   const dkv::Header header{
       .id = INT64_MAX, .session = 7, .first_sequence = 12, .lowest_unacked = 9, .ttl_ms = 2500};
   check(dkv::pack_message(header, 3, operations) ==
-            from_hex("9702cf7fffffffffffffff070c09cd09c49393a3707574c40161c4013194a3707574c40162"
+            from_hex("9703cf7fffffffffffffff070c09cd09c49393a3707574c40161c4013194a3707574c40162"
                      "c401320092a664656c657465c40163"),
         "three writes of a session");
   check(dkv::pack({nullptr, true, 300}) == from_hex("93c0c3cd012c"),
@@ -53,19 +53,19 @@ void requests_match_the_golden_vector() {
 
 void malformed_replies_are_skipped() {
   // A reply in an unknown format, then a put result at index 3 with an unknown extra field.
-  const auto replies = dkv::read_replies(from_hex("9302 91c0 970103c0cd012c910709c3"));
+  const auto replies = dkv::read_replies(from_hex("9303 91c0 970103c0cd012c910709c3"));
   check(replies.size() == 1 && replies[0].id == 1 && replies[0].index == 3,
         "only the valid reply is decoded");
   const auto& response = replies[0].responses.at(0);
   check(response.revision == 300 && response.lag_ms == 9 && response.result.as<int>() == 7,
         "the response has its revision, lag and result");
-  // [2, [1, 0, [{code: "busy", retry: "later", place: 1}], 0, [nil, nil]]]
+  // [3, [1, 0, [{code: "busy", retry: "later", place: 1}], 0, [nil, nil]]]
   const auto rejected = dkv::read_replies(
-      from_hex("92029501009183a4636f6465a462757379a57265747279a56c61746572a5706c616365010092c0c0"));
+      from_hex("92039501009183a4636f6465a462757379a57265747279a56c61746572a5706c616365010092c0c0"));
   check(rejected.at(0).errors.at(0).index == 1U && rejected[0].errors[0].failure.code == "busy" &&
             rejected[0].errors[0].failure.applied == "unknown",
         "a missing `applied` means unknown");
-  for (const auto* garbage : {"", "c1ff", "c3", "90", "9203950100c0009107", "9202940100c000"})
+  for (const auto* garbage : {"", "c1ff", "c3", "90", "9202950100c0009107", "9203940100c000"})
     check(dkv::read_replies(from_hex(garbage)).empty(), "no reply: "s + garbage);
 }
 

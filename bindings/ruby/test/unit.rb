@@ -10,7 +10,7 @@ require "tmpdir"
 require_relative "../lib/dkv"
 
 class WireTest < Minitest::Test
-  VECTORS = JSON.parse(File.read(File.expand_path("../../../docs/vectors/v2.json", __dir__)))
+  VECTORS = JSON.parse(File.read(File.expand_path("../../../docs/vectors/v3.json", __dir__)))
 
   # Converts a golden vector's JSON to Ruby values, turning {"hex": ...} into bytes.
   def decode_vector(value)
@@ -51,7 +51,7 @@ class WireTest < Minitest::Test
 
   def test_multiple_replies_are_decoded_and_unknown_fields_ignored
     error = { "place" => 4, "code" => "invalid", "applied" => "no", "novel" => 1 }
-    frame = MessagePack.pack([2, [7, 3, [error], 9, [1, nil], 5, "novel"], [8, 0, nil, 0, []]])
+    frame = MessagePack.pack([3, [7, 3, [error], 9, [1, nil], 5, "novel"], [8, 0, nil, 0, []]])
     one, two, *rest = Dkv::Wire.replies(frame)
     assert_equal [7, 3, 9, [1, nil], 5], [one.id, one.index, one.revision, one.results, one.lag_ms]
     assert_equal [[4, "invalid", "no"]], one.failures.map { |it| [it.index, it.code, it.applied] }
@@ -59,9 +59,9 @@ class WireTest < Minitest::Test
   end
 
   def test_malformed_frames_are_ignored
-    garbage = [[2, [7, 0, nil]], [2, ["7", 0, nil, 0, []]], [2, [7, -1, nil, 0, []]], [2, 7], {},
-               [3, [7, 0, nil, 0, []]], "DKV"].map { |it| MessagePack.pack(it) }
-    ["", "\xc1", "\x92\x02", *garbage].each { |it| assert_empty Dkv::Wire.replies(it.b) }
+    garbage = [[3, [7, 0, nil]], [3, ["7", 0, nil, 0, []]], [3, [7, -1, nil, 0, []]], [3, 7], {},
+               [2, [7, 0, nil, 0, []]], "DKV"].map { |it| MessagePack.pack(it) }
+    ["", "\xc1", "\x92\x03", *garbage].each { |it| assert_empty Dkv::Wire.replies(it.b) }
   end
 
   def test_prefix_end_increments_the_last_byte

@@ -11,7 +11,7 @@ fn read(mut frame: &[u8]) -> Vec<Value> {
 
 /// Returns the golden vectors whose names start with `kind`.
 fn golden(kind: &str) -> Vec<(String, Vec<u8>)> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/vectors/v2.json");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/vectors/v3.json");
     let vectors: Vec<serde_json::Value> =
         serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
     let get_string = |field: &str, it: &serde_json::Value| it[field].as_str().unwrap().to_string();
@@ -63,7 +63,7 @@ fn golden_replies_are_decoded() {
 #[test]
 fn malformed_frames_are_ignored() {
     for garbage in
-        ["", "c1", "02", "9102", "9203950100c00090", "9202940100c000", "9202950100c000c0"]
+        ["", "c1", "02", "9103", "9202950100c00090", "9203940100c000", "9203950100c000c0"]
     {
         assert!(replies(&unhex(garbage)).is_empty(), "{garbage}");
     }

@@ -240,7 +240,7 @@ def malformed_replies_are_ignored(harness: Harness) -> None:
     def handler(request: ReceivedOp) -> list[FakeReply]:
         wrong_reply = (request.message.id, request.op_index, None, 9, _WRONG_RESULTS)
         bad_envelopes = (
-            (3, wrong_reply),
+            (PROTOCOL_VERSION + 1, wrong_reply),
             ("DKV", wrong_reply),
             (PROTOCOL_VERSION, wrong_reply[:4]),
         )

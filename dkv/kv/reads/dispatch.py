@@ -91,11 +91,11 @@ def execute_read(state: State, op: Operation | TxnBody | Fill, caller: Caller) -
 
 
 def _read_access(state: State, caller: Caller) -> bytes:
-    """Return the access control rules, and the feature level (like etcd's cluster version)."""
+    """Return the access control rules."""
     access = state.access
     state.budget.charge((len(access.principals) + len(access.revoked) + len(access.users)) // 8)
     state.budget.charge(count_rows(access.roles, access.user_roles) // 8)
-    result = access.to_dict(caller) | {"version": access.version, "level": state.feature_level}
+    result = access.to_dict(caller) | {"version": access.version}
     return pack_response(state.revision, [result])
 
 

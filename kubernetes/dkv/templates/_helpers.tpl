@@ -1,6 +1,6 @@
 {{/*
 After `helm upgrade --reuse-values`, Helm uses the previous chart's defaults instead of values.yaml.
-All templates must therefore tolerate the absence of any value that chart 0.4 did not have.
+All templates must therefore tolerate the absence of any value that is added after chart 1.0.
 */}}
 
 {{/* The number of members. */}}
@@ -27,11 +27,6 @@ create them as ordinary, immutable objects, and Argo CD would run them before th
 {{/* Non-empty if Helm can see the backup agent's Secret. */}}
 {{- define "dkv.hasAgentSecret" -}}
 {{ if lookup "v1" "Secret" .Release.Namespace (printf "%s-backup-agent" (include "dkv.fullname" .)) }}true{{ end }}
-{{- end }}
-
-{{/* Non-empty if the image is pinned to dkv 0.4, which lacks some commands and options. */}}
-{{- define "dkv.isImage04" -}}
-{{ regexFind `^v?0\.4\.` (toString .Values.image.tag) }}
 {{- end }}
 
 {{/* The client Service's settings as YAML. `outside` is the deprecated alias of `service`. */}}

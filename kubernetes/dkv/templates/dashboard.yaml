@@ -21,10 +21,8 @@ spec:
             - dkvctl
             - dashboard
             - --listen=:8080
-            {{- if not (include "dkv.isImage04" .) }}
             - --cluster-name={{ .Release.Namespace }}/{{ $name }}
             - --link-file=/tmp/link # Keep the login secret out of the pod's log.
-            {{- end }}
             - --cert=/certs/dashboard.cert
             - --key=/certs/dashboard.key
             {{- range .Values.dashboard.hosts }}

@@ -94,11 +94,9 @@ spec:
         - name: dkv
           {{- include "dkv.nodeContainer" (list . dict) | nindent 10 }}
             - {name: kubernetes-api, mountPath: /kubernetes-api, readOnly: true}
-          {{- if not (include "dkv.isImage04" .) }}
           lifecycle:
             preStop: # In a scale-down, keep voting until this member has been removed.
               exec: {command: [python3, -m, dkv_cli.node.pre_stop]}
-          {{- end }}
           ports:
             - {name: peer, containerPort: 2380}
             - {name: client, containerPort: 3000}

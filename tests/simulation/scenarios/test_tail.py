@@ -331,15 +331,8 @@ def test_extreme_arguments_do_not_crash_node() -> None:
     world = World(seed=15)
     leader = world.serve()
     largest = 2**63 - 1
-    for after, term, settled in (
-        (largest, 0, 0),
-        (largest, 1, largest),
-        (1, largest, 0),
-        (1, 0, 3),
-    ):
-        # The node ignores "after_term" and "settled", but the protocol still accepts them.
-        fields = {"after": after, "after_term": term, "settled": settled}
-        assert world.wait_for_outcome(world.submit(leader, "tail", **fields, wait_ms=10)).ok
+    for after in (1, largest):
+        assert world.wait_for_outcome(world.submit(leader, "tail", after=after, wait_ms=10)).ok
     for invalid_fields in (
         {"limit": 0},
         {"limit": 257},

@@ -13,7 +13,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from dkv.kv.store import Meta
+from dkv.kv.store import Meta, RecordId
 from dkv.kv.version import Version, id_at
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv_actors.storage.state_db import SqliteStateStore
@@ -156,13 +156,15 @@ class StatePair:
         self.compare("await_commit", lambda state_store: state_store.poll_commit(wait=True))
 
     def _commit(self, rng: Random) -> None:
-        numbers = [rng.randint(1, 6) for _ in range(rng.randint(0, 3))]
-        changed_sessions = [(number, rng.randbytes(rng.choice((0, 9, 200)))) for number in numbers]
-        closed_sessions = [rng.randint(1, 6) for _ in range(rng.choice((0, 0, 1, 2)))]
+        ids = [RecordId(rng.randint(1, 2), rng.randint(1, 3)) for _ in range(rng.randint(0, 3))]
+        changed = [(record_id, rng.randbytes(rng.choice((0, 9, 200)))) for record_id in ids]
+        deleted = [
+            RecordId(rng.randint(1, 2), rng.randint(1, 3)) for _ in range(rng.choice((0, 0, 1, 2)))
+        ]
         meta = self._meta(rng)
         self.compare(
             "commit",
-            lambda state_store: state_store.commit(meta, changed_sessions, closed_sessions),
+            lambda state_store: state_store.commit(meta, changed, deleted),
         )
 
     def _meta(self, rng: Random) -> Meta:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from dkv.errors import ExitCode, FatalError
 from dkv.ids import ClusterSeed
-from dkv.kv.store import Meta
+from dkv.kv.store import Meta, RecordId, RecordKind
 from dkv.kv.version import Version, id_at
 from dkv.messages.entries import EntryKind, create_entry, genesis
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
@@ -118,7 +118,9 @@ def test_state_commit_is_atomic() -> None:
         completions: list[Callable[[], None]] = []
         state_store = MemoryStateStore(disk, 7, schedule_commit=completions.append)
         state_store.add(VERSION)
-        state_store.commit(Meta(7, applied_index=5), [(3, b"session")], [])
+        state_store.commit(
+            Meta(7, applied_index=5), [(RecordId(RecordKind.SESSION, 3), b"session")], []
+        )
         # Commits run in the background. `poll_commit` returns whether the last one has finished.
         assert not state_store.poll_commit()
         state_store.add(replace(VERSION, id=id_at(2, 0)))

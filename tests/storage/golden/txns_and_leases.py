@@ -9,7 +9,7 @@ increments a counter, and "copy" copies a prefix, or moves it if its last argume
 
 from typing import Any
 
-from dkv.limits import INT_MAX, MAX_IMPLICIT_KEYS, MAX_LEVEL_3_LEASE_ID, MAX_TXN_LIST_LENGTH
+from dkv.limits import INT_MAX, MAX_IMPLICIT_KEYS, MAX_TXN_LIST_LENGTH
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from dkv.protocol.txn import RELATIONS, TARGETS
@@ -49,7 +49,7 @@ STEPS: dict[str, list[RawOp] | int] = {
     "leases are granted once": [
         ("grant", 1, 30_000),
         ("grant", 1, 9),
-        ("grant", MAX_LEVEL_3_LEASE_ID, 1),
+        ("grant", INT_MAX - 1, 1),
     ],
     "writes in a transaction share a revision, with reads in between": [
         txn(_GET, _put(b"t/2", b"2"), _put(b"t/1", b"1", lease=1), ("list",), ("delete", b"q"))

@@ -1,13 +1,11 @@
-"""Runs nodes from an earlier commit next to current nodes, for compatibility tests."""
+"""Runs nodes from another source tree next to current nodes, for compatibility tests."""
 
 import subprocess
-import sys
 from pathlib import Path
 
 from tests.support.processes.cluster import NODE_COMMAND, Cluster
 
 ROOT = Path(__file__).resolve().parents[3]
-COMMIT_0_4_0 = "c654c61a57cde61771fc16910e0fe66c5e9d3ef6"
 
 
 def use_source(cluster: Cluster, source: Path | None, *names: str) -> None:
@@ -18,13 +16,8 @@ def use_source(cluster: Cluster, source: Path | None, *names: str) -> None:
 
 def node_command_for(source: Path) -> list[str]:
     """Return the command that runs `dkv` from another source tree instead of the installed one."""
-    if (source / "cli/dkv_cli").is_dir():
-        python_path = f"{source}:{source}/actors:{source}/cli"
-        module = "dkv_cli.node.main"
-    else:  # The layout of 0.4.
-        python_path = str(source)
-        module = "dkv.cli.node.main"
-    return ["env", f"PYTHONPATH={python_path}", "PYTHONSAFEPATH=1", sys.executable, "-m", module]
+    python_path = f"{source}:{source}/actors:{source}/cli"
+    return ["env", f"PYTHONPATH={python_path}", "PYTHONSAFEPATH=1", *NODE_COMMAND]
 
 
 def has_commit(commit: str) -> bool:

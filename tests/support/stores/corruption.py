@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
+from dkv.kv.store import RecordId
 from dkv.kv.version import Version
 from dkv.messages.entries import Entry
 
@@ -29,7 +30,7 @@ class CorruptItem(NamedTuple):
 
     part: str  # "log" or "state".
     kind: str  # "hard" (the hard state), "session", "meta" or "pages".
-    session_id: int = 0
+    record_id: RecordId | None = None
 
 
 def _flip_bit(value: Any, rng: Random) -> Any:
@@ -98,11 +99,11 @@ def _hide_version(disk: SimDisk, rng: Random) -> str:
 
 
 def _corrupt_session(disk: SimDisk, rng: Random) -> str:
-    if not disk.sessions:
+    if not disk.records:
         return ""
-    session_id = rng.choice(sorted(disk.sessions))
-    disk.corrupt_items.add(CorruptItem("state", "session", session_id))
-    return f"session {session_id}"
+    record_id = rng.choice(sorted(disk.records))
+    disk.corrupt_items.add(CorruptItem("state", "session", record_id))
+    return f"session {record_id}"
 
 
 def _corrupt_meta(disk: SimDisk, _rng: Random) -> str:

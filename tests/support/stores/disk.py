@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, NamedTuple
 
-from dkv.kv.store import Meta
+from dkv.kv.store import Meta, RecordId
 from dkv.kv.version import Version
 from dkv.messages.entries import Entry
 from dkv_actors.storage.interfaces import HardState, Watermark
@@ -30,7 +30,7 @@ class UndoRecord(NamedTuple):
     """The previous content of a row, so that a write can be undone."""
 
     kind: str  # "entry", "hard" (the hard state), "slot", "version", "session" or "meta".
-    row_id: int
+    row_id: Any
     old_value: Any  # None if the row did not exist.
 
 
@@ -39,7 +39,7 @@ class StateFile:
 
     def __init__(self) -> None:
         self.meta: Meta | None = None
-        self.sessions: dict[int, bytes] = {}
+        self.records: dict[RecordId, bytes] = {}
         self.versions: dict[int, tuple[Version, int]] = {}  # Each version with its checksum, by id.
         self.undo: list[UndoRecord] = []  # For the open transaction.
         self.committing: list[UndoRecord] = []  # For the commit in progress.
@@ -47,7 +47,7 @@ class StateFile:
     def copy(self) -> "StateFile":
         clone = StateFile()
         clone.meta = self.meta
-        clone.sessions = {**self.sessions}
+        clone.records = {**self.records}
         clone.versions = {**self.versions}
         clone.undo = [*self.undo]
         clone.committing = [*self.committing]
@@ -77,7 +77,7 @@ class StateFile:
                 case "meta":
                     self.meta = old_value
                 case "session":
-                    _restore_row(self.sessions, row_id, old_value)
+                    _restore_row(self.records, row_id, old_value)
                 case "version":
                     _restore_row(self.versions, row_id, old_value)
         changes.clear()
@@ -119,7 +119,7 @@ class SimDisk:
 
     # -- the current state.db --------------------------------------------------------------------
     meta = _state_property("meta")
-    sessions = _state_property("sessions")
+    records = _state_property("records")
     versions = _state_property("versions")
     state_undo = _state_property("undo")
 
@@ -201,7 +201,7 @@ class SimDisk:
         # `base` is the last entry that was trimmed from the log.
         return entry.checksum == checksum if entry else index <= hard_state.base.index
 
-    def _get_durable(self, kind: str, row_id: int, current_value: Any) -> Any:
+    def _get_durable(self, kind: str, row_id: Any, current_value: Any) -> Any:
         """Return a row's value as it was before any in-flight commit."""
         changes = (change for commit in self._in_flight.get(LOG, ()) for change in commit)
         return next(
@@ -291,7 +291,7 @@ class SimDisk:
         self.injector.fail_after_write = done
 
 
-def _restore_row(rows: dict[int, Any], row_id: int, old_value: Any) -> None:
+def _restore_row(rows: dict[Any, Any], row_id: Any, old_value: Any) -> None:
     if old_value is None:
         rows.pop(row_id, None)  # Corruption may already have removed the row.
     else:

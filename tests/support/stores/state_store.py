@@ -1,8 +1,8 @@
 """An in-memory implementation of the state machine's store (state.db).
 
 A disk id is the random id of a member's data directory. The store holds key versions, a metadata
-row (`Meta`), and opaque records such as client sessions and leases. `file.sessions` holds records
-of all kinds. Each `disk.step` is a point at which a test can inject a fault. `read_pages` raises
+row (`Meta`), and opaque records such as client sessions and leases. Each `disk.step` is a point at
+which a test can inject a fault. `read_pages` raises
 an error if a test has corrupted a database page, and `file.forget` rolls back the open transaction.
 """
 
@@ -15,7 +15,7 @@ from msgspec.structs import astuple
 from sortedcontainers import SortedList
 
 from dkv.errors import ExitCode, FatalError
-from dkv.kv.store import Meta
+from dkv.kv.store import Meta, RecordId
 from dkv.kv.version import Version
 from dkv.limits import INT_MAX
 from dkv.packing import new_packer
@@ -70,18 +70,18 @@ class MemoryStateStore(MemoryStoreBase):
         if _META in disk.corrupt_items:
             raise self._corruption_error("the metadata row")
 
-    # -- meta and sessions -----------------------------------------------------------------------
+    # -- meta and records -----------------------------------------------------------------------
     def meta(self) -> Meta:
         assert self.file.meta is not None
         return self.file.meta
 
-    def records(self) -> Iterable[tuple[int, bytes]]:
+    def records(self) -> Iterable[tuple[RecordId, bytes]]:
         self.poll_commit(wait=True)
         self.read_pages()
-        for record_id in self.file.sessions:
+        for record_id in self.file.records:
             if CorruptItem(STATE, "session", record_id) in self.disk.corrupt_items:
                 raise self._corruption_error(f"session {record_id}")
-        return sorted(self.file.sessions.items())
+        return sorted(self.file.records.items())
 
     # -- versions --------------------------------------------------------------------------------
     def add(self, version: Version) -> None:
@@ -119,13 +119,13 @@ class MemoryStateStore(MemoryStoreBase):
 
     # -- commits ---------------------------------------------------------------------------------
     def commit(
-        self, meta: Meta, updates: Iterable[tuple[int, bytes]], deleted_ids: Iterable[int]
+        self, meta: Meta, updates: Iterable[tuple[RecordId, bytes]], deleted_ids: Iterable[RecordId]
     ) -> None:
         self.poll_commit(wait=True)
         for record_id, packed in updates:
-            self._write_session(record_id, packed)
+            self._write_record(record_id, packed)
         for record_id in deleted_ids:
-            self._write_session(record_id, None)
+            self._write_record(record_id, None)
         self._record_undo("meta", 0, self.file.meta)
         self.file.meta = meta
         self.disk.corrupt_items.discard(_META)
@@ -151,17 +151,17 @@ class MemoryStateStore(MemoryStoreBase):
             raise self._commit_error
         return self._commits_finished == self._commits_started
 
-    def _record_undo(self, kind: str, record_id: int, old_value: object) -> None:
+    def _record_undo(self, kind: str, record_id: int | RecordId, old_value: object) -> None:
         self.file.undo.append(UndoRecord(kind, record_id, old_value))
 
-    def _write_session(self, record_id: int, packed: bytes | None) -> None:
-        sessions = self.file.sessions
-        self._record_undo("session", record_id, sessions.get(record_id))
+    def _write_record(self, record_id: RecordId, packed: bytes | None) -> None:
+        records = self.file.records
+        self._record_undo("session", record_id, records.get(record_id))
         self.disk.corrupt_items.discard(CorruptItem(STATE, "session", record_id))
         if packed is None:
-            sessions.pop(record_id, None)
+            records.pop(record_id, None)
         else:
-            sessions[record_id] = packed
+            records[record_id] = packed
 
     def mark_diverged(self, meta: Meta) -> None:
         """Discard uncommitted changes, and record that this replica differs from the majority."""

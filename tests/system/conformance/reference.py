@@ -483,7 +483,7 @@ class Client:
         self.attempts[message_id] = Attempt(message, now + timeout_s)
         self._send(
             connection,
-            [2, message_id, message.session, message.first_sequence, lowest_pending, ttl_ms, ops],
+            [3, message_id, message.session, message.first_sequence, lowest_pending, ttl_ms, ops],
         )
 
     def _send(self, connection: Connection, message: list[Any]) -> None:
@@ -500,7 +500,7 @@ class Client:
             self.authentication_ids.add(message_id)
             # The `present` operation sends the client's certificate to the node.
             present = ("present", self.credentials.certificate)
-            self._send(connection, [2, message_id, 0, 0, 0, 5_000, [present]])
+            self._send(connection, [3, message_id, 0, 0, 0, 5_000, [present]])
 
     # -- receiving ---------------------------------------------------------------------------------
     def handle_socket_event(self, connection: Connection) -> None:
@@ -536,7 +536,7 @@ class Client:
             version, *replies = msgpack.unpackb(frames[0])
         except Exception:
             return
-        if version != 2:
+        if version != 3:
             return
         for reply in replies[:1] if has_fault("reads_one_reply") else replies:
             if isinstance(reply, list) and len(reply) >= 5 and isinstance(reply[4], list):

@@ -58,7 +58,7 @@ _EDGE_CASES = (
     b"\x91" * 64,
     b"\x81\xa1a" * 40,
     b"\x82\xa1a\x01\xa1a\x01",
-    b"\x97\x02",
+    b"\x97\x03",
     b"\x97\x01",
     b"",
 )
@@ -168,7 +168,7 @@ def _large_payloads() -> Iterator[tuple[str, bytes]]:
 def test_large_frames_have_bounded_cost(name: str, ops: bytes) -> None:
     """The cost of a frame of 4 MiB beyond its own size is bounded."""
     # Send the payload alone, and after a valid request header.
-    for frame in (ops, b"\x97\x02\x07\x00\x00\x00\x01" + ops):
+    for frame in (ops, b"\x97\x03\x07\x00\x00\x00\x01" + ops):
         for admission in _create_admissions():
             _check_work(admission, frame)
             _check_memory(admission, frame)
@@ -187,7 +187,7 @@ def test_large_transaction_uses_bounded_memory(item: bytes, width: int) -> None:
 
 
 # -- other versions ------------------------------------------------------------------------------
-@pytest.mark.parametrize("version", [0, 1, 3, 127])
+@pytest.mark.parametrize("version", [0, 1, 4, 127])
 def test_other_protocol_version_is_dropped_and_counted(version: int) -> None:
     counters = Counters()
     admission = Admission(_LIMITS, None, counters)

@@ -53,7 +53,7 @@ def test_malformed_frames_are_ignored(connection: RawConnection) -> None:
     ops = (("members",),)
     for values in (
         ((1, 5, *_HEADER, ops),),
-        ((3, 5, *_HEADER, ops),),
+        ((4, 5, *_HEADER, ops),),
         ((PROTOCOL_VERSION, -1, *_HEADER, ops),),
         ((PROTOCOL_VERSION, b"5", *_HEADER, ops),),
         ((PROTOCOL_VERSION,),),

@@ -1,9 +1,11 @@
 """Golden vectors: an example of each message and reply of the protocol, as bytes and as JSON.
 
-The files in docs/vectors are never modified, and the vectors' names identify them. After adding an
+Released vectors in docs/vectors never change, and the vectors' names identify them. After adding an
 operation, write the missing vectors to a new file, NAME.json:
 
     python -m tests.system.conformance.vectors NAME
+
+While a file is unreleased, delete it and run this command to record it again.
 
 A vector stores its decoded frame under "means". In an error, `place` is the index of the failed
 operation in its message, `at` is its index in a transaction, and `first` is the oldest available

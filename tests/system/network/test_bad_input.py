@@ -346,7 +346,7 @@ def _serve_invalid_replies(server: "zmq.Socket[bytes]") -> None:
             {"id": message_id},
         ):
             server.send_multipart([client, pack((PROTOCOL_VERSION, junk))])
-        for body in (b"\xc1", b"\x01", b"\x93", b"\x80", b"\x92\x02"):
+        for body in (b"\xc1", b"\x01", b"\x93", b"\x80", b"\x92\x03"):
             server.send_multipart([client, body])
         server.send_multipart([client, build_get_reply(message_id, b"true")])
         return

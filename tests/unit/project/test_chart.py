@@ -16,7 +16,6 @@ from dkv import __version__
 from dkv_cli.ctl.main import cli as dkvctl
 from dkv_cli.entry_point import LazyCommand
 from dkv_cli.node.main import dkv
-from tests.support.kubernetes.old_chart import extract_0_4_0_chart
 
 pytestmark = pytest.mark.ci
 
@@ -324,27 +323,6 @@ def test_deprecated_alias_sets_initial_members(count: int) -> None:
     assert _render(*values, f"founders={count}", f"initialMembers={count}") == expected
 
 
-@pytest.fixture(scope="module")
-def chart_0_4_0(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return extract_0_4_0_chart(tmp_path_factory.mktemp("chart"))
-
-
-def test_upgrade_from_0_4_0_keeps_names_and_immutable_fields(chart_0_4_0: Path) -> None:
-    values = [f"{feature}.enabled=true" for feature in (*FEATURES, "outside")]
-    before = _render(*values, options=("--no-hooks",), chart=chart_0_4_0)
-    after = _render(*values)
-    assert before.keys() - after.keys() == {"CronJob/dkv-backup"}
-    for name in before.keys() & after.keys():
-        for field in (
-            "selector",
-            "serviceName",
-            "volumeClaimTemplates",
-            "podManagementPolicy",
-            "type",
-        ):
-            assert after[name]["spec"].get(field) == before[name]["spec"].get(field)
-
-
 def test_deprecated_service_and_pull_secret_values_still_work() -> None:
     old = (
         "outside.enabled=true,outside.nodePort=30000,outside.annotations.a=b,image.pullSecrets={s}"
@@ -491,14 +469,6 @@ def test_agent_on_the_volume_uses_its_own_secret() -> None:
     pod = _pods(_render(*ALL_FEATURES))["Deployment/dkv-backup"]
     assert _secrets(pod) == ["dkv-backup-agent"]
     assert "--key=/certs/backup-agent.key" in _containers(pod)[0]["command"]
-
-
-def test_dashboard_of_0_4_0_gets_no_newer_options() -> None:
-    [dashboard] = _containers(
-        _pods(_render(*ALL_FEATURES, "image.tag=0.4.0"))["Deployment/dkv-dashboard"]
-    )
-    options = {argument.split("=")[0] for argument in dashboard["command"][2:]}
-    assert options == {"--listen", "--cert", "--key", "--host"}
 
 
 def test_absent_agent_alerts_only_in_a_release_with_backups() -> None:

@@ -10,7 +10,7 @@ module Dkv
 
   # Encodes request frames and decodes reply frames.
   module Wire
-    PROTOCOL = 2
+    PROTOCOL = 3
 
     module_function
 

@@ -91,7 +91,7 @@ def test_every_operation_of_message_counts_toward_limit(op: RawOp) -> None:
 
 
 # "tail" is a long poll for new log entries.
-@pytest.mark.parametrize("op", [STATUS, MEMBER_LIST, ("tail", 0, 0, 0, 1, 1_000)])
+@pytest.mark.parametrize("op", [STATUS, MEMBER_LIST, ("tail", 0, 1, 1_000)])
 def test_connection_can_have_few_expensive_requests_in_flight(op: RawOp) -> None:
     harness = create_secure_gateway()
     harness.present("anna", "admin", "root")

@@ -20,7 +20,7 @@ from dkv.counters import Counters
 from dkv.kv.snapshot_format import running_checksum
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, run_to_completion
-from dkv.kv.store import Meta, Store, Stores
+from dkv.kv.store import Meta, RecordKind, Store, Stores
 from dkv.kv.version import id_at
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.messages.messages import Chunk, ChunkRequest, ReadChunk
@@ -201,7 +201,7 @@ def generate_bad_chunks(chunk: Chunk) -> Iterator[Chunk]:
     yield replace(chunk, versions=b"")
     yield replace(chunk, checksum=bytes(8))
     yield replace(chunk, version_id=chunk.version_id + 1)
-    yield replace(chunk, session_offset=1)
+    yield replace(chunk, record_offset=1)
 
 
 def test_corrupt_or_unrequested_chunk_is_ignored(
@@ -229,8 +229,16 @@ MALFORMED_FIELDS: list[dict[str, Any]] = [
     {"versions": b"", "meta": msgpack.packb(7)},
     {"versions": b"", "meta": msgpack.packb((1,) * 40)},
     {"versions": b"", "meta": msgpack.packb(Meta(0, 5))},
-    {"versions": b"", "meta": msgpack.packb(Meta(0, 5)), "sessions": ((1, b"\xc1"),)},
-    {"versions": b"", "meta": msgpack.packb(Meta(0, 5)), "sessions": ((1, msgpack.packb((1, 2))),)},
+    {
+        "versions": b"",
+        "meta": msgpack.packb(Meta(0, 5)),
+        "records": ((RecordKind.SESSION, 1, b"\xc1"),),
+    },
+    {
+        "versions": b"",
+        "meta": msgpack.packb(Meta(0, 5)),
+        "records": ((RecordKind.SESSION, 1, msgpack.packb((1, 2))),),
+    },
     {"versions": b"", "meta": msgpack.packb(("x",) * len(Meta._fields))},
 ]
 
@@ -243,7 +251,7 @@ def test_malformed_chunk_with_valid_checksum_restarts_transfer(
     transfer = Transfer(source, reopen().stores)
     transfer.copy_chunks(3)
     chunk = replace(transfer.fetch_chunk(), has_more=False, **fields)
-    parts = (chunk.version_id, chunk.versions, chunk.sessions, chunk.meta)
+    parts = (chunk.version_id, chunk.versions, chunk.records, chunk.meta)
     chunk = replace(chunk, checksum=running_checksum(transfer.receiver._checksum, *parts))
     assert transfer.receiver.receive(chunk) is None
     assert transfer.counters.get("snapshots_damaged") == 1
@@ -258,7 +266,7 @@ def build_chunk_request(member: str, version_id: int) -> ReadChunk:
         configuration=b"",
         version_id=version_id,
         copy_index=0,  # No part of the sender's copy of the sessions has arrived yet.
-        session_offset=0,
+        record_offset=0,
         checksum=bytes(8),
     )
 

@@ -22,7 +22,7 @@ from dkv.errors import ExitCode, FatalError
 from dkv.ids import ClusterSeed
 from dkv.kv.keys import Keys
 from dkv.kv.steps import run_to_completion
-from dkv.kv.store import Meta
+from dkv.kv.store import Meta, RecordId, RecordKind
 from dkv.kv.version import Version, id_at
 from dkv.messages.entries import Entry, EntryKind, create_entry, genesis, is_intact
 from dkv_actors.state_machine.state_check import check_store
@@ -66,7 +66,11 @@ def make_state(directory: Path) -> Path:
         store.add(Version(id_at(n, 0), key, value, n, 1, 0, "a", n, n, previous))
     # At startup, the sum of all version ids reveals missing versions.
     id_sum = sum(id_at(n, 0) for n in range(1, 80))
-    store.commit(Meta(7, applied_index=59, revision=79, id_sum=id_sum), [(1, b"session")], [])
+    store.commit(
+        Meta(7, applied_index=59, revision=79, id_sum=id_sum),
+        [(RecordId(RecordKind.SESSION, 1), b"session")],
+        [],
+    )
     store.close()
     return directory / "state.db"
 
@@ -140,7 +144,7 @@ def test_chunk_with_wrong_column_type_is_a_storage_fault(
     [
         (make_log, read_log, "UPDATE hard SET state = ?"),
         (make_state, read_state, "UPDATE meta SET state = ?"),
-        (make_state, read_state, "UPDATE sessions SET state = ?"),
+        (make_state, read_state, "UPDATE records SET state = ?"),
     ],
 )
 def test_metadata_with_wrong_column_type_is_a_storage_fault(

@@ -51,7 +51,7 @@ def test_restored_directory_passes_start_checks_and_has_all_data(tmp_path: Path)
     recovered = start_checks.verify(log_store, watermark_store, state_store.meta())
     # `seed.backup` identifies the backup, and `start` is the state with which Raft is initialized.
     assert recovered.seed._replace(backup=b"") == SEED
-    assert recovered.seed.backup.startswith(summarize_sample().digest)
+    assert recovered.seed.backup == summarize_sample().digest
     assert recovered.last == recovered.start.base == base_position(SEED, summarize_sample())
     assert (recovered.start.name, recovered.start.voted_for, recovered.start.joining) == (
         "n1",

@@ -22,7 +22,7 @@ from dkv.errors import ExitCode, FatalError
 from dkv.kv.key_index import unpack_latest
 from dkv.kv.keys import Keys
 from dkv.kv.steps import STEP_US, run_to_completion
-from dkv.kv.store import Meta, Store
+from dkv.kv.store import Meta, RecordId, RecordKind, Store
 from dkv.kv.version import Version, id_at, pack_versions, unpack_versions
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.storage.chunks import chunk_checksum
@@ -152,13 +152,21 @@ def test_added_versions_are_readable_before_they_are_committed(store: Store) -> 
 def test_committed_versions_survive_together_with_their_meta(
     store: Store, crash_and_reopen: Reopen
 ) -> None:
-    commit(store, META, [(1, b"one"), (2, b"two")], [])
+    commit(
+        store,
+        META,
+        [(RecordId(RecordKind.SESSION, 1), b"one"), (RecordId(RecordKind.SESSION, 2), b"two")],
+        [],
+    )
     store.add(make_version(7, b"a", b"lost", previous=3))
     store.add(make_version(8, b"lost"))
     reopened = crash_and_reopen()
     assert reopened.meta() == META
     assert scan_all(reopened) == list(VERSIONS)
-    assert list(reopened.records()) == [(1, b"one"), (2, b"two")]
+    assert list(reopened.records()) == [
+        (RecordId(RecordKind.SESSION, 1), b"one"),
+        (RecordId(RecordKind.SESSION, 2), b"two"),
+    ]
 
 
 def test_uncommitted_versions_are_gone_after_a_crash_and_can_be_added_again(
@@ -209,9 +217,22 @@ def test_load_batch_is_bounded_regardless_of_compression(
 
 
 def test_commit_updates_and_deletes_sessions(store: Store, crash_and_reopen: Reopen) -> None:
-    commit(store, META, [(1, b"one"), (2, b"two")], [])
-    commit(store, META, [(2, b"second"), (3, b"three")], [1, 99])
-    assert list(crash_and_reopen().records()) == [(2, b"second"), (3, b"three")]
+    commit(
+        store,
+        META,
+        [(RecordId(RecordKind.SESSION, 1), b"one"), (RecordId(RecordKind.SESSION, 2), b"two")],
+        [],
+    )
+    commit(
+        store,
+        META,
+        [(RecordId(RecordKind.SESSION, 2), b"second"), (RecordId(RecordKind.SESSION, 3), b"three")],
+        [RecordId(RecordKind.SESSION, 1), RecordId(RecordKind.LEASE, 2)],
+    )
+    assert list(crash_and_reopen().records()) == [
+        (RecordId(RecordKind.SESSION, 2), b"second"),
+        (RecordId(RecordKind.SESSION, 3), b"three"),
+    ]
 
 
 def test_a_diverged_replica_records_that_and_drops_uncommitted_versions(
@@ -280,7 +301,7 @@ def open_corrupt_store(
     for version in versions:
         store.add(version)
     id_sum = sum(v.id for v in versions)
-    commit(store, META._replace(id_sum=id_sum), [(1, b"one")], [])
+    commit(store, META._replace(id_sum=id_sum), [(RecordId(RecordKind.SESSION, 1), b"one")], [])
     store.close()
     for statement in statements:
         _alter(path, statement)
@@ -402,11 +423,11 @@ def test_unsupported_format_is_refused(tmp_path: Path, number: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "change", ["state = x'6f6f6f'", "state = 'one'", "chk = chk + 1", "id = 2"]
+    "change", ["state = x'6f6f6f'", "state = 'one'", "chk = chk + 1", "id = 2", "kind = 2"]
 )
-def test_corrupt_session_is_a_storage_fault(tmp_path: Path, change: str) -> None:
-    store = open_corrupt_store(tmp_path, f"UPDATE sessions SET {change}")
-    with pytest.raises(FatalError, match="session"):
+def test_corrupt_record_is_a_storage_fault(tmp_path: Path, change: str) -> None:
+    store = open_corrupt_store(tmp_path, f"UPDATE records SET {change}")
+    with pytest.raises(FatalError, match="record"):
         store.records()
     store.close()
 
@@ -439,7 +460,7 @@ def test_cyclic_scan_is_a_storage_fault() -> None:
         run_startup_check(_CyclicStore(disk, DISK_ID))
 
 
-@pytest.mark.parametrize("name", ["sessions", "chunks"])
+@pytest.mark.parametrize("name", ["records", "chunks"])
 def test_corrupt_schema_is_a_storage_fault(tmp_path: Path, name: str) -> None:
     """After this bit flip, `id` is no longer an alias of the rowid and reads as NULL."""
     corrupt_schema = "UPDATE sqlite_master SET sql = replace(sql, 'PRIMARY', 'PRIMERY')"

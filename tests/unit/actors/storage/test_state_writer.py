@@ -8,7 +8,7 @@ from queue import SimpleQueue
 import pytest
 
 from dkv.errors import ExitCode, FatalError
-from dkv.kv.store import Meta
+from dkv.kv.store import Meta, RecordId, RecordKind
 from dkv.kv.version import Version, id_at
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.state_db import SqliteStateStore
@@ -92,7 +92,7 @@ def test_writer_error_wakes_state_machine_and_is_reraised(
 
 
 def test_unexpected_exception_propagates_unchanged(store: SqliteStateStore) -> None:
-    store.commit(META, [(1, None)], ())  # type: ignore[list-item]
+    store.commit(META, [(RecordId(RecordKind.SESSION, 1), None)], ())  # type: ignore[list-item]
     with pytest.raises(TypeError):
         store.poll_commit(wait=True)
     store.close()

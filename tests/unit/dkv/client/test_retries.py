@@ -124,7 +124,7 @@ def test_session_window_is_not_exceeded() -> None:
         b"\xc1",
         b"\xdd\xff\xff\xff\xff",
         pack(7),
-        pack((3, (1, 0, None, 1, (1,)))),
+        pack((4, (1, 0, None, 1, (1,)))),
         pack({2: 2}),
     ],
 )

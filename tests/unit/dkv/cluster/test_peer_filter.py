@@ -149,3 +149,15 @@ def test_removed_member_is_notified_once_unless_its_name_is_in_use() -> None:
     assert [
         harness.counters.get(counter) for counter in ("peer_was_removed", "peer_frame_malformed")
     ] == [6, 1]
+
+
+def test_peer_of_dkv_0_5_is_ignored_and_named_in_the_log() -> None:
+    harness = RaftHarness(1)
+    frame_from_n1 = bytes.fromhex(
+        "930298c410000102030405060708090a0b0c0d0e0fc4080101010101010101a26e31cf4000000000"
+        "000000030400c408020202020202020291925cc3"
+    )
+    _sender, messages = create_filter(harness).receive(b"k" * 32, frame_from_n1)
+    [(_receiver, line)] = harness.raft.outbox
+    assert (messages, line.reason) == ([], "peer_version")
+    assert "peer n1: it runs dkv 0.5 or older" in line.message

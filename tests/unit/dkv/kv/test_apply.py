@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.kv.apply import Applier
+from dkv.kv.store import RecordId, RecordKind
 from dkv.limits import RequestLimits, StateLimits
 from dkv.messages.entries import Entry, EntryKind, pack_state_hash
 from dkv.protocol.schema import RawOp
@@ -217,7 +218,7 @@ def create_replica_with_sessions() -> tuple[Replica, dict[int, bytes]]:
     # A session deduplicates retried writes. "first" is the write's sequence number.
     replica.execute("put", {"session": 1, "first": 1}, key=b"a", value=b"1")
     replica.state.commit()
-    stale_rows = dict(replica.disk.sessions)
+    stale_rows = dict(replica.disk.records)
     replica.execute("put", {"session": 1, "first": 2}, key=b"a", value=b"2")
     replica.state.commit()
     return replica, stale_rows
@@ -231,7 +232,7 @@ def test_intact_sessions_are_loaded() -> None:
 
 def test_missing_session_row_is_fatal() -> None:
     replica, _stale_rows = create_replica_with_sessions()
-    del replica.disk.sessions[2]
+    del replica.disk.records[RecordId(RecordKind.SESSION, 2)]
     with pytest.raises(FatalError, match="checksum mismatch in the stored sessions"):
         replica.restart()
 
@@ -242,7 +243,7 @@ def test_stale_session_row_is_fatal() -> None:
     If the node used that row, it would execute a retry of that request a second time.
     """
     replica, stale_rows = create_replica_with_sessions()
-    assert replica.disk.sessions != stale_rows
-    replica.disk.sessions = stale_rows
+    assert replica.disk.records != stale_rows
+    replica.disk.records = stale_rows
     with pytest.raises(FatalError, match="checksum mismatch in the stored sessions"):
         replica.restart()

@@ -2,9 +2,9 @@
 
 import pytest
 
-from benchmarks.scenarios import rolling_upgrade
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.releases import ROOT, has_commit
+from tests.system.membership import rolling_upgrade
 
 
 def test_lost_write_fails_the_caller(node: Cluster, capfd: pytest.CaptureFixture[str]) -> None:

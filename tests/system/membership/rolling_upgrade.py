@@ -1,14 +1,14 @@
 """Test and time a rolling upgrade from an earlier commit to the working tree, under load.
 
-    python -m benchmarks.scenarios.rolling_upgrade COMMIT
+    python -m tests.system.membership.rolling_upgrade COMMIT
 
-The old version bootstraps the cluster, because default limits differ between versions. After each
-node is upgraded, leadership is transferred to every node in turn. Meanwhile a client of each
+The old version bootstraps the cluster. After each node is upgraded, leadership is transferred to
+every node in turn. Meanwhile a client of each
 version runs the checked workload of the tests, with locks and watches. No call may fail, and every
 node must have every acknowledged write.
 
 Each step prints its duration and the longest gap between two writes. With HEAD as the commit, this
-measures a rolling restart. The commit must be release 0.5.0 or later.
+measures a rolling restart. The commit must be release 1.0.0 or later.
 """
 
 import argparse
