@@ -124,7 +124,7 @@ groups:
           runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvhighfsynclatency'
 
       - alert: DkvDiskLow
-        expr: dkv_log_space_level > 0
+        expr: dkv_log_disk_pressure > 0
         labels: {severity: page}
         annotations:
           summary: dkv node is running out of disk space.

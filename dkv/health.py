@@ -13,9 +13,9 @@ disk", or "" if there is no problem.
 """
 
 from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple, Self
+from typing import NamedTuple, Self
 
-from dkv.limits import MS, STALL_US
+from dkv.protocol.status import MemberReport, NodeStatus
 
 PROBE_KEY = b"health"  # Probes read this key, which need not exist.
 PROBE_TIMEOUT_S = 2.0
@@ -57,11 +57,11 @@ def stall_problem(part: str) -> str:
     return _STALL_MESSAGES.get(part, "is stalled; check its log") if part else ""
 
 
-def space_problem(space_level: int) -> str:
-    """Describe a disk's space level: 0 is enough, 1 is low and 2 is critical."""
-    if space_level > _SPACE_LOW:
+def space_problem(disk_pressure: int) -> str:
+    """Describe a `DiskPressure` value."""
+    if disk_pressure > _SPACE_LOW:
         return "has a full disk; free up space or enlarge the volume"
-    return "is low on disk space; free up space or enlarge the volume" if space_level else ""
+    return "is low on disk space; free up space or enlarge the volume" if disk_pressure else ""
 
 
 def lag_problem(lag_entries: int) -> str:
@@ -69,26 +69,9 @@ def lag_problem(lag_entries: int) -> str:
     return f"is {lag_entries:,} entries behind" if lag_entries > MAX_LAG_ENTRIES else ""
 
 
-def stalled_parts(status: Mapping[str, Any]) -> list[str]:
-    """Return the stalled parts of a node, given its response to `status`."""
-    if "stalled" in status.get("node", {}):
-        return list(status["node"]["stalled"])
-    # A node of version 0.4 reports only when the current step of its log began.
-    start_us = status["log"].get("turn_began_us", 0)
-    return [LOG] if start_us and status["gateway"]["now_us"] - start_us > STALL_US else []
-
-
-def lacks_space(node_status: Mapping[str, Any]) -> bool:
+def lacks_space(node_status: NodeStatus) -> bool:
     """Return whether a node has etcd's NOSPACE alarm, given its response to `status`."""
-    return bool(node_status["machine"]["quota_reached"] or node_status["log"].get("space_level"))
-
-
-def database_bytes(node_status: Mapping[str, Any]) -> int:
-    """Return the database size that etcd's tools compare with the quota.
-
-    It excludes SQLite's write-ahead log, which does not count towards the quota and can be larger.
-    """
-    return int(node_status["machine"]["live_bytes"] + node_status["machine"]["free_bytes"])
+    return bool(node_status.state_machine.quota_reached or node_status.log.disk_pressure)
 
 
 def liveness_problem(stalled: Collection[str]) -> str:
@@ -117,28 +100,26 @@ class MemberHealth(NamedTuple):
     Attributes:
         alive: Whether it responds to heartbeats.
         stalled: Its first stalled vital part, `REPLICATION`, or "".
-        space_level: See `space_problem`.
-        installing: Whether it needs a snapshot before it can store entries.
+        disk_pressure: See `space_problem`.
+        needs_snapshot: Whether it needs a snapshot before it can store entries.
         lag_entries: How many committed entries it lacks.
     """
 
     alive: bool = True
     stalled: str = ""
-    space_level: int = 0
-    installing: bool = False
+    disk_pressure: int = 0
+    needs_snapshot: bool = False
     lag_entries: int = 0
 
     @classmethod
-    def from_response(cls, member: Mapping[str, Any]) -> Self:
-        """Parse one member of a `member_list` response."""
-        # A leader of version 0.4 reports no stalls, only for how long a member has lagged.
-        has_lagged = (member.get("lag_ms") or 0) * MS > STALL_US
+    def from_report(cls, member: MemberReport) -> Self:
+        """Return the health of a member in the leader's member list."""
         return cls(
-            alive=bool(member["alive"]),
-            stalled=member.get("stalled", REPLICATION if has_lagged else ""),
-            space_level=member.get("space_level") or 0,
-            installing=member.get("installing", False),
-            lag_entries=member.get("lag_entries") or 0,
+            alive=member.alive,
+            stalled=member.stalled,
+            disk_pressure=member.disk_pressure or 0,
+            needs_snapshot=member.needs_snapshot,
+            lag_entries=member.lag_entries or 0,
         )
 
     @property
@@ -147,10 +128,10 @@ class MemberHealth(NamedTuple):
         if not self.alive:
             return "is unreachable"
         return (
-            space_problem(self.space_level)
+            space_problem(self.disk_pressure)
             or stall_problem(self.stalled)
             or lag_problem(self.lag_entries)
-            or ("is still receiving a snapshot" if self.installing else "")
+            or ("is still receiving a snapshot" if self.needs_snapshot else "")
         )
 
     @property
@@ -161,7 +142,7 @@ class MemberHealth(NamedTuple):
     @property
     def stores_entries(self) -> bool:
         """Whether the member can store deletes and membership changes, even if low on space."""
-        return self.space_level <= _SPACE_LOW and self._replace(space_level=0).can_persist
+        return self.disk_pressure <= _SPACE_LOW and self._replace(disk_pressure=0).can_persist
 
 
 def write_problems(members: Mapping[str, MemberHealth]) -> list[str]:

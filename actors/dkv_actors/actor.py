@@ -5,11 +5,12 @@ simulator does. Actors have no sockets, clocks or threads of their own. The time
 `Random` are passed in, so equal inputs produce equal outputs.
 """
 
-from typing import Any, Protocol
+from typing import Protocol
 
 from dkv.counters import Counters
 from dkv.messages.address import Instant, Local, Outbox
 from dkv.messages.messages import Message
+from dkv.protocol.status import ActorStatus
 
 
 class Actor(Protocol):
@@ -46,7 +47,7 @@ class Actor(Protocol):
             acknowledge whatever it makes durable before returning.
         """
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ActorStatus:
         """Return a snapshot of the actor's state for the `status` operation and the metrics.
 
         Any thread may call this, even during a turn. An implementation must therefore change

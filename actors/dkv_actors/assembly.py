@@ -8,7 +8,9 @@ what the log must at least contain.
 
 from collections.abc import Callable
 from random import Random
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from dkv.cluster.identity import ClusterIdentity
 from dkv.cluster.key_rotation import SerialReader, no_serial
@@ -22,6 +24,7 @@ from dkv.limits import INT_MAX, READ_CACHE_BYTES, StateLimits
 from dkv.messages.entries import CONFIGURATION_KINDS, genesis, is_intact
 from dkv.messages.messages import PeerList
 from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.status import NodeStatus, ProcessStatus
 from dkv.raft.configuration import Configuration, apply_entry
 from dkv.raft.core import Raft
 from dkv_actors.consensus.consensus import Consensus
@@ -70,7 +73,7 @@ class NodeSpec(NamedTuple):
     seed: ClusterSeed
     peer_list: PeerList
     join_config: Configuration | None = None
-    process_status: Callable[[], dict[str, Any]] = dict
+    process_status: Callable[[], ProcessStatus] = ProcessStatus
     verify: Verifier | None = None
     verify_member: MemberVerifier = no_certificates
     read_serial: SerialReader = no_serial
@@ -85,7 +88,7 @@ class Actors(NamedTuple):
     Attributes:
         consensus: Runs Raft.
         log: Persists log entries.
-        machine: The state machine, which applies committed entries and executes reads.
+        state_machine: Applies committed entries and executes reads.
         gateway: Serves clients.
         boot_id: The random id of this run of the node.
         disk_id: The random id of the data directory.
@@ -94,7 +97,7 @@ class Actors(NamedTuple):
 
     consensus: Consensus
     log: Log
-    machine: StateMachine
+    state_machine: StateMachine
     gateway: Gateway
     boot_id: int
     disk_id: int
@@ -174,18 +177,14 @@ def _assemble(
         settings.name,
         settings.limits,
         Admission(settings.limits, spec.verify, counters),
-        lambda: {
-            "node": {
-                "name": settings.name,
-                "disk": hard_state.disk_id,
-                "boot": boot_id,
-                "cluster_name": recovered.seed.token,
-                **spec.process_status(),
-            },
-            "consensus": consensus.status(),
-            "log": log.status(),
-            "machine": machine.status(),
-        },
+        lambda: NodeStatus(
+            node=replace(
+                spec.process_status(), name=settings.name, cluster_name=recovered.seed.token
+            ),
+            consensus=consensus.status(),
+            log=log.status(),
+            state_machine=machine.status(),
+        ),
         counters,
         recovered.seed,
         spec.verify_member,

@@ -17,6 +17,7 @@ from dkv.client import Client, Code, RequestError, Revocation, User
 from dkv.client.caller_identity import CallerIdentity, read_signed_certificate
 from dkv.formatting.text import join_sentences
 from dkv.host.clock import now_ms
+from dkv.monitoring.member_list import fetch_member_list
 from dkv.protocol import ops
 from dkv.security.certificate import Certificate
 from dkv.security.identity import AUTHORITY_KEY_FILE
@@ -95,11 +96,11 @@ def fetch_principal_status(kv: Client, name: str) -> PrincipalStatus:
         RequestError: The cluster has no leader or does not support revocations.
     """
     users = {user.name: user for user in kv.access.rules(consistency="linearizable").users}
-    member_list = kv.execute(ops.MemberList()).result
-    roles = {member["name"]: member["role"] for member in member_list["members"]}
+    member_list = fetch_member_list(kv)
+    roles = {member.name: member.role for member in member_list.members}
     return PrincipalStatus(
         name=name,
-        is_node=name in roles or name in member_list["removed"],
+        is_node=name in roles or name in member_list.removed,
         # An "invited" member has been added, but its node has not joined yet.
         is_member=name in roles and roles[name] != "invited",
         user=users.get(name),

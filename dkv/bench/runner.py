@@ -23,7 +23,7 @@ from dkv.formatting.text import escape
 from dkv.host.resources import request_open_files
 from dkv.limits import SECOND
 from dkv.monitoring.node_set import client_address, query_nodes
-from dkv.monitoring.rates import Status
+from dkv.protocol.status import NodeStatus
 from dkv.tool_errors import UnreachableError
 
 # Random operations are generated in advance and repeated, to keep that work out of the measurement.
@@ -74,8 +74,8 @@ class Measurement(NamedTuple):
     """
 
     result: LoadResult
-    before: dict[str, Status]
-    after: dict[str, Status]
+    before: dict[str, NodeStatus]
+    after: dict[str, NodeStatus]
     interrupted: bool
 
     @property
@@ -136,11 +136,11 @@ class Benchmark:
         after = self._fetch_statuses(target)
         return Measurement(result, before, after, self._interrupted)
 
-    def _fetch_statuses(self, target: Target) -> dict[str, Status]:
+    def _fetch_statuses(self, target: Target) -> dict[str, NodeStatus]:
         statuses = self._query_addresses(target.addresses.values())
-        return {status["node"]["name"]: status for status in statuses.values()}
+        return {status.node.name: status for status in statuses.values()}
 
-    def _query_addresses(self, addresses: Iterable[str]) -> dict[str, Status]:
+    def _query_addresses(self, addresses: Iterable[str]) -> dict[str, NodeStatus]:
         """Return the status of each node that responds, by address."""
         responses = asyncio.run(
             query_nodes(
@@ -157,20 +157,20 @@ class Benchmark:
         """Find the nodes and the leader, and check with one write that the client may write."""
         with Client(**self._options) as kv:
             cluster = kv.members()
-            self._check_limits(cluster["limits"])
+            self._check_limits(cluster.limits)
             self._needs_cleanup = True
             kv.put(self._prefix + b"first", b"")
-            leader = kv.members()["leader"]
+            leader = kv.members().leader
         endpoints = list(self._options["endpoints"])
         if not self._options["pin"]:  # A pinned client uses only its configured endpoints.
-            endpoints += filter(None, map(client_address, cluster["members"]))
+            endpoints += filter(None, map(client_address, cluster.members))
         statuses = self._query_addresses(dict.fromkeys(endpoints))
         if not statuses:
             raise UnreachableError(
                 "cannot start the benchmark because no node responded; check the cluster with "
                 "`dkvctl status`"
             )
-        addresses = {status["node"]["name"]: address for address, status in statuses.items()}
+        addresses = {status.node.name: address for address, status in statuses.items()}
         if self._plan.route == "leader" and leader not in addresses:
             message = "the cluster has no leader; try again, or use --route spread"
             if leader:

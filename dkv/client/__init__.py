@@ -37,15 +37,12 @@ from dkv.client.connection_state import ConnectionState
 from dkv.client.pipeline import PendingResult, Pipeline
 from dkv.client.results import (
     AccessList,
-    ClusterInfo,
     Deleted,
     Difference,
     Event,
     Grant,
     Item,
     LeaseInfo,
-    MemberInfo,
-    NodeStatus,
     Page,
     RangePermission,
     Response,
@@ -74,6 +71,7 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
+from dkv.protocol.status import ClusterInfo, MemberInfo, NodeStatus
 from dkv.security.errors import CertificateError
 
 if TYPE_CHECKING:

@@ -25,13 +25,11 @@ from dkv.client.calls import (
 )
 from dkv.client.results import (
     AccessList,
-    ClusterInfo,
     Deleted,
     Difference,
     Event,
     Item,
     LeaseInfo,
-    NodeStatus,
     Page,
     Response,
     SpaceRow,
@@ -43,6 +41,7 @@ from dkv.host.text import quote_key
 from dkv.limits import MAX_TXN_KEYS
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.status import ClusterInfo, NodeStatus
 from dkv.protocol.txn import TxnBody
 
 T = TypeVar("T")

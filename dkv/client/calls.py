@@ -15,13 +15,11 @@ from msgspec.structs import astuple
 from dkv.client.grouping import ACCESS, UNBATCHED, CallResult
 from dkv.client.results import (
     AccessList,
-    ClusterInfo,
     Deleted,
     Event,
     Grant,
     Item,
     LeaseInfo,
-    NodeStatus,
     Page,
     RangePermission,
     Revocation,
@@ -38,6 +36,7 @@ from dkv.limits import MAX_LEASE_TTL_MS, MAX_TXN_KEYS
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import RawOp
+from dkv.protocol.status import ClusterInfo, NodeStatus
 from dkv.redaction import redact
 
 Key = str | bytes
@@ -408,9 +407,11 @@ def list_prefixes(prefixes: Prefixes) -> list[Key]:
 # -- the cluster ---------------------------------------------------------------------------------
 def members() -> CallSpec[ClusterInfo]:
     """Build a read of the member list."""
-    return CallSpec(encode(ops.Members()), raw_result)
+    return CallSpec(encode(ops.Members()), lambda response: ClusterInfo.from_wire(response.result))
 
 
 def status(endpoint: int | None) -> CallSpec[NodeStatus]:
     """Build a read of a node's status."""
-    return CallSpec(encode(ops.Status()), raw_result, endpoint)
+    return CallSpec(
+        encode(ops.Status()), lambda response: NodeStatus.from_wire(response.result), endpoint
+    )

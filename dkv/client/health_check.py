@@ -10,10 +10,11 @@ The application's own requests usually show whether the cluster is available. Th
 from collections.abc import Collection
 
 from dkv.client.connection_state import ConnectionMonitor, ConnectionState
-from dkv.client.grouping import CallGroup, CallResult
+from dkv.client.grouping import CallGroup
 from dkv.client.node_selector import NodeSelector
 from dkv.errors import RULES, Code, Denied, RequestError
 from dkv.limits import MS, NEVER_US, SECOND
+from dkv.protocol.status import ClusterInfo
 
 _INTERVAL_US = 1 * SECOND
 # Several checks must fit between the first failure and the report of an outage.
@@ -93,15 +94,15 @@ class HealthCheck:
             self._monitor.record_success()
 
     def record_members(
-        self, response: CallResult | None, error: RequestError | None, sent_us: int, now_us: int
+        self, cluster: ClusterInfo | None, error: RequestError | None, sent_us: int, now_us: int
     ) -> None:
         """Record the outcome of a `members` request."""
         monitor = self._monitor
         if now_us - sent_us > _MAX_RESPONSE_AGE_US:
             return
         self._is_denied = isinstance(error, Denied)
-        if response is not None and response.result["leader"]:
-            monitor.record_leader(response.result["leader"], response.result["term"])
+        if cluster is not None and cluster.leader:
+            monitor.record_leader(cluster.leader, cluster.term)
             monitor.record_success()
         elif error is None:
             self._record_failure(RULES[Code.NO_LEADER].message, now_us)

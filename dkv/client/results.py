@@ -6,7 +6,7 @@ dictionaries, which also keep any keys that a newer node adds.
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, NotRequired, TypedDict, TypeVar
+from typing import Any, NamedTuple, TypedDict, TypeVar
 
 from msgspec import ValidationError, convert
 
@@ -340,63 +340,6 @@ class Event(NamedTuple):
         """
         text = self.text
         return None if text is None else json.loads(text)
-
-
-class MemberInfo(TypedDict):
-    """A dictionary that describes one cluster member.
-
-    Attributes:
-        name: The member's name.
-        peer_address: Its address for other nodes, or an empty string if unknown.
-        client_address: Its address for clients, or an empty string if unknown.
-    """
-
-    name: str
-    peer_address: str
-    client_address: str
-
-
-class ClusterInfo(TypedDict):
-    """The dictionary that `Client.members` returns: one node's view of the cluster.
-
-    Attributes:
-        node: The name of the node that responded.
-        leader: The leader's name, or an empty string if unknown.
-        term: The Raft term.
-        members: The cluster's members.
-        limits: The responding node's size limits by name, such as `value_bytes_max`.
-        cluster: The cluster id. It is empty until the node knows it.
-        level: The cluster's feature level, which like etcd's cluster version determines the
-            features that members may use. Nodes before version 0.5 omit it.
-    """
-
-    node: str
-    leader: str
-    term: int
-    members: Sequence[MemberInfo]
-    limits: dict[str, int]
-    cluster: bytes
-    level: NotRequired[int]
-
-
-class NodeStatus(TypedDict):
-    """The dictionary that `Client.status` returns: diagnostics of each component of a node.
-
-    The contents of the sections may change in any release. Only `["node"]["name"]` is stable.
-
-    Attributes:
-        node: The process and its connections.
-        gateway: The handling of client requests.
-        consensus: The Raft state.
-        log: The Raft log on disk.
-        machine: The key-value state machine.
-    """
-
-    node: dict[str, Any]
-    gateway: dict[str, Any]
-    consensus: dict[str, Any]
-    log: dict[str, Any]
-    machine: dict[str, Any]
 
 
 class TailPage(TypedDict):

@@ -63,6 +63,7 @@ from dkv.limits import MIB, MS, NEVER_US, SECOND
 from dkv.protocol import ops
 from dkv.protocol.frames import Reply, pack_message, read_replies
 from dkv.protocol.schema import RawOp
+from dkv.protocol.status import ClusterInfo
 
 # After this long without a response, the message is resent to another node.
 _ATTEMPT_TIMEOUT_US = 1_500 * MS
@@ -549,15 +550,15 @@ class RetryEngine:
     def _on_members(
         self, endpoint: int, sent_us: int, response: CallResult | None, error: RequestError | None
     ) -> None:
-        self.health.record_members(response, error, sent_us, self.now_us)
-        if response is None:
+        cluster = None if response is None else ClusterInfo.from_wire(response.result)
+        self.health.record_members(cluster, error, sent_us, self.now_us)
+        if cluster is None:
             return
-        cluster = response.result
         if endpoint in self.nodes.endpoints and self.nodes.record_members(
-            endpoint, cluster["node"], cluster["leader"], cluster["term"]
+            endpoint, cluster.node, cluster.leader, cluster.term
         ):
             self._schedule_probe(self.now_us)
-        self.discovered_addresses = [member["client_address"] for member in cluster["members"]]
+        self.discovered_addresses = [member.client_address for member in cluster.members]
 
     def refresh_members(self) -> None:
         """Request the member list, so that a leader change is noticed even if no call fails.

@@ -6,7 +6,8 @@ whether a change is safe. The private methods reject a request by raising `Membe
 
 from typing import Literal, NamedTuple
 
-from msgspec.structs import replace
+from msgspec.msgpack import encode
+from msgspec.structs import asdict, replace
 
 from dkv.cluster import bootstrap_guard
 from dkv.cluster.address_book import AddressBook
@@ -32,7 +33,7 @@ from dkv.errors import Code
 from dkv.limits import MS
 from dkv.messages.address import GATEWAY, Peer
 from dkv.messages.messages import AdminCall, AdminResponse
-from dkv.packing import pack
+from dkv.protocol.status import JoinResult
 from dkv.raft import member_health, membership, transfer
 from dkv.raft.configuration import MemberRecord, pack_configuration
 from dkv.raft.core import Raft
@@ -156,7 +157,7 @@ class Admin:
     ) -> None:
         """Send a response. `result` is a map if `code` is OK, and an error message otherwise."""
         response = AdminResponse(
-            batch=origin.batch_id, code=code, result=pack(result), applied=applied
+            batch=origin.batch_id, code=code, result=encode(result), applied=applied
         )
         if origin.peer == self._raft.me:
             self.handle_response(response)
@@ -168,7 +169,8 @@ class Admin:
         result = list_members(raft, leader, self._address_book, self._hash_checker.diverged_voters)
         if isinstance(command, Join):
             # The new node needs the public keys of the current and the removed members.
-            result["configuration"] = pack_configuration(raft.config_history.committed)
+            configuration = pack_configuration(raft.config_history.committed)
+            result = JoinResult(**asdict(result), configuration=configuration)
         self._respond(origin, Code.OK, result, applied="yes")
 
     # -- Execution on the leader -----------------------------------------------------------------

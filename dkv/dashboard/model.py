@@ -37,7 +37,7 @@ class NodeView:
     Attributes:
         address: The node's client address.
         name: The member name, or the address while the name is unknown.
-        cluster_name: The cluster's initial token. Empty if the node does not report it.
+        cluster_name: The cluster's initial token.
         is_up: Whether the node responds to requests.
         problem: Why the node is unreachable, or a problem that the node reports itself.
         problem_seen_by_leader: A problem that the leader reports about the node.
@@ -80,26 +80,25 @@ class NodeView:
 
     def update_from_status(self, status: NodeStatus, rates: Rates, now_ms: int) -> None:
         """Store a status response and the load since the previous response."""
-        consensus = status["consensus"]
-        state_machine = status["machine"]
-        process = status["node"]
-        self.name = process["name"]
-        self.version = consensus["version"]
-        self.certificate = _earliest_expiry(process.get("certificate_ends", {}), now_ms)
-        # dkv 0.4 reports neither of these two fields.
-        self.cluster_name = process.get("cluster_name", "")
-        self.disk_free_bytes = process.get("disk_free_bytes")
+        consensus = status.consensus
+        state_machine = status.state_machine
+        process = status.node
+        self.name = process.name
+        self.version = consensus.version
+        self.certificate = _earliest_expiry(process.certificate_expiry, now_ms)
+        self.cluster_name = process.cluster_name
+        self.disk_free_bytes = process.disk_free_bytes
         self.problem = self_reported_problem(status)
-        self.role = consensus["role"]
-        self.term = consensus["term"]
-        self.leader = consensus["leader"]
-        self.last_index = consensus["last"]
-        self.persisted_index = consensus["saved"]
-        self.commit_index = consensus["commit"]
-        self.applied_index = state_machine["applied"]
-        self.log_bytes = status["log"]["log_bytes"]
-        self.state_bytes = state_machine["state_bytes"]
-        self.lease_count = state_machine.get("leases", 0)
+        self.role = consensus.role
+        self.term = consensus.term
+        self.leader = consensus.leader
+        self.last_index = consensus.last_index
+        self.persisted_index = consensus.persisted_index
+        self.commit_index = consensus.commit_index
+        self.applied_index = state_machine.applied_index
+        self.log_bytes = status.log.log_bytes
+        self.state_bytes = state_machine.state_bytes
+        self.lease_count = state_machine.leases
         self.actor_utilization = [actor["busy"] or 0.0 for actor in rates["actors"].values()]
         self.commands_per_s = rates["commands_per_s"] or 0.0
 

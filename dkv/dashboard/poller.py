@@ -15,9 +15,9 @@ from dkv.dashboard.log_poller import LogPoller
 from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.host.clock import now_ms
 from dkv.monitoring.health_rules import problem_seen_by_leader
-from dkv.monitoring.member_list import MemberReport
 from dkv.monitoring.node_set import NodeSet
 from dkv.monitoring.rates import Sample, compute_rates
+from dkv.protocol.status import MemberReport
 
 _STATUS_INTERVAL_S = 1.0
 _REQUEST_TIMEOUT_S = 2.0
@@ -93,6 +93,6 @@ async def _poll_status(
 
 def _replication_lag(member: MemberReport) -> int | None:
     """Return a member's lag in entries, or None if the leader does not know its match index."""
-    if member["role"] == "leader":
+    if member.role == "leader":
         return 0
-    return member["lag_entries"] if member["match"] else None
+    return member.lag_entries if member.match_index else None

@@ -276,9 +276,9 @@ class Routes:
         try:
             return await self._kv.get(key, revision=revision)
         except Compacted:
-            state_machine = (await self._kv.status())["machine"]
-            gaps = gaps_from_pairs(state_machine.get("revision_gaps", ()))
-            readable_revision = gaps.next_valid(max(revision or 0, state_machine["compacted"]))
+            state_machine = (await self._kv.status()).state_machine
+            gaps = gaps_from_pairs(state_machine.revision_gaps)
+            readable_revision = gaps.next_valid(max(revision or 0, state_machine.compact_revision))
             item = await self._kv.get(key, revision=readable_revision)
             if item is None or item.key_revision != revision:
                 raise

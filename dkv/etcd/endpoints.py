@@ -12,6 +12,7 @@ from dkv.etcd.metrics import EtcdCollector, Measurements
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.probes import HttpResponse, ProbeQuery
 from dkv.etcd.version import cluster_version
+from dkv.protocol.status import redact_status
 
 _PATHS = frozenset(("/version", "/metrics", *PROBE_PATHS))
 _METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -77,12 +78,12 @@ class HttpEndpoints:
             return None
         if self._node.settings.keys is not None:
             # A secured node hides the number of keys from users who may not read all of them.
-            status = status | {"machine": status["machine"] | {"keys": None}}
+            status = redact_status(status)
         calls = list(self._node.call_stats)
         measurements = Measurements(status, calls, self._node.settings.version)
         registry = CollectorRegistry()
         registry.register(EtcdCollector(lambda: measurements))
         # Describe the node's process, which holds the data, as --metrics-address does.
-        node_pid = status["node"]["pid"]
+        node_pid = status.node.pid
         ProcessCollector(pid=lambda: node_pid, registry=registry)
         return generate_latest(registry)

@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from dkv import health
 from dkv.client import RequestError
@@ -29,6 +29,7 @@ from dkv.etcd.probes import (
 from dkv.etcd.scheduler import create_shared_task
 from dkv.host.child_start import HEARTBEAT, HEARTBEAT_S
 from dkv.protocol import ops
+from dkv.protocol.status import NodeStatus
 
 T = TypeVar("T")
 
@@ -87,7 +88,7 @@ class HealthEndpoints:
                 query,
                 problems[check],
                 lacks_space=status is not None and health.lacks_space(status),
-                has_leader=status is None or bool(status["consensus"]["leader"]),
+                has_leader=status is None or bool(status.consensus.leader),
             )
         checks = [check for check in _CHECKS_BY_PATH[path] if check not in query.excluded]
         _status, problems = await self._run_checks(checks)
@@ -98,13 +99,13 @@ class HealthEndpoints:
         _status, problems = await self._run_checks([SERIALIZABLE_READ])
         return problems[SERIALIZABLE_READ]
 
-    async def _run_checks(self, checks: list[str]) -> tuple[dict[str, Any] | None, dict[str, str]]:
+    async def _run_checks(self, checks: list[str]) -> tuple[NodeStatus | None, dict[str, str]]:
         """Return the node's status, and each check's problem or ""."""
         pending_status = self.node_status.result()
         read_error = await self._read_error.result() if LINEARIZABLE_READ in checks else ""
         status = await pending_status
-        stalled = health.stalled_parts(status) if status else [health.EVENT_LOOP]
-        has_diverged = status is not None and status["consensus"].get("differing")
+        stalled = status.node.stalled if status else [health.EVENT_LOOP]
+        has_diverged = status is not None and status.consensus.diverged_voters
         problems = {
             DATA_CORRUPTION: "has found inconsistent data; run `dkvctl health`"
             if has_diverged
@@ -116,9 +117,9 @@ class HealthEndpoints:
             check: problems[check] and f"the node {problems[check]}" for check in checks
         }
 
-    async def _fetch_status(self) -> dict[str, Any] | None:
+    async def _fetch_status(self) -> NodeStatus | None:
         try:
-            return dict(
+            return NodeStatus.from_wire(
                 (await self._node.kv.execute(ops.Status(), timeout=health.PROBE_TIMEOUT_S)).result
             )
         except RequestError:

@@ -4,16 +4,17 @@ The etcd port and the node's --metrics-address both serve this table. A metric t
 measure is omitted: a constant would make an alert look as if it were working.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
+from msgspec.structs import asdict
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from dkv.etcd.call_stats import MethodStats
 from dkv.etcd.version import cluster_version
-from dkv.health import database_bytes
 from dkv.metric_families import Buckets, MetricDescription, create_family, to_buckets
+from dkv.protocol.status import NodeStatus
 
 _METHOD_LABELS = ("grpc_service", "grpc_method", "grpc_type")
 # The names of gRPC's status codes as grpc-go spells them, indexed by code.
@@ -40,8 +41,6 @@ _CODE_NAMES = (
 # durations would trigger etcd's alert for slow requests on a healthy cluster.
 _UNTIMED_METHODS = ("/Lock", "/Campaign", "/Authenticate", "/UserAdd", "/UserChangePassword")
 
-_Status = Mapping[str, Any]
-
 
 class Measurements(NamedTuple):
     """The input of one scrape.
@@ -52,7 +51,7 @@ class Measurements(NamedTuple):
         version: The etcd version that the port reports.
     """
 
-    status: _Status
+    status: NodeStatus
     calls: Sequence[MethodStats]
     version: str
 
@@ -70,7 +69,7 @@ class EtcdMetric(NamedTuple):
 
 
 def _from_status(
-    name: str, kind: str, help_text: str, read: Callable[[_Status], float | Buckets | None]
+    name: str, kind: str, help_text: str, read: Callable[[NodeStatus], float | Buckets | None]
 ) -> EtcdMetric:
     """Define a metric without labels. It is omitted if `read` returns None."""
 
@@ -127,98 +126,98 @@ ETCD_METRICS = (
         "etcd_server_has_leader",
         "gauge",
         "Whether this node has a leader (1 or 0).",
-        lambda status: status["consensus"]["leader"] != "",
+        lambda status: status.consensus.leader != "",
     ),
     _from_status(
         "etcd_server_is_leader",
         "gauge",
         "Whether this node is the leader (1 or 0).",
-        lambda status: status["consensus"]["role"] == "leader",
+        lambda status: status.consensus.role == "leader",
     ),
     _from_status(
         "etcd_server_is_learner",
         "gauge",
         "Whether this node is a learner (1 or 0).",
-        lambda status: status["consensus"]["is_learner"],
+        lambda status: status.consensus.is_learner,
     ),
     _from_status(
         "etcd_server_leader_changes_seen_total",
         "counter",
         "Number of times this node has learned of a new leader.",
-        lambda status: status["consensus"]["counters"].get("leader_changes", 0),
+        lambda status: status.consensus.counters.get("leader_changes", 0),
     ),
     _from_status(
         "etcd_server_proposals_committed_total",
         "gauge",
         "Number of committed Raft log entries. One entry can hold many writes.",
-        lambda status: status["consensus"]["commit"],
+        lambda status: status.consensus.commit_index,
     ),
     _from_status(
         "etcd_server_proposals_applied_total",
         "gauge",
         "Number of Raft log entries applied by this node.",
-        lambda status: status["machine"]["applied"],
+        lambda status: status.state_machine.applied_index,
     ),
     _from_status(
         "etcd_server_proposals_pending",
         "gauge",
         "Number of entries in this node's Raft log that are not known to be committed.",
-        lambda status: max(status["consensus"]["last"] - status["consensus"]["commit"], 0),
+        lambda status: max(status.consensus.last_index - status.consensus.commit_index, 0),
     ),
     _from_status(
         "etcd_server_proposals_failed_total",
         "counter",
         "Number of write attempts on this node that timed out or found no leader.",
-        lambda status: status["gateway"]["failed_writes"],
+        lambda status: status.gateway.failed_writes,
     ),
     _from_status(
         "etcd_server_quota_backend_bytes",
         "gauge",
         "Storage quota (--quota). Omitted if there is none, because alerts divide by it.",
-        lambda status: status["machine"]["quota"] or None,
+        lambda status: status.state_machine.db_size_quota or None,
     ),
     _from_status(
         "etcd_mvcc_db_total_size_in_bytes",
         "gauge",
         "Size of the database (state.db), including free pages but not its write-ahead log.",
-        database_bytes,
+        lambda status: status.state_machine.db_size,
     ),
     _from_status(
         "etcd_mvcc_db_total_size_in_use_in_bytes",
         "gauge",
         "Space in use in the database, which counts towards the storage quota.",
-        lambda status: status["machine"]["live_bytes"],
+        lambda status: status.state_machine.db_size_in_use,
     ),
     _from_status(
         "etcd_debugging_mvcc_keys_total",
         "gauge",
         "Number of keys, including deleted keys that have not been compacted yet. The etcd port "
         "of a secured node omits it.",
-        lambda status: status["machine"]["keys"],
+        lambda status: status.state_machine.keys,
     ),
     _from_status(
         "etcd_debugging_mvcc_current_revision",
         "gauge",
         "Current revision of the key-value store on this node.",
-        lambda status: status["machine"]["revision"],
+        lambda status: status.state_machine.revision,
     ),
     _from_status(
         "etcd_debugging_mvcc_compact_revision",
         "gauge",
         "Oldest revision that can still be read after compaction.",
-        lambda status: status["machine"]["compacted"],
+        lambda status: status.state_machine.compact_revision,
     ),
     _from_status(
         "etcd_disk_wal_fsync_duration_seconds",
         "histogram",
         "Latency of writes to the Raft log (log.db), including fsync.",
-        lambda status: to_buckets(**status["node"]["log_sync_latency"]),
+        lambda status: to_buckets(**asdict(status.node.log_sync_latency)),
     ),
     _from_status(
         "etcd_disk_backend_commit_duration_seconds",
         "histogram",
         "Latency of commits to the database (state.db), including fsync.",
-        lambda status: to_buckets(**status["node"]["state_commit_latency"]),
+        lambda status: to_buckets(**asdict(status.node.state_commit_latency)),
     ),
     EtcdMetric(
         MetricDescription(

@@ -63,22 +63,22 @@ class NodeView:
     @property
     def max_key_bytes(self) -> int:
         """The node's limit on the length of a key."""
-        return self.cluster_info["limits"]["key_bytes_max"]
+        return self.cluster_info.limits["key_bytes_max"]
 
     @property
     def max_txn_ops(self) -> int:
         """The node's limit for the operations in a branch of a transaction."""
-        return self.cluster_info["limits"]["txn_ops_max"]
+        return self.cluster_info.limits["txn_ops_max"]
 
     @property
     def max_value_bytes(self) -> int:
         """The node's limit on the length of a value."""
-        return self.cluster_info["limits"]["value_bytes_max"]
+        return self.cluster_info.limits["value_bytes_max"]
 
     @property
     def max_request_bytes(self) -> int:
         """The node's limit on the size of a request. JSON may be 1.5 times as large."""
-        return self.cluster_info["limits"]["request_bytes_max"]
+        return self.cluster_info.limits["request_bytes_max"]
 
     def singleton(self, factory: Callable[["NodeView"], T]) -> T:
         """Return the port-wide instance of a class, creating it on first use."""
@@ -101,7 +101,7 @@ class NodeView:
 
     def member_id(self, name: str) -> int:
         """Return the etcd member ID for a node name, or 0 if the name is empty."""
-        return _hash_to_id(self.cluster_info["cluster"] + name.encode()) if name else 0
+        return _hash_to_id(self.cluster_info.cluster_id + name.encode()) if name else 0
 
     async def poll_forever(self) -> None:
         """Poll the node until cancelled.
@@ -118,7 +118,7 @@ class NodeView:
             except RequestError:
                 self.has_leader &= clock() - leader_seen_s < STALL_US / SECOND
             else:
-                if self.cluster_info["leader"]:
+                if self.cluster_info.leader:
                     leader_seen_s = clock()
                     self.awaits_first_leader = False
                 self.has_leader = clock() - leader_seen_s < _LEADERLESS_GRACE_S
@@ -151,9 +151,9 @@ class NodeView:
         info = await self.kv.members()
         self._cluster_info = info
         self.poll_count += 1
-        self._cluster_id = _hash_to_id(info["cluster"])
-        self._member_id = self.member_id(info["node"])
-        self._term = max(info["term"], self._term)
+        self._cluster_id = _hash_to_id(info.cluster_id)
+        self._member_id = self.member_id(info.node)
+        self._term = max(info.term, self._term)
 
 
 def _hash_to_id(data: bytes) -> int:

@@ -89,7 +89,7 @@ class Importer:
             DkvError: The source cannot be read, or the cluster's limits cannot be fetched.
         """
         async with AsyncClient(**client_options) as client:
-            cluster_limits = (await client.members())["limits"]
+            cluster_limits = (await client.members()).limits
             limits = SizeLimits(cluster_limits["key_bytes_max"], cluster_limits["value_bytes_max"])
             if source.is_dir():
                 await self._import_directory(client, source, limits)

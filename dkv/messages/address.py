@@ -14,7 +14,7 @@ class Local(Enum):
 
     CONSENSUS = "consensus"
     LOG = "log"
-    STATE_MACHINE = "machine"
+    STATE_MACHINE = "state_machine"
     GATEWAY = "gateway"  # The actor that serves clients.
     EVENT_LOOP = "event_loop"
     NODE = "node"  # The main thread.
@@ -29,8 +29,8 @@ LOG = Local.LOG
 STATE_MACHINE = Local.STATE_MACHINE
 GATEWAY = Local.GATEWAY
 
-# In the order in which a write passes through the actors. "machine" is the state machine.
-ACTOR_NAMES = ("gateway", "consensus", "log", "machine")
+# In the order in which a write passes through the actors.
+ACTOR_NAMES = ("gateway", "consensus", "log", "state_machine")
 
 
 class Peer(NamedTuple):

@@ -1,27 +1,23 @@
 """Collect the state of every node, combining its own status with the leader's report about it.
 
-Each node is asked for its status, which has a section for each of its components (actors), such as
-"machine" for the state machine. The queries use clients that are created with the keyword arguments
-`client_options`. They go to the configured endpoints and, unless the option `pin` is set, to all
-other members that those endpoints know.
+The queries use clients that are created with the keyword arguments `client_options`. They go to the
+configured endpoints and, unless the option `pin` is set, to all other members that those know.
 """
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, TypedDict
 
 from dkv.client import AsyncClient, Client, RequestError
-from dkv.client.results import MemberInfo
 from dkv.errors import Code
 from dkv.health import lag_problem
 from dkv.messages.address import ACTOR_NAMES
 from dkv.monitoring.health_rules import problem_seen_by_leader, self_reported_problem
-from dkv.monitoring.member_list import MemberList, MemberReport, find_member
+from dkv.monitoring.member_list import fetch_member_list, find_member
 from dkv.monitoring.member_probe import poll_member_list
 from dkv.monitoring.node_set import client_address, find_unreachable, query_nodes
-from dkv.monitoring.rates import Status
-from dkv.protocol import ops
+from dkv.protocol.status import MemberInfo, MemberList, MemberReport, NodeStatus, actor_counters
 
 _LEADER_TIMEOUT_S = 2.0
 
@@ -33,7 +29,7 @@ class NodeReport:
     Attributes:
         name: The node's name, or "" if it is unknown.
         address: The node's client address.
-        status: The node's response to `status`. Empty if it did not respond.
+        status: The node's response to `status`. None if it did not respond.
         known_members: The cluster's members according to this node.
         error: Why the node did not respond, or "".
         has_wrong_clock: Whether the error suggests that the node's clock is wrong.
@@ -50,7 +46,7 @@ class NodeReport:
 
     name: str
     address: str
-    status: Status = field(default_factory=dict)
+    status: NodeStatus | None = None
     known_members: Sequence[MemberInfo] = ()
     error: str = ""
     has_wrong_clock: bool = False
@@ -99,20 +95,20 @@ class ActorSummary(TypedDict):
     last_sync_ago_ms: int | None
 
 
-def summarize_actors(status: Status) -> list[ActorSummary]:
+def summarize_actors(status: NodeStatus) -> list[ActorSummary]:
     """Return a summary of each actor in a node's status."""
-    uptime_us = status["node"].get("up_us")
+    uptime_us = status.node.uptime_us
     summaries = []
     for actor in ACTOR_NAMES:
-        counters = status[actor]["counters"]
+        counters = actor_counters(status, actor)
         summaries.append(
             ActorSummary(
-                node=status["node"]["name"],
+                node=status.node.name,
                 actor=actor,
                 busy=round(counters.get("busy_us", 0) / uptime_us, 4) if uptime_us else None,
                 turn_us_max=counters.get("turn_us_max"),
-                last_sync_us=status[actor].get("last_sync_us"),
-                last_sync_ago_ms=status[actor].get("last_sync_ago_ms"),
+                last_sync_us=status.log.last_sync_us if actor == "log" else None,
+                last_sync_ago_ms=status.log.last_sync_ago_ms if actor == "log" else None,
             )
         )
     return summaries
@@ -155,18 +151,18 @@ async def fetch_node_reports(
 async def _query_node(client: AsyncClient) -> NodeReport:
     # The client is connected to this node only, so the node is its endpoint 0.
     status, cluster = await asyncio.gather(client.status(endpoint=0), client.members())
-    consensus = status["consensus"]
+    consensus = status.consensus
     return NodeReport(
-        name=status["node"]["name"],
+        name=status.node.name,
         address="",
         status=status,
-        known_members=cluster["members"],
-        role=consensus.get("role"),
-        leader=consensus.get("leader"),
-        term=consensus.get("term"),
-        commit_index=consensus.get("commit"),
-        applied_index=status["machine"].get("applied"),
-        version=consensus.get("version"),
+        known_members=cluster.members,
+        role=consensus.role,
+        leader=consensus.leader,
+        term=consensus.term,
+        commit_index=consensus.commit_index,
+        applied_index=status.state_machine.applied_index,
+        version=consensus.version,
     )
 
 
@@ -183,14 +179,14 @@ def _report_from_error(error: RequestError) -> NodeReport:
 
 def _report_from_leader(member: MemberReport, member_list: MemberList, reason: str) -> NodeReport:
     return NodeReport(
-        name=member["name"],
+        name=member.name,
         address=client_address(member),
         unreachable_reason=reason,
-        role="leader" if member["role"] == "leader" else "follower",
-        leader=member_list["leader"],
-        term=member_list["term"],
-        lag=member["lag_entries"],
-        version=member["version"],
+        role="leader" if member.role == "leader" else "follower",
+        leader=member_list.leader,
+        term=member_list.term,
+        lag=member.lag_entries,
+        version=member.version,
     )
 
 
@@ -199,7 +195,7 @@ def _fetch_member_list(client_options: dict[str, Any]) -> MemberList | None:
     timeout_s = client_options["timeout"]
     try:
         with Client(**{**client_options, "timeout": min(timeout_s, _LEADER_TIMEOUT_S)}) as client:
-            return poll_member_list(lambda: client.execute(ops.MemberList()).result, timeout_s)
+            return poll_member_list(lambda: fetch_member_list(client), timeout_s)
     except RequestError:
         return None
 
@@ -213,9 +209,7 @@ async def _include_other_members(
     therefore identified by the name in the response, and show the member's advertised address.
     """
     advertised_addresses = {
-        member["name"]: client_address(member)
-        for report in reports
-        for member in report.known_members
+        member.name: client_address(member) for report in reports for member in report.known_members
     }
     member_addresses = {} if client_options["pin"] else advertised_addresses
     other_addresses = {
@@ -231,9 +225,9 @@ async def _include_other_members(
     unreachable: dict[str, str] = {}
     if member_list:
         live_members = {
-            member["name"]: member
-            for member in member_list["members"]
-            if member["alive"] and member["name"] in other_addresses
+            member.name: member
+            for member in member_list.members
+            if member.alive and member.name in other_addresses
         }
         unreachable = await find_unreachable(
             (other_addresses[name] for name in live_members), client_options["timeout"]

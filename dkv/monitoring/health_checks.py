@@ -13,19 +13,13 @@ from dkv.health import (
     MemberHealth,
     liveness_problem,
     read_problem,
-    stalled_parts,
     write_problems,
 )
 from dkv.monitoring.cluster_status import collect_cluster_status, fetch_node_reports
 from dkv.monitoring.health_rules import problem_seen_by_leader
-from dkv.monitoring.member_list import (
-    MemberList,
-    MemberReport,
-    Quorum,
-    get_voters,
-    unknown_member_problem,
-)
+from dkv.monitoring.member_list import Quorum, get_voters, unknown_member_problem
 from dkv.monitoring.node_set import client_address, find_unreachable
+from dkv.protocol.status import MemberList, MemberReport
 from dkv.tool_errors import NotFoundError, UnhealthyError
 
 _NODE_TIMEOUT_S = 2.0
@@ -54,8 +48,8 @@ def check_liveness(client: Client) -> str:
         RequestError: The node did not respond.
     """
     status = client.status()
-    name: str = status["node"]["name"]
-    if problem := liveness_problem(stalled_parts(status)):
+    name = status.node.name
+    if problem := liveness_problem(status.node.stalled):
         raise UnhealthyError(f"{name} {problem}")
     return name
 
@@ -68,8 +62,8 @@ def check_readiness(client: Client) -> None:
         RequestError: The read failed.
     """
     status = client.status()
-    if problem := read_problem(stalled_parts(status)):
-        raise UnhealthyError(f"{status['node']['name']} {problem}")
+    if problem := read_problem(status.node.stalled):
+        raise UnhealthyError(f"{status.node.name} {problem}")
     try:
         client.get(PROBE_KEY, consistency="linearizable")
     except Denied:
@@ -105,9 +99,9 @@ def check_cluster(member_list: MemberList, client_options: dict[str, Any]) -> Cl
     """
     problems = []
     healthy_members = []
-    for member in member_list["members"]:
+    for member in member_list.members:
         if problem := problem_seen_by_leader(member):
-            problems.append(f"{member['name']} {problem}")
+            problems.append(f"{member.name} {problem}")
         else:
             healthy_members.append(member)
     problems += collect_node_problems(client_options, healthy_members)
@@ -144,7 +138,7 @@ def collect_node_problems(
     timeout_s = min(client_options["timeout"], _NODE_TIMEOUT_S)
     if client_options["pin"]:
         members = ()
-    names = {member["name"] for member in members}
+    names = {member.name for member in members}
     addresses = [*client_options["endpoints"], *filter(None, map(client_address, members))]
     unreachable = asyncio.run(find_unreachable(addresses, timeout_s))
     addresses = [address for address in addresses if address not in unreachable]

@@ -21,9 +21,9 @@ class NodeLoad(Rates):
         role: Its Raft role.
         leader: The name of its leader, or "".
         term: Its Raft term.
-        commit: Its commit index.
-        applied: The index of the last entry that it has applied.
-        lag: How far `applied` is behind the highest commit index of any node.
+        commit_index: Its commit index.
+        applied_index: The index of the last entry that it has applied.
+        lag: How far `applied_index` is behind the highest commit index of any node.
         in_flight: The number of client requests in progress.
         keys: The number of keys, if known.
         log_bytes: The size of the log file.
@@ -35,8 +35,8 @@ class NodeLoad(Rates):
     role: str
     leader: str
     term: int
-    commit: int
-    applied: int
+    commit_index: int
+    applied_index: int
     lag: int
     in_flight: int
     keys: int | None
@@ -115,7 +115,7 @@ def compute_load(
         One result per node in `current`, sorted by name.
     """
     statuses = [sample.status for sample in current.values() if isinstance(sample, Sample)]
-    commit_index = max((status["consensus"]["commit"] for status in statuses), default=0)
+    commit_index = max((status.consensus.commit_index for status in statuses), default=0)
     results: list[NodeLoad | NodeFailure] = []
     for address, sample in current.items():
         if isinstance(sample, str):
@@ -123,23 +123,23 @@ def compute_load(
             continue
         status = sample.status
         baseline = previous.get(address)
-        name = status["node"]["name"]
-        consensus = status["consensus"]
-        state_machine = status["machine"]
-        lag = commit_index - state_machine["applied"]
+        name = status.node.name
+        consensus = status.consensus
+        state_machine = status.state_machine
+        lag = commit_index - state_machine.applied_index
         problem = problems.get(name) or self_reported_problem(status) or lag_problem(lag)
         load: NodeLoad = {
             "node": name,
-            "role": consensus["role"],
-            "leader": consensus["leader"],
-            "term": consensus["term"],
-            "commit": consensus["commit"],
-            "applied": state_machine["applied"],
+            "role": consensus.role,
+            "leader": consensus.leader,
+            "term": consensus.term,
+            "commit_index": consensus.commit_index,
+            "applied_index": state_machine.applied_index,
             "lag": lag,
-            "in_flight": status["gateway"]["in_flight"],  # The gateway serves the clients.
-            "keys": state_machine["keys"],
-            "log_bytes": status["log"]["log_bytes"],
-            "state_bytes": state_machine["state_bytes"],
+            "in_flight": status.gateway.in_flight,
+            "keys": state_machine.keys,
+            "log_bytes": status.log.log_bytes,
+            "state_bytes": state_machine.state_bytes,
             **compute_rates(baseline if isinstance(baseline, Sample) else None, sample),
             "health": f"{name} {problem}" if problem else "ok",
         }

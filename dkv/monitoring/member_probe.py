@@ -12,8 +12,9 @@ from typing import Any
 from dkv.client import Client, RequestError
 from dkv.client.caller_identity import load_caller_identity
 from dkv.health import REPLICATION, MemberHealth
-from dkv.monitoring.member_list import MemberList
+from dkv.monitoring.member_list import fetch_member_list
 from dkv.protocol import ops
+from dkv.protocol.status import MemberList
 
 _POLL_INTERVAL_S = 0.05
 
@@ -50,11 +51,9 @@ def probe_members(client: Client, client_options: dict[str, Any]) -> MemberList:
     """
     # This first call makes the function fail after one timeout if there is no leader. Starting with
     # the probe would take two timeouts, because the probe ignores errors.
-    client.execute(ops.MemberList())
+    fetch_member_list(client)
     send_probe_write(client, client_options)
-    return poll_member_list(
-        lambda: client.execute(ops.MemberList()).result, client_options["timeout"]
-    )
+    return poll_member_list(lambda: fetch_member_list(client), client_options["timeout"])
 
 
 def poll_member_list(
@@ -80,27 +79,25 @@ def poll_member_list(
         The last member list.
     """
     member_list = fetch()
-    commit_index = member_list["commit"]
+    commit_index = member_list.commit_index
     started_s = now_s()
     requested_s = started_s
     deadline_s = started_s + timeout_s
     while True:
         elapsed_ms = int((requested_s - started_s) * 1_000)
-        # "heard_ms" is the time since the leader last received a message from the member.
         silent_members = [
             member
-            for member in member_list["members"]
-            if member["alive"]
-            and member["heard_ms"] is not None
-            and member["heard_ms"] >= elapsed_ms
+            for member in member_list.members
+            if member.alive
+            and member.last_contact_ms is not None
+            and member.last_contact_ms >= elapsed_ms
         ]
-        # "match" is the member's match index: the last entry that it is known to have stored.
         lagging_members = [
             member
-            for member in member_list["members"]
-            if MemberHealth.from_response(member).can_persist
-            and member["match"] is not None
-            and member["match"] < commit_index
+            for member in member_list.members
+            if MemberHealth.from_report(member).can_persist
+            and member.match_index is not None
+            and member.match_index < commit_index
         ]
         if not (silent_members or lagging_members) or requested_s > deadline_s:
             break
@@ -108,12 +105,11 @@ def poll_member_list(
         previous = member_list
         requested_s = now_s()
         member_list = fetch()
-        if member_list["leader"] != previous["leader"] or member_list["term"] != previous["term"]:
+        if member_list.leader != previous.leader or member_list.term != previous.term:
             started_s = now_s()
             requested_s = started_s
     for member in silent_members:
-        member["alive"] = False
+        member.alive = False
     for member in lagging_members:
-        # The "stalled" field names the activity that is stuck, here the replication of the log.
-        member["stalled"] = REPLICATION
+        member.stalled = REPLICATION
     return member_list

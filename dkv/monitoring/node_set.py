@@ -15,12 +15,11 @@ from functools import cache
 from typing import Any, Self, TypeVar
 
 from dkv.client import AsyncClient, ClusterInfo, Denied, RequestError
-from dkv.client.results import MemberInfo
 from dkv.errors import Code, Misconfigured
 from dkv.host.resolver import LookUp, Resolver, look_up
 from dkv.ids import parse_address
-from dkv.monitoring.member_list import MemberList, MemberReport
 from dkv.protocol import ops
+from dkv.protocol.status import MemberInfo, MemberList, MemberReport
 from dkv.tool_errors import NotFoundError
 
 logger = logging.getLogger(__name__)
@@ -142,16 +141,16 @@ async def select_nodes(client_options: dict[str, Any], only: tuple[str, ...]) ->
 
 
 def _names_by_address(cluster: ClusterInfo) -> dict[str, str]:
-    names = {client_address(member): member["name"] for member in cluster["members"]}
+    names = {client_address(member): member.name for member in cluster.members}
     names.pop("", None)
     return names
 
 
 def client_address(member: MemberInfo) -> str:
     """Return the member's normalized client address, or "" if it is missing or invalid."""
-    if not member["client_address"]:
+    if not member.client_address:
         return ""
-    return _normalize_address(member["name"], member["client_address"])
+    return _normalize_address(member.name, member.client_address)
 
 
 @cache
@@ -269,7 +268,7 @@ class NodeSet:
         self._last_refresh_s = time.monotonic()
         if cluster is None:
             return
-        member_names = {member["name"] for member in cluster["members"]}
+        member_names = {member.name for member in cluster.members}
         nodes = {
             address: name
             for address, name in self._names_by_endpoint.items()
@@ -296,10 +295,10 @@ class NodeSet:
 
     async def _fetch_member_reports(self) -> dict[str, MemberReport]:
         try:
-            member_list: MemberList = (await self._cluster_client.execute(ops.MemberList())).result
+            response = await self._cluster_client.execute(ops.MemberList())
         except RequestError:
             return {}
-        return {member["name"]: member for member in member_list["members"]}
+        return {member.name: member for member in MemberList.from_wire(response.result).members}
 
 
 async def _cancel_and_wait(tasks: list[asyncio.Task[None]]) -> None:

@@ -1,18 +1,11 @@
-"""Compute a node's load from the counters in two successive status responses.
+"""Compute a node's load from the counters in two successive status responses."""
 
-A status has a section for each of the node's components (actors): "gateway", which serves clients,
-"consensus", "log", and "machine", the state machine.
-"""
-
-from collections.abc import Mapping
 from itertools import zip_longest
-from typing import Any, NamedTuple, TypedDict
+from typing import NamedTuple, TypedDict
 
 from dkv.counters import percentile_us
 from dkv.messages.address import ACTOR_NAMES
-
-# A `dkv.client.NodeStatus`, typed as a mapping because its sections are selected at run time.
-Status = Mapping[str, Any]
+from dkv.protocol.status import NodeStatus, actor_counters
 
 
 class Sample(NamedTuple):
@@ -24,7 +17,7 @@ class Sample(NamedTuple):
     """
 
     at_s: float
-    status: Status
+    status: NodeStatus
 
 
 class ActorRates(TypedDict):
@@ -76,63 +69,51 @@ def compute_rates(previous: Sample | None, current: Sample) -> Rates:
         previous = current
     seconds = current.at_s - previous.at_s
 
-    def delta(*path: str) -> int | None:
-        return counter_delta(previous.status, current.status, *path)
+    before = previous.status
+    after = current.status
+
+    def delta(actor: str, counter: str) -> int:
+        return counter_delta(before, after, actor, counter)
 
     def compute_actor_rates(actor: str) -> ActorRates:
-        turns = delta(actor, "counters", "turns")
-        messages = delta(actor, "counters", "letters")
-        busy_us = delta(actor, "counters", "busy_us")
+        turns = delta(actor, "turns")
+        messages = delta(actor, "letters")
+        busy_us = delta(actor, "busy_us")
         return {
             "busy": ratio(busy_us, seconds * 1e6),
             "turns_per_s": ratio(turns, seconds),
             "turn_us": ratio(busy_us, turns),
             "letters_per_turn": ratio(messages, turns),
-            "turn_us_max": current.status[actor]["counters"].get("turn_us_max", 0),
+            "turn_us_max": actor_counters(after, actor).get("turn_us_max", 0),
         }
 
-    commands = delta("machine", "counters", "commands")
-    # The "took" section holds a latency histogram for each kind of request.
-    old_buckets = previous.status["gateway"].get("took", {}).get("write", ())
-    new_buckets = current.status["gateway"].get("took", {}).get("write", ())
+    commands = delta("state_machine", "commands")
+    old_buckets = previous.status.gateway.request_latency.get("write", ())
+    new_buckets = current.status.gateway.request_latency.get("write", ())
     write_histogram = [new - old for old, new in zip_longest(old_buckets, new_buckets, fillvalue=0)]
     return {
         "commands_per_s": ratio(commands, seconds),
-        "commands_per_entry": ratio(commands, delta("machine", "counters", "entries")),
+        "commands_per_entry": ratio(commands, delta("state_machine", "entries")),
         "write_p50_us": percentile_us(write_histogram, 0.5),
         "write_p99_us": percentile_us(write_histogram, 0.99),
-        "cpu": ratio(delta("node", "cpu", "process_us"), seconds * 1e6),
-        "sync_us": ratio(delta("log", "sync_us"), delta("log", "syncs")),
+        "cpu": ratio(after.node.cpu.process_us - before.node.cpu.process_us, seconds * 1e6),
+        "sync_us": ratio(
+            after.log.sync_us - before.log.sync_us, after.log.syncs - before.log.syncs
+        ),
         "actors": {actor: compute_actor_rates(actor) for actor in ACTOR_NAMES},
     }
 
 
 def _was_restarted(previous: Sample, current: Sample) -> bool:
     # Check the uptime as well as the pid, because a container reuses the pid after a restart.
-    node = current.status["node"]
-    started_in_interval: bool = node["up_us"] / 1e6 < current.at_s - previous.at_s
-    return started_in_interval or node["pid"] != previous.status["node"]["pid"]
+    node = current.status.node
+    started_in_interval = node.uptime_us / 1e6 < current.at_s - previous.at_s
+    return started_in_interval or node.pid != previous.status.node.pid
 
 
-def counter_delta(before: Status, after: Status, *path: str) -> int | None:
-    """Return the increase of a number between two status responses.
-
-    Args:
-        before: The earlier status.
-        after: The later status.
-        *path: The keys that lead to the number.
-
-    Returns:
-        The increase, or None if the node does not report the number. In a "counters" section, a
-        missing number counts as 0.
-    """
-    *sections, name = path
-    for section in sections:
-        before = before.get(section) or {}
-        after = after.get(section) or {}
-    if name not in after and "counters" not in sections:
-        return None
-    return int(after.get(name, 0) - before.get(name, 0))
+def counter_delta(before: NodeStatus, after: NodeStatus, actor: str, name: str) -> int:
+    """Return the increase of an actor's counter between two status responses."""
+    return actor_counters(after, actor).get(name, 0) - actor_counters(before, actor).get(name, 0)
 
 
 def ratio(amount: float | None, count: float | None) -> float | None:

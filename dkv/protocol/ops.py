@@ -38,6 +38,7 @@ from dkv.limits import (
     MAX_WATCH_EVENTS,
     MAX_WATCH_WAIT_MS,
 )
+from dkv.protocol import status
 from dkv.protocol.schema import Operation as Operation
 from dkv.protocol.schema import (
     OperationKind,
@@ -88,11 +89,7 @@ _PositiveInt = Annotated[int, Rules(minimum=1)]
 _HEAVY_WEIGHT = 255
 _TXN_RESULT = "[succeeded bool, results array, revision int, changes int]"
 _PAGE_RESULT = "[rows array, token bin]"
-# `pending` says whether a membership change is still uncommitted.
-_MEMBER_LIST_RESULT = (
-    "{leader str, term int, index int, pending bool, commit int, level int, removed array, "
-    "members array}"
-)
+_MEMBER_LIST_RESULT = status.describe_result(status.MemberList)
 
 _WRITE = OperationKind("write", Role.WRITER, returns="int", is_sequenced=True)
 _SESSION = OperationKind("write", Role.WRITER, returns="nil", scope=Scope.NOTHING)
@@ -676,7 +673,7 @@ class Members(Operation, frozen=True):
 
     kind = replace(
         _LOCAL,
-        returns="{node str, leader str, term int, members array, limits map, cluster bin}",
+        returns=status.describe_result(status.ClusterInfo),
         allows_backup=True,
     )
 
@@ -687,8 +684,7 @@ class Status(Operation, frozen=True):
 
     kind = replace(
         _LOCAL,
-        # `gateway` is the component that serves clients, and `machine` the state machine.
-        returns="{node map, gateway map, consensus map, log map, machine map}",
+        returns=status.describe_result(status.NodeStatus),
         allows_backup=True,
         weight=_HEAVY_WEIGHT,
     )

@@ -1,7 +1,7 @@
 """The leader's view of each member's health, including its own. `dkv.health` has the rules.
 
 A member that responds to heartbeats can still be unhealthy. One of its components may make no
-progress (`stalled` names it), or its disk may be nearly full (`space_level`).
+progress (`stalled` names it), or its disk may be nearly full (`disk_pressure`).
 """
 
 from dkv.health import REPLICATION, MemberHealth
@@ -19,7 +19,7 @@ def is_alive(raft: Raft, progress: Progress) -> bool:
 def get_health(raft: Raft, leader: Leader, name: str) -> MemberHealth:
     """Return the health of the member with this name."""
     if name == raft.name:
-        return MemberHealth(stalled=raft.stalled_component, space_level=raft.disk_pressure)
+        return MemberHealth(stalled=raft.stalled_component, disk_pressure=raft.disk_pressure)
     progress = leader.progress.get(name)
     if progress is None:  # The member was added, but has not joined yet.
         return MemberHealth(alive=False)
@@ -27,9 +27,9 @@ def get_health(raft: Raft, leader: Leader, name: str) -> MemberHealth:
     return MemberHealth(
         alive=is_alive(raft, progress),
         stalled=progress.status.stalled_component or (REPLICATION if is_stuck else ""),
-        space_level=progress.status.disk_pressure,
+        disk_pressure=progress.status.disk_pressure,
         # Whether the member is receiving a snapshot.
-        installing=progress.installing,
+        needs_snapshot=progress.installing,
         lag_entries=max(raft.commit_index - progress.match_index, 0),
     )
 

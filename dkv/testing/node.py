@@ -44,6 +44,7 @@ from dkv.messages.messages import (
 from dkv.packing import pack
 from dkv.protocol import ops
 from dkv.protocol.frames import pack_message
+from dkv.protocol.status import ConsensusStatus, NodeStatus, ProcessStatus
 from dkv.release import CURRENT_RELEASE
 from dkv.testing.certificates import Certificates
 from dkv.testing.store import DictStore
@@ -195,17 +196,21 @@ class MemoryNode:
             self._append(EntryKind.EXPIRE, b"")
             self.run()
 
-    def _status(self) -> dict[str, Any]:
-        # The last, the last persisted and the committed log index are always equal here.
-        indexes = dict.fromkeys(("last", "saved", "commit"), self._last_index)
-        consensus = {"role": "leader", "leader": _NAME, "term": 1, **indexes}
+    def _status(self) -> NodeStatus:
         uptime_us = (time.monotonic_ns() - self._started_ns) // 1_000
-        return {
-            "node": {"name": _NAME, "pid": os.getpid(), "up_us": uptime_us},
-            "consensus": {**consensus, "version": __version__, "counters": {}},
-            "log": {"log_bytes": 0, "counters": {}},
-            "machine": self._machine.status(),
-        }
+        return NodeStatus(
+            node=ProcessStatus(name=_NAME, pid=os.getpid(), uptime_us=uptime_us),
+            consensus=ConsensusStatus(
+                role="leader",
+                leader=_NAME,
+                term=1,
+                last_index=self._last_index,
+                persisted_index=self._last_index,
+                commit_index=self._last_index,
+                version=__version__,
+            ),
+            state_machine=self._machine.status(),
+        )
 
     def _append(self, kind: EntryKind, payload: bytes) -> None:
         self._last_index += 1

@@ -75,7 +75,7 @@ COMMANDS = {
 }
 # These objects are keyed by data, such as node names, so their keys are recorded as "*".
 DYNAMIC_OBJECTS = (
-    "certificate_ends",  # The expiry time of each certificate.
+    "certificate_expiry",  # The expiry time of each certificate.
     "errors",
     "histogram",
     "members",

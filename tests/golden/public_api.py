@@ -21,6 +21,7 @@ from dkv.errors import RULES, Code, DkvError, ExitCode
 from dkv.etcd.metrics import ETCD_METRICS
 from dkv.messages.messages import Reason
 from dkv.protocol.ops import OPERATIONS
+from dkv.protocol.status import MapResult, MemberInfo, NodeStatus
 from dkv_actors.process import metrics
 from dkv_actors.process.logger import configure_logging, log_event
 from dkv_cli.exit_codes import Exit
@@ -107,8 +108,11 @@ def describe_python_client() -> Iterator[str]:
             yield from (f"{name} is a {base.__name__}" for base in cls.__bases__)
         elif issubclass(cls, tuple):
             yield from (f"{name} field {n}: {f}" for n, f in enumerate(cls._fields, 1))
+        elif issubclass(cls, MapResult | MemberInfo):
+            if cls is not NodeStatus:  # Diagnostics may change in any release.
+                yield from (f"{name}.{field}" for field in cls.__struct_fields__)
         elif issubclass(cls, dict):
-            if name not in ("NodeStatus", "TailPage"):  # Diagnostics may change in any release.
+            if name != "TailPage":  # Diagnostics may change in any release.
                 yield from (f"{name} key {key}" for key in cls.__annotations__)
         elif cls is not Code:
             # Only the constructors of clients and recipes are public.

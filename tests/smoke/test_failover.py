@@ -37,7 +37,7 @@ def test_writes_watches_and_locks_survive_the_leader(local: Local) -> None:
     with Client(bundle=certs / "admin.dkvkey", timeout=WAIT_TIMEOUT_S) as kv:
         with kv.watch(prefix="app/") as watch, kv.lock("job", ttl=600):
             kv.put("app/before", "2")
-            leader = kv.members()["leader"]
+            leader = kv.members().leader
             os.kill(local.pids()[leader], signal.SIGKILL)
             kv.put("app/after", "3")
             assert [next(watch).key, next(watch).key] == [b"app/before", b"app/after"]

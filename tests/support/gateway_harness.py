@@ -30,6 +30,7 @@ from dkv.messages.messages import (
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.frames import pack_message
 from dkv.protocol.schema import RawOp, Role
+from dkv.protocol.status import ConsensusStatus, NodeStatus, ProcessStatus
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
@@ -71,11 +72,10 @@ class ClientResponse(NamedTuple):
     outcome: Outcome
 
 
-def fake_actor_status() -> dict[str, Any]:
-    # "last", "saved" and "commit" are the last, persisted and committed log indexes.
-    consensus = {"role": "leader", "leader": "n1", "term": 1, "last": 0, "saved": 0, "commit": 0}
-    # "machine" is the state machine's section of the status.
-    return {"node": {"name": "n1"}, "consensus": consensus, "log": {}, "machine": {"revision": 0}}
+def fake_actor_status() -> NodeStatus:
+    return NodeStatus(
+        node=ProcessStatus(name="n1"), consensus=ConsensusStatus(role="leader", leader="n1", term=1)
+    )
 
 
 class GatewayHarness:

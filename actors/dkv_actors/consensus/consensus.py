@@ -9,8 +9,6 @@ The event loop delivers the frames, so the actor keeps it informed of the member
 keys.
 """
 
-from typing import Any
-
 from msgspec.structs import replace
 
 from dkv.cluster import bootstrap_guard
@@ -49,6 +47,7 @@ from dkv.messages.messages import (
     Stopped,
     WatchHint,
 )
+from dkv.protocol.status import ConsensusStatus
 from dkv.raft import handlers, transfer, turn
 from dkv.raft.configuration import Configuration
 from dkv.raft.core import ConfigChangeEvent, Raft
@@ -337,38 +336,36 @@ class Consensus:
         """Return whether this is an initial member without a configuration yet. Thread-safe."""
         return not (self._raft.joining or self._raft.config.has_initial_config)
 
-    def status(self) -> dict[str, Any]:
-        """Return this actor's section of the node status. The keys are part of the protocol."""
+    def status(self) -> ConsensusStatus:
+        """Return this actor's section of the node status."""
         raft = self._raft
         role = raft.role
-        status: dict[str, Any] = {
-            "role": type(role).__name__.lower(),
-            "is_learner": raft.name not in raft.config.voters,
-            "term": raft.term,
-            "vote": raft.voted_for,
-            "leader": role.leader.name if role.leader else "",
-            "last": raft.tail.last.index,
-            "commit": raft.commit_index,
-            "saved": raft.persisted_index,  # The last index on disk.
-            "handed": raft.state_machine.dispatched_index,  # Last index sent to be applied.
-            "held_by_all": raft.min_match_index,  # The last index that all members have.
-            "disk": raft.disk_id,
-            "boot": raft.me.boot_id,
-            "formed": raft.config.has_initial_config,  # The first members' disk ids are logged.
-            "opened": raft.is_bootstrapped,  # The cluster may serve clients.
-            "members": dict(raft.config.members),
-            # The feature level is the counterpart of etcd's cluster version.
-            "level": raft.config.feature_level,
-            "level_max": raft.settings.max_feature_level,
-            "version": raft.settings.release.version,
-            # The members that have connected with a different disk id than the configured one.
-            "replaced": sorted(self._peer_filter.replaced_disks),
-            "counters": self.counters.as_dict(),
-        }
+        status = ConsensusStatus(
+            role=type(role).__name__.lower(),
+            is_learner=raft.name not in raft.config.voters,
+            term=raft.term,
+            voted_for=raft.voted_for,
+            leader=role.leader.name if role.leader else "",
+            last_index=raft.tail.last.index,
+            commit_index=raft.commit_index,
+            persisted_index=raft.persisted_index,
+            dispatched_index=raft.state_machine.dispatched_index,
+            min_match_index=raft.min_match_index,
+            disk_id=raft.disk_id,
+            boot_id=raft.me.boot_id,
+            has_initial_config=raft.config.has_initial_config,
+            bootstrapped=raft.is_bootstrapped,
+            members=dict(raft.config.members),
+            feature_level=raft.config.feature_level,
+            feature_level_max=raft.settings.max_feature_level,
+            version=raft.settings.release.version,
+            replaced_disks=sorted(self._peer_filter.replaced_disks),
+            counters=self.counters.as_dict(),
+        )
         if isinstance(role, Leader):
             # This is safe on any thread, because the leader replaces `progress` as a whole.
-            status["match"] = {
+            status.match_index = {
                 name: progress.match_index for name, progress in role.progress.items()
             }
-            status["differing"] = self._hash_checker.diverged_voters
+            status.diverged_voters = list(self._hash_checker.diverged_voters)
         return status

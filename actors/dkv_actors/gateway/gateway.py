@@ -27,6 +27,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
@@ -56,6 +58,7 @@ from dkv.messages.messages import (
 )
 from dkv.protocol import ops
 from dkv.protocol.schema import Role
+from dkv.protocol.status import GatewayStatus, NodeStatus
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.audit import AUDITED_OPERATIONS, AuditLog
 from dkv_actors.gateway.availability import Availability
@@ -103,7 +106,7 @@ class Gateway:
         node: This node's name.
         limits: This node's size limits, which clients can query.
         admission: Authenticates and validates requests.
-        get_node_status: Returns the status of the node and of its other actors, by name.
+        get_node_status: Returns the status of the node and of its other actors.
         counters: The gateway's event counters.
         seed: The cluster's bootstrap settings, for joining nodes.
         verify_member: Verifies a member's certificate and returns its key.
@@ -125,7 +128,7 @@ class Gateway:
         node: str,
         limits: RequestLimits,
         admission: Admission,
-        get_node_status: Callable[[], dict[str, Any]],
+        get_node_status: Callable[[], NodeStatus],
         counters: Counters,
         seed: ClusterSeed,
         verify_member: MemberVerifier,
@@ -249,25 +252,23 @@ class Gateway:
         self.deadline = 0 if has_backlog else due_us
         return self._context.outbox
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> GatewayStatus:
         """Return the gateway's section of the node status."""
         access = self._admission.access
         availability = self._availability
-        return {
-            "now_us": self._context.now.us,
-            "in_flight": self._tracker.op_count,
-            "in_flight_bytes": self._tracker.size,
-            # Why clients are not served. `dkvctl status` replaces "it" with the node's name.
-            "waits": "" if availability.is_available else f"it {availability.problem}",
-            "grants": sum(len(permissions.grants) for permissions in access.principals.values()),
-            "revocations": len(access.revoked),
-            "failed_writes": self.stats.failed_writes,
-            "took": self.stats.duration_buckets(),  # The latency histograms.
-            "counters": self.counters.as_dict(),
-        }
+        return GatewayStatus(
+            in_flight=self._tracker.op_count,
+            in_flight_bytes=self._tracker.size,
+            unavailable_reason="" if availability.is_available else availability.problem,
+            grants=sum(len(permissions.grants) for permissions in access.principals.values()),
+            revocations=len(access.revoked),
+            failed_writes=self.stats.failed_writes,
+            request_latency=self.stats.duration_buckets(),
+            counters=self.counters.as_dict(),
+        )
 
-    def _collect_status(self) -> dict[str, Any]:
-        return {**self._get_node_status(), "gateway": self.status()}
+    def _collect_status(self) -> NodeStatus:
+        return replace(self._get_node_status(), gateway=self.status())
 
     # -- Routing -----------------------------------------------------------------------------------
     def _accept(self, request: PendingRequest) -> int:

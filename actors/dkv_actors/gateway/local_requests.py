@@ -9,7 +9,7 @@ time, because describing entries is expensive.
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
@@ -27,15 +27,12 @@ from dkv.messages.messages import (
 )
 from dkv.packing import unpack
 from dkv.protocol import ops
+from dkv.protocol.status import ClusterInfo, MemberInfo, NodeStatus, redact_status
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest, Rejection, RequestTracker
 from dkv_actors.gateway.replies import SLOW_CLIENT_MESSAGE, ReplySender
 from dkv_actors.unsent import UnsentResponses
-
-# These fields of the state machine's status ("machine") reveal information about all keys. They are
-# hidden from restricted principals, which may access only the keys that they have been granted.
-_REDACTED_FIELDS = {"state_hash": None, "keys": None}
 
 
 class _TailPoll(NamedTuple):
@@ -65,7 +62,7 @@ class LocalRequests:
         unsent: UnsentResponses,
         limits: RequestLimits,
         seed: ClusterSeed,
-        get_status: Callable[[], dict[str, Any]],
+        get_status: Callable[[], NodeStatus],
     ) -> None:
         self.peer_list = PeerList(())
         self.due_us = NEVER_US
@@ -219,18 +216,20 @@ class LocalRequests:
             "first": msg.first_index,
             "applied": msg.applied_index,
             "cluster": self._cluster_id,
+            "role": status.consensus.role,
+            "leader": status.consensus.leader,
+            "term": status.consensus.term,
+            "last": status.consensus.last_index,
+            "saved": status.consensus.persisted_index,
+            "commit": status.consensus.commit_index,
         }
-        # "last", "saved" and "commit" are the last appended, persisted and committed indexes.
-        for field in ("role", "leader", "term", "last", "saved", "commit"):
-            page[field] = status["consensus"][field]
-        self._replies.complete(request, pack_response(status["machine"]["revision"], (page,)))
+        self._replies.complete(request, pack_response(status.state_machine.revision, (page,)))
 
     # -- Status and members. docs/protocol.md specifies the results. -------------------------------
     def _complete_status_requests(self) -> None:
         status = self._get_status()
-        redacted_status = status | {"machine": status["machine"] | _REDACTED_FIELDS}
         full_response = pack_response(0, (status,))
-        redacted_response = pack_response(0, (redacted_status,))
+        redacted_response = pack_response(0, (redact_status(status),))
         for request in self._status_requests:
             is_restricted = self._admission.access.is_restricted(request.principal.caller)
             # While this node is catching up, its access rules may lack a recent restriction.
@@ -244,17 +243,17 @@ class LocalRequests:
             self._response_cache[name] = pack_response(0, (build(),))
         self._replies.reply(request, self._response_cache[name])
 
-    def _build_members_result(self) -> dict[str, Any]:
+    def _build_members_result(self) -> ClusterInfo:
         cluster = self._context.cluster
-        return {
-            "node": self._node,
-            "leader": cluster.leader,
-            "term": cluster.term,
-            "members": [_describe_member(member) for member in self._list_current_members()],
-            "limits": self._limits.to_dict(),
-            "cluster": self._cluster_id,
-            "level": cluster.feature_level,  # Like etcd's cluster version.
-        }
+        return ClusterInfo(
+            node=self._node,
+            leader=cluster.leader,
+            term=cluster.term,
+            members=[_describe_member(member) for member in self._list_current_members()],
+            limits=self._limits.to_dict(),
+            cluster_id=self._cluster_id,
+            feature_level=cluster.feature_level,
+        )
 
     def _build_introduce_result(self) -> dict[str, Any]:
         """Return what a new node needs to create its data directory and join."""
@@ -267,7 +266,9 @@ class LocalRequests:
             "salt": self._seed.salt,
             "backup": self._seed.backup,
             "open": True,  # The cluster is bootstrapped.
-            "members": [{**_describe_member(member), "key": member.key} for member in members],
+            "members": [
+                {**asdict(_describe_member(member)), "key": member.key} for member in members
+            ],
         }
 
     def _list_current_members(self) -> list[MemberAddress]:
@@ -275,9 +276,5 @@ class LocalRequests:
         return [member for member in peer_list.members if member.name not in peer_list.removed]
 
 
-def _describe_member(member: MemberAddress) -> dict[str, str]:
-    return {
-        "name": member.name,
-        "peer_address": member.peer_address,
-        "client_address": member.client_address,
-    }
+def _describe_member(member: MemberAddress) -> MemberInfo:
+    return MemberInfo(member.name, member.peer_address, member.client_address)

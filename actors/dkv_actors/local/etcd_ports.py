@@ -100,7 +100,7 @@ class LocalEtcd:
         try:
             with connect() as kv:
                 # Skip nodes that have been removed from the cluster.
-                members = [member["name"] for member in kv.members()["members"]]
+                members = [member.name for member in kv.members().members]
                 addresses = [
                     address for name, address in self._addresses.items() if name in members
                 ]

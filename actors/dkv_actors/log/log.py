@@ -19,7 +19,6 @@ survive this, so configuration changes are the only entries that the log actor i
 
 from collections import deque
 from collections.abc import Iterable
-from typing import Any
 
 from dkv.counters import Counters
 from dkv.errors import ExitCode, FatalError
@@ -51,6 +50,7 @@ from dkv.messages.messages import (
     Stop,
     Stopped,
 )
+from dkv.protocol.status import LogStatus
 from dkv.raft import configuration
 from dkv_actors.storage.interfaces import (
     DiskSpace,
@@ -452,17 +452,16 @@ class Log:
             self._disk_pressure = disk_pressure
             outbox.append((CONSENSUS, DiskSpaceChanged(disk_pressure)))
 
-    def status(self) -> dict[str, Any]:
-        """Return this actor's section of the node status. The keys are part of the protocol."""
-        return {
-            "turn_began_us": self.busy_since_us,  # A turn is one call of `handle`.
-            "base": self._hard_state.base.index,
-            "last": self._last_index,
-            "watermark": self._watermark.index,
-            "space_level": self._disk_pressure.value,
+    def status(self) -> LogStatus:
+        """Return this actor's section of the node status."""
+        return LogStatus(
+            base_index=self._hard_state.base.index,
+            last_index=self._last_index,
+            watermark_index=self._watermark.index,
+            disk_pressure=self._disk_pressure.value,
             **self._log_store.sizes(),
-            "counters": self.counters.as_dict(),
-        }
+            counters=self.counters.as_dict(),
+        )
 
 
 def _make_corruption_error(index: int, detail: str = "") -> FatalError:

@@ -38,6 +38,7 @@ from dkv.host.resources import count_page_faults
 from dkv.host.tcp_traffic import is_traffic_counted, read_traffic
 from dkv.limits import MIB
 from dkv.messages.messages import LogLine
+from dkv.protocol.status import ConnectionCounts
 from dkv.security.certificate import PUBLIC_KEY_BYTES
 from dkv_actors.gateway.principal import KeyHolder
 from dkv_actors.net.connections import Connection, Connections, trust_all
@@ -178,15 +179,15 @@ class ZapHandler(threading.Thread):
             for connections in self.connections.values()
         }
 
-    def status(self) -> dict[str, int]:
+    def status(self) -> ConnectionCounts:
         """Return connection counts for monitoring. Any thread may call this."""
         clients = self.connections[CLIENT_DOMAIN]
-        return {
-            "peers": len(self.connections[PEER_DOMAIN]),
-            "clients": len(clients),
-            "clients_max": clients.limits.capacity,
-            "full": int(self.rejections.is_recent(_now_us())),
-        }
+        return ConnectionCounts(
+            peers=len(self.connections[PEER_DOMAIN]),
+            clients=len(clients),
+            clients_max=clients.limits.capacity,
+            full=self.rejections.is_recent(_now_us()),
+        )
 
     def run(self) -> None:
         """Serve until the context is terminated."""

@@ -1,6 +1,6 @@
 """Runs the four actors on one thread, and routes their messages.
 
-The actors are consensus (Raft), the log, the state machine (`machine`), and the gateway, which
+The actors are consensus (Raft), the log, the state machine, and the gateway, which
 serves clients.
 
 Each iteration reads the peer port and the client port once, up to a limit so that clients cannot
@@ -116,7 +116,7 @@ class EventLoop:
         self._report = report
         self._consensus = _ActorSlot(actors.consensus, context)
         self._log = _ActorSlot(actors.log, context)
-        self._machine = _ActorSlot(actors.machine, context)
+        self._machine = _ActorSlot(actors.state_machine, context)
         self._gateway = _ActorSlot(actors.gateway, context)
         slots = [self._consensus, self._log, self._machine, self._gateway]
         self._slots: dict[Destination, _ActorSlot] = {slot.actor.name: slot for slot in slots}

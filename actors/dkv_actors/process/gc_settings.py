@@ -9,6 +9,8 @@ import gc
 import time
 from typing import Any
 
+from dkv.protocol.status import GcStats
+
 _GEN0_THRESHOLD = 50_000
 
 
@@ -20,7 +22,7 @@ class GcSettings:
     """
 
     def __init__(self) -> None:
-        self.stats = {"runs": 0, "pause_us_max": 0}
+        self.stats = GcStats()
         self._start_ns = 0
 
     def apply(self) -> None:
@@ -36,5 +38,5 @@ class GcSettings:
             self._start_ns = now_ns
             return
         pause_us = (now_ns - self._start_ns) // 1_000
-        self.stats["runs"] += 1
-        self.stats["pause_us_max"] = max(self.stats["pause_us_max"], pause_us)
+        self.stats.runs += 1
+        self.stats.pause_us_max = max(self.stats.pause_us_max, pause_us)

@@ -28,13 +28,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler
 from io import BytesIO
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dkv.etcd.probes import LINEARIZABLE_READ, ProbeQuery, health_response
 from dkv.health import PARTS, PROBE_CACHE_S, VITAL_PARTS, lacks_space
 from dkv.host.tcp_port import drop_stalled_clients, listen
 from dkv.ids import Address
 from dkv.limits import KIB
+from dkv.protocol.status import NodeStatus
 from dkv_actors.process.health_check import HealthCheck, StartupHealthCheck
 
 _MAX_REQUEST_BYTES = 8_192
@@ -133,7 +134,7 @@ class HttpServer(threading.Thread):
         super().__init__(name="monitor", daemon=True)
         self.check = check
         self.render = render
-        self.read_status: Callable[[], dict[str, Any] | None] = lambda: None
+        self.read_status: Callable[[], NodeStatus | None] = lambda: None
         self._cached_metrics = b""
         self._cache_expiry_s = 0.0
         self._exchanges: list[_Exchange] = []  # Oldest first.
@@ -227,7 +228,7 @@ class HttpServer(threading.Thread):
             query,
             next(filter(None, problems.values()), ""),
             lacks_space=status is not None and lacks_space(status),
-            has_leader=status is None or bool(status["consensus"]["leader"]),
+            has_leader=status is None or bool(status.consensus.leader),
         )
         return _Response(response.status, response.content_type, response.body)
 

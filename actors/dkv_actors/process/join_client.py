@@ -11,6 +11,7 @@ from typing import Any
 from dkv.errors import Code, Denied, EvictedError, ExitCode, FatalError, Misconfigured, RequestError
 from dkv.ids import WILDCARD_HOSTS, Address, ClusterSeed
 from dkv.protocol import ops
+from dkv.protocol.status import JoinResult
 from dkv.raft.configuration import Configuration, unpack_configuration
 from dkv_actors.process.joining import JoinPendingError
 from dkv_actors.settings import Settings
@@ -51,7 +52,7 @@ class NetworkJoinClient:
             peer_address=peer_address,
             client_address=client_address,
         )
-        return unpack_configuration(self._request(op)["configuration"])
+        return unpack_configuration(JoinResult.from_wire(self._request(op)).configuration)
 
     def _own_addresses(self) -> tuple[str, str]:
         """Return the peer address and the client address that this node advertises."""

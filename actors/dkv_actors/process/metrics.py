@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from os import statvfs
 from pathlib import Path
 from threading import Thread
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import Metric
@@ -25,7 +25,9 @@ from dkv.counters import Counters, Histogram
 from dkv.etcd.metrics import EtcdCollector, Measurements
 from dkv.health import PARTS
 from dkv.limits import SECOND
+from dkv.messages.address import ACTOR_NAMES
 from dkv.metric_families import MetricDescription, create_family, to_buckets
+from dkv.protocol.status import NodeStatus, actor_counters
 from dkv_actors.gateway.request_stats import RequestStats
 
 _STORAGE_TIMEOUT_S = 0.5
@@ -163,7 +165,7 @@ METRICS = (
         "Index of the last entry stored in the Raft log file (log.db).",
     ),
     MetricDescription(
-        "dkv_log_space_level",
+        "dkv_log_disk_pressure",
         "gauge",
         "Disk space status of the data directory: 0 = OK, 1 = low, 2 = critical.",
     ),
@@ -318,50 +320,6 @@ METRICS = (
     ),
 )
 
-# For each section of the node's status: the field or function that gives each gauge its value.
-_GAUGES: dict[str, dict[str, str | Callable[[dict[str, Any]], int]]] = {
-    "consensus": {
-        "dkv_raft_term": "term",
-        "dkv_raft_is_leader": lambda status: status["role"] == "leader",
-        "dkv_raft_has_leader": lambda status: status["leader"] != "",
-        "dkv_raft_members": lambda status: len(status["members"]),
-        "dkv_raft_differing_members": lambda status: len(status.get("differing", ())),
-        "dkv_raft_last_index": "last",
-        "dkv_raft_saved_index": "saved",
-        "dkv_raft_commit_index": "commit",
-    },
-    "log": {
-        "dkv_log_base_index": "base",
-        "dkv_log_last_index": "last",
-        "dkv_log_space_level": "space_level",
-    },
-    # The state machine's section.
-    "machine": {
-        "dkv_state_applied_index": "applied",
-        "dkv_state_compacted_revision": "compacted",
-        "dkv_state_revision": "revision",
-        "dkv_state_keys": "keys",
-        "dkv_state_sessions": "sessions",
-        "dkv_state_leases": "leases",
-        "dkv_state_watches": "watches",
-        "dkv_state_checking": "checking",
-        "dkv_state_quota_reached": "quota_reached",
-        "dkv_state_quota_bytes": "quota",
-        "dkv_state_used_bytes": "live_bytes",
-    },
-    "gateway": {
-        "dkv_gateway_in_flight_requests": "in_flight",
-        "dkv_gateway_in_flight_bytes": "in_flight_bytes",
-        "dkv_access_grants": "grants",
-        "dkv_access_revocations": "revocations",
-    },
-    "connections": {
-        "dkv_connections_clients": "clients",
-        "dkv_connections_clients_max": "clients_max",
-        "dkv_connections_full": "full",
-        "dkv_connections_peers": "peers",
-    },
-}
 # Counters with their own metric, by actor and counter name. Others go into dkv_actor_events_total.
 _DEDICATED_COUNTERS = {
     ("consensus", "pre_elections"): "dkv_raft_pre_elections_total",
@@ -383,8 +341,7 @@ class MetricSources(NamedTuple):
 
     Attributes:
         node: The node's name.
-        counters: Event counters by actor name.
-        status: Returns a section of the node's status, for each actor and for "connections".
+        status: Returns the node's status.
         histograms: Returns the current histogram, by metric name.
         requests: The request statistics of the gateway, the actor that serves clients.
         handshakes: The counters of the connection authenticator.
@@ -397,8 +354,7 @@ class MetricSources(NamedTuple):
     """
 
     node: str
-    counters: Mapping[str, Counters]
-    status: Mapping[str, Callable[[], dict[str, Any]]]
+    status: Callable[[], NodeStatus]
     histograms: Mapping[str, Callable[[], Histogram]]
     requests: RequestStats
     handshakes: Counters
@@ -438,14 +394,11 @@ class MetricsCollector(Collector):
     def _samples(self) -> Iterator[_Sample]:
         sources = self._sources
         yield _Sample("dkv_build_info", [__version__, sources.node], 1)
-        for source, read in sources.status.items():
-            status = read()
-            for name, field in _GAUGES[source].items():
-                yield _Sample(
-                    name, [], int(status[field]) if isinstance(field, str) else int(field(status))
-                )
-        for actor, counters in sources.counters.items():
-            yield from _counter_samples(actor, counters.as_dict())
+        status = sources.status()
+        for name, value in _gauges(status).items():
+            yield _Sample(name, [], value)
+        for actor in ACTOR_NAMES:
+            yield from _counter_samples(actor, actor_counters(status, actor))
         for (op, outcome), count in sources.requests.counts().items():
             yield _Sample("dkv_gateway_requests_total", [op, outcome], count)
         yield _Sample("dkv_gateway_slow_requests_total", [], sources.requests.slow_count)
@@ -476,6 +429,41 @@ class MetricsCollector(Collector):
             yield name, [], get_histogram()
         for route, histogram in self._sources.requests.durations.items():
             yield "dkv_gateway_request_seconds", [route], histogram
+
+
+def _gauges(status: NodeStatus) -> dict[str, int]:
+    return {
+        "dkv_raft_term": status.consensus.term,
+        "dkv_raft_is_leader": status.consensus.role == "leader",
+        "dkv_raft_has_leader": status.consensus.leader != "",
+        "dkv_raft_members": len(status.consensus.members),
+        "dkv_raft_differing_members": len(status.consensus.diverged_voters),
+        "dkv_raft_last_index": status.consensus.last_index,
+        "dkv_raft_saved_index": status.consensus.persisted_index,
+        "dkv_raft_commit_index": status.consensus.commit_index,
+        "dkv_log_base_index": status.log.base_index,
+        "dkv_log_last_index": status.log.last_index,
+        "dkv_log_disk_pressure": status.log.disk_pressure,
+        "dkv_state_applied_index": status.state_machine.applied_index,
+        "dkv_state_compacted_revision": status.state_machine.compact_revision,
+        "dkv_state_revision": status.state_machine.revision,
+        "dkv_state_keys": status.state_machine.keys or 0,
+        "dkv_state_sessions": status.state_machine.sessions,
+        "dkv_state_leases": status.state_machine.leases,
+        "dkv_state_watches": status.state_machine.watches,
+        "dkv_state_checking": status.state_machine.verifying,
+        "dkv_state_quota_reached": status.state_machine.quota_reached,
+        "dkv_state_quota_bytes": status.state_machine.db_size_quota,
+        "dkv_state_used_bytes": status.state_machine.db_size_in_use,
+        "dkv_gateway_in_flight_requests": status.gateway.in_flight,
+        "dkv_gateway_in_flight_bytes": status.gateway.in_flight_bytes,
+        "dkv_access_grants": status.gateway.grants,
+        "dkv_access_revocations": status.gateway.revocations,
+        "dkv_connections_clients": status.node.connections.clients,
+        "dkv_connections_clients_max": status.node.connections.clients_max,
+        "dkv_connections_full": status.node.connections.full,
+        "dkv_connections_peers": status.node.connections.peers,
+    }
 
 
 def _counter_samples(actor: str, counts: Mapping[str, int]) -> Iterator[_Sample]:

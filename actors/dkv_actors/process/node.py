@@ -21,7 +21,9 @@ import time
 from contextlib import closing, suppress
 from functools import cache
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from dkv import health
 from dkv.errors import DkvError, EvictedError, ExitCode, FatalError
@@ -30,6 +32,7 @@ from dkv.host.tcp_port import check_available
 from dkv.limits import MAX_LIST_BYTES
 from dkv.messages.address import Local
 from dkv.messages.messages import CheckDisk, LogLine, PeerList, Probe, StateCommitted, Stop, Stopped
+from dkv.protocol.status import CpuTime, Latency, NodeStatus, ProcessStatus
 from dkv.security.expiry_report import REPORT_INTERVAL_S
 from dkv_actors.assembly import Actors
 from dkv_actors.backoff_timer import BackoffTimer
@@ -241,46 +244,46 @@ class Node:
             message = f"this node {problem or 'is no longer stalled'}"
             log_event("warning" if problem else "info", "stalled", message)
 
-    def _process_status(self) -> dict[str, Any]:
+    def _process_status(self) -> ProcessStatus:
         """Return the process's section of the `status` response. Runs on the event loop thread."""
-        return {
-            "pid": os.getpid(),
-            "secure": self._credentials.is_secure,
-            # When each certificate expires, in Unix milliseconds.
-            "certificate_ends": {
+        return replace(
+            self._read_process_status(),
+            pid=os.getpid(),
+            secure=self._credentials.is_secure,
+            certificate_expiry={
                 name: expiry_s * 1_000 for name, expiry_s in self._credentials.keys.expiries.items()
             },
-            "disk_free_bytes": self._directory.free_bytes,
-            "up_us": time.monotonic_ns() // 1_000 - self._start_us,
-            "cpu": {
-                "process_us": time.process_time_ns() // 1_000,
-                "event_loop_us": time.thread_time_ns() // 1_000,
-            },
-            "stalled": self._check_health(),
-            "collector": self._gc.stats,  # The garbage collector.
-            "unreachable": self._network.links.unreachable(),
-            # The ZAP (ZeroMQ Authentication Protocol) handler admits or refuses each connection.
-            "connections": self._network.zap_handler.status(),
-            **self._disk_latencies(),
-        }
+            disk_free_bytes=self._directory.free_bytes,
+            uptime_us=time.monotonic_ns() // 1_000 - self._start_us,
+            cpu=CpuTime(
+                process_us=time.process_time_ns() // 1_000,
+                event_loop_us=time.thread_time_ns() // 1_000,
+            ),
+            stalled=self._check_health(),
+            gc=self._gc.stats,
+            unreachable_peers=self._network.links.unreachable(),
+        )
 
-    def _disk_latencies(self) -> dict[str, Any]:
-        log_store = self._directory.log
-        assert log_store is not None
-        return {
-            "log_sync_latency": log_store.syncs.as_dict(),
-            "state_commit_latency": self._directory.state.durations.as_dict(),
-        }
+    def _read_process_status(self) -> ProcessStatus:
+        """Return the fields of the process's section that any thread may read."""
+        assert self._directory.log is not None
+        syncs = self._directory.log.syncs
+        commits = self._directory.state.durations
+        return ProcessStatus(
+            connections=self._network.zap_handler.status(),
+            log_sync_latency=Latency(syncs.trimmed_counts, syncs.sum_us),
+            state_commit_latency=Latency(commits.trimmed_counts, commits.sum_us),
+        )
 
-    def _read_status(self, actors: Actors) -> dict[str, Any]:
+    def _read_status(self, actors: Actors) -> NodeStatus:
         """Return the parts of the `status` response that any thread may read."""
-        return {
-            "node": self._disk_latencies(),
-            "gateway": actors.gateway.status(),
-            "consensus": actors.consensus.status(),
-            "log": actors.log.status(),
-            "machine": actors.machine.status(),
-        }
+        return NodeStatus(
+            node=self._read_process_status(),
+            gateway=actors.gateway.status(),
+            consensus=actors.consensus.status(),
+            log=actors.log.status(),
+            state_machine=actors.state_machine.status(),
+        )
 
     def _serve_http(self) -> "HttpServer | None":
         """Start the HTTP server for probes and metrics, if it is configured."""
@@ -308,17 +311,7 @@ class Node:
         assert log_store is not None
         sources = MetricSources(
             node=self._settings.name,
-            counters={
-                actor.name.value: actor.counters
-                for actor in (gateway, consensus, actors.log, actors.machine)
-            },
-            status={
-                "consensus": consensus.status,
-                "gateway": gateway.status,
-                "log": actors.log.status,
-                "machine": actors.machine.status,
-                "connections": self._network.zap_handler.status,
-            },
+            status=lambda: self._read_status(actors),
             histograms={
                 "dkv_raft_append_seconds": lambda: consensus.append_latency,
                 "dkv_raft_commit_seconds": lambda: consensus.commit_latency,

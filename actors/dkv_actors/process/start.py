@@ -14,12 +14,12 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from random import SystemRandom
-from typing import Any
 
 from dkv.errors import DkvError, EvictedError, ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.messages.entries import genesis
 from dkv.messages.messages import LogLine, PeerList
+from dkv.protocol.status import ProcessStatus
 from dkv.raft.configuration import Configuration
 from dkv.security.certificate import read_serial
 from dkv_actors.assembly import (
@@ -50,7 +50,7 @@ def start(
     directory: DataDirectory,
     join_client: JoinClient | None,
     report: Callable[[LogLine], None],
-    process_status: Callable[[], dict[str, Any]],
+    process_status: Callable[[], ProcessStatus],
     on_join_pending: Callable[[str], None],
 ) -> tuple[MemberAddresses, Actors]:
     """Open the data directory's files and build the actors. Blocks while waiting to join.

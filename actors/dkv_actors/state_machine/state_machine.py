@@ -50,6 +50,7 @@ from dkv.messages.messages import (
     TailResponse,
 )
 from dkv.packing import pack
+from dkv.protocol.status import StateMachineStatus
 from dkv_actors.state_machine.commit_scheduler import CommitScheduler
 from dkv_actors.state_machine.compactor import Compactor
 from dkv_actors.state_machine.entry_queue import EntryQueue
@@ -334,27 +335,30 @@ class StateMachine:
         """Whether compacted versions are being kept for a backup or a snapshot."""
         return self._compactor.is_paused
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> StateMachineStatus:
         """Return this actor's section of the node's status report."""
         state = self._runner.state
-        return {
-            "applied": state.applied_index,
-            "revision": state.revision,
+        sizes = state.store.sizes()
+        return StateMachineStatus(
+            applied_index=state.applied_index,
+            revision=state.revision,
             # Unlike `state.state_hash`, this hash is valid while an entry is partially applied.
-            "state_hash": f"{state.recent_hashes[-1]:016x}",
-            "sessions": len(state.sessions),
-            "keys": len(state.key_index),
-            "leases": len(state.leases.by_id),
-            "watches": len(self._watches),
-            "compacted": state.compacted_revision,
-            "revision_gaps": state.incarnation.gaps.ranges,  # Revisions skipped by restores.
-            "sweeping": is_compaction_due(state),  # Compacted versions are being deleted.
-            "quota": self._quota.size,
-            "quota_reached": self._quota.is_reached,
-            "checking": not state.is_loaded,  # state.db is being verified after a restart.
-            "receiving": self._receiver.store is not None,  # A snapshot is being received.
-            "waiting_for_space": self._receiver.waits_for_space,
-            "waiting_reads": len(self._reads),
-            **state.store.sizes(),
-            "counters": self.counters.as_dict(),
-        }
+            state_hash=f"{state.recent_hashes[-1]:016x}",
+            sessions=len(state.sessions),
+            keys=len(state.key_index),
+            leases=len(state.leases.by_id),
+            watches=len(self._watches),
+            compact_revision=state.compacted_revision,
+            revision_gaps=state.incarnation.gaps.ranges,
+            compacting=is_compaction_due(state),
+            db_size_quota=self._quota.size,
+            quota_reached=self._quota.is_reached,
+            verifying=not state.is_loaded,
+            receiving_snapshot=self._receiver.store is not None,
+            waiting_for_space=self._receiver.waits_for_space,
+            waiting_reads=len(self._reads),
+            state_bytes=sizes["state_bytes"],
+            db_size=sizes["live_bytes"] + sizes["free_bytes"],
+            db_size_in_use=sizes["live_bytes"],
+            counters=self.counters.as_dict(),
+        )

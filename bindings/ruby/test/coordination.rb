@@ -148,7 +148,7 @@ class WatchTest < ClusterCase
   # Counts the long polls on all three nodes. `status` goes to a random node, so it is repeated.
   def active_polls
     found = {}
-    @kv.status.then { |it| found[it["node"]["name"]] = it["machine"]["watches"] } until found.size == 3
+    @kv.status.then { |it| found[it["node"]["name"]] = it["state_machine"]["watches"] } until found.size == 3
     found.values.sum
   end
 

@@ -233,7 +233,7 @@ impl Client {
     }
 
     /// Requests one node's status, with the sections `node`, `gateway`, `consensus`, `log` and
-    /// `machine`.
+    /// `state_machine`.
     pub fn status(&self) -> Call<'_, Response> {
         self.call("status")
     }

@@ -15,8 +15,9 @@ from enum import Enum, auto
 from dkv.admin.membership import preview
 from dkv.client import Client, RequestError
 from dkv.errors import Code
-from dkv.monitoring.member_list import VOTING_ROLES, MemberList, MemberReport, find_member
+from dkv.monitoring.member_list import VOTING_ROLES, fetch_member_list, find_member
 from dkv.protocol import ops
+from dkv.protocol.status import MemberList, MemberReport
 from dkv.tool_errors import PreconditionError, UnreachableError
 
 # `FORMING` means that the cluster is still bootstrapping.
@@ -82,12 +83,13 @@ def invite_member(
     if problem := preview.growth_problem(member_list):
         raise PreconditionError(problem)
     member = find_member(member_list, name)
-    if member is None or member["role"] not in ("learner", "invited"):
-        member_list = client.execute(
+    if member is None or member.role not in ("learner", "invited"):
+        result = client.execute(
             ops.MemberAdd(
                 name=name, learner=learner, peer_address=peer_address, client_address=client_address
             )
         ).result
+        return MemberList.from_wire(result)
     return member_list
 
 
@@ -104,17 +106,16 @@ def replace_disk(
     Raises:
         UnreachableError: No leader reported the member's state in time.
     """
-    old_disk_id = require_member(member_list, name)["disk"]
+    old_disk_id = require_member(member_list, name).disk_id
     client.execute(ops.MemberReplace(name=name))
     for latest in _poll_members(client, _REPLACEMENT_TIMEOUT_S):
         member = require_member(latest, name)
-        if member["disk"] != old_disk_id:
+        if member.disk_id != old_disk_id:
             return DiskReplacement.JOINED, latest
-        # For a learner, "promote" means that its promotion is pending. For a voter, it means that
-        # its disk may be replaced; the leader clears it if the member responds with its old disk.
-        if member["role"] in VOTING_ROLES and not member["promote"]:
+        # The leader clears `replaceable` if the member responds with its old disk.
+        if member.role in VOTING_ROLES and not member.replaceable:
             return DiskReplacement.NOT_NEEDED, latest
-        if member["role"] in ("invited", "learner") or not member["alive"]:
+        if member.role in ("invited", "learner") or not member.alive:
             return DiskReplacement.AWAITING_NODE, latest
     raise UnreachableError(
         f"timed out after {_REPLACEMENT_TIMEOUT_S:g}s waiting for the leader to report the state "
@@ -143,9 +144,9 @@ def wait_for_role(
     """
     for member_list in _poll_members(client, timeout_s):
         member = require_member(member_list, name)
-        if member["role"] in (role, "leader") and not member["promote"]:
+        if member.role in (role, "leader") and not (member.auto_promote or member.replaceable):
             return
-        on_progress(member, member_list["commit"])
+        on_progress(member, member_list.commit_index)
     raise PreconditionError(
         f"timed out after {timeout_s:g}s waiting for {name} to become a {role}. Rerun the command "
         "to keep waiting, check progress with `dkvctl member list`, or cancel with "
@@ -167,14 +168,14 @@ def transfer_leadership(client: Client, name: str, timeout_s: float) -> MemberLi
     Raises:
         PreconditionError: A different member is the leader afterwards.
     """
-    before: MemberList = client.execute(ops.MemberList()).result
+    before = fetch_member_list(client)
     transferee = client.execute(ops.LeaderTransfer(name=name)).result["leader"]
-    if transferee != before["leader"]:
-        _wait_for_later_term(client, before["term"], timeout_s)
-    after: MemberList = client.execute(ops.MemberList()).result
-    if after["leader"] != transferee:
+    if transferee != before.leader:
+        _wait_for_later_term(client, before.term, timeout_s)
+    after = fetch_member_list(client)
+    if after.leader != transferee:
         raise PreconditionError(
-            f"leader transfer to {transferee} did not take effect; the leader is {after['leader']}"
+            f"leader transfer to {transferee} did not take effect; the leader is {after.leader}"
         )
     return after
 
@@ -183,7 +184,7 @@ def _wait_for_later_term(client: Client, term: int, timeout_s: float) -> None:
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         with suppress(RequestError):
-            if client.execute(ops.MemberList()).result["term"] > term:
+            if fetch_member_list(client).term > term:
                 return
         time.sleep(_TRANSFER_POLL_INTERVAL_S)
 
@@ -193,7 +194,7 @@ def _poll_members(client: Client, timeout_s: float) -> Iterator[MemberList]:
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         try:
-            member_list = client.execute(ops.MemberList()).result
+            member_list = fetch_member_list(client)
         except RequestError as error:
             if error.code not in NO_LEADER_CODES:
                 raise

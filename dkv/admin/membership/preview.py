@@ -12,13 +12,13 @@ from typing import NamedTuple
 from dkv.health import MemberHealth, quorum_problem
 from dkv.limits import MAX_MEMBERS
 from dkv.monitoring.member_list import (
-    MemberList,
     Quorum,
     find_member,
     get_voters,
     is_voter,
     unknown_member_problem,
 )
+from dkv.protocol.status import MemberList
 
 
 class Step(NamedTuple):
@@ -56,7 +56,7 @@ def plan_promotion(member_list: MemberList, name: str) -> list[Step]:
     """Return the steps of promoting a learner."""
     current = current_step(member_list)
     member = find_member(member_list, name)
-    health = MemberHealth.from_response(member) if member else MemberHealth(alive=False)
+    health = MemberHealth.from_report(member) if member else MemberHealth(alive=False)
     return [current, Step(f"{name} becomes a voter", {**current.voters, name: health})]
 
 
@@ -92,9 +92,10 @@ def plan_problem(member_list: MemberList, steps: Iterable[Step], *, force: bool)
 
     `force` skips the quorum check.
     """
-    if member_list["pending"]:
+    if member_list.change_pending:
         return (
-            f"an earlier membership change (log entry {member_list['index']}) is not committed yet"
+            f"an earlier membership change (log entry {member_list.config_index}) "
+            "is not committed yet"
         )
     for before, after in pairwise(steps):
         if not after.voters:
@@ -108,14 +109,14 @@ def addition_problem(member_list: MemberList, name: str) -> str:
     """Check that a member can be added. Repeating an unfinished addition is allowed."""
     if is_voter(member_list, name):
         return f"{name} is already a member"
-    if find_member(member_list, name) is None and len(member_list["members"]) >= MAX_MEMBERS:
+    if find_member(member_list, name) is None and len(member_list.members) >= MAX_MEMBERS:
         return f"the cluster already has the maximum of {MAX_MEMBERS} members"
     return growth_problem(member_list)
 
 
 def growth_problem(member_list: MemberList) -> str:
     """Return why a single-node cluster's settings rule out a second node, or ""."""
-    return member_list.get("cannot_grow", "")
+    return member_list.cannot_grow
 
 
 def promotion_problem(member_list: MemberList, name: str) -> str:
@@ -123,6 +124,6 @@ def promotion_problem(member_list: MemberList, name: str) -> str:
     member = find_member(member_list, name)
     if member is None:
         return unknown_member_problem(member_list, name)
-    if member["role"] == "invited":  # The member was added, but its node has not joined yet.
+    if member.role == "invited":  # The member was added, but its node has not joined yet.
         return f"{name} has not joined yet"
-    return "" if member["role"] == "learner" else f"{name} is already a voter"
+    return "" if member.role == "learner" else f"{name} is already a voter"

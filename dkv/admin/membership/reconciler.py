@@ -25,9 +25,10 @@ from dkv.errors import Denied, Invalid, RequestError
 from dkv.health import MemberHealth, quorum_problem
 from dkv.limits import MAX_MEMBERS
 from dkv.monitoring import health_rules
-from dkv.monitoring.member_list import MemberList, find_member, get_voters
+from dkv.monitoring.member_list import find_member, get_voters
 from dkv.monitoring.member_probe import poll_member_list
 from dkv.protocol import ops
+from dkv.protocol.status import MemberList
 from dkv.tool_errors import PreconditionError, ToolError, UnreachableError
 
 _POLL_INTERVAL_S = 0.3
@@ -106,9 +107,9 @@ def _plan_changes(
     member_list: MemberList, desired_names: Set[str], wait_for_voters: bool
 ) -> Iterator[PlannedChange]:
     """Yield the changes in order, assuming that each new member will be healthy."""
-    names = {member["name"] for member in member_list["members"]}
+    names = {member.name for member in member_list.members}
     voters = get_voters(member_list)
-    leader = member_list["leader"]
+    leader = member_list.leader
     while True:
         # Low disk space makes a voter unfit for writes that add data (`can_persist` is false). It
         # still replicates other entries, such as membership changes (`stores_entries` is true).
@@ -182,7 +183,7 @@ class MembershipReconciler:
         while True:
             try:
                 member_list = poll_member_list(
-                    lambda: self._execute(ops.MemberList()).result,
+                    lambda: MemberList.from_wire(self._execute(ops.MemberList()).result),
                     _PROBE_TIMEOUT_S,
                     self._now_s,
                     self._sleep,
@@ -192,7 +193,7 @@ class MembershipReconciler:
             except RequestError as error:
                 self._wait(f"cannot reach a leader ({error})", UnreachableError)
                 continue
-            if not member_list["pending"]:
+            if not member_list.change_pending:
                 changes = _plan_changes(member_list, self._desired_names, self._wait_for_voters)
                 return Plan(member_list, list(changes))
             self._wait("an earlier membership change is not committed yet", UnreachableError)
@@ -213,25 +214,25 @@ class MembershipReconciler:
             except RequestError as error:
                 wait_reason = str(error)
             self._wait(wait_reason, PreconditionError)
-        members = plan.member_list["members"]
-        self._log(f"current members: {', '.join(member['name'] for member in members)}")
+        members = plan.member_list.members
+        self._log(f"current members: {', '.join(member.name for member in members)}")
         for member in members:
             problem = health_rules.problem_seen_by_leader(member)
-            if problem and member["role"] != "invited":
-                self._log(f"{member['name']} {problem}")
+            if problem and member.role != "invited":
+                self._log(f"{member.name} {problem}")
 
     def _apply(self, change: PlannedChange, member_list: MemberList) -> str:
         """Apply or prepare a change. Return the reason to wait, or "" if progress was made."""
         name = change.name
-        if change.op == "member_remove" and name == member_list["leader"]:
+        if change.op == "member_remove" and name == member_list.leader:
             new_leader = self._execute(ops.LeaderTransfer()).result["leader"]
             self._log(f"transferring leadership from {name} to {new_leader}")
             return ""
         if change.op == "member_promote" and (member := find_member(member_list, name)):
-            if member["role"] == "invited":
+            if member.role == "invited":
                 return f"{name} has not joined yet; check that it is running, and read its log"
-            if member["promote"]:  # The leader will promote this learner automatically.
-                state = "and is catching up" if member["alive"] else "but is not responding"
+            if member.auto_promote:
+                state = "and is catching up" if member.alive else "but is not responding"
                 return f"{name} has joined {state}"
         self._execute(ops.CLASSES[change.op].from_wire((change.op, name)))
         self._log(change.step.description)

@@ -314,7 +314,7 @@ class Authenticator:
         )
 
     def _is_member(self, name: str) -> bool:
-        return any(name == member["name"] for member in self._node.cluster_info.get("members", ()))
+        return any(name == member.name for member in self._node.cluster_info.members)
 
     def _verify_credential(
         self, token: str, certificate: Mapping[str, Any] | None

@@ -10,7 +10,6 @@ member's URL than to return a URL that leads to another member, or to the client
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
 
 from dkv.client import MemberInfo, RequestError
 from dkv.errors import Misconfigured
@@ -20,6 +19,7 @@ from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.settings import PortSettings
 from dkv.ids import WILDCARD_HOSTS, Address, is_loopback, parse_address
 from dkv.protocol import ops
+from dkv.protocol.status import ClusterInfo, MemberList, MemberReport
 
 # Clients tend to list the members right after the leader has failed. The list can be built without
 # the leader, so wait for it only briefly.
@@ -28,29 +28,28 @@ _LEADER_TIMEOUT_S = 0.5
 
 async def member_list(call: Call, _request: pb.MemberListRequest) -> pb.MemberListResponse:
     """List all members. This works without a leader, but then cannot identify learners."""
-    reports: Sequence[Any] = await fetch_members_from_leader(call)
-    roles = {member["name"]: member["role"] for member in reports}
-    peers = {
-        member["name"]: member for member in (await call.execute(ops.Members())).result["members"]
-    }
+    reports = await fetch_members_from_leader(call)
+    roles = {member.name: member.role for member in reports}
+    cluster = ClusterInfo.from_wire((await call.execute(ops.Members())).result)
+    peers = {member.name: member for member in cluster.members}
     # This node knows which addresses work from here. But only the leader lists the members that
     # have not joined yet, and is sure to know of a removal that has just been acknowledged.
-    members = [peers.get(report["name"], report) for report in reports] or list(peers.values())
+    members = [peers.get(report.name, report) for report in reports] or list(peers.values())
     return pb.MemberListResponse(
         header=call.header(revision=0), members=describe_members(call, members, roles)
     )
 
 
 def describe_members(
-    call: Call, members: list[MemberInfo], roles: dict[str, str]
+    call: Call, members: Sequence[MemberInfo], roles: dict[str, str]
 ) -> list[pb.Member]:
     """Convert members to etcd's format. `roles` has their roles by name, as far as known."""
     scheme = "https" if call.is_tls else "http"
     urls = client_urls(call.node.settings, members, scheme, call.authority)
     descriptions = []
     for member in members:
-        name = member["name"]
-        peer_address = member["peer_address"]
+        name = member.name
+        peer_address = member.peer_address
         # An invited member has been added to the cluster, but its node has not joined yet.
         has_joined = roles.get(name) != "invited"
         descriptions.append(
@@ -66,22 +65,19 @@ def describe_members(
     return descriptions
 
 
-async def fetch_members_from_leader(call: Call) -> tuple[dict[str, Any], ...]:
-    """Return the leader's member list, or an empty tuple if no leader responds promptly."""
+async def fetch_members_from_leader(call: Call) -> list[MemberReport]:
+    """Return the leader's member list, or an empty list if no leader responds promptly."""
     if call.node.has_leader:
         with suppress(RequestError):
             # Count the request against the user's limit of concurrent reads.
             async with call.limiter(RequestKind.READ):
-                return tuple(
-                    (await call.kv.execute(ops.MemberList(), timeout=_LEADER_TIMEOUT_S)).result[
-                        "members"
-                    ]
-                )
-    return ()
+                response = await call.kv.execute(ops.MemberList(), timeout=_LEADER_TIMEOUT_S)
+                return MemberList.from_wire(response.result).members
+    return []
 
 
 def client_urls(
-    settings: PortSettings, members: list[MemberInfo], scheme: str, authority: str
+    settings: PortSettings, members: Sequence[MemberInfo], scheme: str, authority: str
 ) -> dict[str, str]:
     """Map each member's name to the URL of its etcd port, or to "" if that is unknown.
 
@@ -90,7 +86,7 @@ def client_urls(
     """
     listen = settings.listen
     dialed_address = _parse_dialable_address(authority)
-    hosts = {member["name"]: _member_host(member) for member in members}
+    hosts = {member.name: _member_host(member) for member in members}
     members_per_host = Counter(hosts.values())
     is_remote = dialed_address is not None and not is_loopback(dialed_address.host)
     urls = {}
@@ -118,8 +114,8 @@ def client_urls(
 
 def _member_host(member: MemberInfo) -> str:
     """Return the host of a member's client address, or else of its peer address, or else ""."""
-    address = _parse_dialable_address(member["client_address"]) or _parse_dialable_address(
-        member["peer_address"]
+    address = _parse_dialable_address(member.client_address) or _parse_dialable_address(
+        member.peer_address
     )
     if address is None:
         return ""

@@ -1,42 +1,38 @@
-"""The read-only part of etcd's Maintenance service: status, alarms and hashes.
-
-Most responses are built from the node's `status` operation. Its result has one section per
-component: "consensus" for Raft, "log" for the Raft log on disk, and "machine" for the key-value
-state machine. A nonzero "space_level" means that disk space is low.
-"""
+"""The read-only part of etcd's Maintenance service: status, alarms and hashes."""
 
 from dkv.etcd.call import Call
 from dkv.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED, EtcdError, no_leader
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.cluster import fetch_members_from_leader
-from dkv.health import database_bytes, lacks_space, read_problem, stalled_parts
+from dkv.health import lacks_space, read_problem
 from dkv.protocol import ops
+from dkv.protocol.status import NodeStatus
 
 
 async def status(call: Call, _request: pb.StatusRequest) -> pb.StatusResponse:
     """Report this node's status. This works without a leader."""
-    node_status = (await call.execute(ops.Status())).result
-    consensus = node_status["consensus"]
-    state_machine = node_status["machine"]
+    node_status = await _fetch_status(call)
+    consensus = node_status.consensus
+    state_machine = node_status.state_machine
     node = call.node
-    errors = [] if consensus["leader"] else [no_leader().message]
+    errors = [] if consensus.leader else [no_leader().message]
     # Report a hung component, which keeps the node from serving reads.
-    if problem := read_problem(stalled_parts(node_status)):
+    if problem := read_problem(node_status.node.stalled):
         errors.append(f"etcdserver: dkv: {node.settings.node} {problem}")
     if lacks_space(node_status):
         errors.append(f"memberID:{node.member_id(node.settings.node)} alarm:NOSPACE ")
-    roles = {member["name"]: member["role"] for member in await fetch_members_from_leader(call)}
+    roles = {member.name: member.role for member in await fetch_members_from_leader(call)}
     return pb.StatusResponse(
-        header=call.header(state_machine["revision"]),
+        header=call.header(state_machine.revision),
         version=node.settings.version,
-        dbSize=database_bytes(node_status),
-        dbSizeInUse=state_machine["live_bytes"],
-        dbSizeQuota=state_machine["quota"],
-        leader=node.member_id(consensus["leader"]),
+        dbSize=state_machine.db_size,
+        dbSizeInUse=state_machine.db_size_in_use,
+        dbSizeQuota=state_machine.db_size_quota,
+        leader=node.member_id(consensus.leader),
         # The two indexes are sampled at different times, so the applied index may be ahead.
-        raftIndex=max(consensus["commit"], state_machine["applied"]),
-        raftTerm=consensus["term"],
-        raftAppliedIndex=state_machine["applied"],
+        raftIndex=max(consensus.commit_index, state_machine.applied_index),
+        raftTerm=consensus.term,
+        raftAppliedIndex=state_machine.applied_index,
         isLearner=roles.get(node.settings.node) == "learner",
         errors=errors,
     )
@@ -49,24 +45,24 @@ async def alarm(call: Call, request: pb.AlarmRequest) -> pb.AlarmResponse:
     """
     if request.action not in (pb.AlarmRequest.GET, pb.AlarmRequest.DEACTIVATE):
         raise _unsupported("activating an alarm; use `dkv --quota` to limit the database size")
-    node_status = (await call.execute(ops.Status())).result
+    node_status = await _fetch_status(call)
     names = set()
     if request.action == pb.AlarmRequest.GET and request.alarm in (pb.NONE, pb.NOSPACE):
         members = await fetch_members_from_leader(call)
-        names = {member["name"] for member in members if member["space_level"]}
+        names = {member.name for member in members if member.disk_pressure}
         if lacks_space(node_status):
             names.add(call.node.settings.node)
     alarms = [
         pb.AlarmMember(memberID=call.node.member_id(name), alarm=pb.NOSPACE)
         for name in sorted(names)
     ]
-    return pb.AlarmResponse(header=call.header(node_status["machine"]["revision"]), alarms=alarms)
+    return pb.AlarmResponse(header=call.header(node_status.state_machine.revision), alarms=alarms)
 
 
 async def defragment(call: Call, _request: pb.DefragmentRequest) -> pb.DefragmentResponse:
     """Do nothing, but succeed for the sake of cron jobs. dkv frees disk space automatically."""
-    node_status = (await call.execute(ops.Status())).result
-    return pb.DefragmentResponse(header=call.header(node_status["machine"]["revision"]))
+    node_status = await _fetch_status(call)
+    return pb.DefragmentResponse(header=call.header(node_status.state_machine.revision))
 
 
 async def hash_(call: Call, _request: pb.HashRequest) -> pb.HashResponse:
@@ -87,7 +83,7 @@ async def hash_kv(call: Call, request: pb.HashKVRequest) -> pb.HashKVResponse:
             "hashing an earlier revision; members compare their state hashes automatically, "
             "and `dkvctl health` reports any mismatch"
         )
-    compact_revision = (await call.execute(ops.Status())).result["machine"]["compacted"]
+    compact_revision = (await _fetch_status(call)).state_machine.compact_revision
     return pb.HashKVResponse(
         header=current.header,
         hash=current.hash,
@@ -98,3 +94,7 @@ async def hash_kv(call: Call, request: pb.HashKVRequest) -> pb.HashKVResponse:
 
 def _unsupported(what: str) -> EtcdError:
     return EtcdError(UNIMPLEMENTED, f"etcdserver: not supported by dkv: {what}")
+
+
+async def _fetch_status(call: Call) -> NodeStatus:
+    return NodeStatus.from_wire((await call.execute(ops.Status())).result)

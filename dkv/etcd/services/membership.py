@@ -20,8 +20,9 @@ from dkv.etcd.errors import (
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.cluster import describe_members
 from dkv.ids import is_valid_address
-from dkv.monitoring.member_list import VOTING_ROLES, MemberList
+from dkv.monitoring.member_list import VOTING_ROLES
 from dkv.protocol import ops
+from dkv.protocol.status import MemberList
 
 # No member can have this name. A request that must fail is sent with it anyway, so that the node
 # checks the user's permission first, as etcd does, and records the attempt in its audit log.
@@ -72,7 +73,7 @@ async def update(call: Call, request: pb.MemberUpdateRequest) -> pb.MemberUpdate
     address = _parse_peer_urls(request.peerURLs)
     cluster = await _fetch_cluster(call)
     name = _find_name(call, cluster, request.ID)
-    taken = [member["peer_address"] for member in cluster["members"] if member["name"] != name]
+    taken = [member.peer_address for member in cluster.members if member.name != name]
     errors = {Code.NO_SUCH_MEMBER: _NOT_FOUND}
     if name != _NO_MEMBER and address in taken:
         name = _NO_MEMBER
@@ -86,19 +87,18 @@ async def move_leader(call: Call, request: pb.MoveLeaderRequest) -> pb.MoveLeade
     cluster = await _fetch_cluster(call)
     name = _find_name(call, cluster, request.targetID)
     errors = {Code.NO_SUCH_MEMBER: _BAD_TRANSFEREE, Code.SUCCESSOR_UNFIT: _BAD_TRANSFEREE}
-    if cluster["leader"] != call.node.settings.node:
+    if cluster.leader != call.node.settings.node:
         name = _NO_MEMBER
         errors = {Code.NO_SUCH_MEMBER: _NOT_LEADER}
     await _execute(call, ops.LeaderTransfer(name), errors)
     # The node responds as soon as it has stepped down. This request waits for the election.
-    if (await _fetch_cluster(call))["leader"] != name:
+    if (await _fetch_cluster(call)).leader != name:
         raise EtcdError(UNAVAILABLE, "etcdserver: leader changed")
     return pb.MoveLeaderResponse(header=call.header(revision=0))
 
 
 async def _fetch_cluster(call: Call) -> MemberList:
-    cluster: MemberList = (await call.execute(ops.MemberList())).result
-    return cluster
+    return MemberList.from_wire((await call.execute(ops.MemberList())).result)
 
 
 async def _execute(call: Call, op: ops.Operation, errors: Mapping[Code, Status]) -> Any:
@@ -112,18 +112,19 @@ async def _execute(call: Call, op: ops.Operation, errors: Mapping[Code, Status])
 
 
 def _find_name(call: Call, cluster: MemberList, member_id: int) -> str:
-    names = (member["name"] for member in cluster["members"])
+    names = (member.name for member in cluster.members)
     return next((name for name in names if call.node.member_id(name) == member_id), _NO_MEMBER)
 
 
 def _voters(cluster: MemberList) -> list[str]:
-    return [member["name"] for member in cluster["members"] if member["role"] in VOTING_ROLES]
+    return [member.name for member in cluster.members if member.role in VOTING_ROLES]
 
 
-def _members(call: Call, result: Mapping[str, Any]) -> list[pb.Member]:
+def _members(call: Call, result: object) -> list[pb.Member]:
     """Convert the result of a change. A node that has removed itself cannot be asked again."""
-    roles = {member["name"]: member["role"] for member in result["members"]}
-    return describe_members(call, result["members"], roles)
+    members = MemberList.from_wire(result).members
+    roles = {member.name: member.role for member in members}
+    return describe_members(call, members, roles)
 
 
 def _parse_peer_urls(urls: Sequence[str]) -> str:

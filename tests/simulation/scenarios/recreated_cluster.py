@@ -22,6 +22,7 @@ from dkv.messages.address import Local
 from dkv.protocol.cursor import Cursor
 from dkv.protocol.ops import named_arguments, operation
 from dkv.protocol.schema import RawOp
+from dkv.protocol.status import ClusterInfo
 from dkv.release import CURRENT_RELEASE, Release
 from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.support.requests import execute_op, execute_writes, leased_put
@@ -162,10 +163,10 @@ def check_recreated_cluster(seed: int) -> None:
         assert old.increment() == 1
         fill(world)
         follow_ups = collect_follow_ups(world)
-        cluster = world.call("n1", "members").result["cluster"]
+        cluster = ClusterInfo.from_wire(world.call("n1", "members").result).cluster_id
         restart_all(world, CURRENT_RELEASE)
         check_accepted(world, rng.choice(world.names), follow_ups)
-        assert world.call("n1", "members").result["cluster"] == cluster
+        assert ClusterInfo.from_wire(world.call("n1", "members").result).cluster_id == cluster
 
         _recreate_cluster(world, backup, CURRENT_RELEASE)
         _check_during_bootstrap(world, rng)
@@ -177,7 +178,9 @@ def check_recreated_cluster(seed: int) -> None:
         assert not old.process.run(old.process.kv.txn([fence], [Do.put("x", "")])), "two holders"
         fill(world)
         _check_refused(world, rng.choice(world.names), follow_ups)
-        assert world.call("n1", "members").result["cluster"] != cluster, "the id is the old one"
+        assert ClusterInfo.from_wire(world.call("n1", "members").result).cluster_id != cluster, (
+            "the id is the old one"
+        )
         world.run_until(lambda: old.lock.lost.is_set() and old.mirror == {b"config/new": b"v"})
         assert not new.lock.lost.is_set()
 

@@ -14,6 +14,7 @@ from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import AppendEntries, Apply
 from dkv.protocol.schema import Role
+from dkv.protocol.status import NodeStatus
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
 from tests.simulation.scenarios.helpers import replace_disk
 from tests.simulation.scenarios.secured_world import (
@@ -81,8 +82,10 @@ def assert_not_served(world: SecuredWorld, name: str) -> None:
     for certificate, op, arguments in LOCAL_REQUESTS:
         assert world.authenticate(certificate, name).ok
         assert world.call_as(certificate, name, op, **arguments).code == "not_ready", op
-    # "machine" is the state machine's section of the status.
-    assert world.call_as(EVE, name, "status").result["machine"]["state_hash"] is None
+    assert (
+        NodeStatus.from_wire(world.call_as(EVE, name, "status").result).state_machine.state_hash
+        is None
+    )
 
 
 def assert_served(world: SecuredWorld, name: str) -> None:

@@ -10,6 +10,7 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.retention import RetentionPolicy
 from dkv.limits import MS, SECOND
+from dkv.protocol.status import NodeStatus
 from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
 from tests.simulation.scenarios.backups import take_backup
 from tests.simulation.scenarios.helpers import is_purged
@@ -184,14 +185,16 @@ def test_puts_over_quota_are_rejected_until_space_is_freed(endpoint: str, seed: 
         world.run_until(lambda: raft.state_machine.durable_index >= raft.commit_index)
     assert (reply.code, reply.applied) == ("quota", "no")
     assert put_count == 8  # The eighth value crosses the quota.
-    # "machine" is the state machine's section of the status.
-    status = world.call(leader, "status").result["machine"]
-    assert status["quota_reached"] is True
+    status = NodeStatus.from_wire(world.call(leader, "status").result).state_machine
+    assert status.quota_reached is True
     assert world.get(node, b"big0").ok
     deleted, _more = world.call(node, "delete_range", start=b"big", limit=2).result
     assert deleted == 2
     world.run_until(lambda: put_large_value(world, node, 99).ok)
-    assert world.call(leader, "status").result["machine"]["quota_reached"] is False
+    assert (
+        NodeStatus.from_wire(world.call(leader, "status").result).state_machine.quota_reached
+        is False
+    )
 
 
 def test_retried_compaction_returns_the_same_result() -> None:

@@ -14,6 +14,7 @@ from dkv.limits import SECOND, RequestLimits, StateLimits
 from dkv.messages.entries import EntryKind
 from dkv.messages.messages import StateHashed
 from dkv.monitoring.health_rules import problem_seen_by_leader
+from dkv.protocol.status import NodeStatus
 from dkv.protocol.validation import Validator
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World, accept_all
@@ -92,15 +93,17 @@ def get_diverged_members(world: World) -> list[str]:
     world.run(2 * SECOND)
     leader = world.leader()
     assert leader is not None
-    members = world.call_admin(leader, "member_list")["members"]
+    members = world.call_admin(leader, "member_list").members
     names = sorted(
-        member["name"] for member in members if "Replicas differ" in problem_seen_by_leader(member)
+        member.name for member in members if "Replicas differ" in problem_seen_by_leader(member)
     )
     node = world.nodes[leader]
     # A node's `actors` are None while the node is down.
     assert node.actors is not None
-    assert len(node.actors.consensus.status()["differing"]) == len(names)
-    assert [*world.call(leader, "status").result["consensus"]["differing"]] == names
+    assert len(node.actors.consensus.status().diverged_voters) == len(names)
+    assert [
+        *NodeStatus.from_wire(world.call(leader, "status").result).consensus.diverged_voters
+    ] == names
     log_lines = [line for line in node.log_lines if line.reason.startswith("replicas_")]
     if names:
         assert (log_lines[-1].severity, log_lines[-1].reason) == ("error", "replicas_differ")

@@ -64,8 +64,8 @@ def test_level_stays_until_last_old_node_is_replaced(seed: int) -> None:
     assert world.feature_levels() == {CURRENT_RELEASE.level}
     assert all(world.put(name, b"k", b"v").ok for name in world.names)
     member_list = list_members(world, leader)
-    assert member_list["level"] == CURRENT_RELEASE.level
-    assert [member["version"] for member in member_list["members"]] == [
+    assert member_list.feature_level == CURRENT_RELEASE.level
+    assert [member.version for member in member_list.members] == [
         NEXT.version,
         NEXT.version,
         CURRENT_RELEASE.version,
@@ -77,7 +77,7 @@ def test_level_stays_until_last_old_node_is_replaced(seed: int) -> None:
     world.install("n3", NEXT)
     world.start("n3")
     world.run_until(lambda: world.feature_levels() == {NEXT.level} and world.is_serving())
-    assert list_members(world, "n3")["level"] == NEXT.level
+    assert list_members(world, "n3").feature_level == NEXT.level
     assert all(world.put(name, b"k", b"w").ok for name in world.names)
     for name in world.names:
         assert [line.reason for line in world.nodes[name].log_lines].count("level") == 1

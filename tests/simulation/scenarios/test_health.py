@@ -18,6 +18,7 @@ from dkv.messages.messages import CheckDisk, DiskPressure, StallChanged
 from dkv.monitoring.health_checks import check_may_stop
 from dkv.monitoring.member_list import get_voters
 from dkv.monitoring.member_probe import poll_member_list
+from dkv.protocol.status import MemberList
 from tests.support.simulator.world import World
 
 
@@ -37,7 +38,7 @@ def test_only_running_members_are_reported_alive(leader_dies: str, age_ms: int) 
 
     def list_members() -> dict[str, Any]:
         world.run_until(world.is_serving)
-        member_list: dict[str, Any] = world.call_admin(endpoint, "member_list")
+        member_list: MemberList = world.call_admin(endpoint, "member_list")
         if leader_dies == "meanwhile" and leader in world.running():
             world.crash(leader)
         return member_list
@@ -48,9 +49,7 @@ def test_only_running_members_are_reported_alive(leader_dies: str, age_ms: int) 
         now_s=lambda: world.now_us / SECOND,
         sleep=lambda seconds: world.run(int(seconds * SECOND)),
     )
-    assert {member["name"] for member in member_list["members"] if member["alive"]} == set(
-        world.running()
-    )
+    assert {member.name for member in member_list.members if member.alive} == set(world.running())
 
 
 @pytest.mark.parametrize("size", [2, 3, 4, 5])
@@ -125,7 +124,7 @@ def no_check_relies_on_an_unhealthy_voter(seed: int, fault: str = "low disk") ->
     assert world.call_admin(leader, "leader_transfer", name=unhealthy) == Code.SUCCESSOR_UNFIT
     assert world.call_admin(leader, "leader_transfer") == {"leader": other}
     assert check_may_stop(member_list, {unhealthy}).problems == []
-    assert world.call_admin(other, "member_remove", name=unhealthy)["removed"] == [unhealthy]
+    assert world.call_admin(other, "member_remove", name=unhealthy).removed == [unhealthy]
     assert world.put(other, b"k", b"v").ok
 
 
@@ -158,7 +157,7 @@ def test_cluster_with_low_disks_can_migrate_to_new_member() -> None:
     world.run(SECOND)
     world.join("n2", "n1")
     world.run_until(lambda: "n2" in world.nodes["n1"].raft.config.voters)
-    assert world.call_admin("n1", "member_remove", name="n1")["removed"] == ["n1"]
+    assert world.call_admin("n1", "member_remove", name="n1").removed == ["n1"]
     world.run_until(lambda: world.leader() == "n2")
     assert world.put("n2", b"k", b"v").ok
 

@@ -61,8 +61,8 @@ class MemberSetHarness:
 
     def roles(self) -> dict[str, str]:
         """Return the role of each member, counting the leader as a voter."""
-        members = self.reconciler([]).plan().member_list["members"]
-        return {member["name"]: member["role"].replace("leader", "voter") for member in members}
+        members = self.reconciler([]).plan().member_list.members
+        return {member.name: member.role.replace("leader", "voter") for member in members}
 
     def _request(self, operation: ops.Operation) -> Response:
         op = operation.kind.name

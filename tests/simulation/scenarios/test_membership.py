@@ -42,8 +42,8 @@ def start_cluster(seed: int, *names: str) -> tuple[World, str]:
 
 
 def get_role(world: World, node: str, name: str) -> str:
-    members = world.call_admin(node, "member_list")["members"]
-    return next((member["role"] for member in members if member["name"] == name), "none")
+    members = world.call_admin(node, "member_list").members
+    return next((member.role for member in members if member.name == name), "none")
 
 
 # -- Adding members --------------------------------------------------------------------------------
@@ -51,13 +51,13 @@ def get_role(world: World, node: str, name: str) -> str:
 def test_invited_node_joins_as_learner_and_is_promoted_when_caught_up(seed: int) -> None:
     world, leader = start_cluster(seed)
     follower = next(name for name in world.names if name != leader)
-    assert world.call_admin(follower, "member_add", name="n4")["members"][-1]["role"] == "invited"
+    assert world.call_admin(follower, "member_add", name="n4").members[-1].role == "invited"
     world.create_joining_node("n4")
     world.start("n4")
     world.run(2 * SECOND)
     assert world.voters() == ["n1", "n2", "n3"]
     assert world.leader() == leader
-    assert world.request_join("n4", follower)["members"][-1]["role"] == "learner"
+    assert world.request_join("n4", follower).members[-1].role == "learner"
     world.run_until(lambda: "n4" in world.voters())
     world.run_until(world.is_serving)
     assert world.put("n4", b"k", b"v").ok
@@ -140,18 +140,17 @@ def test_lost_disk_can_be_replaced(seed: int) -> None:
     lose_disk(world, wiped_node)
     world.run((seed % 3) * SECOND)
     assert "voter" in [
-        member["role"]
+        member.role
         for member in request_replacement(world, leader, wiped_node)
-        if member["name"] == wiped_node
+        if member.name == wiped_node
     ]
     world.start_node(wiped_node)
     (member,) = [
         member
-        for member in world.request_join(wiped_node, leader)["members"]
-        if member["name"] == wiped_node
+        for member in world.request_join(wiped_node, leader).members
+        if member.name == wiped_node
     ]
-    # "promote" means that the learner becomes a voter once it has caught up.
-    assert (member["role"], member["promote"]) == ("learner", True)
+    assert (member.role, member.auto_promote) == ("learner", True)
     world.run_until(lambda: wiped_node in world.voters())
     world.run_until(world.is_serving)
     assert world.get(wiped_node, b"before").item
@@ -179,7 +178,7 @@ def test_replacement_disk_is_not_mistaken_for_rollback() -> None:
 
 
 def request_replacement(world: World, endpoint: str, name: str) -> Any:
-    return world.call_admin(endpoint, "member_replace", name=name)["members"]
+    return world.call_admin(endpoint, "member_replace", name=name).members
 
 
 @pytest.mark.parametrize("is_down", [False, True])
@@ -233,10 +232,10 @@ def test_learner_rejoins_with_new_disk() -> None:
     world.start_node("n4")
     assert get_role(world, leader, "n4") == "learner"
     (member,) = [
-        member for member in world.request_join("n4", leader)["members"] if member["name"] == "n4"
+        member for member in world.request_join("n4", leader).members if member.name == "n4"
     ]
-    assert member["role"] == "learner"
-    assert member["disk"] == world.nodes["n4"].disk.hard_state.disk_id
+    assert member.role == "learner"
+    assert member.disk_id == world.nodes["n4"].disk.hard_state.disk_id
 
 
 # -- Removing members ------------------------------------------------------------------------------
@@ -246,8 +245,8 @@ def test_removed_follower_exits_without_disrupting_cluster(seed: int) -> None:
     removed_node = next(name for name in world.names if name != leader)
     term = world.nodes[leader].raft.term
     assert removed_node not in [
-        member["name"]
-        for member in world.call_admin(leader, "member_remove", name=removed_node)["members"]
+        member.name
+        for member in world.call_admin(leader, "member_remove", name=removed_node).members
     ]
     world.run_until(lambda: world.nodes[removed_node].exit_error is not None)
     assert get_exit_code(world, removed_node) is ExitCode.REMOVED
@@ -543,8 +542,8 @@ def test_member_with_new_address_announces_it_to_all() -> None:
         return world.nodes[name].address_book.lookup(moved_node).peer_address
 
     def get_listed_addresses() -> list[str]:
-        members = world.call_admin(leader, "member_list")["members"]
-        return [member["peer_address"] for member in members if member["name"] == moved_node]
+        members = world.call_admin(leader, "member_list").members
+        return [member.peer_address for member in members if member.name == moved_node]
 
     world.run_until(lambda: all(get_known_address(name) == "elsewhere:1" for name in world.names))
     world.run_until(lambda: get_listed_addresses() == ["elsewhere:1"])
@@ -616,14 +615,13 @@ def test_member_list_shows_roles_liveness_and_lag() -> None:
     for n in range(5):
         assert world.put(leader, b"%d" % n, b"v").ok
     world.run(SECOND)
-    members = {member["name"]: member for member in world.call_admin(up, "member_list")["members"]}
-    assert [members[name]["role"] for name in (leader, up, down)] == ["leader", "voter", "voter"]
-    assert [members[name]["alive"] for name in (leader, up, down)] == [True, True, False]
-    assert members[up]["lag_entries"] == 0
-    assert members[down]["lag_entries"] >= 5
-    # "heard_ms" is the time since the leader's last contact with the member.
-    assert members[down]["heard_ms"] >= 2_000
-    assert members[down]["lag_ms"] >= 1_000
+    members = {member.name: member for member in world.call_admin(up, "member_list").members}
+    assert [members[name].role for name in (leader, up, down)] == ["leader", "voter", "voter"]
+    assert [members[name].alive for name in (leader, up, down)] == [True, True, False]
+    assert members[up].lag_entries == 0
+    assert members[down].lag_entries >= 5
+    assert members[down].last_contact_ms >= 2_000
+    assert members[down].lag_ms >= 1_000
 
 
 def test_learners_get_heartbeats() -> None:

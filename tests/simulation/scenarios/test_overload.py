@@ -269,7 +269,7 @@ def renewals_respect_principal_limit(seed: int) -> None:
     harness.present("anna", "writer", "a")
     for number in range(100):
         harness.send(*[("renew", 7)] * rng.randint(1, 1_024), user="a", client=b"%d" % number)
-    in_flight = harness.gateway.status()["in_flight"]
+    in_flight = harness.gateway.status().in_flight
     # Renewals may use a reserve of half the principal's normal limit.
     assert in_flight <= 1.5 * MAX_REQUESTS_PER_PRINCIPAL, (
         "renewals exceed their user's share and reserve"

@@ -6,6 +6,7 @@
 import pytest
 
 from dkv.limits import SECOND, LogRetention
+from dkv.protocol.status import ClusterInfo
 from dkv.release import CURRENT_RELEASE
 from tests.simulation.scenarios.recreated_cluster import (
     check_accepted,
@@ -49,11 +50,11 @@ def test_rolled_back_cluster_does_not_reuse_session_ids(size: int) -> None:
 def test_cluster_id_is_empty_until_bootstrap() -> None:
     world = create_world(1, CURRENT_RELEASE, CURRENT_RELEASE, CURRENT_RELEASE)
     world.start("n1")
-    assert world.call("n1", "members").result["cluster"] == b""
+    assert ClusterInfo.from_wire(world.call("n1", "members").result).cluster_id == b""
     world.start("n2", "n3")
     world.run_until(world.is_serving)
     world.run(SECOND)
-    assert world.call("n1", "members").result["cluster"]
+    assert ClusterInfo.from_wire(world.call("n1", "members").result).cluster_id
 
 
 def test_new_member_gets_cluster_id_from_snapshot() -> None:
@@ -70,7 +71,15 @@ def test_new_member_gets_cluster_id_from_snapshot() -> None:
     world.run_until(lambda: world.nodes["n2"].state.meta().snapshot_index and world.is_serving())
     world.run(SECOND)
     check_accepted(world, "n2", cluster_bound_requests)
-    assert len({world.call(name, "members").result["cluster"] for name in world.names}) == 1
+    assert (
+        len(
+            {
+                ClusterInfo.from_wire(world.call(name, "members").result).cluster_id
+                for name in world.names
+            }
+        )
+        == 1
+    )
 
 
 def test_watch_survives_recreation_during_initial_list() -> None:

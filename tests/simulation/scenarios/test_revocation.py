@@ -20,6 +20,7 @@ from dkv.limits import INT_MAX, MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import AdminCall, FromClient, Refused
 from dkv.protocol.frames import pack_message
+from dkv.protocol.status import NodeStatus
 from dkv_actors.gateway.gateway import REVOKED_GRACE_US
 from dkv_actors.gateway.pending import BARRIER_TIMEOUT_US
 from tests.simulation.scenarios.secured_world import EVE, ROOT, WEB, SecuredWorld, is_revoked
@@ -183,26 +184,28 @@ def test_watch_is_denied_soon_after_grant_is_removed() -> None:
     world.wait(200 * MS)
     world.change_access("access_remove", name="web")
     assert world.wait_for_outcome(poll, 200 * MS).code == "denied"
-    assert world.nodes[world.follower].actors.gateway.status()["in_flight"] == 0
+    assert world.nodes[world.follower].actors.gateway.status().in_flight == 0
     assert len(world.get_log_messages(world.follower, "denied")) == 1
 
 
 # -- Status and the log ----------------------------------------------------------------------------
 def test_status_hides_key_statistics_from_restricted_principal() -> None:
     world = SecuredWorld()
-    # "machine" is the state machine's section of the status.
-    assert world.call_as(WEB, world.initial_leader, "status").result["machine"]["state_hash"]
+    assert NodeStatus.from_wire(
+        world.call_as(WEB, world.initial_leader, "status").result
+    ).state_machine.state_hash
     world.change_access("access_grant", name="web", prefix=b"a")
     request_ids = [
         world.submit_as(certificate, world.initial_leader, "status") for certificate in (WEB, ROOT)
     ]
     restricted_status, full_status = (
-        world.wait_for_outcome(request_id).result for request_id in request_ids
+        NodeStatus.from_wire(world.wait_for_outcome(request_id).result)
+        for request_id in request_ids
     )
-    assert restricted_status["machine"]["state_hash"] is None
-    assert restricted_status["machine"]["keys"] is None
-    assert full_status["machine"]["state_hash"]
-    assert (full_status["gateway"]["grants"], full_status["gateway"]["revocations"]) == (1, 0)
+    assert restricted_status.state_machine.state_hash is None
+    assert restricted_status.state_machine.keys is None
+    assert full_status.state_machine.state_hash
+    assert (full_status.gateway.grants, full_status.gateway.revocations) == (1, 0)
 
 
 def test_denials_and_admin_actions_are_logged_without_values() -> None:

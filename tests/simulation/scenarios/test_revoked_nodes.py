@@ -75,8 +75,8 @@ def test_peer_port_ignores_revoked_key_from_certificate_directory() -> None:
     # A node's `plan` is the configuration with which it starts.
     node.plan = node.plan._replace(peer_list=peer_list)
     world.run(2 * SECOND)
-    members = world.call_admin(leader, "member_list")["members"]
-    assert [info["name"] for info in members if not info["alive"]] == [name]
+    members = world.call_admin(leader, "member_list").members
+    assert [info.name for info in members if not info.alive] == [name]
 
 
 def test_revoking_all_members_does_not_stop_cluster() -> None:

@@ -23,7 +23,7 @@ def growth_needs_safe_options(seed: int) -> None:
     """Check that both `member_add` and `join` are rejected while `bootstraps_alone` is set."""
     world = World(seed, names=("n1",))
     restart_first_node(world, bootstraps_alone=True)
-    assert world.call_admin("n1", "member_list")["warnings"] == []
+    assert world.call_admin("n1", "member_list").warnings == []
     for learner in (False, True):
         assert world.call_admin("n1", "member_add", name="n2", learner=learner) is Code.CANNOT_GROW
 
@@ -52,7 +52,7 @@ def test_grown_cluster_warns_about_unsafe_options_but_allows_changes() -> None:
     for leader in ("n2", "n1"):
         world.call_admin("n1", "leader_transfer", name=leader)
         world.run(SECOND)
-        assert world.call_admin(leader, "member_list")["warnings"] == [warning]
+        assert world.call_admin(leader, "member_list").warnings == [warning]
     assert not isinstance(world.call_admin("n1", "member_add", name="n3"), Code)
     restart_first_node(world, bootstraps_alone=False)
-    assert world.call_admin("n2", "member_list")["warnings"] == []
+    assert world.call_admin("n2", "member_list").warnings == []

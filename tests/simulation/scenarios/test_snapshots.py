@@ -17,6 +17,7 @@ from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.codec import decode_frame
 from dkv.messages.messages import AppendEntries, Chunk, DiskPressure
+from dkv.protocol.status import NodeStatus
 from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, put_values
 from tests.support.requests import session_header
 from tests.support.seeds import seeds
@@ -54,7 +55,7 @@ def count_installs(world: World, name: str) -> int:
 def start_transfer(world: World, lagging: str, chunks: int) -> None:
     """Heal the partition, and run until the snapshot transfer is `chunks` chunks in."""
     world.heal()
-    machine = world.nodes[lagging].actors.machine  # type: ignore[union-attr]
+    machine = world.nodes[lagging].actors.state_machine  # type: ignore[union-attr]
     received_chunks: list[Chunk] = []
 
     def record_chunk(_name: str, _actor: object, msg: object) -> bool:
@@ -101,7 +102,7 @@ def test_new_leader_resumes_transfer_after_sender_crash(seed: int) -> None:
     world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader, lagging = start_with_lagging_follower(world)
     start_transfer(world, lagging, 5)
-    offset = world.nodes[lagging].actors.machine._receiver.last_id  # type: ignore[union-attr]
+    offset = world.nodes[lagging].actors.state_machine._receiver.last_id  # type: ignore[union-attr]
     world.crash(leader)
     offsets = record_chunk_offsets(world)
     world.run_until(lambda: count_installs(world, lagging) == 1)
@@ -312,7 +313,7 @@ def test_last_chunk_is_ignored_after_catching_up_from_log() -> None:
     _envelope, (chunk,) = decode_frame(frame)
     world.held_frames.clear()
     world.crash(leader)
-    machine = world.nodes[lagging].actors.machine  # type: ignore[union-attr]
+    machine = world.nodes[lagging].actors.state_machine  # type: ignore[union-attr]
     world.run_until(lambda: world.leader() == full_log_node)
     assert world.put(full_log_node, b"newer", b"").ok
     world.run_until(lambda: world.get(lagging, b"newer", serializable=True).item)
@@ -335,11 +336,11 @@ def test_transfer_pauses_on_low_disk_and_resumes_at_same_offset(seed: int) -> No
     node = world.nodes[lagging]
     node.disk.pressure = DiskPressure.LOW
     world.run(SECOND)
-    paused_offset = node.actors.machine._receiver.last_id
+    paused_offset = node.actors.state_machine._receiver.last_id
     assert paused_offset > 0
     world.run(5 * SECOND)
-    assert node.actors.machine._receiver.last_id == paused_offset
-    assert node.actors.machine._receiver.waits_for_space
+    assert node.actors.state_machine._receiver.last_id == paused_offset
+    assert node.actors.state_machine._receiver.waits_for_space
     assert world.put(leader, b"meanwhile", b"").ok
     assert count_installs(world, lagging) == 0
     offsets = record_chunk_offsets(world)
@@ -356,7 +357,7 @@ def test_snapshot_does_not_begin_on_full_disk() -> None:
     node.disk.pressure = DiskPressure.LOW
     world.heal()
     world.run(3 * SECOND)
-    assert node.actors.machine._receiver.last_id == 0
+    assert node.actors.state_machine._receiver.last_id == 0
     assert node.exit_error is None
     assert [line.reason for line in node.log_lines].count("snapshot_waits") == 1
     node.disk.pressure = DiskPressure.NONE
@@ -376,9 +377,12 @@ def test_member_stops_waiting_for_space_after_catching_up_from_log() -> None:
     world.nodes[lagging].disk.pressure = DiskPressure.LOW
     world.heal()
     world.run(SECOND)
-    # "machine" is the state machine's section of the status.
-    assert world.call(lagging, "status").result["machine"]["waiting_for_space"]
+    assert NodeStatus.from_wire(
+        world.call(lagging, "status").result
+    ).state_machine.waiting_for_space
     world.crash(leader)
     world.run_until(lambda: world.leader() == full_log_node)
     world.run(3 * SECOND)
-    assert not world.call(lagging, "status").result["machine"]["waiting_for_space"]
+    assert not NodeStatus.from_wire(
+        world.call(lagging, "status").result
+    ).state_machine.waiting_for_space

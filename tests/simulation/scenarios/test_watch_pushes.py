@@ -52,7 +52,7 @@ def test_events_need_no_further_polls() -> None:
         assert stats.counts()["watch", "ok"] == completed_polls
         anna.run(watch.close())
         world.run(10 * MS)
-        assert len(world.nodes["n1"].actors.machine._watches) == 0
+        assert len(world.nodes["n1"].actors.state_machine._watches) == 0
 
 
 def check_credit_bounds_pushes(seed: int) -> None:

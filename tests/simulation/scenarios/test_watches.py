@@ -214,7 +214,7 @@ def test_number_of_indexed_watch_ranges_is_limited() -> None:
     request_ids += [poll(world, "n1", revision=1, start=b"%d" % number) for number in range(300)]
     world.run(SECOND)
     # The limits are 64 prefix lengths and 256 other ranges. The rest share one overflow group.
-    assert len(world.nodes["n1"].actors.machine._watches._groups) == 64 + 256 + 1
+    assert len(world.nodes["n1"].actors.state_machine._watches._groups) == 64 + 256 + 1
     # This key is in no watched range, but it wakes the overflow group.
     world.put("n1", b"!", b"")
     world.run(SECOND)
@@ -252,7 +252,7 @@ def test_withdrawn_poll_is_removed_without_response() -> None:
     # "withdraw" cancels a waiting poll.
     assert world.call("n1", "withdraw", id=withdrawn_poll).result is True
     world.run(MS)
-    assert len(world.nodes["n1"].actors.machine._watches) == 1
+    assert len(world.nodes["n1"].actors.state_machine._watches) == 1
     world.put("n1", b"k", b"")
     assert event_keys(world.wait_for_outcome(active_poll)) == [b"k"]
     assert world.call("n1", "withdraw", id=active_poll).result is False

@@ -132,8 +132,7 @@ class Node:
 
     def replay_and_check_reads(self, baseline: Baseline) -> None:
         """Apply all committed entries of the log, and read everything."""
-        # `machine` is the actor that runs the state machine.
-        applied = self.actors.machine._runner.state.applied_index
+        applied = self.actors.state_machine._runner.state.applied_index
         # `dispatched_index` is the last entry that the original state machine received.
         entries = [e for e in self._entries() if applied < e.index <= baseline.dispatched_index]
         applied_index = entries[-1].index if entries else applied
@@ -157,8 +156,8 @@ class Node:
             ),
         ]
         # A deadline of 0 means that the state machine has more work to do.
-        while batch or self.actors.machine.deadline == 0:
-            outbox = self.actors.machine.handle(batch, _NOW)
+        while batch or self.actors.state_machine.deadline == 0:
+            outbox = self.actors.state_machine.handle(batch, _NOW)
             for _to, msg in outbox:
                 if isinstance(msg, ReadResponse) and applied_index >= baseline.dispatched_index:
                     self._compare_responses(baseline, msg, reads)
@@ -178,7 +177,7 @@ class Node:
 
     def run_compaction(self, baseline: Baseline) -> None:
         """Finish compaction in the node and the model, because their progress may differ."""
-        for state in (self.actors.machine._runner.state, baseline.history.model):
+        for state in (self.actors.state_machine._runner.state, baseline.history.model):
             try:
                 sum(compact(state))
             # The state machine converts errors in the same way.
@@ -186,7 +185,7 @@ class Node:
                 raise state.store.to_fatal_error(error) from error
 
     def compare_state(self, baseline: Baseline) -> None:
-        state = self.actors.machine._runner.state
+        state = self.actors.state_machine._runner.state
         model = baseline.history.model
         # The data directory's id is random, but the model always uses 1.
         if state.meta()._replace(disk_id=1) != model.meta():

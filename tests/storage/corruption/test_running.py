@@ -43,7 +43,7 @@ class RunningNode:
         self._node = Node(scratch, open_files)
         self._node.replay_and_check_reads(baseline)
         self._node.run_compaction(baseline)
-        self._state = self._node.actors.machine._runner.state
+        self._state = self._node.actors.state_machine._runner.state
         self._state.commit()
         self._state.store.poll_commit(wait=True)
         self.intact_files: Files = {name: (scratch / name).read_bytes() for name in STATE_FILES}

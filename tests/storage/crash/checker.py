@@ -72,8 +72,8 @@ class _RecoveredNode:
     def _scan(self) -> None:
         """Run the state machine until it has finished its startup scan of state.db."""
         # A deadline of 0 means that the state machine has more work to do.
-        while self.actors.machine.deadline == 0:
-            self.actors.machine.handle([], _NOW)
+        while self.actors.state_machine.deadline == 0:
+            self.actors.state_machine.handle([], _NOW)
 
     def compare(self, history: History) -> str:
         if history.acknowledged_state is None:
@@ -126,6 +126,9 @@ class _RecoveredNode:
             disk_id=1, id_sum=expected.id_sum, purged_id=expected.purged_id
         ):
             return f"state.db has {meta}, expected {expected}"
-        if live_data(self.actors.machine._runner.state) != history.live_data[meta.applied_index]:
+        if (
+            live_data(self.actors.state_machine._runner.state)
+            != history.live_data[meta.applied_index]
+        ):
             return f"the keys or leases differ at index {meta.applied_index}"
         return ""

@@ -60,8 +60,7 @@ class PortFixture:
 
     async def wait_for_watches(self, count: int) -> None:
         """Wait until exactly `count` watches are waiting at the node."""
-        # "machine" is the state machine's section of the status.
-        while (await self.kv.status())["machine"]["watches"] != count:
+        while (await self.kv.status()).state_machine.watches != count:
             pass
 
 

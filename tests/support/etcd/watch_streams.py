@@ -133,8 +133,7 @@ class WatchFixture:
 
     async def count_polls(self) -> int:
         """Return the number of long polls that are waiting at the node."""
-        # "machine" is the state machine's section of the status.
-        return int((await self.kv.status())["machine"]["watches"])
+        return int((await self.kv.status()).state_machine.watches)
 
 
 def with_watch_port(test: Callable[[WatchFixture], Awaitable[None]]) -> Callable[[], None]:

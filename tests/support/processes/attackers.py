@@ -231,13 +231,13 @@ def capture_envelope(cluster: Cluster, name: str) -> Envelope:
 def forge_envelope(cluster: Cluster, name: str, template: Envelope) -> Envelope:
     """Return the header that the running node `name` would send, based on a captured header."""
     with cluster.client(name) as kv:
-        status = kv.status()["consensus"]
+        status = kv.status().consensus
     # A disk id identifies a data directory and a boot id one run of a node. 0 matches any id.
     return replace(
         template,
         name=name,
-        disk_id=status["disk"],
-        boot_id=status["boot"],
+        disk_id=status.disk_id,
+        boot_id=status.boot_id,
         to_disk_id=0,
         to_boot_id=0,
     )

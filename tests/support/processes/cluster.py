@@ -380,7 +380,7 @@ class Cluster:
             with suppress(DkvError):
                 # A linearizable read succeeds only if a quorum confirms the leader.
                 kv.count(b"\0never")
-                leader = str(kv.members()["leader"])
+                leader = str(kv.members().leader)
                 if leader in self.processes:
                     return leader
         return None

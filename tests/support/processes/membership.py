@@ -5,7 +5,9 @@ from contextlib import suppress
 
 from dkv.client import Client, RequestError
 from dkv.errors import Code, ExitCode
+from dkv.monitoring.member_list import fetch_member_list
 from dkv.protocol import ops
+from dkv.protocol.status import MemberReport
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 
@@ -35,21 +37,18 @@ class Operator:
         options = self.cluster.client_options()
         return Client(self.cluster.endpoints(*running_nodes), timeout=10.0, **options)
 
-    def members(self) -> dict[str, dict[str, object]]:
+    def members(self) -> dict[str, MemberReport]:
         """Return the member list by name, retrying while the cluster is unavailable."""
 
-        def try_list() -> dict[str, dict[str, object]] | None:
+        def try_list() -> dict[str, MemberReport] | None:
             with self.client() as kv, suppress(RequestError):
-                return {
-                    member["name"]: member
-                    for member in kv.execute(ops.MemberList()).result["members"]
-                }
+                return {member.name: member for member in fetch_member_list(kv).members}
             return None
 
         return wait_until(try_list, "member_list succeeds", timeout_s=_RETRY_TIMEOUT_S)
 
     def leader(self) -> str:
-        return next(n for n, m in self.members().items() if m["role"] == "leader")
+        return next(n for n, m in self.members().items() if m.role == "leader")
 
     def execute(self, op: str, **fields: object) -> None:
         """Execute an admin operation, retrying after transient errors such as a leader change."""
@@ -69,7 +68,7 @@ class Operator:
 
     def _wait_for_role(self, name: str, *roles: str) -> None:
         wait_until(
-            lambda: self.members().get(name, {}).get("role") in roles,
+            lambda: self.members().get(name, MemberReport()).role in roles,
             f"{name} is {' or '.join(roles)}",
             timeout_s=_RETRY_TIMEOUT_S,
         )

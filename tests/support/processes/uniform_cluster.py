@@ -7,7 +7,7 @@ import shutil
 from http.client import HTTPException
 from pathlib import Path
 
-from dkv.protocol import ops
+from dkv.monitoring.member_list import fetch_member_list
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
 from tests.support.processes.metrics import probe
@@ -50,10 +50,9 @@ def wait_voting(cluster: Cluster, *names: str) -> None:
     with cluster.client(*INITIAL_MEMBERS) as kv:
 
         def voters() -> set[str]:
-            member_list = kv.execute(ops.MemberList()).result
-            # "pending" means that a membership change is not committed yet.
-            members = () if member_list["pending"] else member_list["members"]
-            return {m["name"] for m in members if m["role"] in ("voter", "leader")}
+            member_list = fetch_member_list(kv)
+            members = () if member_list.change_pending else member_list.members
+            return {m.name for m in members if m.role in ("voter", "leader")}
 
         for name in names:
             with cluster.client(name) as node_client:

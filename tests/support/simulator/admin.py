@@ -24,6 +24,7 @@ from dkv.messages.messages import (
     MemberCertificate,
     PeerList,
 )
+from dkv.protocol.status import JoinResult, MemberList
 from dkv.release import CURRENT_RELEASE, Release
 from dkv_actors.assembly import assemble
 from tests.support import next_release
@@ -143,7 +144,12 @@ class AdminMixin:
             if response.code not in (Code.NO_LEADER, Code.NOT_LEADER, Code.CHANGE_PENDING):
                 break
             self.run(50 * MS)
-        return msgpack.unpackb(response.result) if response.code == Code.OK else Code(response.code)
+        if response.code != Code.OK:
+            return Code(response.code)
+        result = msgpack.unpackb(response.result)
+        if op == "leader_transfer":
+            return result
+        return (JoinResult if op == "join" else MemberList).from_wire(result)
 
     def join(self, name: str, via: str, *, learner: bool = False) -> Any:
         """Add a member through the node `via`, start it, and have it join as a learner."""

@@ -171,7 +171,7 @@ class Node:
 
     @property
     def state(self) -> Any:
-        return self.actors.machine._runner.state  # type: ignore[union-attr]
+        return self.actors.state_machine._runner.state  # type: ignore[union-attr]
 
     @property
     def is_leader(self) -> bool:

@@ -122,7 +122,7 @@ class Workload:
         )
         self.log_store.preallocate_wal(WAL_BYTES)
         self.log = actors.log
-        self.machine = actors.machine
+        self.machine = actors.state_machine
         self._load_recovered_state()
 
     def _stores(self, data_directory: DataDirectory) -> Any:

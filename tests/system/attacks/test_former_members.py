@@ -36,6 +36,7 @@ from dkv.messages.messages import (
     RequestVote,
 )
 from dkv.protocol import ops
+from dkv.protocol.status import ConsensusStatus, NodeStatus
 from dkv.raft.configuration import apply_entry
 from dkv_actors.storage.local_settings import LocalSettings
 from dkv_actors.storage.log_db import SqliteLogStore
@@ -106,19 +107,19 @@ def assert_forgeries_are_dropped(
     """Send the forged messages to every node, and check that they are dropped without effect."""
     nodes = ("n1", "n2", "n3")
 
-    def read_status(node: str) -> dict[str, Any]:
+    def read_status(node: str) -> ConsensusStatus:
         with cluster.client(node) as kv:
-            return dict(kv.status()["consensus"])
+            return kv.status().consensus
 
     def count_dropped(node: str) -> int:
-        counters = read_status(node)["counters"]
+        counters = read_status(node).counters
         return sum(counters.get(reason, 0) for reason in DROP_COUNTERS)
 
     before = {node: read_status(node) for node in nodes}
     for node in nodes:
         expected_drops = count_dropped(node)
         with PeerImpersonator(cluster, name, node, envelope) as attacker:
-            for msg in forge_messages(before[node]["term"]):
+            for msg in forge_messages(before[node].term):
                 for disk_id in disk_ids:
                     attacker.send(msg, disk_id=disk_id)
                     expected_drops += 1
@@ -128,8 +129,8 @@ def assert_forgeries_are_dropped(
             wait_until(all_are_dropped, f"{node} has dropped every forged message")
     after = {node: read_status(node) for node in nodes}
     for field in ("term", "leader", "members"):
-        assert [status[field] for status in after.values()] == [
-            status[field] for status in before.values()
+        assert [getattr(status, field) for status in after.values()] == [
+            getattr(status, field) for status in before.values()
         ]
     with cluster.client(*nodes) as kv:
         item = kv.get(b"k")
@@ -179,11 +180,11 @@ def test_address_reported_by_one_peer_is_not_persisted(cluster: Cluster) -> None
     disk_id = forge_envelope_from_disk(cluster.data_dir("n3")).disk_id
     forged_address = "127.0.0.1:1"
 
-    def read_status(section: str) -> dict[str, Any]:
+    def read_status() -> NodeStatus:
         with cluster.client("n1") as kv:
-            return dict(kv.status()[section])
+            return kv.status()
 
-    wait_until(lambda: not read_status("consensus")["leader"], "n1 has no leader")
+    wait_until(lambda: not read_status().consensus.leader, "n1 has no leader")
     with PeerImpersonator(cluster, "n2", "n1", envelope) as attacker:
         attacker.send(
             Hello(
@@ -192,7 +193,7 @@ def test_address_reported_by_one_peer_is_not_persisted(cluster: Cluster) -> None
             )
         )
         wait_until(
-            lambda: forged_address in str(read_status("node")["unreachable"]),
+            lambda: forged_address in str(read_status().node.unreachable_peers),
             "n1 tries the forged address",
         )
     cluster.stop("n1")

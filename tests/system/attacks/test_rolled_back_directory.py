@@ -31,8 +31,7 @@ def test_rolled_back_node_exits_and_cluster_keeps_serving(cluster: Cluster) -> N
     cluster.start(name)
     cluster.wait_serving(name)
     with cluster.client(name) as kv:
-        # In this status, "disk" is the disk id and "last" is the last log index.
-        status = kv.status()["consensus"]
+        status = kv.status().consensus
         for number in range(20):
             kv.put(b"%d" % number, b"v")
     # A linearizable read ensures that the node has all entries.
@@ -40,7 +39,7 @@ def test_rolled_back_node_exits_and_cluster_keeps_serving(cluster: Cluster) -> N
     peers = [n for n in cluster.names if n != name]
     wait_until(
         lambda: all(
-            read_acknowledged_index(cluster, n, status["disk"]) > status["last"] for n in peers
+            read_acknowledged_index(cluster, n, status.disk_id) > status.last_index for n in peers
         ),
         "the peers record an index beyond the end of the copy",
     )

@@ -8,7 +8,7 @@ from typing import Any
 
 from zmq.utils import z85
 
-from dkv.protocol import ops
+from dkv.monitoring.member_list import fetch_member_list
 from dkv.release import CURRENT_RELEASE
 from tests.support.processes.attackers import (
     ProtocolClient,
@@ -22,7 +22,7 @@ from tests.support.waiting import wait_until
 
 def list_members(cluster: Cluster) -> dict[str, Any]:
     with cluster.client() as kv:
-        return {m["name"]: m for m in kv.execute(ops.MemberList()).result["members"]}
+        return {m.name: m for m in fetch_member_list(kv).members}
 
 
 def test_old_key_cannot_change_member_address(cluster: Cluster) -> None:
@@ -54,7 +54,7 @@ def test_old_key_cannot_change_member_address(cluster: Cluster) -> None:
             reply = attacker.request(
                 "join",
                 name=name,
-                disk=member["disk"],
+                disk=member.disk_id,
                 # The highest feature level (cluster version) that the node supports.
                 level=CURRENT_RELEASE.level,
                 **real_addresses,
@@ -63,8 +63,8 @@ def test_old_key_cannot_change_member_address(cluster: Cluster) -> None:
 
         wait_until(is_refused, "the old key is refused")
         reply = attacker.request(
-            "join", name=name, disk=member["disk"], level=CURRENT_RELEASE.level, **forged_addresses
+            "join", name=name, disk=member.disk_id, level=CURRENT_RELEASE.level, **forged_addresses
         )
         assert reply_code(reply) == "certificate_refused", z85.encode(stolen_pair.public)
     cluster.wait_serving()
-    assert list_members(cluster)[name]["peer_address"] == member["peer_address"]
+    assert list_members(cluster)[name].peer_address == member.peer_address

@@ -21,6 +21,7 @@ from dkv.ids import Address
 from dkv.limits import MAX_UNAUTHENTICATED_MESSAGES
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
+from dkv.protocol.status import ConnectionCounts
 from dkv.security.issuing.writing import generate_curve_pair
 from dkv_actors.net.authenticator import ZapHandler
 from dkv_actors.net.mailbox import Context, ReadLimit
@@ -219,9 +220,7 @@ def test_connection_with_self_chosen_routing_id_is_closed() -> None:
 def test_active_unauthenticated_connections_do_not_block_new_clients(node: Cluster) -> None:
     with node.client() as kv, closing(UnauthenticatedClients(node)) as attackers:
         attackers.connect_and_wait(1_100)
-        wait_until(
-            lambda: kv.status()["node"]["connections"]["clients"] > 1_100, "all are connected"
-        )
+        wait_until(lambda: kv.status().node.connections.clients > 1_100, "all are connected")
         for role in ("reader", "writer"):
             for _ in range(3):
                 attackers.send_requests()
@@ -238,7 +237,7 @@ def test_too_many_unauthenticated_messages_close_connection(node: Cluster) -> No
         attacker.wait_for_disconnect()
         kv.put(b"k", b"v")
         # This counter is the number of unauthenticated connections that the node has closed.
-        assert kv.status()["gateway"]["counters"]["guests_ended"] == 1
+        assert kv.status().gateway.counters["guests_ended"] == 1
 
 
 def test_idle_unauthenticated_connections_do_not_block_new_clients(single_node: Cluster) -> None:
@@ -248,9 +247,7 @@ def test_idle_unauthenticated_connections_do_not_block_new_clients(single_node: 
     single_node.wait_serving()
     with single_node.client() as kv, closing(UnauthenticatedClients(single_node)) as attackers:
         attackers.connect_and_wait(2_000)
-        wait_until(
-            lambda: kv.status()["node"]["connections"]["clients"] > 2_000, "all are connected"
-        )
+        wait_until(lambda: kv.status().node.connections.clients > 2_000, "all are connected")
         with single_node.client(principal="writer") as new_client:
             new_client.put(b"k", b"v")
 
@@ -265,7 +262,7 @@ def test_unauthenticated_connections_cannot_exhaust_file_descriptors(single_node
     with closing(UnauthenticatedClients(single_node)) as attackers, single_node.client() as kv:
         attackers.connect(400)
         single_node.start()
-        wait_until(lambda: kv.status()["node"]["connections"]["full"], "the limit is reached")
+        wait_until(lambda: kv.status().node.connections.full, "the limit is reached")
         with single_node.client(principal="writer") as new_client:
             new_client.put(b"k", b"v")
         assert kv.get(b"k") is not None
@@ -273,8 +270,8 @@ def test_unauthenticated_connections_cannot_exhaust_file_descriptors(single_node
     assert single_node.stop("n1") == {"n1": 0}
 
 
-def _is_full(connections: dict[str, int]) -> bool:
-    return connections["clients"] > connections["clients_max"]
+def _is_full(connections: ConnectionCounts) -> bool:
+    return connections.clients > connections.clients_max
 
 
 def test_reconnect_flood_does_not_block_new_clients(single_node: Cluster) -> None:
@@ -286,7 +283,7 @@ def test_reconnect_flood_does_not_block_new_clients(single_node: Cluster) -> Non
     with closing(TcpFlood(single_node.nodes["n1"].client_port, 400)), single_node.client() as kv:
         single_node.start()
         kv.put(b"k", b"v")
-        wait_until(lambda: _is_full(kv.status()["node"]["connections"]), "all slots are taken")
+        wait_until(lambda: _is_full(kv.status().node.connections), "all slots are taken")
         for name in names:
             with single_node.client(principal=name) as new_client:
                 new_client.put(b"k", b"v")

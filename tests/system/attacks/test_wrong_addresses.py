@@ -23,7 +23,7 @@ def test_restart_with_correct_address_replaces_mistyped_address(
     with cluster.client("n1") as kv:
         wrong_address = f"127.0.0.1:{cluster.nodes['n2'].peer_port}"
         wait_until(
-            lambda: wrong_address in str(kv.status()["node"]["unreachable"]),
+            lambda: wrong_address in str(kv.status().node.unreachable_peers),
             "n1 tries the wrong address",
         )
     cluster.stop("n2")

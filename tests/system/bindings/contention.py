@@ -84,7 +84,7 @@ def _kill_leader(cluster: Cluster) -> str:
     while True:
         name = cluster.leader()
         with cluster.client(name) as kv:
-            if kv.members()["leader"] == name:
+            if kv.members().leader == name:
                 cluster.kill(name)
                 return name
 

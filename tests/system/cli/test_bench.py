@@ -58,8 +58,7 @@ def test_each_put_is_one_revision_and_no_key_is_left_behind(
             assert node["us_per_sync"] > 0
     with cluster.client() as kv:
         assert kv.count(b"bench/") == 0
-        # "machine" is the status of the state machine.
-        assert kv.status()["machine"]["sessions"] <= 1  # The benchmark closed its sessions.
+        assert kv.status().state_machine.sessions <= 1  # The benchmark closed its sessions.
 
 
 @pytest.mark.nightly
@@ -90,7 +89,7 @@ def test_bench_counts_lost_requests_and_follows_a_new_leader(
     with process, cluster.client(*[n for n in cluster.names if n != leader]) as kv:
         wait_until(lambda: kv.count(b"bench/") > 50, "the benchmark starts")
         cluster.kill(leader)
-        wait_until(lambda: kv.members()["leader"] not in ("", leader), "a new leader is elected")
+        wait_until(lambda: kv.members().leader not in ("", leader), "a new leader is elected")
         before = kv.count(b"bench/")
         wait_until(lambda: kv.count(b"bench/") > before + 50, "the benchmark resumes")
         process.send_signal(signal.SIGINT)

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from dkv.client import Client
-from dkv.protocol import ops
+from dkv.monitoring.member_list import fetch_member_list
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.cluster import Cluster
@@ -53,8 +53,8 @@ def unreachable_addresses(cluster: Cluster) -> Iterator[dict[str, str]]:
 
 def reports_addresses(kv: Client, addresses: dict[str, str]) -> bool:
     """Return whether both the client's node and the leader report these client addresses."""
-    views = kv.members(), kv.execute(ops.MemberList()).result
-    return all({m["name"]: m["client_address"] for m in v["members"]} == addresses for v in views)
+    views = kv.members(), fetch_member_list(kv)
+    return all({m.name: m.client_address for m in v.members} == addresses for v in views)
 
 
 def dkvctl(cluster: Cluster, load_balancer: str, *args: str) -> tuple[int, Any, str]:
@@ -79,8 +79,8 @@ def test_health_of_unreachable_members_comes_from_the_leader(
     assert {row["node"]: row["address"] for row in rows} == unreachable_addresses
     assert sorted(row["role"] for row in rows) == ["follower", "follower", "leader"]
     # dkvctl reaches only the one node to which the load balancer has connected it.
-    assert sum(bool(row["out_of_reach"]) for row in rows) == 2
-    assert all(row["node"] in stderr for row in rows if row["out_of_reach"])
+    assert sum(bool(row["unreachable_reason"]) for row in rows) == 2
+    assert all(row["node"] in stderr for row in rows if row["unreachable_reason"])
     assert "showing the status reported by the leader" in stderr
     assert dkvctl(cluster, load_balancer, "health")[0] == Exit.DONE
 
@@ -96,8 +96,8 @@ def test_health_of_unreachable_members_comes_from_the_leader(
 def test_reachable_members_report_their_own_status(cluster: Cluster, load_balancer: str) -> None:
     code, rows, stderr = dkvctl(cluster, load_balancer, "status")
     assert (code, [row["address"] for row in rows]) == (Exit.DONE, cluster.endpoints()), stderr
-    # "applied" is the applied index, which only the member itself reports.
-    assert None not in [row["applied"] for row in rows]
+    # "applied_index" is the applied index, which only the member itself reports.
+    assert None not in [row["applied_index"] for row in rows]
 
 
 @pytest.mark.nightly

@@ -88,9 +88,7 @@ def test_top_shows_node_progress_and_actor_load(cluster: Cluster, tmp_path: Path
     assert {node["role"] for node in live_nodes} == {"leader", "follower"}
     for node in live_nodes:
         assert node["lag"] >= 0
-        # Actors are the components of a node. The gateway serves clients, and "machine" is the
-        # state machine. "busy" is the fraction of time that an actor spends working.
-        assert set(node["actors"]) == {"gateway", "consensus", "log", "machine"}
+        assert set(node["actors"]) == {"gateway", "consensus", "log", "state_machine"}
         assert any(actor["busy"] > 0 for actor in node["actors"].values())
     assert max(node["commands_per_s"] for node in live_nodes) > 0
     assert "Leader: n" in table
@@ -155,7 +153,7 @@ def test_working_endpoint_is_preferred_over_the_advertised_address(
         # The second argument maps addresses to node names, with "" for an unknown name.
         async with NodeSet(options, dict.fromkeys(endpoints, ""), WAIT_TIMEOUT_S) as node_set:
             status = await (await node_set.clients())[tunnel].status(0)
-            node_set.prefer_endpoint(tunnel, status["node"]["name"])
+            node_set.prefer_endpoint(tunnel, status.node.name)
             async with asyncio.timeout(WAIT_TIMEOUT_S):
                 while "" in node_set.names.values():
                     await asyncio.sleep(0)

@@ -10,7 +10,6 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
-from dkv.protocol import ops
 from dkv_cli.node.inspect import inspect
 from tests.support.dkvctl import Ctl, is_put, read_json_until
 from tests.support.processes.cluster import Cluster
@@ -36,7 +35,7 @@ def test_clients_and_tail_continue_in_the_new_cluster(tmp_path: Path) -> None:
                 with cluster.client() as new_client:
                     assert new_client.put("new", "v").revision == 1
                     assert [new_client.add("n"), old_client.add("n")] == [1, 2]
-                    cluster_id = new_client.execute(ops.Members()).result["cluster"]
+                    cluster_id = new_client.members().cluster_id
                 # `tail` prints a "reset" event when it finds that the cluster has been replaced.
                 assert "reset" in [
                     line.get("event") for line in read_json_until(tail, is_put("new"))

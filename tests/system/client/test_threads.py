@@ -37,8 +37,7 @@ from concurrent.futures import ThreadPoolExecutor
 with client(timeout=30) as kv, ThreadPoolExecutor(1) as pool:
     revision = kv.put("k", "v").revision
     poll = pool.submit(kv.execute, ops.Watch(start=b"k", revision=revision + 1, wait_ms=20_000))
-    # "machine" is the status of the state machine.
-    while not kv.status()["machine"]["watches"]:
+    while not kv.status().state_machine.watches:
         time.sleep(0.01)
     for _ in range(20):
         kv.get("k")

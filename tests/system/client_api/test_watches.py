@@ -109,8 +109,7 @@ def test_watches_of_the_same_keys_share_a_poll(memory: MemoryCluster) -> None:
             for _ in range(3):
                 assert not any(await asyncio.gather(*[watch.next(0.01) for watch in watches]))
                 await kv.get("k")  # Once this returns, the node has also received the polls.
-            # "machine" is the status of the state machine.
-            assert (await kv.status())["machine"]["watches"] == 1
+            assert (await kv.status()).state_machine.watches == 1
             await kv.put("k", "v")
             assert [(await anext(watch)).value for watch in watches] == [b"v"] * 20
 
@@ -141,7 +140,7 @@ def test_closing_the_last_watch_cancels_the_poll(memory: MemoryCluster) -> None:
                 await watch.close()
                 # Once this put returns, the node has also received any cancellation.
                 await kv.put("other", "")
-                assert (await kv.status())["machine"]["watches"] == expected_polls
+                assert (await kv.status()).state_machine.watches == expected_polls
 
     asyncio.run(main())
 

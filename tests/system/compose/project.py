@@ -16,7 +16,7 @@ from urllib.request import urlopen
 from dkv.client import Client
 from dkv.errors import DkvError
 from dkv.linearizability.recorder import Recorder
-from dkv.protocol import ops
+from dkv.monitoring.member_list import fetch_member_list
 from dkv.security.identity import load_identity
 from tests.support import next_release
 from tests.support.docker import COMPOSE_DIRECTORY, find_compose_command
@@ -208,8 +208,8 @@ class Project:
             with suppress(DkvError), self.client(*nodes, timeout=2.0) as kv:
                 kv.get("probe")  # A linearizable read needs a quorum.
                 info = kv.members()
-                if info["leader"]:
-                    return info["leader"], info["term"]
+                if info.leader:
+                    return info.leader, info.term
             return None
 
         return wait_until(find_leader, "a leader is elected", timeout_s=WAIT_TIMEOUT_S)
@@ -219,8 +219,8 @@ class Project:
 
         def list_voters() -> tuple[str, ...]:
             with suppress(DkvError), self.client() as kv:
-                members = kv.execute(ops.MemberList()).result["members"]
-                return tuple(m["name"] for m in members if m["role"] in ("leader", "voter"))
+                members = fetch_member_list(kv).members
+                return tuple(m.name for m in members if m.role in ("leader", "voter"))
             return ()
 
         wait_until(lambda: list_voters() == nodes, f"voters are {nodes}", timeout_s=WAIT_TIMEOUT_S)

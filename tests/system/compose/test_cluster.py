@@ -138,7 +138,7 @@ def _count_takeovers(project: Project, nodes: list[str]) -> int:
     total = 0
     for node in nodes:
         with project.client(node) as kv:
-            total += kv.status()["consensus"]["counters"].get("takeovers", 0)
+            total += kv.status().consensus.counters.get("takeovers", 0)
     return total
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dkv.protocol import ops
+from dkv.monitoring.member_list import fetch_member_list
 from dkv.release import CURRENT_RELEASE
 from dkv.security.identity import load_identity
 from tests.support.processes.cluster import Cluster
@@ -20,8 +20,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 def _is_fully_upgraded(member_list: dict[str, Any]) -> bool:
     """Return whether the cluster has enabled all features of this release."""
-    # "pending" means that the latest configuration change is not committed yet.
-    return member_list["level"] == CURRENT_RELEASE.level and not member_list["pending"]
+    return member_list.feature_level == CURRENT_RELEASE.level and not member_list.change_pending
 
 
 @pytest.fixture(scope="package")
@@ -34,7 +33,7 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RawClient]:
             kv.put(b"k", b"1")
             kv.compact(kv.put(b"k", b"2").revision)
             wait_until(
-                lambda: _is_fully_upgraded(kv.execute(ops.MemberList()).result),
+                lambda: _is_fully_upgraded(fetch_member_list(kv)),
                 "the feature level has risen",
             )
         follower = min(set(cluster.names) - {cluster.leader()})

@@ -117,7 +117,7 @@ async def execute(kv: AsyncClient, command: JsonObject) -> JsonObject:
         ) as watch:
             events = [await anext(watch) for _ in range(command["count"])]
         return {"events": [to_json((event.key, event.value, event.revision)) for event in events]}
-    return {"node": (await kv.status())["node"]["name"]}
+    return {"node": (await kv.status()).node.name}
 
 
 async def handle_command(kv: AsyncClient, command: JsonObject, timeout_s: float) -> None:

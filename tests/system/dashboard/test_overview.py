@@ -82,7 +82,7 @@ def test_reader_sees_cluster_name_and_node_details(
     expect(page).to_have_title("production · Cluster · dkv")
     expect(page.locator(".node header > *")).to_have_text(["n1", "Leader", "Healthy"])
     expect(field(page, "Address")).to_have_text(cluster.endpoints())
-    expect(field(page, "Version")).to_have_text(status["consensus"]["version"])
+    expect(field(page, "Version")).to_have_text(status.consensus.version)
     expect(field(page, "Free disk")).to_have_text(re.compile(r"^[\d.]+ [MGT]B$"))
     expect(field(page, "Certificate expiry").locator(".has-warning")).to_contain_text("(9 days)")
     show_view(page, "#keys?key=k")
@@ -95,7 +95,7 @@ def test_reader_dashboard_sends_no_denied_requests(
     log_in(page, dashboard.link)
     expect(page.locator("#limited")).to_be_visible()  # The notice that the log requires an admin.
     with cluster.client() as kv:
-        assert kv.status()["gateway"]["counters"].get("denied", 0) == 0
+        assert kv.status().gateway.counters.get("denied", 0) == 0
 
 
 def test_insecure_cluster_with_custom_name(page: Page, tmp_path: Path) -> None:
@@ -116,14 +116,6 @@ def test_cluster_name_outlasts_outage(page: Page, dashboard: Dashboard, status: 
     expect(page.locator("#cluster-name")).to_have_text("production")
 
 
-def test_status_of_dkv_0_4(page: Page, dashboard: Dashboard, status: NodeStatus) -> None:
-    del status["node"]["cluster_name"], status["node"]["disk_free_bytes"]
-    show_model(page, dashboard, build_model(status))
-    expect(field(page, "Free disk")).to_have_text("Not reported")
-    expect(page.locator("#cluster-name")).to_be_hidden()
-    expect(page).to_have_title("Cluster · dkv")
-
-
 @pytest.mark.parametrize(
     ("ca_days", "text", "style"),
     [(900, "(90 days)", ""), (0.5, "(<1 day)", "has-warning"), (-0.5, "Expired", "has-error")],
@@ -132,8 +124,8 @@ def test_expiry_covers_own_certificates_and_ca_but_not_peers(
     page: Page, dashboard: Dashboard, status: NodeStatus, ca_days: float, text: str, style: str
 ) -> None:
     days = {"n1.cert": 200, "server.cert": 90.5, "of n2": 3, "of the authority": ca_days}
-    assert "of the authority" in status["node"]["certificate_ends"]
-    status["node"]["certificate_ends"] = {
+    assert "of the authority" in status.node.certificate_expiry
+    status.node.certificate_expiry = {
         name: now_ms() + int(count * DAY_MS) for name, count in days.items()
     }
     show_model(page, dashboard, build_model(status))

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from dkv.etcd.proto.etcd_pb2 import HealthCheckResponse
-from dkv.protocol import ops
+from dkv.monitoring.member_list import fetch_member_list
 from dkv_cli.exit_codes import Exit
 from tests.support.c_compiler import NEEDS_PRELOAD, build_library
 from tests.support.processes.cluster import Cluster
@@ -113,7 +113,7 @@ def test_every_probe_reports_stalled_component(
             # Probes query the stall watchdog directly, but Raft learns of stalls only periodically.
             with node.client() as kv:
                 wait_until(
-                    lambda: kv.execute(ops.MemberList()).result["members"][0]["stalled"] == part,
+                    lambda: fetch_member_list(kv).members[0].stalled == part,
                     "the leader knows of the stall",
                 )
             assert "0 of 1" in node.ctl("health", code=Exit.UNHEALTHY)

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.request import Request, urlopen
 
+from dkv.protocol.status import actor_counters
 from tests.support.dashboard.process import Dashboard
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.metrics import read_samples
@@ -19,7 +20,7 @@ OBSERVE_S = 3
 STARTUP_REQUESTS = 3 * NODES
 # A turn is one call of an actor by its node's event loop.
 MAX_TURNS_PER_S = 200 * NODES
-ACTORS = ("consensus", "log", "machine", "gateway")
+ACTORS = ("consensus", "log", "state_machine", "gateway")
 # Requests per second in the whole cluster, by operation. No other operation may recur. A slow
 # machine makes fewer requests, so it cannot exceed these.
 MAX_RATES = {
@@ -51,7 +52,7 @@ def count_turns(cluster: Cluster) -> int:
     for name in cluster.names:
         with cluster.client(name) as kv:
             status = kv.status()
-        turns += sum(status[actor]["counters"]["turns"] for actor in ACTORS)
+        turns += sum(actor_counters(status, actor)["turns"] for actor in ACTORS)
     return turns
 
 

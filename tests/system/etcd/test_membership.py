@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from dkv.etcd.errors import EtcdError
+from dkv.monitoring.member_list import fetch_member_list
 from dkv.protocol import ops
 from tests.support.etcd.clients import GrpcClient
 from tests.support.processes.cluster import Cluster
@@ -49,8 +50,8 @@ def etcdctl(cluster: Cluster, *names: str) -> Etcdctl:
 
 def is_alive(cluster: Cluster, name: str) -> bool:
     with cluster.client("n1") as kv:
-        members = kv.execute(ops.MemberList()).result["members"]
-    return any(member["alive"] for member in members if member["name"] == name)
+        members = fetch_member_list(kv).members
+    return any(member.alive for member in members if member.name == name)
 
 
 def test_the_last_voter_cannot_be_removed(etcd: GrpcClient) -> None:

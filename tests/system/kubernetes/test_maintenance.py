@@ -39,7 +39,7 @@ def _roll_out(dkv: Namespace, image: str, max_level: int) -> None:
 
 def _releases(dkv: Namespace) -> list[tuple[int, str]]:
     """Return the feature level and the version that each node reports."""
-    return [(row["level"], row["version"]) for row in dkv.status().values()]
+    return [(row["feature_level"], row["version"]) for row in dkv.status().values()]
 
 
 def test_upgrade_can_be_rolled_back_while_feature_level_is_capped(
@@ -66,7 +66,7 @@ def test_renewed_certificates_are_used_without_a_restart(dkv: Namespace) -> None
         return {
             (node, path): expiry
             for node, row in dkv.status().items()
-            for path, expiry in row["certificate_ends"].items()
+            for path, expiry in row["certificate_expiry"].items()
             if path.startswith("/certs/")
         }
 

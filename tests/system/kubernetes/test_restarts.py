@@ -19,7 +19,7 @@ import sys
 from dkv.client import Client
 for pod in sys.argv[1:]:
     with Client(pod + ".dkv-peers:3000", pin=True, timeout=120, **{CREDENTIALS}) as kv:
-        print(kv.status()["consensus"]["counters"].get("takeovers", 0))
+        print(kv.status().consensus.counters.get("takeovers", 0))
 """
 
 

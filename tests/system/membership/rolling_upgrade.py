@@ -20,7 +20,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 from dkv.client import Client
-from dkv.protocol import ops
+from dkv.monitoring.member_list import fetch_member_list
 from dkv.release import CURRENT_RELEASE
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
@@ -63,10 +63,10 @@ def upgrade(cluster: Cluster, kv: Client, old: WorkloadProcess, new: WorkloadPro
                 while cluster.leader() != leader:
                     operator.transfer(leader)
             old.wait_for_progress()
-        versions = {member: info["version"] for member, info in operator.members().items()}
+        versions = {member: info.version for member, info in operator.members().items()}
         print(f"upgraded {name} and tested each node as leader; versions: {versions}", flush=True)
     wait_until(
-        lambda: kv.execute(ops.MemberList()).result["level"] == CURRENT_RELEASE.level,
+        lambda: fetch_member_list(kv).feature_level == CURRENT_RELEASE.level,
         "the feature level is raised",
     )
     old.wait_for_progress()
@@ -100,7 +100,7 @@ def run(commit: str) -> None:
             checked_workload(cluster, "old", old_source) as old,
             checked_workload(cluster, "new", ROOT) as new,
         ):
-            old_level = kv.execute(ops.MemberList()).result["level"]
+            old_level = fetch_member_list(kv).feature_level
             upgrade(cluster, kv, old, new)
         summary = verify(cluster, old, new)
         print(f"Upgraded from level {old_level} to {CURRENT_RELEASE.level}: {summary}.")

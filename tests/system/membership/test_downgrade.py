@@ -15,6 +15,7 @@ import pytest
 
 from dkv.client import Client, Do
 from dkv.errors import ExitCode
+from dkv.monitoring.member_list import fetch_member_list
 from dkv.protocol import ops
 from dkv.release import CURRENT_RELEASE, MIN_SUPPORTED_LEVEL
 from dkv.security.identity import load_identity
@@ -88,7 +89,7 @@ class Scenario:
             assert cluster.stop(name) == {name: 0}
         use_source(cluster, None if old else cluster.directory / "next", name)
         cluster.serve(name)
-        assert self.status(name)["consensus"]["version"] == (
+        assert self.status(name).consensus.version == (
             CURRENT_RELEASE.version if old else NEXT.version
         )
         self.wait_for_writes()
@@ -111,12 +112,12 @@ class Scenario:
         first_missing_index = self.kv.execute(ops.Hash()).result[0] + 1
         # "base" is the index of the last entry that was trimmed from the log.
         while any(
-            self.status(other)["log"]["base"] <= first_missing_index for other in cluster.processes
+            self.status(other).log.base_index <= first_missing_index for other in cluster.processes
         ):
             self.wait_for_writes()
         use_source(cluster, None if old else cluster.directory / "next", name)
         cluster.serve(name)
-        assert self.status(name)["consensus"]["counters"]["snapshots_installed"]
+        assert self.status(name).consensus.counters["snapshots_installed"]
 
     def compare_hashes(self) -> None:
         """Check that all nodes have the same state hash.
@@ -188,7 +189,7 @@ def upgrade_and_downgrade(scenario: Scenario) -> None:
     operator.remove("n1")
     scenario.restart("n3", old=False, kill=True)
     scenario.use_leases_and_locks("later")
-    assert kv.execute(ops.MemberList()).result["level"] == CURRENT_RELEASE.level
+    assert fetch_member_list(kv).feature_level == CURRENT_RELEASE.level
     cluster.wait_for_log("n4", " level_held: ")
 
     scenario.restart("n2", old=True, kill=True)
@@ -234,7 +235,7 @@ def test_downgrade_works_while_feature_level_is_capped(tmp_path: Path) -> None:
                 assert cluster.stop(name) == {name: 0}
                 cluster.serve(name)
             wait_until(
-                lambda: kv.execute(ops.MemberList()).result["level"] == NEXT.level,
+                lambda: fetch_member_list(kv).feature_level == NEXT.level,
                 "the level rises",
             )
             wait_until(lambda: supports_put_new(cluster), "the new operation is available")
@@ -252,7 +253,7 @@ def test_feature_level_cap_is_reported_and_never_lowers_the_level(single_node: C
         single_node.start(feature_level_max=str(max_level))
         with single_node.client() as kv:
             wait_until(
-                lambda level=level, kv=kv: kv.execute(ops.MemberList()).result["level"] == level,
+                lambda level=level, kv=kv: fetch_member_list(kv).feature_level == level,
                 f"feature level is {level}",
             )
         assert "--feature-level-max on n1" in single_node.ctl("status")

@@ -13,6 +13,7 @@ import pytest
 from dkv.client import RequestError
 from dkv.errors import Code, ExitCode
 from dkv.linearizability.recorder import Recorder
+from dkv.monitoring.member_list import fetch_member_list
 from dkv.protocol import ops
 from dkv.release import CURRENT_RELEASE
 from tests.support.processes.cluster import Cluster
@@ -46,7 +47,7 @@ def test_cluster_grows_and_shrinks_under_load(
     run_under_load(cluster, action)
     members = operator.members()
     assert len(members) == 3
-    assert {m["alive"] for m in members.values()} == {True}
+    assert {m.alive for m in members.values()} == {True}
 
 
 @pytest.mark.nightly
@@ -85,7 +86,7 @@ def test_node_started_before_member_add_logs_command_and_joins_later(cluster: Cl
     cluster.wait_for_log("n4", "dkvctl member add n4")
     with cluster.client() as kv:
         # A valid node certificate alone does not make the node a member.
-        assert len(kv.execute(ops.MemberList()).result["members"]) == 3
+        assert len(fetch_member_list(kv).members) == 3
         kv.execute(ops.MemberAdd(name="n4"))
     cluster.wait_serving("n4")
 
@@ -102,7 +103,7 @@ def test_all_nodes_can_move_to_new_ports_at_once(cluster: Cluster) -> None:
         assert kv.put(b"after", b"2").revision > item.key_revision
 
     def list_peer_addresses() -> set[str]:
-        return {str(m["peer_address"]) for m in Operator(cluster).members().values()}
+        return {str(m.peer_address) for m in Operator(cluster).members().values()}
 
     expected = {f"127.0.0.1:{node.peer_port}" for node in cluster.nodes.values()}
     wait_until(lambda: list_peer_addresses() == expected, "the log has the new addresses")
@@ -118,7 +119,7 @@ def test_leadership_is_transferred_on_request_and_when_the_leader_stops(cluster:
     with cluster.client(*others) as kv:
         kv.put(b"k", b"v")
         status = [kv.status(index) for index in range(len(others))]
-    counters = [s["consensus"]["counters"] for s in status]
+    counters = [s.consensus.counters for s in status]
     # "takeovers" counts the elections that a leadership transfer has started.
     assert sum(c.get("takeovers", 0) for c in counters) >= 1
 

@@ -60,7 +60,7 @@ def test_extra_node_is_live_but_unready_until_added(
     run_admin_op(cluster, "member_add", "4")
     wait_voting(cluster, "4")
     with cluster.client("4") as kv:
-        addresses = [member["client_address"] for member in kv.members()["members"]]
+        addresses = [member.client_address for member in kv.members().members]
     assert sorted(addresses) == cluster.endpoints("1", "2", "3", "4")
 
 

@@ -127,16 +127,16 @@ def hung_lookups(directory: Path, dns: NameServer) -> None:
                 kv.put("k", str(n))
                 time.sleep(0.1)
             kv.execute(ops.MemberAdd(name="n4", peer_address="gone.test:2380", learner=True))
-            term = kv.members()["term"]
+            term = kv.members().term
             for n in range(20):
                 kv.put("k", str(n))
                 time.sleep(0.1)
-            assert kv.members()["term"] == term, "a hung lookup caused an election"
+            assert kv.members().term == term, "a hung lookup caused an election"
         leader = cluster.leader()
         cluster.wait_for_log(leader, "warning unreachable: ")
         with cluster.client(leader) as kv:
             wait_until(
-                lambda: "resolve" in kv.status()["node"]["unreachable"].get("n3", ""),
+                lambda: "resolve" in kv.status().node.unreachable_peers.get("n3", ""),
                 "the leader reports the hung lookup",
             )
         endpoint = f"--endpoint=gone.test:3000,{cluster.endpoints('n1')[0]}"

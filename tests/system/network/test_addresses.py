@@ -77,7 +77,7 @@ def test_stored_malformed_address_breaks_neither_node_nor_client(
         # This client is not pinned to n1, so it discovers the malformed address of n2.
         with Client(cluster.endpoints(), insecure=True, timeout=20) as kv:
             kv.put("k", "v")
-            assert len(kv.members()["members"]) == 2
+            assert len(kv.members().members) == 2
             assert kv.get("k")
         assert cluster.stop() == {"n1": 0}
         # By now, the node has also copied the address into its local settings.

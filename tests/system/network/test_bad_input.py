@@ -35,6 +35,7 @@ from dkv.messages.messages import AppendEntries
 from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage, pack_message, read_message
 from dkv.protocol.ops import operation
+from dkv.protocol.status import ConsensusStatus, NodeStatus, actor_counters
 from tests.support.processes.attackers import (
     Dealer,
     PeerImpersonator,
@@ -73,15 +74,15 @@ class AttackHarness:
         target = self.target
         return next(n for n in self.cluster.names if n not in (leader, target))
 
-    def status(self, node: str) -> dict[str, Any]:
+    def status(self, node: str) -> NodeStatus:
         with self.cluster.client(node) as kv:
             return kv.status()
 
     def counter(self, node: str, actor: str, name: str) -> int:
-        return int(self.status(node)[actor]["counters"].get(name, 0))
+        return int(actor_counters(self.status(node), actor).get(name, 0))
 
-    def consensus_statuses(self) -> dict[str, dict[str, Any]]:
-        return {name: self.status(name)["consensus"] for name in self.cluster.names}
+    def consensus_statuses(self) -> dict[str, ConsensusStatus]:
+        return {name: self.status(name).consensus for name in self.cluster.names}
 
     def assert_serving(self) -> None:
         """Write as a normal client, and read the value at every node."""
@@ -104,11 +105,11 @@ class AttackHarness:
         self.assert_serving()
         for name, after in self.consensus_statuses().items():
             if same_leader:
-                assert after["term"] == before[name]["term"]
-                assert after["leader"] == before[name]["leader"]
+                assert after.term == before[name].term
+                assert after.leader == before[name].leader
             # "last" is the index of the last log entry.
-            assert after["last"] >= before[name]["last"], "the log was truncated"
-            assert after["commit"] >= before[name]["commit"]
+            assert after.last_index >= before[name].last_index, "the log was truncated"
+            assert after.commit_index >= before[name].commit_index
         for name, process in self.cluster.processes.items():
             assert process.poll() is None, f"{name} has exited"
             assert "Traceback" not in self.cluster.read_log(name)
@@ -241,8 +242,8 @@ def test_malformed_messages_are_rejected_or_dropped(harness: AttackHarness) -> N
 
 def test_member_cannot_impersonate_leader(harness: AttackHarness) -> None:
     leader = harness.cluster.leader()
-    disk_id = harness.status(leader)["consensus"]["disk"]
-    term = harness.status(leader)["consensus"]["term"] + 1
+    disk_id = harness.status(leader).consensus.disk_id
+    term = harness.status(leader).consensus.term + 1
     forgery = AppendEntries(
         term=term,
         prev_index=1,
@@ -262,7 +263,7 @@ def test_member_cannot_impersonate_leader(harness: AttackHarness) -> None:
 
 
 def test_peer_message_with_wrong_field_type_or_range_is_dropped(harness: AttackHarness) -> None:
-    term = harness.status(harness.target)["consensus"]["term"]
+    term = harness.status(harness.target).consensus.term
     valid_message = AppendEntries(
         term=term,
         prev_index=2,
@@ -405,7 +406,7 @@ def test_client_that_reads_no_replies_is_disconnected(harness: AttackHarness) ->
     options = [(zmq.RCVHWM, 1), (zmq.RCVBUF, 4_096), (zmq.SNDHWM, 0)]
 
     def connections() -> int:
-        return int(harness.status(node)["node"]["connections"]["clients"])
+        return int(harness.status(node).node.connections.clients)
 
     with (
         harness.expect_no_harm(),

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import ExitCode
-from dkv.protocol import ops
+from dkv.monitoring.member_list import fetch_member_list
 from tests.support.processes.cluster import Cluster
 
 
@@ -88,8 +88,8 @@ def test_initial_cluster_does_not_change_existing_membership(initialized_node: C
     two_members = f"n1=127.0.0.1:{initialized_node.nodes['n1'].peer_port},n2=127.0.0.1:9"
     initialized_node.start(initial_cluster=two_members)
     with initialized_node.client() as kv:
-        assert [m["name"] for m in kv.execute(ops.MemberList()).result["members"]] == ["n1"]
-        assert [m["name"] for m in kv.members()["members"]] == ["n1"]
+        assert [m.name for m in fetch_member_list(kv).members] == ["n1"]
+        assert [m.name for m in kv.members().members] == ["n1"]
         kv.put("k", "w")
 
 

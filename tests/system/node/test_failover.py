@@ -28,7 +28,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]
 
 def count_leader_disconnects(cluster: Cluster, name: str) -> int:
     with cluster.client(name) as kv:
-        return int(kv.status()["consensus"]["counters"].get("leader_disconnects", 0))
+        return int(kv.status().consensus.counters.get("leader_disconnects", 0))
 
 
 def election_causes(cluster: Cluster) -> list[str]:

@@ -37,6 +37,6 @@ def test_largest_value_works_after_rolling_restart(tmp_path: Path) -> None:
         name = Operator(cluster).add_next()
         with cluster.client(name) as kv:
             assert [item.value for item in kv.list()] == [LARGEST_VALUE, LARGEST_VALUE, b"v"]
-            assert kv.status()["consensus"]["counters"]["snapshots_installed"]
+            assert kv.status().consensus.counters["snapshots_installed"]
         cluster.ctl(f"snapshot save {tmp_path}/new.dkv")
         cluster.ctl(f"snapshot inspect {tmp_path}/new.dkv")

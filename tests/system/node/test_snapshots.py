@@ -36,7 +36,7 @@ main()
 
 def read_counters(cluster: Cluster, name: str) -> dict[str, int]:
     with cluster.client(name) as kv:
-        counters: dict[str, int] = kv.status()["consensus"]["counters"]
+        counters: dict[str, int] = kv.status().consensus.counters
     return counters
 
 
@@ -63,13 +63,13 @@ def test_snapshot_transfer_resumes_after_follower_is_killed(
         with cluster.client(leader) as kv:
             kv.put(b"before", b"")
             assert cluster.stop(follower) == {follower: 0}
-            first_missing_index = kv.status()["log"]["last"] + 1
+            first_missing_index = kv.status().log.last_index + 1
             put_keys(kv)
 
             def is_trimmed() -> bool:
                 kv.put(b"last", b"")
                 # "base" is the index of the last entry that was trimmed from the log.
-                return bool(kv.status()["log"]["base"] > first_missing_index)
+                return bool(kv.status().log.base_index > first_missing_index)
 
             wait_until(is_trimmed, "the log is trimmed")
         crash_during_snapshot(cluster, follower)

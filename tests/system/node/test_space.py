@@ -13,9 +13,8 @@ from tests.support.waiting import wait_until
 
 def is_compaction_done(kv: Client) -> bool:
     """Whether a compaction has happened and its background deletion has finished."""
-    # "machine" is the state machine, which is "sweeping" while it deletes compacted versions.
-    status = kv.status()["machine"]
-    return status["compacted"] > 0 and not status["sweeping"]
+    status = kv.status().state_machine
+    return status.compact_revision > 0 and not status.compacting
 
 
 def test_compaction_deletes_history_keeps_keys_and_survives_a_restart(tmp_path: Path) -> None:
@@ -63,10 +62,10 @@ def test_quota_rejects_puts_until_space_is_freed(tmp_path: Path) -> None:
                     break
             assert quota_error is not None
             assert (quota_error.code, quota_error.applied) == (Code.QUOTA, "no")
-            assert kv.status()["machine"]["quota_reached"]
+            assert kv.status().state_machine.quota_reached
             assert kv.get(b"k0") is not None
             assert kv.delete_prefix(b"k") == number
             wait_until(
-                lambda: not kv.status()["machine"]["quota_reached"], "usage is below the quota"
+                lambda: not kv.status().state_machine.quota_reached, "usage is below the quota"
             )
             kv.put(b"again", b"")

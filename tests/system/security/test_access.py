@@ -4,7 +4,7 @@ All tests share one node, so each test uses its own principal and key prefix. In
 stands for that principal and DIR for the directory of the certificate authority.
 
 `access_grant` adds a permission, whereas `grant` creates a lease. A bundle is a single file with a
-client's credentials. `status()["log"]["last"]` is the index of the last Raft log entry.
+client's credentials.
 """
 
 import asyncio
@@ -81,9 +81,9 @@ def test_grants_of_one_call_are_applied_atomically(admin: Client, app: Client, n
         (b"b/", True, "admin"),
         (b"config/", False, "admin"),
     ]
-    before = admin.status()["log"]["last"]
+    before = admin.status().log.last_index
     assert admin.access.remove(name, write=["a/", "b/"])
-    assert admin.status()["log"]["last"] == before + 1
+    assert admin.status().log.last_index == before + 1
 
 
 def test_grants_of_one_async_call_are_applied_atomically(cluster: Cluster, name: str) -> None:
@@ -91,9 +91,9 @@ def test_grants_of_one_async_call_are_applied_atomically(cluster: Cluster, name:
         async with cluster.async_client() as kv:
             # The first write opens a session, which takes a log entry of its own.
             await kv.access.remove(name)
-            before = (await kv.status())["log"]["last"]
+            before = (await kv.status()).log.last_index
             assert await kv.access.grant(name, read=["a/", "b/"], write="c/")
-            return int((await kv.status())["log"]["last"] - before)
+            return int((await kv.status()).log.last_index - before)
 
     assert asyncio.run(count_new_entries()) == 1
 
@@ -366,10 +366,9 @@ def test_prune_undoes_revocation_changes_of_compromised_admin(
 
 
 def test_a_revocation_needs_no_session(admin: Client, name: str) -> None:
-    # "machine" is the status of the state machine.
-    before = admin.status()["machine"]["sessions"]
+    before = admin.status().state_machine.sessions
     assert admin.access.revoke(name, serial=1, until=2**40)
-    assert admin.status()["machine"]["sessions"] <= before
+    assert admin.status().state_machine.sessions <= before
 
 
 def test_revoked_node_needs_new_key(ctl: InProcessCtl, cluster: Cluster, name: str) -> None:

@@ -428,7 +428,7 @@ def test_an_expiry_within_thirty_days_is_logged(cluster: Cluster) -> None:
 
 def test_the_status_shows_when_certificates_expire(cluster: Cluster) -> None:
     with cluster.client("n1") as kv:
-        expiry_times = kv.status()["node"]["certificate_ends"]
+        expiry_times = kv.status().node.certificate_expiry
     other_labels = {"of n2", "of n3", "of the authority"}
     assert {Path(name).name for name in expiry_times} == {"n1.cert", "server.cert", *other_labels}
     assert all(

@@ -38,7 +38,7 @@ def test_node_reloads_updated_kubernetes_secret(tmp_path: Path) -> None:
         with cluster.client("n1") as kv:
 
             def is_in_use() -> bool:
-                expiry_times_ms = kv.status()["node"]["certificate_ends"]
+                expiry_times_ms = kv.status().node.certificate_expiry
                 return bool(expiry_times_ms[str(certs / "n1.cert")] == new_cert.not_after * 1_000)
 
             wait_until(is_in_use, "the renewed certificate is in use")

@@ -62,19 +62,19 @@ def revoke_while_connected(cluster: Cluster, ctl: InProcessCtl) -> None:
 
 def add_member_by_snapshot(cluster: Cluster) -> None:
     with cluster.client(cluster.leader()) as kv:
-        last_index = kv.status()["log"]["last"]
+        last_index = kv.status().log.last_index
 
         def is_trimmed() -> bool:
             kv.put("filler", "")
             # "base" is the index of the last entry that was trimmed from the log.
-            return bool(kv.status()["log"]["base"] > last_index)
+            return bool(kv.status().log.base_index > last_index)
 
         wait_until(is_trimmed, "the revocation is trimmed from the log")
     # Add and start node n4.
     new_member = Operator(cluster).add_next()
     with cluster.client(new_member) as kv:
         kv.get("k")
-        assert kv.status()["consensus"]["counters"]["snapshots_installed"] == 1
+        assert kv.status().consensus.counters["snapshots_installed"] == 1
 
 
 def test_revoked_key_stays_revoked(tmp_path: Path) -> None:

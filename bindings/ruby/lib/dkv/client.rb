@@ -249,7 +249,7 @@ module Dkv
     def holder(name) = LockQueue.new(self, name).first
 
     # Requests one node's status. Accepts the options of {#call_async}.
-    # @return [Hash] the sections "node", "gateway", "consensus", "log" and "machine"
+    # @return [Hash] the sections "node", "gateway", "consensus", "log" and "state_machine"
     def status(**options) = call("status", **options)
 
     private

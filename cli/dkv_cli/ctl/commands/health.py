@@ -6,8 +6,8 @@ import click
 
 from dkv.client import Client, RequestError
 from dkv.monitoring import health_checks
-from dkv.monitoring.member_list import MemberList
 from dkv.monitoring.member_probe import probe_members
+from dkv.protocol.status import MemberList
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result
@@ -97,22 +97,21 @@ def _report_cluster(
     """Print a summary of the cluster's health, and return the problems."""
     quorum, problems = health_checks.check_cluster(member_list, client_options)
     tolerated_failures = max(quorum.margin, 0)
-    warnings = member_list.get("warnings", [])
+    warnings = member_list.warnings
     record = {
-        "leader": member_list["leader"],
+        "leader": member_list.leader,
         "voters": quorum.voter_count,
         "alive": quorum.healthy_count,
         "majority": quorum.majority,
         "survives": tolerated_failures,
-        # The feature level gates new features, like etcd's cluster version.
-        "level": member_list.get("level"),
-        "versions": {member["name"]: member.get("version") for member in member_list["members"]},
+        "feature_level": member_list.feature_level,
+        "versions": {member.name: member.version for member in member_list.members},
         "problems": problems,
         "warnings": warnings,
     }
     message = (
         f"{quorum.healthy_count} of {quorum.voter_count} voters healthy; "
-        f"leader: {member_list['leader']}; failure tolerance: {tolerated_failures}"
+        f"leader: {member_list.leader}; failure tolerance: {tolerated_failures}"
     )
     print_result(output_format, record, message)
     for warning in warnings:

@@ -152,7 +152,7 @@ def check_value_size(client: Client, value: bytes) -> None:
     """
     if len(value) <= _SIZE_CHECK_THRESHOLD:
         return
-    limit = client.members()["limits"]["value_bytes_max"]
+    limit = client.members().limits["value_bytes_max"]
     if len(value) > limit:
         message = f"value is too large ({len(value)} bytes; this cluster's limit is {limit})"
         hint = (

@@ -3,7 +3,7 @@
 import click
 
 from dkv.admin.membership.changes import transfer_leadership
-from dkv.protocol import ops
+from dkv.monitoring.member_list import fetch_member_list
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_result
 
@@ -21,11 +21,11 @@ def show(global_options: GlobalOptions) -> None:
     Exits with code 5 if there is no leader.
     """
     with global_options.client() as client:
-        member_list = client.execute(ops.MemberList()).result
+        member_list = fetch_member_list(client)
     print_result(
         global_options.output_format,
-        {"leader": member_list["leader"], "term": member_list["term"]},
-        member_list["leader"],
+        {"leader": member_list.leader, "term": member_list.term},
+        member_list.leader,
     )
 
 
@@ -40,8 +40,8 @@ def transfer(global_options: GlobalOptions, name: str) -> None:
     """
     with global_options.client() as client:
         member_list = transfer_leadership(client, name, client.timeout)
-    new_leader = member_list["leader"]
-    term = member_list["term"]
+    new_leader = member_list.leader
+    term = member_list.term
     record = {"leader": new_leader, "term": term}
     print_result(
         global_options.output_format, record, f"{new_leader} is now the leader (term {term})"

@@ -12,11 +12,10 @@ return why the change would be rejected, or "".
 """
 
 import time
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import click
+from msgspec.structs import asdict
 
 from dkv.admin.membership import changes, preview
 from dkv.admin.membership.changes import DiskReplacement
@@ -28,8 +27,7 @@ from dkv.formatting.text import format_count
 from dkv.ids import check_name, parse_address
 from dkv.limits import MAX_MEMBERS
 from dkv.monitoring.member_list import (
-    MemberList,
-    MemberReport,
+    fetch_member_list,
     get_voters,
     is_voter,
     unknown_member_problem,
@@ -37,6 +35,7 @@ from dkv.monitoring.member_list import (
 )
 from dkv.monitoring.member_probe import probe_members, send_probe_write
 from dkv.protocol import ops
+from dkv.protocol.status import MemberInfo, MemberList, MemberReport
 from dkv.security.files import read_file
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
@@ -55,22 +54,6 @@ _MEMBER_COLUMNS = (
     "peer_address",
     "client_address",
     "added",
-)
-# The fields of a `MemberReport` that are printed as null if no leader responds.
-_LEADER_ONLY_FIELDS = (
-    "role",
-    "promote",  # Whether a promotion or a disk replacement is outstanding.
-    "disk",  # The id of the data directory.
-    "since",
-    "alive",
-    "heard_ms",  # The time since the last contact with the leader.
-    "match",  # Raft's match index.
-    "lag_entries",
-    "lag_ms",
-    "space_level",  # How close the disk is to being full.
-    "stalled",  # Which component of the member, if any, has stopped making progress.
-    "installing",  # Whether the member is installing a snapshot.
-    "version",
 )
 _STEP_COLUMNS = ("step", "voters", "quorum", "healthy", "fault_tolerance", "writable")
 
@@ -131,25 +114,24 @@ def list_members(global_options: GlobalOptions) -> None:
     """
     with global_options.client() as client:
         try:
-            member_list = client.execute(ops.MemberList()).result
-            rows = [_member_to_json(report) for report in member_list["members"]]
-            for warning in member_list.get("warnings", ()):
+            member_list = fetch_member_list(client)
+            rows = [_member_to_json(report) for report in member_list.members]
+            for warning in member_list.warnings:
                 print_note(f"warning: {warning}")
         except RequestError as error:
             if error.code not in changes.NO_LEADER_CODES:
                 raise
             print_note(f"cannot reach a leader ({error}); showing one node's local view:")
-            rows = [
-                _member_to_json(dict.fromkeys(_LEADER_ONLY_FIELDS) | dict(report))
-                for report in client.members()["members"]
-            ]
+            rows = [_member_to_json(report) for report in client.members().members]
     print_rows(global_options.output_format, rows, _MEMBER_COLUMNS, _format_cells)
 
 
-def _member_to_json(report: Mapping[str, Any]) -> JsonObject:
-    # The 64-bit id of the data directory is a string, because many JSON parsers would round it.
-    disk_id = f"{report['disk']:016x}" if report["disk"] else None
-    return {**report, "disk": disk_id, "version": report["version"] or None}
+def _member_to_json(report: MemberInfo) -> JsonObject:
+    # Without a leader, the fields that only it knows are null.
+    row: JsonObject = dict.fromkeys(MemberReport.__struct_fields__) | asdict(report)
+    # The 64-bit disk id is a string, because many JSON parsers would round it.
+    row["disk_id"] = f"{row['disk_id']:016x}" if row["disk_id"] else None
+    return row
 
 
 def _format_cells(row: JsonObject) -> JsonObject:
@@ -158,10 +140,10 @@ def _format_cells(row: JsonObject) -> JsonObject:
         cells["lag"] = f"{row['lag_entries']:,}"
         if row["lag_entries"] and row["lag_ms"]:
             cells["lag"] += f" ({row['lag_ms'] / 1000:.1f} s)"
-    if row["heard_ms"] is not None:
-        cells["last_contact"] = f"{row['heard_ms'] / 1000:.1f} s ago"
-    if row["since"]:
-        cells["added"] = time.strftime("%Y-%m-%d %H:%M", time.localtime(row["since"] / 1000))
+    if row["last_contact_ms"] is not None:
+        cells["last_contact"] = f"{row['last_contact_ms'] / 1000:.1f} s ago"
+    if row["added_at_ms"]:
+        cells["added"] = time.strftime("%Y-%m-%d %H:%M", time.localtime(row["added_at_ms"] / 1000))
     return cells
 
 
@@ -200,7 +182,7 @@ def add(
     If the command is interrupted, rerun it to resume.
     """
     with global_options.client() as client:
-        member_list = client.execute(ops.MemberList()).result
+        member_list = fetch_member_list(client)
         if not learner and is_voter(member_list, name):
             print_note(f"{name} is already a voter; nothing was changed")
             if not get_voters(member_list)[name].alive:
@@ -228,10 +210,10 @@ def add(
 def _print_next_step(member_list: MemberList, name: str, peer_address: str) -> None:
     """Print how to start the member's node, unless it has already joined."""
     report = changes.require_member(member_list, name)
-    if report["role"] == "learner" and report["alive"]:
+    if report.role == "learner" and report.alive:
         print_note(f"{name} has joined and is catching up")
         return
-    if report["role"] == "invited":
+    if report.role == "invited":
         message = f"{name} is invited to join the cluster"
     else:
         message = f"{name} can now rejoin with an empty data directory"
@@ -257,10 +239,10 @@ def _wait_for_role(client: Client, name: str, role: str, timeout_s: float) -> No
     with ProgressBar() as bar:
 
         def show_progress(report: MemberReport, commit_index: int) -> None:
-            label = f"{name}: {report['role']}"
-            if lag := report["lag_entries"]:
+            label = f"{name}: {report.role}"
+            if lag := report.lag_entries:
                 label += f", {format_count(lag, 'entry', 'entries')} behind"
-            bar.show(label, report["match"] or 0, commit_index or None)
+            bar.show(label, report.match_index or 0, commit_index or None)
 
         bar.show(f"{name}: invited")
         changes.wait_for_role(client, name, role, timeout_s, show_progress)
@@ -397,7 +379,7 @@ def update(
         raise click.UsageError("specify --peer-address, --client-address or --certificate")
     with global_options.client() as client:
         if dry_run:
-            member_list = client.execute(ops.MemberList()).result
+            member_list = fetch_member_list(client)
             problem = unknown_member_problem(member_list, name)
             _print_preview(
                 global_options, member_list, [preview.current_step(member_list)], problem

@@ -50,16 +50,16 @@ def compact(
 def _print_compaction_preview(
     output_format: str, status: NodeStatus, revision: int | None, keep: int | None
 ) -> None:
-    state_machine = status["machine"]
-    latest = state_machine["revision"]
-    old_start = state_machine["compacted"]
+    state_machine = status.state_machine
+    latest = state_machine.revision
+    old_start = state_machine.compact_revision
     target = latest if revision is None else revision
     if target > latest:
         raise click.UsageError(
             f"revision {target} does not exist yet; the current revision is {latest}"
         )
     # Revision numbers can jump, for example after a restore. --keep counts only real revisions.
-    gaps = gaps_from_pairs(state_machine.get("revision_gaps", ()))
+    gaps = gaps_from_pairs(state_machine.revision_gaps)
     new_start = max(gaps.count_back(target, keep or 0), old_start)
     if new_start == old_start:
         message = f"nothing to compact: history already starts at revision {old_start}"
@@ -121,14 +121,13 @@ def _format_cells(row: JsonObject) -> JsonObject:
 
 
 def _describe_file_sizes(status: NodeStatus) -> str:
-    state_machine = status["machine"]
-    log = status["log"]
-    total = format_size(state_machine["state_bytes"])
-    # Here "live_bytes" is all space in use in state.db, including history.
-    live = format_size(state_machine["live_bytes"])
-    message = f"{status['node']['name']}: database uses {live}"
-    if state_machine["quota"]:
-        message += f" of its {format_size(state_machine['quota'])} quota"
-        message += " (exceeded, so puts are rejected)" if state_machine["quota_reached"] else ""
-    message += f"; on disk: state.db {total}, log.db {format_size(log['log_bytes'])}"
-    return message + f"; history starts at revision {state_machine['compacted']}"
+    state_machine = status.state_machine
+    log = status.log
+    total = format_size(state_machine.state_bytes)
+    live = format_size(state_machine.db_size_in_use)
+    message = f"{status.node.name}: database uses {live}"
+    if state_machine.db_size_quota:
+        message += f" of its {format_size(state_machine.db_size_quota)} quota"
+        message += " (exceeded, so puts are rejected)" if state_machine.quota_reached else ""
+    message += f"; on disk: state.db {total}, log.db {format_size(log.log_bytes)}"
+    return message + f"; history starts at revision {state_machine.compact_revision}"

@@ -80,7 +80,7 @@ def status(global_options: GlobalOptions, actors: bool) -> None:
 
 def _warn_about_expiring_certificates(rows: list[JsonObject]) -> None:
     """Warn once about each certificate that expires within 30 days."""
-    expiries = sorted({expiry for row in rows for expiry in row["certificate_ends"].items()})
+    expiries = sorted({expiry for row in rows for expiry in row["certificate_expiry"].items()})
     warnings = [
         (name, describe_expiry(expires_ms // 1_000, int(time.time())))
         for name, expires_ms in expiries
@@ -98,9 +98,9 @@ def _warn_about_expiring_certificates(rows: list[JsonObject]) -> None:
 
 def _print_feature_level_caps(rows: list[JsonObject]) -> None:
     """List the nodes that run with --feature-level-max, which is harmless but easy to forget."""
-    level = max((row["level"] or 0 for row in rows), default=0)
-    for max_level in sorted({row["level_max"] for row in rows} - {None}):
-        names = ", ".join(row["node"] for row in rows if row["level_max"] == max_level)
+    level = max((row["feature_level"] or 0 for row in rows), default=0)
+    for max_level in sorted({row["feature_level_max"] for row in rows} - {None}):
+        names = ", ".join(row["node"] for row in rows if row["feature_level_max"] == max_level)
         effect = (
             "has no effect because the level cannot be lowered"
             if level > max_level
@@ -112,38 +112,33 @@ def _print_feature_level_caps(rows: list[JsonObject]) -> None:
 
 
 def _report_to_json(report: NodeReport) -> JsonObject:
-    node = report.status.get("node", {})
-    consensus = report.status.get("consensus", {})
-    state_machine = report.status.get("machine", {})
-    log = report.status.get("log", {})
+    status = report.status
     return {
         "node": report.name,
         "address": report.address,
         "error": report.error,
-        # Why this machine cannot connect to a node that the leader can reach.
-        "out_of_reach": report.unreachable_reason,
+        "unreachable_reason": report.unreachable_reason,
         "health": report.problem or "ok",
         "role": report.role,
         "leader": report.leader,
         "term": report.term,
-        "last": consensus.get("last"),  # The index of the last log entry.
-        "commit": report.commit_index,
-        "applied": report.applied_index,
-        "revision": state_machine.get("revision"),
-        "sessions": state_machine.get("sessions"),
-        "checking": state_machine.get("checking"),  # Verifying its data after a restart.
-        "quota_reached": state_machine.get("quota_reached"),
+        "last_index": status and status.consensus.last_index,
+        "commit_index": report.commit_index,
+        "applied_index": report.applied_index,
+        "revision": status and status.state_machine.revision,
+        "sessions": status and status.state_machine.sessions,
+        "verifying": status and status.state_machine.verifying,
+        "quota_reached": status and status.state_machine.quota_reached,
         "lag": report.lag,
-        "opened": consensus.get("opened"),  # Whether the cluster has been bootstrapped.
+        "bootstrapped": status and status.consensus.bootstrapped,
         "version": report.version,
-        # The feature level gates new features, like etcd's cluster version.
-        "level": consensus.get("level"),
-        "level_max": consensus.get("level_max"),
-        "certificate_ends": node.get("certificate_ends", {}),  # Expiry times by certificate.
-        "unreachable": node.get("unreachable", {}),  # The peers that this node cannot reach.
-        "space_level": log.get("space_level"),  # Disk pressure: 0 none, 1 low, 2 critical.
-        "log_bytes": log.get("log_bytes"),
-        "state_bytes": state_machine.get("state_bytes"),
+        "feature_level": status and status.consensus.feature_level,
+        "feature_level_max": status and status.consensus.feature_level_max,
+        "certificate_expiry": status.node.certificate_expiry if status else {},
+        "unreachable_peers": status.node.unreachable_peers if status else {},
+        "disk_pressure": status and status.log.disk_pressure,
+        "log_bytes": status and status.log.log_bytes,
+        "state_bytes": status and status.state_machine.state_bytes,
     }
 
 
@@ -151,6 +146,8 @@ def _format_node_cells(row: JsonObject) -> JsonObject:
     return {
         **row,
         "role": "unreachable" if row["error"] else row["role"],
+        "commit": row["commit_index"],
+        "applied": row["applied_index"],
         "log_size": _format_size_cell(row["log_bytes"]),
         "db_size": _format_size_cell(row["state_bytes"]),
     }

@@ -126,7 +126,7 @@ def _render_nodes(loads: list[NodeLoad]) -> Table:
         table.add_row(
             Text(load["node"], style=style),
             Text(load["role"], style=style),
-            f"{load['commit']:,}",
+            f"{load['commit_index']:,}",
             Text(f"{load['lag']:,}", style="red" if lag_problem(load["lag"]) else ""),
             _format_rate(load["commands_per_s"]),
             "" if load["commands_per_entry"] is None else f"{load['commands_per_entry']:.1f}",

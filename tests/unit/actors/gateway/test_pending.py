@@ -47,7 +47,7 @@ def create_secure_gateway() -> GatewayHarness:
 
 
 def count_in_flight(harness: GatewayHarness) -> int:
-    return harness.gateway.status()["in_flight"]
+    return harness.gateway.status().in_flight
 
 
 def close_connection(harness: GatewayHarness, client: bytes) -> None:

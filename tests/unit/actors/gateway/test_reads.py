@@ -101,8 +101,8 @@ def test_mass_expiry_of_reads_is_processed_incrementally() -> None:
     for _ in range(2_000):
         harness.send(GET, ttl_ms=100)
     harness.now_us += 200 * MS
-    while in_flight := harness.gateway.status()["in_flight"]:
+    while in_flight := harness.gateway.status().in_flight:
         assert harness.gateway.deadline <= harness.now_us
         harness.handle()
-        assert 0 < in_flight - harness.gateway.status()["in_flight"] <= 500
+        assert 0 < in_flight - harness.gateway.status().in_flight <= 500
     assert harness.codes() == ["no_leader"] * 2_000

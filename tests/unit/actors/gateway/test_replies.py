@@ -114,7 +114,7 @@ def test_large_response_is_sent_in_parts() -> None:
     assert [(response.op_index, response.outcome.result) for response in harness.responses] == [
         *enumerate([b"a", b"b", b"c", b"d", b"e"])
     ]
-    assert harness.gateway.status()["in_flight"] == 0
+    assert harness.gateway.status().in_flight == 0
     assert harness.gateway.stats.counts() == {("get", "ok"): 5}
 
 

@@ -58,11 +58,14 @@ class LogHarness:
 def test_maintenance_advances_watermark_then_goes_idle() -> None:
     harness = LogHarness()
     harness.handle(harness.next_persist())
-    assert (harness.log.status()["watermark"], harness.log.deadline) == (2, MAINTENANCE_INTERVAL_US)
+    assert (harness.log.status().watermark_index, harness.log.deadline) == (
+        2,
+        MAINTENANCE_INTERVAL_US,
+    )
     for _ in range(2):
         harness.now_us = harness.log.deadline
         harness.handle()
-    assert (harness.log.status()["watermark"], harness.log.deadline) == (3, NEVER_US)
+    assert (harness.log.status().watermark_index, harness.log.deadline) == (3, NEVER_US)
 
 
 @pytest.mark.parametrize(("size", "writes"), [(0, 17), (128 * KIB, 1)])
@@ -96,7 +99,7 @@ def test_status_reports_start_time_of_blocked_write() -> None:
 
     class ObservingStore(MemoryLogStore):
         def commit(self) -> int:
-            start_times.append(log.status()["turn_began_us"])
+            start_times.append(log.busy_since_us)
             return 0
 
     disk = SimDisk()
@@ -104,4 +107,4 @@ def test_status_reports_start_time_of_blocked_write() -> None:
     stores = ObservingStore(disk), MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
     log = Log(*stores, HARD_STATE, Watermark(*last, 0, 0), last, (), (), Counters())
     log.handle([Persist(1, 0, (), 0, 0, 0, ())], Instant(77, 0))
-    assert (start_times, log.status()["turn_began_us"]) == ([77], 0)
+    assert (start_times, log.busy_since_us) == ([77], 0)

@@ -290,4 +290,4 @@ def test_a_failed_actor_gets_no_further_turns(harness: Harness, text: str) -> No
     assert harness.next_events(2) == [text, ActorFailed("log", [message(text)], error)]
     harness.loop.send(LOG, message("ignored"))
     harness.loop.send(STATE_MACHINE, Stop())  # The state machine can still close its file.
-    assert harness.next_events(1) == [Stopped("machine")]
+    assert harness.next_events(1) == [Stopped("state_machine")]

@@ -10,9 +10,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dkv.counters import Counters, Histogram
 from dkv.messages.messages import Applied
+from dkv.protocol.status import ConsensusStatus, NodeStatus
 from dkv_actors.gateway.request_stats import ROUTE_LABELS
 from dkv_actors.process.metrics import METRICS, MetricsCollector, MetricSources
-from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness, fake_actor_status
+from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness
 
 
 def build_sources(directory: Path, harness: GatewayHarness | None = None) -> MetricSources:
@@ -23,11 +24,10 @@ def build_sources(directory: Path, harness: GatewayHarness | None = None) -> Met
     handshakes = Counters()
     # This counts peer handshakes with status 300 of ZAP, ZeroMQ's authentication protocol.
     handshakes.add("zap_peer_300", 2)
-    consensus = {**fake_actor_status()["consensus"], "term": 7, "members": {}}
+    consensus = ConsensusStatus(role="leader", leader="n1", term=7)
     return MetricSources(
         "n1",
-        {"gateway": harness.counters},
-        {"gateway": harness.gateway.status, "consensus": lambda: consensus},
+        lambda: NodeStatus(gateway=harness.gateway.status(), consensus=consensus),
         {"dkv_log_sync_seconds": lambda: fsync_durations},
         harness.gateway.stats,
         handshakes,

@@ -359,7 +359,7 @@ def test_status_does_not_show_hash_of_partially_applied_entry() -> None:
     machine, msg = prepare_apply(replica, *[operation("delete_range", limit=1_000)] * 4)
     before = machine.status()
     machine.handle([msg], Instant(1, 1))
-    assert machine.status()["state_hash"] == before["state_hash"]
+    assert machine.status().state_hash == before.state_hash
 
 
 def test_repeatedly_recreated_key_is_stored_once_in_memory() -> None:

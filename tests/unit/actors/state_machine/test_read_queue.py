@@ -86,7 +86,7 @@ class ReadHarness(GatewayHarness):
     def is_idle(self) -> bool:
         """Whether neither actor holds any state for a read."""
         is_reading = self._machine._reads.queues or self.gateway._reads._executions
-        return not is_reading and self.gateway.status()["in_flight"] == 0
+        return not is_reading and self.gateway.status().in_flight == 0
 
     def send_reads(
         self,
@@ -180,7 +180,7 @@ def test_read_paused_by_backpressure_fails_at_its_deadline() -> None:
     # `applied` states whether the request took effect.
     assert {(error.code, error.applied) for error in harness.errors} == {("busy", "no")}
     assert "too many large or slow reads" in harness.errors[0].error_message
-    assert harness.gateway.status()["in_flight"] == 0
+    assert harness.gateway.status().in_flight == 0
 
 
 @pytest.mark.ci

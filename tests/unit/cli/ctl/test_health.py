@@ -4,6 +4,7 @@ import pytest
 
 from dkv.monitoring import health_checks
 from dkv.monitoring.member_list import Quorum
+from dkv.protocol.status import MemberList
 from dkv_cli.ctl.commands.health import _report_cluster
 
 
@@ -16,6 +17,6 @@ def test_summary_states_healthy_voters_and_failure_tolerance(
 ) -> None:
     health = health_checks.ClusterHealth(Quorum(3, healthy), [])
     monkeypatch.setattr(health_checks, "check_cluster", lambda *_: health)
-    _report_cluster("table", {"leader": "n1", "members": []}, {})
+    _report_cluster("table", MemberList(leader="n1"), {})
     expected = f"{healthy} of 3 voters healthy; leader: n1; failure tolerance: {tolerance}\n"
     assert capsys.readouterr().out == expected

@@ -16,6 +16,15 @@ from dkv.errors import Unavailable
 from dkv.monitoring.load import compute_load
 from dkv.monitoring.log_tail import IndexRange, LogMerger, apply_latency_us
 from dkv.monitoring.rates import Sample
+from dkv.protocol.status import (
+    ConsensusStatus,
+    CpuTime,
+    GatewayStatus,
+    LogStatus,
+    NodeStatus,
+    ProcessStatus,
+    StateMachineStatus,
+)
 from dkv_cli.ctl.commands import top
 from dkv_cli.ctl.commands.tail import TailPrinter
 
@@ -162,29 +171,23 @@ def test_control_characters_in_keys_are_escaped(capsys: pytest.CaptureFixture[st
 
 def make_status(
     name: str, pid: int, commands: int, busy_us: int, applied: int = 90, write_histogram: Any = None
-) -> Any:
+) -> NodeStatus:
     """Build a node's status. `write_histogram` counts latencies in power-of-two buckets."""
-    # The status has a section for each of the node's actors; "machine" is the state machine.
-    # "letters" counts an actor's messages, "turns" counts the batches in which it handled them, and
-    # "took" holds the latency histograms.
     counters = {"turns": commands, "letters": 3 * commands, "busy_us": busy_us}
-    common = {"counters": counters}
-    return {
-        "node": {"name": name, "pid": pid, "up_us": 10**9, "cpu": {"process_us": busy_us}},
-        "gateway": {
-            **common,
-            "in_flight": 0,
-            "took": {"write": write_histogram or [], "read": [7]},
-        },
-        "consensus": {**common, "role": "leader", "leader": name, "term": 1, "commit": 100},
-        "log": {**common, "log_bytes": 1_500, "syncs": commands, "sync_us": 2_000 * commands},
-        "machine": {
-            "counters": {**counters, "commands": commands, "entries": commands // 2},
-            "applied": applied,
-            "keys": 1,
-            "state_bytes": 12_345_678,
-        },
-    }
+    return NodeStatus(
+        node=ProcessStatus(name=name, pid=pid, uptime_us=10**9, cpu=CpuTime(process_us=busy_us)),
+        gateway=GatewayStatus(
+            counters, request_latency={"write": write_histogram or [], "read": [7]}
+        ),
+        consensus=ConsensusStatus(counters, role="leader", leader=name, term=1, commit_index=100),
+        log=LogStatus(counters, log_bytes=1_500, syncs=commands, sync_us=2_000 * commands),
+        state_machine=StateMachineStatus(
+            {**counters, "commands": commands, "entries": commands // 2},
+            applied_index=applied,
+            keys=1,
+            state_bytes=12_345_678,
+        ),
+    )
 
 
 def load_rows(*args: Any) -> list[Any]:
@@ -219,13 +222,6 @@ def test_write_latencies_cover_the_time_between_two_samples() -> None:
     assert idle["write_p50_us"] is idle["write_p99_us"] is None
 
 
-def test_node_that_does_not_report_write_latencies_has_none() -> None:
-    status = make_status("n1", 7, 0, 0)
-    del status["gateway"]["took"]
-    (row,) = load_rows(make_samples(1, a=status), make_samples(2, a=status), {"a": "n1"}, {})
-    assert row["write_p99_us"] is None
-
-
 def test_restarted_node_has_no_rates_and_unreachable_node_has_an_error() -> None:
     before = make_samples(1, a=make_status("n1", 7, 90, 0))
     now = make_samples(2, a=make_status("n1", 8, 5, 0))
@@ -240,7 +236,7 @@ def test_restarted_node_has_no_rates_and_unreachable_node_has_an_error() -> None
 def test_restart_is_detected_even_with_the_same_pid() -> None:
     before = make_samples(1, a=make_status("n1", 1, 90, 0))
     now = make_status("n1", 1, 5, 0)
-    now["node"]["up_us"] = 3_000_000
+    now.node.uptime_us = 3_000_000
     (row,) = load_rows(before, make_samples(5, a=now), {"a": "n1"}, {})
     assert row["commands_per_s"] is None
 

@@ -1,7 +1,7 @@
 """Previewing the effect of a membership change on the quorum.
 
 A plan is a list of steps, the first of which is the current membership. The `*_problem` functions
-return why a change is impossible, or "". "pending" means that the last change is uncommitted.
+return why a change is impossible, or "".
 """
 
 from typing import Any
@@ -10,14 +10,17 @@ import pytest
 
 from dkv.admin.membership import preview
 from dkv.monitoring.member_list import unknown_member_problem
+from dkv.protocol.status import MemberList, MemberReport
 from dkv_cli.ctl.commands.member import _step_to_json, format_start_instructions
 
 THREE_VOTERS = {"n1": "leader", "n2": "voter", "n3": "voter"}
 
 
-def make_member_list(roles: dict[str, str], down: tuple[str, ...] = (), **overrides: Any) -> Any:
-    members = [{"name": n, "role": r, "alive": n not in down} for n, r in roles.items()]
-    return {"members": members, "pending": False, "index": 7, **overrides}
+def make_member_list(
+    roles: dict[str, str], down: tuple[str, ...] = (), **overrides: Any
+) -> MemberList:
+    members = [MemberReport(n, role=r, alive=n not in down) for n, r in roles.items()]
+    return MemberList(members=members, config_index=7, **overrides)
 
 
 def summarize(steps: list[preview.Step]) -> list[tuple[int, int, int, int]]:
@@ -100,7 +103,7 @@ def test_last_voter_cannot_be_removed_even_with_force(force: bool) -> None:
 
 
 def test_change_is_rejected_while_another_is_pending() -> None:
-    member_list = make_member_list(THREE_VOTERS, pending=True)
+    member_list = make_member_list(THREE_VOTERS, change_pending=True)
     problem = preview.plan_problem(member_list, preview.plan_removal(member_list, "n3"), force=True)
     assert "entry 7) is not committed" in problem
 

@@ -1,9 +1,4 @@
-"""Costs per operation, from two statuses of a node and the number of operations.
-
-A node has four actors: gateway (serves clients), consensus, log and "machine" (the state machine).
-A turn is one call of an actor with a batch of messages. `cost.us` is the CPU time per operation in
-microseconds.
-"""
+"""Costs per operation, from two statuses of a node and the number of operations."""
 
 from copy import deepcopy
 
@@ -18,27 +13,19 @@ def test_cost_is_counter_delta_per_operation() -> None:
     # Entries are Raft log entries, commands are the client writes in them, and syncs are fsyncs.
     assert cost.entries == 10
     assert cost.commands_per_entry == 100 / 8
-    assert cost.turns_per_entry == {"gateway": 4, "consensus": 2, "log": 2, "machine": 0.5}
+    assert cost.turns_per_entry == {"gateway": 4, "consensus": 2, "log": 2, "state_machine": 0.5}
     assert (cost.syncs_per_entry, cost.us_per_sync) == (2, 200)
 
 
 def test_restarted_or_unreachable_node_has_no_cost() -> None:
     restarted = deepcopy(AFTER)
-    restarted["node"]["pid"] = 6
+    restarted.node.pid = 6
     assert compute_cost(BEFORE, restarted, 100) is None
     assert compute_cost(BEFORE, None, 100) is None
     assert compute_cost(None, AFTER, 100) is None
 
 
-def test_missing_counters_give_none() -> None:
-    incomplete = [deepcopy(BEFORE), deepcopy(AFTER)]
-    for status in incomplete:
-        del status["node"]["cpu"], status["log"]["syncs"], status["log"]["sync_us"]
-        status["machine"]["counters"] = {"turns": 1}
-    cost = compute_cost(incomplete[0], incomplete[1], 100)
-    assert cost is not None
-    assert {cost.commands_per_entry, cost.syncs_per_entry, cost.us_per_sync} == {None}
-    assert cost.us is None
+def test_idle_node_has_no_ratios() -> None:
     idle = compute_cost(BEFORE, BEFORE, 0)
     assert idle is not None
     assert (idle.us, idle.turns_per_entry, idle.us_per_sync) == (None, None, None)

@@ -9,6 +9,7 @@ from dkv.etcd.auth.authenticator import PUBLIC_METHODS, Authenticator
 from dkv.etcd.errors import PERMISSION_DENIED
 from dkv.etcd.proto.methods import METHODS
 from dkv.protocol import ops
+from dkv.protocol.status import MemberInfo
 from tests.support.etcd.handlers import DENIED, PortFixture, expect_error, with_port
 
 EXPIRY = "Jan  1 00:00:00 2200 GMT"
@@ -42,7 +43,7 @@ async def expect_rejection(authenticator: Authenticator, name: str) -> str:
 @with_port
 async def test_rejection_is_explained_in_the_log(port: PortFixture) -> None:
     secure(port)
-    port.node.cluster_info["members"] = [{"name": "n1"}]
+    port.node.cluster_info.members = [MemberInfo("n1")]
     for name, explanation in (
         ("new", "create it with `dkvctl access user new --role ROLE`"),
         ("n1", "the name belongs to a cluster member"),

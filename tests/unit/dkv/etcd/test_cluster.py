@@ -8,6 +8,7 @@ import pytest
 from dkv.etcd.services.cluster import client_urls
 from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
+from dkv.protocol.status import MemberInfo
 
 
 @pytest.mark.parametrize(
@@ -33,7 +34,7 @@ from dkv.ids import Address
 )
 def test_default_client_urls(listen: str, hosts: str, dialed_address: str, expected: str) -> None:
     members = [
-        {"name": f"n{number}", "peer_address": f"{host}:2380", "client_address": ""}
+        MemberInfo(f"n{number}", peer_address=f"{host}:2380", client_address="")
         for number, host in enumerate(hosts.split(), 1)
     ]
     urls = client_urls(PortSettings("n1", "", Address(listen, 9)), members, "http", dialed_address)
@@ -44,7 +45,7 @@ def test_default_client_urls(listen: str, hosts: str, dialed_address: str, expec
 
 def test_advertised_url_overrides_client_address() -> None:
     members = [
-        {"name": name, "peer_address": f"{name}.inside:1", "client_address": f"{name}.outside:2"}
+        MemberInfo(name, peer_address=f"{name}.inside:1", client_address=f"{name}.outside:2")
         for name in ("n1", "n2", "n3")
     ]
     advertised = {"n1": "http://elsewhere:7", "n3": "", "removed": "http://gone:7"}

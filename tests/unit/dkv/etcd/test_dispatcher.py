@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 import pytest
 from google.protobuf.message import Message
+from msgspec.structs import replace
 
 from dkv.etcd.dispatcher import CallMetadata, Dispatcher
 from dkv.etcd.errors import UNAVAILABLE
@@ -86,7 +87,7 @@ async def test_stream_errors_are_retryable_until_first_leader(port: PortFixture)
     metadata = CallMetadata(
         make_connections(dispatcher.budgets).open(), "", "", None, needs_leader=True
     )
-    cluster_info = node.cluster_info | {"leader": ""}
+    cluster_info = replace(node.cluster_info, leader="")
 
     async def collect_stream_errors() -> set[tuple[int, str]]:
         await node.wait_until_leaderless()
@@ -106,10 +107,10 @@ async def test_stream_errors_are_retryable_until_first_leader(port: PortFixture)
     ):
         poll_task = asyncio.create_task(node.poll_forever())
         startup_errors = await collect_stream_errors()
-        cluster_info["leader"] = "n1"
+        cluster_info.leader = "n1"
         while not node.has_leader:
             await asyncio.sleep(0)
-        cluster_info["leader"] = ""
+        cluster_info.leader = ""
         later_errors = await collect_stream_errors()
         poll_task.cancel()
         await asyncio.wait([poll_task])

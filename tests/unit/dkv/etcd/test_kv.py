@@ -365,7 +365,7 @@ def test_deletion_batch_may_end_with_maximum_length_key(port: KvFixture) -> None
 
 def test_value_may_equal_a_lowered_size_limit(port: KvFixture) -> None:
     too_large = (INVALID_ARGUMENT, "etcdserver: request is too large")
-    limits = port.node.cluster_info["limits"]
+    limits = port.node.cluster_info.limits
     assert port.error(kv.put, key=b"k", value=b"x" * limits["value_bytes_max"]) == too_large
     limits["value_bytes_max"] = KIB
     port.invoke(kv.put, key=b"k", value=b"x" * KIB)

@@ -85,7 +85,7 @@ async def test_idle_port_waits_for_permission_changes_in_a_long_poll(port: PortF
     with patch.object(port.node.kv, "execute", wraps=port.node.kv.execute) as request:
         task = asyncio.create_task(Authenticator(port.node).run())
         try:
-            while not (await port.kv.status())["machine"]["watches"]:
+            while not (await port.kv.status()).state_machine.watches:
                 assert request.call_count < 10, "the port polls in a busy loop"
         finally:
             task.cancel()
