@@ -269,7 +269,7 @@ class ExitCode(IntEnum):
     """Exit codes of a failed node. In addition, 0 is a clean stop, 1 a bug and 2 a usage error."""
 
     MISCONFIGURED = 10
-    PORT_TAKEN = 11
+    PORT_IN_USE = 11
     LOCKED = 12  # Another process uses the data directory.
     WRONG_DIRECTORY = 13  # The data directory is another node's or cluster's, or is too old.
     DISK_REPLACED = 14  # The cluster knows this member with a different data directory.
@@ -277,10 +277,9 @@ class ExitCode(IntEnum):
     DISK_UNWRITABLE = 16
     STORAGE_FAULT = 17
     DIVERGED = 18  # The log or the state differs from the majority's.
-    NEWER_NEEDED = 19  # The data or the cluster requires a newer version of dkv.
-    PORT_OPEN = 20  # Reserved: no longer used, and must not be reassigned.
+    UPGRADE_REQUIRED = 19  # The data or the cluster requires a newer version of dkv.
     REMOVED = 21
-    NOT_JOINED = 22  # The cluster refused to let this node join.
+    JOIN_REJECTED = 22
     FILES_CHANGED = 23  # Another program changed the data files while the node was running.
 
 

@@ -32,8 +32,8 @@ class Exit(IntEnum):
         OUTCOME_UNKNOWN: The outcome is unknown: the change may have been applied.
         DENIED: Permission was denied.
         UNHEALTHY: A node or the cluster failed a check.
-        NOT_STARTED: An external program could not be executed, as in shells.
-        NO_PROGRAM: An external program was not found, as in shells.
+        CANNOT_EXECUTE: An external program could not be executed, as in shells.
+        COMMAND_NOT_FOUND: An external program was not found, as in shells.
         INTERRUPTED: The command was interrupted by a signal.
     """
 
@@ -46,8 +46,8 @@ class Exit(IntEnum):
     OUTCOME_UNKNOWN = 6
     DENIED = 7
     UNHEALTHY = 8
-    NOT_STARTED = 126
-    NO_PROGRAM = 127
+    CANNOT_EXECUTE = 126
+    COMMAND_NOT_FOUND = 127
     INTERRUPTED = 130
 
 
@@ -72,8 +72,8 @@ _EXIT_BY_ERROR_CLASS: tuple[tuple[type[DkvError], Exit], ...] = (
     (tool_errors.OutcomeUnknownError, Exit.OUTCOME_UNKNOWN),
     (tool_errors.AccessDeniedError, Exit.DENIED),
     (tool_errors.UnhealthyError, Exit.UNHEALTHY),
-    (tool_errors.ProgramStartError, Exit.NOT_STARTED),
-    (tool_errors.ProgramNotFoundError, Exit.NO_PROGRAM),
+    (tool_errors.ProgramStartError, Exit.CANNOT_EXECUTE),
+    (tool_errors.ProgramNotFoundError, Exit.COMMAND_NOT_FOUND),
     (tool_errors.AbortedError, Exit.INTERRUPTED),
 )
 _EXIT_BY_ERROR_CODE = {

@@ -348,29 +348,29 @@ class TailPage(TypedDict):
     Attributes:
         items: Descriptions of applied log entries, oldest first.
         after: The argument `after` for the next call.
-        first: The oldest index that the node can still describe. If it is above the requested
-            `after` plus 1, entries were skipped.
-        cluster: The cluster id. If it changes, start over.
+        first_index: The oldest index that the node can still describe. If it is above the
+            requested `after` plus 1, entries were skipped.
+        cluster_id: The cluster id. If it changes, start over.
         role: The node's Raft role.
         leader: The leader's name, or an empty string if unknown.
         term: The Raft term.
-        last: The node's last log index.
-        saved: Its last persisted index.
-        commit: Its commit index.
-        applied: Its last applied index.
+        last_index: The node's last log index.
+        persisted_index: Its last persisted index.
+        commit_index: Its commit index.
+        applied_index: Its last applied index.
     """
 
     items: Sequence[Any]
     after: int
-    first: int
-    cluster: bytes
+    first_index: int
+    cluster_id: bytes
     role: str
     leader: str
     term: int
-    last: int
-    saved: int
-    commit: int
-    applied: int
+    last_index: int
+    persisted_index: int
+    commit_index: int
+    applied_index: int
 
 
 def parse_record(record_type: type[RecordT], fields: Sequence[Any]) -> RecordT:

@@ -178,14 +178,13 @@ class Admin:
         raft = self._raft
         is_forwarded = origin.peer != raft.me
         if is_forwarded and leader.request_age_us(raft.now.us, msg.round) > msg.ttl_ms * MS:
-            # The counters for admin requests are published under the prefix "questions".
-            raft.counters.add("questions_expired")
+            raft.counters.add("admin_requests_expired")
             raise MembershipError(
                 Code.TIMEOUT, "the request timed out before it reached the leader"
             )
         request = read_request(msg.request)
         if request is None:
-            raft.counters.add("questions_garbled")
+            raft.counters.add("admin_requests_malformed")
             raise MembershipError(Code.BAD_REQUEST, "the leader cannot decode the admin request")
         command = parse_command(request)
         if command is None:

@@ -93,7 +93,8 @@ class LeaderNotifier:
             )
         # The event loop writes the process's log messages.
         self._raft.send(
-            Local.EVENT_LOOP, LogLine(severity=severity, reason="level_held", message=message)
+            Local.EVENT_LOOP,
+            LogLine(severity=severity, reason="feature_level_capped", message=message),
         )
 
     def _unreachable_members(self) -> tuple[str, ...]:

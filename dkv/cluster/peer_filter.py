@@ -246,7 +246,7 @@ class PeerFilter:
         # A removed member's key may be compromised, so its frames are not even decoded.
         if key in self._classifier.retired_keys:
             self._notify_removed(self._classifier.retired_keys[key])
-            return raft.me, self._drop("peer_was_removed")
+            return raft.me, self._drop("peer_removed")
         try:
             envelope, messages = decode_frame(frame)
         except DecodeError:
@@ -271,34 +271,34 @@ class PeerFilter:
         raft = self._raft
         if sender.name == raft.name:
             is_own_frame = sender == raft.me and not key
-            return messages if is_own_frame else self._drop("peer_has_our_name")
+            return messages if is_own_frame else self._drop("peer_name_conflict")
         if (
             envelope.cluster_id != self.identity.cluster_id
             # The genesis entry is the first log entry, which contains the limits.
             or envelope.genesis_checksum != self.identity.genesis_checksum
         ):
             self._report_cluster_mismatch(sender, messages)
-            return self._drop("peer_of_another_cluster")
+            return self._drop("peer_cluster_mismatch")
 
         status = self._classifier.classify(key, envelope)
         if status is SenderStatus.REMOVED:
             self._respond(sender, Removed(self._committed_config.index))
-            return self._drop("peer_was_removed")
+            return self._drop("peer_removed")
         if status is SenderStatus.UNKNOWN:
-            return self._drop("peer_is_no_member")
-        # A frame (a "letter" in the counter names) may be addressed to an earlier disk or process
-        # of this node. Respond with a Hello, whose envelope tells the sender the current ids.
+            return self._drop("peer_not_member")
+        # A frame may be addressed to an earlier disk or process of this node.
+        # Respond with a Hello, whose envelope tells the sender the current ids.
         if envelope.to_disk_id not in (UNKNOWN, raft.disk_id):
             self._respond(sender, self._address_book.make_hello(raft.config_history.committed))
-            return self._drop("letter_for_another_disk")
+            return self._drop("frames_with_wrong_disk_id")
         if envelope.to_boot_id not in (UNKNOWN, raft.me.boot_id):
             self._respond(sender, self._address_book.make_hello(raft.config_history.committed))
-            return self._drop("letter_for_another_boot")
+            return self._drop("frames_with_wrong_boot_id")
         if status is not SenderStatus.MEMBER:
             self._verified_senders.pop(sender.name, None)
             return self._reject_wrong_disk(status, sender, envelope, messages)
         if self._is_duplicate_process(sender):
-            return self._drop("peer_runs_twice")
+            return self._drop("peer_duplicate_process")
 
         self.replaced_disks.pop(sender.name, None)
         self.last_contact_us[sender.name] = raft.now.us
@@ -345,8 +345,7 @@ class PeerFilter:
             elif may_lead or type(msg) not in _LEADER_OR_CANDIDATE_TYPES:
                 accepted_messages.append(msg)
             else:
-                # The sender comes from a different bootstrap ("formation") of this cluster.
-                self._raft.counters.add("letter_of_another_formation")
+                self._raft.counters.add("peer_bootstrap_mismatch")
         return accepted_messages
 
     # -- Control messages ------------------------------------------------------------------------
@@ -357,7 +356,7 @@ class PeerFilter:
             if not self._address_book.is_trusted_key(envelope.name, key, self._raft.config):
                 # A node that was only introduced does not count towards a majority, so ignore its
                 # notice that this node must exit.
-                self._raft.counters.add("ended_by_who_was_introduced")
+                self._raft.counters.add("untrusted_eviction_notices")
             elif isinstance(msg, Removed):
                 self._handle_removed(envelope.name, msg)
             else:
@@ -383,7 +382,7 @@ class PeerFilter:
         config = self._committed_config
         # If this name has joined again, a lagging member may still report the earlier removal.
         if config.is_member(raft.name, raft.disk_id) and msg.index < config.index:
-            raft.counters.add("removed_by_who_lags")
+            raft.counters.add("stale_removal_notices")
             return
         other_voters = set(self._latest_config.voters) - {raft.name}
         if reporter in other_voters and reporter not in self._removal_reporters:
@@ -405,7 +404,7 @@ class PeerFilter:
         if self._address_book.is_replaying(raft.config):
             # This node has just joined, so the leader has accepted its disk id. A reporter that
             # still rejects this disk has not learned of the join yet.
-            raft.counters.add("disowned_by_who_lags")
+            raft.counters.add("stale_eviction_notices")
             return
         self._replacement_reporters.add(reporter)
         advice = (
@@ -449,7 +448,7 @@ class PeerFilter:
         """Reject a sender that has a member's name and key, but not that member's disk id."""
         config = self._raft.config
         if status is SenderStatus.INVITED:
-            return self._drop("peer_is_only_invited")
+            return self._drop("peer_not_joined")
         # A sender with the same initial configuration may be a legitimate replacement that this
         # node has not learned of, so it is not told to exit. Nor is any sender while this node is
         # catching up after joining, because its log may not hold the initial configuration yet.
@@ -496,9 +495,9 @@ class PeerFilter:
             if isinstance(msg, ClusterMismatched):
                 differences = self.identity.describe_mismatch(msg)
                 message = f"peer {sender.name} belongs to a different cluster: {differences}"
-                # Log lines about a node that does not fit this cluster are tagged "misfit".
                 self._raft.send(
-                    Local.EVENT_LOOP, LogLine(severity="error", reason="misfit", message=message)
+                    Local.EVENT_LOOP,
+                    LogLine(severity="error", reason="cluster_mismatch", message=message),
                 )
                 return
         self._respond(sender, self.identity.make_mismatch_message())

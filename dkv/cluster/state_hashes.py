@@ -152,7 +152,7 @@ class StateHashChecker:
             )
             self._raft.send(
                 Local.EVENT_LOOP,
-                LogLine(severity="error", reason="replicas_differ", message=message),
+                LogLine(severity="error", reason="replicas_diverged", message=message),
             )
         else:
             message = (
@@ -160,5 +160,6 @@ class StateHashChecker:
                 "will exit"
             )
             self._raft.send(
-                Local.EVENT_LOOP, LogLine(severity="info", reason="replicas_agree", message=message)
+                Local.EVENT_LOOP,
+                LogLine(severity="info", reason="replicas_consistent", message=message),
             )

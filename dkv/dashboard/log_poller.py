@@ -30,12 +30,12 @@ _MAX_LAG_ENTRIES = 4_096  # A poller that falls further behind skips ahead.
 # Display labels for the types of entries that the cluster appends itself.
 _ENTRY_LABELS = {
     "noop": "new leader",
-    "tick": "clock tick",  # Advances the replicated clock, which expires leases and sessions.
+    "expire": "clock tick",  # Advances the replicated clock, which expires leases and sessions.
     "genesis": "new cluster",
-    "formed": "initial members",
-    "opened": "bootstrapped",
-    "members": "membership",
-    "agreed": "hash check",  # The replicas' state hashes match.
+    "initial_config": "initial members",
+    "bootstrapped": "bootstrapped",
+    "config_change": "membership",
+    "state_hash": "hash check",
 }
 _OPERATION_LABELS = {
     "open_session": "open session",
@@ -117,7 +117,7 @@ class LogPoller:
         page: TailPage = (await kv.execute(op)).result
         self._node.update_from_tail(page)
         self._model.mark_up(self._node, now_ms())
-        if self._detect_cluster_change(page.get("cluster", b"")):
+        if self._detect_cluster_change(page["cluster_id"]):
             self._cursor = 0
             return 0.0
         # The first response (cursor 0) is not stored. The next request goes back by
@@ -125,7 +125,7 @@ class LogPoller:
         if self._cursor:
             for entry in page["items"]:
                 self._store_entry(entry, page, is_source)
-            if is_source and page["after"] >= page["applied"]:
+            if is_source and page["after"] >= page["applied_index"]:
                 self._model.is_log_loaded = True
         return self._advance_cursor(page)
 
@@ -148,9 +148,9 @@ class LogPoller:
 
     def _advance_cursor(self, page: TailPage) -> float:
         """Position the cursor, and return the seconds to wait before the next request."""
-        lag = page["applied"] - page["after"]
+        lag = page["applied_index"] - page["after"]
         if not self._cursor or lag > _MAX_LAG_ENTRIES:
-            self._cursor = max(page["applied"] - _BACKFILL_ENTRIES, 1)
+            self._cursor = max(page["applied_index"] - _BACKFILL_ENTRIES, 1)
             return 0.0
         self._cursor = page["after"]
         return 0.0 if lag > 0 else _POLL_INTERVAL_S

@@ -108,10 +108,10 @@ class NodeView:
         self.role = page["role"]
         self.term = page["term"]
         self.leader = page["leader"]
-        self.last_index = page["last"]
-        self.persisted_index = page["saved"]
-        self.commit_index = page["commit"]
-        self.applied_index = page["applied"]
+        self.last_index = page["last_index"]
+        self.persisted_index = page["persisted_index"]
+        self.commit_index = page["commit_index"]
+        self.applied_index = page["applied_index"]
 
     def summarize(self) -> NodeSummary:
         """Return the JSON representation for the frontend."""
@@ -278,10 +278,9 @@ class ClusterModel:
 
 
 def _earliest_expiry(expiries_ms: dict[str, int], now_ms: int) -> CertificateExpiry | None:
-    # A node lists its own certificates by path, and those of its peers as "of NAME".
-    own_ms = {name: time_ms for name, time_ms in expiries_ms.items() if not name.startswith("of ")}
-    if ca_expiry_ms := expiries_ms.get("of the authority"):
-        own_ms["CA"] = ca_expiry_ms
+    own_ms = {
+        name: time_ms for name, time_ms in expiries_ms.items() if not name.startswith("peer:")
+    }
     if not own_ms:
         return None
     name = min(own_ms, key=own_ms.__getitem__)

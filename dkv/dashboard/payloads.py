@@ -17,7 +17,7 @@ JsonBytes = str | dict[str, str]
 class CertificateExpiry(TypedDict):
     """The first to expire of a node's own certificates and its CA."""
 
-    name: str  # The certificate's path on the node, or "CA".
+    name: str  # The certificate's path on the node, or "cluster-ca".
     expires_at_ms: int
     expires_soon: bool
 

@@ -41,7 +41,7 @@ def listen(address: Address, purpose: str, option: str) -> socket.socket:
             f"cannot listen on {address} for {purpose}: {reason}; choose another address with "
             f"{option}"
         )
-        raise FatalError(ExitCode.PORT_TAKEN, message) from error
+        raise FatalError(ExitCode.PORT_IN_USE, message) from error
 
 
 def check_available(addresses: Iterable[Address], purpose: str, option: str) -> None:

@@ -221,7 +221,7 @@ class Applier:
             state.verify_hash(*read_state_hash(entry.payload))
         elif entry.kind > max(EntryKind):
             raise FatalError(
-                ExitCode.NEWER_NEEDED,
+                ExitCode.UPGRADE_REQUIRED,
                 f"log entry {entry.index} has unknown type {entry.kind}; upgrade this node to a "
                 "newer version of dkv",
             )

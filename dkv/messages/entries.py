@@ -43,18 +43,6 @@ class EntryKind(IntEnum):
     CONFIG_CHANGE = 7  # A complete configuration with one member added, removed or changed.
 
 
-# What the client protocol calls each kind, in the `tail` operation's list of recent entries.
-KIND_LABELS: dict[int, str] = {
-    EntryKind.GENESIS: "genesis",
-    EntryKind.NOOP: "noop",
-    EntryKind.INITIAL_CONFIG: "formed",
-    EntryKind.BOOTSTRAPPED: "opened",
-    EntryKind.COMMANDS: "commands",
-    EntryKind.EXPIRE: "tick",
-    EntryKind.STATE_HASH: "agreed",
-    EntryKind.CONFIG_CHANGE: "members",
-}
-
 CONFIGURATION_KINDS = (EntryKind.INITIAL_CONFIG, EntryKind.BOOTSTRAPPED, EntryKind.CONFIG_CHANGE)
 
 

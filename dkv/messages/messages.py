@@ -740,48 +740,48 @@ class StallChanged(LocalMessage, frozen=True):
 # The `reason` field of a log line. `make docs-tables` copies these comments to the documentation.
 Reason = Literal[
     "admin",  # an admin requested an access or membership change, a compaction or a snapshot
+    "archived",  # data from an earlier membership was moved to the directory `former`
     "bootstrap",  # this node would bootstrap a second cluster if it lost its data directory
+    "bootstrapping",  # bootstrap is waiting for the listed members
     "certificate",  # a certificate is renewed, expiring or unusable, or the clock is behind
     "client_certificate",  # the certificate of a connected client expires within 30 days
+    "cluster_mismatch",  # a peer's initial members, token, CA or salt differ
     "connections_full",  # the connection limit is reached, so new clients are rejected
     "denied",  # a request was denied because of missing permissions or a revoked certificate
     "disk_low",  # the data directory's file system is nearly full, or full
     "disk_ok",  # there is enough free disk space again
     "disk_replaced",  # a member restarted with an empty or different data directory
     "disk_stalled",  # this node gave up leadership, because one of its components is stalled
-    "disowned",  # the cluster no longer accepts this node's data, so the node restarts to rejoin
     "election",  # this node starts an election; the message gives the cause
-    "ended",  # the process exited; in text logs, this line starts with `dkv:` instead
     "etcd",  # an event at the etcd port, such as its start, its exit or a security warning
-    "file_damaged",  # a nonessential file was corrupt and has been renamed
-    "forming",  # bootstrap is waiting for the listed members
+    "evicted",  # the cluster no longer accepts this node's data, so the node restarts to rejoin
+    "fatal",  # the process exited; in text logs, this line starts with `dkv:` instead
+    "feature_level",  # the level rose: new features are enabled, and older versions are rejected
+    "feature_level_capped",  # --feature-level-max caps the level, or was set after it rose
+    "file_corrupt",  # a nonessential file was corrupt and has been renamed
+    "input_backlog",  # a connection was closed because its backlog of unread input was too large
     "insecure",  # the node runs without certificates
     "joining",  # this node has joined the cluster, or is waiting to be added to it
     "leader",  # a new leader was elected, or this node lost contact with the leader
-    "level",  # the feature level rose: new features are enabled, and older versions are rejected
-    "level_held",  # --feature-level-max caps the feature level, or was set after the level rose
     "listening",  # the node is listening on its client and peer ports
     "local_settings",  # peer addresses cannot be saved, or local_settings.db was corrupt
-    "misfit",  # cluster mismatch: a peer's initial members, token, CA or salt differ
-    "open",  # the node is serving clients
     "peer_version",  # a peer runs a version of dkv that cannot share a cluster with this one
     "quota",  # this node's data has reached --quota, or is below it again
-    "reached",  # a member is reachable again
+    "reachable",  # a member is reachable again
+    "ready",  # the node is serving clients
     "reload",  # certificates were reloaded, or the reload failed
     "removed",  # a member reports that this node was removed; a majority must confirm that
-    "replicas_agree",  # all voters have the same data again
-    "replicas_differ",  # the voters' data has diverged, and no copy has a majority
-    "set_aside",  # data from an earlier membership was moved to the directory `former`
+    "replicas_consistent",  # all voters have the same data again
+    "replicas_diverged",  # the voters' data has diverged, and no copy has a majority
     "slow_request",  # a request took longer than --slow-request-ms
-    "snapshot_damaged",  # an incoming snapshot was corrupt, so the transfer restarts
-    "snapshot_waits",  # there is not enough disk space for an incoming snapshot
+    "snapshot_corrupt",  # an incoming snapshot was corrupt, so the transfer restarts
+    "snapshot_no_space",  # there is not enough disk space for an incoming snapshot
     "stalled",  # a component of this node has made no progress for 3 seconds, or has recovered
     "stopped",  # the node has stopped
     "stopping",  # the node is shutting down
+    "unavailable",  # the node has been unavailable for some time; the message gives the cause
     "unprotected",  # the operating system lacks a feature that dkv uses to protect the node
     "unreachable",  # a member is unreachable; the message gives the address and the cause
-    "unread",  # a connection was closed because its backlog of unread input was too large
-    "waiting",  # the node has been unavailable for some time; the message gives the cause
 ]
 
 

@@ -146,7 +146,7 @@ class LogMerger:
         Raises:
             Unavailable: The node belongs to another cluster, and did not just leave this one.
         """
-        cluster_id = page.get("cluster")
+        cluster_id = page["cluster_id"]
         if not cluster_id:
             return
         previous_id = self._cluster_id_by_node.get(name)
@@ -158,7 +158,7 @@ class LogMerger:
             self._term = 0
             self._leader = ""
             self.available_ranges = {}
-            self.last_index = max(page["first"] - 1, _GENESIS_INDEX)
+            self.last_index = max(page["first_index"] - 1, _GENESIS_INDEX)
             self._listener.on_event(
                 "reset", f"{name} now belongs to a new cluster; switching to its log", node=name
             )
@@ -169,20 +169,20 @@ class LogMerger:
         """Report whatever is new in a page from the named node."""
         if name in self._unreachable_nodes:
             self._unreachable_nodes.discard(name)
-            self._listener.on_event("back", f"{name} is reachable again", node=name)
+            self._listener.on_event("reachable", f"{name} is reachable again", node=name)
         if page["leader"] and (page["term"], page["leader"]) > (self._term, self._leader):
             self._term = page["term"]
             self._leader = page["leader"]
             message = f"{self._leader} is the leader (term {self._term})"
             self._listener.on_event("leader", message, leader=self._leader, term=self._term)
-        self.available_ranges[name] = IndexRange(page["first"], page["applied"])
-        if page["first"] - 1 > self.last_index:
+        self.available_ranges[name] = IndexRange(page["first_index"], page["applied_index"])
+        if page["first_index"] - 1 > self.last_index:
             if any(
-                other.first < page["first"] and other.last > self.last_index
+                other.first < page["first_index"] and other.last > self.last_index
                 for other in self.available_ranges.values()
             ):
                 return  # Another node can fill part of the gap, so wait for its page.
-            gap = f"entries {self.last_index + 1} to {page['first'] - 1}"
+            gap = f"entries {self.last_index + 1} to {page['first_index'] - 1}"
             message = f"skipped {gap}: none of the queried nodes still has them in memory"
             self._listener.on_event("compacted", message, node=name)
         commands = [
@@ -199,7 +199,9 @@ class LogMerger:
         self.available_ranges.pop(name, None)
         if name not in self._unreachable_nodes:
             self._unreachable_nodes.add(name)
-            self._listener.on_event("away", f"{name} is unreachable, retrying: {reason}", node=name)
+            self._listener.on_event(
+                "unreachable", f"{name} is unreachable, retrying: {reason}", node=name
+            )
 
     def set_members(self, names: set[str]) -> None:
         """Report the members that have joined or left."""
@@ -254,7 +256,7 @@ async def follow_log(
     merger.members = set(names.values())
     for address, page in pages.items():
         name = names[address] or address
-        merger.available_ranges[name] = IndexRange(page["first"], page["applied"])
+        merger.available_ranges[name] = IndexRange(page["first_index"], page["applied_index"])
     if first_index:
         merger.last_index = max(first_index - 1, _GENESIS_INDEX)
     else:
@@ -291,7 +293,7 @@ async def _poll_node(
         if cluster_id in (b"", merger.cluster_id):
             merger.add_page(name, page)
         # Poll again at once only if the node has more entries and the merger has used this page.
-        if page["after"] >= page["applied"] or merger.last_index < page["after"]:
+        if page["after"] >= page["applied_index"] or merger.last_index < page["after"]:
             await asyncio.sleep(_POLL_INTERVAL_S)
 
 

@@ -27,14 +27,14 @@ class ActorRates(TypedDict):
         busy: The fraction of the time that the actor was working.
         turns_per_s: Turns per second.
         turn_us: The mean duration of a turn.
-        letters_per_turn: The mean number of messages per turn. The name is a public JSON key.
+        messages_per_turn: The mean number of messages per turn.
         turn_us_max: The longest turn since the node started.
     """
 
     busy: float | None
     turns_per_s: float | None
     turn_us: float | None
-    letters_per_turn: float | None
+    messages_per_turn: float | None
     turn_us_max: int
 
 
@@ -77,13 +77,13 @@ def compute_rates(previous: Sample | None, current: Sample) -> Rates:
 
     def compute_actor_rates(actor: str) -> ActorRates:
         turns = delta(actor, "turns")
-        messages = delta(actor, "letters")
+        messages = delta(actor, "messages")
         busy_us = delta(actor, "busy_us")
         return {
             "busy": ratio(busy_us, seconds * 1e6),
             "turns_per_s": ratio(turns, seconds),
             "turn_us": ratio(busy_us, turns),
-            "letters_per_turn": ratio(messages, turns),
+            "messages_per_turn": ratio(messages, turns),
             "turn_us_max": actor_counters(after, actor).get("turn_us_max", 0),
         }
 

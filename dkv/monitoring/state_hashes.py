@@ -81,13 +81,13 @@ async def _query_hashes(
 
 def compare_with_majority(
     node: NodeHash, nodes: Sequence[NodeHash]
-) -> Literal["equal", "differs", "not asked"]:
+) -> Literal["equal", "differs", "unknown"]:
     """Compare a node's hash with the majority of the `nodes` that responded.
 
-    If no hash has a majority, every node differs. "not asked" means that the request failed.
+    If no hash has a majority, every node differs. "unknown" means that the request failed.
     """
     if node.state_hash is None:
-        return "not asked"
+        return "unknown"
     hashes = [other.state_hash for other in nodes if other.state_hash is not None]
     return "equal" if hashes.count(node.state_hash) > len(hashes) // 2 else "differs"
 

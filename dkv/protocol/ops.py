@@ -699,9 +699,9 @@ class Tail(Operation, frozen=True):
 
     kind = replace(
         _LOCAL,
-        # `first` is the oldest index available, and `saved` the last persisted index.
-        returns="{items array, after int, first int, applied int, cluster bin, role str, leader "
-        "str, term int, last int, saved int, commit int}",
+        returns="{items array, after int, first_index int, applied_index int, cluster_id bin, "
+        "role str, leader str, term int, last_index int, persisted_index int, "
+        "commit_index int}",
         role=Role.ADMIN,
         is_long_poll=True,
         weight=_HEAVY_WEIGHT,

@@ -37,7 +37,7 @@ class Role(IntEnum):
     @property
     def label(self) -> str:
         """The role's name in the client protocol and in error messages."""
-        return "guest" if self is Role.NONE else self.name.lower()
+        return "unauthenticated" if self is Role.NONE else self.name.lower()
 
 
 class Scope(Enum):

@@ -121,7 +121,7 @@ def handle_timeout_now(raft: Raft, follower: Follower, sender: Peer, _msg: Timeo
     if sender == raft.me or (follower.leader is not None and follower.leader.name != sender.name):
         return
     if raft.config.has_initial_config and raft.config.is_voter(raft.name, raft.disk_id):
-        raft.counters.add("takeovers")
+        raft.counters.add("transfer_elections")
         _log_election(raft, f"leader {sender.name} is transferring leadership to this node")
         campaign(raft, is_transfer=True)
 

@@ -114,7 +114,7 @@ def receive(raft: Raft, sender: Peer, msg: Message) -> None:
     if type(msg) not in _FAST_PATH_TYPES:
         raft.request_maintenance()
     if type(msg) is AppendEntries and not _is_well_formed(msg):
-        raft.counters.add("appends_incoherent")
+        raft.counters.add("appends_malformed")
         return
     # Acknowledged indexes refer to committed entries, so they are valid regardless of the term.
     if _has_acks(msg) and msg.acknowledged:
@@ -142,14 +142,14 @@ def _accept_term(raft: Raft, sender: Peer, msg: MessageWithTerm) -> bool:
     if msg.term == raft.term:
         return True
     if msg.term > MAX_TERM:
-        raft.counters.add("terms_absurd")
+        raft.counters.add("terms_out_of_range")
         return False
     if msg.term < raft.term:
         _reject_stale_message(raft, sender, msg)
         return False
     # A candidate must not disrupt a working leader, unless that leader asked it to (§4.2.3).
     if isinstance(msg, RequestVote) and not msg.transfer and election.has_active_leader(raft):
-        raft.counters.add("votes_ignored_under_a_leader")
+        raft.counters.add("votes_ignored_leader_active")
         return False
     raft.become_follower(msg.term)
     return True
@@ -180,8 +180,7 @@ def _reject_stale_message(raft: Raft, sender: Peer, msg: MessageWithTerm) -> Non
         )
         raft.send(sender, response)
     else:
-        # "Letters" means messages. The counter is exported, so its name cannot change.
-        raft.counters.add("letters_of_older_terms")
+        raft.counters.add("messages_with_stale_term")
 
 
 def _is_well_formed(msg: AppendEntries) -> bool:

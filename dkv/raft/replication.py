@@ -200,7 +200,7 @@ def handle_append_rejected(raft: Raft, leader: Leader, sender: Peer, msg: Append
         return
     progress.record_contact(raft.now.us)
     if not progress.match_index < msg.prev_index < progress.next_index:
-        raft.counters.add("mismatches_stale")
+        raft.counters.add("stale_append_rejections")
         return
     possible_match = raft.tail.find_conflict_by_term(msg.hint_index, msg.hint_term)
     progress.probe_from(min(possible_match, msg.last_index, msg.prev_index - 1) + 1)

@@ -31,7 +31,7 @@ from dkv.raft.roles import Follower, Leader, Role
 def offer(raft: Raft, progress: Progress) -> None:
     """Offer a snapshot to a follower. The offer is repeated while the follower does not react."""
     if not progress.installing:
-        raft.counters.add("members_behind_the_log")
+        raft.counters.add("snapshots_offered")
     progress.start_snapshot(raft.now.us)
     msg = InstallSnapshot(
         term=raft.term, base_index=raft.snapshot_index, feature_level=raft.config.feature_level

@@ -134,7 +134,7 @@ def _is_no_longer_voter(raft: Raft) -> bool:
 def _must_step_down(raft: Raft, leader: Leader) -> bool:
     """Return whether the leader has lost its quorum or has a stalled disk, and record which."""
     if leader.has_lost_quorum(raft.now.us):
-        raft.counters.add("step_downs_majority_silent")
+        raft.counters.add("step_downs_quorum_lost")
         return True
     if raft.log_writer.oldest_write_age_us(raft.now.us) > raft.timing.stall_us:
         raft.counters.add("step_downs_disk_stalled")

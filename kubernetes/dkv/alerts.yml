@@ -50,7 +50,7 @@ groups:
           runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvreplicationlag'
 
       - alert: DkvReplicasDiffer
-        expr: max(max_over_time(dkv_raft_differing_members[1m])) > 0
+        expr: max(max_over_time(dkv_raft_diverged_members[1m])) > 0
         labels: {severity: page}
         annotations:
           summary: dkv members have inconsistent data.
@@ -60,7 +60,7 @@ groups:
           runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvreplicasdiffer'
 
       - alert: DkvDuplicateNode
-        expr: rate(dkv_actor_events_total{event="peer_runs_twice"}[1m]) > 0
+        expr: rate(dkv_actor_events_total{event="peer_duplicate_process"}[1m]) > 0
         for: 3m
         labels: {severity: page}
         annotations:
@@ -165,7 +165,7 @@ groups:
           runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvetcdportrestarts'
 
       - alert: DkvCertificateExpiring
-        expr: dkv_certificate_end_timestamp_seconds < time() + 14 * 86400
+        expr: dkv_certificate_expiry_timestamp_seconds < time() + 14 * 86400
         labels: {severity: ticket}
         annotations:
           summary: A dkv node, server or CA certificate expires within 14 days.
@@ -176,7 +176,7 @@ groups:
 
       - alert: DkvClientCertificateExpiring
         # The 10-minute window keeps the alert from flapping when a client reconnects.
-        expr: min_over_time(dkv_client_certificate_end_timestamp_seconds[10m]) < time() + 14 * 86400
+        expr: min_over_time(dkv_client_certificate_expiry_timestamp_seconds[10m]) < time() + 14 * 86400
         labels: {severity: ticket}
         annotations:
           summary: A dkv client certificate expires within 14 days.

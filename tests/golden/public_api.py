@@ -30,9 +30,7 @@ from tests.support.cli_commands import COMMANDS
 
 def describe_exit_codes() -> Iterator[str]:
     yield from (f"dkv {int(code)} {code.name.lower()}" for code in ExitCode)
-    # Only the numbers are public. The golden file identifies two of them by other labels.
-    labels = {Exit.FAILED: "unmet", Exit.OUTCOME_UNKNOWN: "unknown"}
-    yield from (f"dkvctl {int(code)} {labels.get(code, code.name.lower())}" for code in Exit)
+    yield from (f"dkvctl {int(code)} {code.name.lower()}" for code in Exit)
 
 
 def describe_options() -> Iterator[str]:
@@ -72,7 +70,7 @@ def describe_log_lines() -> Iterator[str]:
     with redirect_stderr(stderr):
         configure_logging("n1", "info", "json")
         # Any line will do. The arguments are severity, reason, message and request id.
-        log_event("info", "open", "it serves", b"\1")
+        log_event("info", "ready", "it serves", b"\1")
     yield from (f"field {name}" for name in json.loads(stderr.getvalue()))
     yield from (f"reason {reason}" for reason in get_args(Reason))
 

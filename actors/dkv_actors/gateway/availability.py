@@ -67,7 +67,7 @@ class Availability:
                 "waiting for initial members to bootstrap the cluster: "
                 f"{', '.join(cluster.waiting_for)}"
             )
-            self._context.log("info", "forming", message)
+            self._context.log("info", "bootstrapping", message)
         if cluster.leader != previous.leader:
             if cluster.leader:
                 message = f"leader is now {cluster.leader}"
@@ -83,14 +83,13 @@ class Availability:
                 f"cluster upgraded to feature level {level}; versions of dkv that do not support "
                 "this level can no longer join"
             )
-            self._context.log("info", "level", message)
+            self._context.log("info", "feature_level", message)
         if self.is_available:
             self._outage_log_backoff = None
             self.is_starting = False
             if not self._is_logged_as_available:
                 self._is_logged_as_available = True
-                # The log line is tagged "open", as in "open to clients".
-                self._context.log("info", "open", "ready to serve client requests")
+                self._context.log("info", "ready", "ready to serve client requests")
 
     def log_outage(self) -> int:
         """Warn about the current outage if a warning is due, and return when to call again."""
@@ -102,5 +101,5 @@ class Availability:
             self._is_logged_as_available = False
             seconds = (now_us - self._outage_start_us) // SECOND
             message = f"unable to serve client requests for {seconds}s: {rejection.message}"
-            self._context.log("warning", "waiting", message)
+            self._context.log("warning", "unavailable", message)
         return self._outage_log_backoff.due_us

@@ -213,15 +213,15 @@ class LocalRequests:
         page: dict[str, Any] = {
             "items": unpack(msg.items),
             "after": msg.after,
-            "first": msg.first_index,
-            "applied": msg.applied_index,
-            "cluster": self._cluster_id,
+            "first_index": msg.first_index,
+            "applied_index": msg.applied_index,
+            "cluster_id": self._cluster_id,
             "role": status.consensus.role,
             "leader": status.consensus.leader,
             "term": status.consensus.term,
-            "last": status.consensus.last_index,
-            "saved": status.consensus.persisted_index,
-            "commit": status.consensus.commit_index,
+            "last_index": status.consensus.last_index,
+            "persisted_index": status.consensus.persisted_index,
+            "commit_index": status.consensus.commit_index,
         }
         self._replies.complete(request, pack_response(status.state_machine.revision, (page,)))
 

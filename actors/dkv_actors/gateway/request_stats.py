@@ -13,10 +13,7 @@ from dkv.protocol.ops import OPERATIONS, UNKNOWN_OPERATION
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest
 
-# Latency is measured separately for each route, the way in which a request is served: as a write,
-# as a read, by the leader, or locally by the gateway (the actor that receives client requests). The
-# metrics and the node status publish the routes under these labels.
-ROUTE_LABELS = {"write": "write", "read": "read", "leader": "lead", "local": "here"}
+ROUTES = ("write", "read", "leader", "local")
 _CONSENSUS_FAILURES = (Code.TIMEOUT, Code.NO_LEADER, Code.NOT_LEADER)
 _OK = Code.OK  # Looking up an enum member is too slow to do for every request.
 
@@ -28,13 +25,13 @@ class RequestStats:
         slow_us: Log requests that take longer than this, at most one per second. 0 disables this.
 
     Attributes:
-        durations: The latency histograms, by route label.
+        durations: The latency histograms, by route.
         slow_count: The number of slow requests, whether they were logged or not.
         failed_writes: The number of write operations that timed out or found no leader.
     """
 
     def __init__(self, slow_us: int) -> None:
-        self.durations = {label: Histogram() for label in ROUTE_LABELS.values()}
+        self.durations = {route: Histogram() for route in ROUTES}
         self.slow_count = 0
         self.failed_writes = 0
         # Operations of fully successful requests, by operation name.
@@ -72,7 +69,7 @@ class RequestStats:
         if request.kind.is_long_poll:
             return
         duration_us = context.now.us - request.received_us
-        self.durations[ROUTE_LABELS[request.kind.route]].add(duration_us)
+        self.durations[request.kind.route].add(duration_us)
         if duration_us > self._slow_us:
             self._log_slow_request(request, code, context)
 
@@ -86,7 +83,7 @@ class RequestStats:
 
     def duration_buckets(self) -> dict[str, list[int]]:
         """Return the bucket counts of each route's latency histogram."""
-        return {label: histogram.trimmed_counts for label, histogram in self.durations.items()}
+        return {route: histogram.trimmed_counts for route, histogram in self.durations.items()}
 
     def _log_slow_request(
         self, request: PendingRequest, code: Code, context: GatewayContext

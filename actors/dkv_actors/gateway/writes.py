@@ -160,7 +160,7 @@ class ClientWrites:
         self._tracker.schedule(batch, retry_us=NEVER_US)
         retries = [request for request in requests if request.is_retryable]
         if retries:
-            self._counters.add("proposed_again", len(retries))
+            self._counters.add("requests_reproposed", len(retries))
             self._propose(retries, batch.attempt + 1)
 
     def release_window(self, number: int) -> None:

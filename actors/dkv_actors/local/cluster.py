@@ -73,7 +73,7 @@ def _check_ports(peer_port: int, client_port: int) -> None:
     """
     if abs(peer_port - client_port) < len(_NODE_NAMES):
         raise FatalError(
-            ExitCode.PORT_TAKEN,
+            ExitCode.PORT_IN_USE,
             f"--peer-port {peer_port} and --client-port {client_port} must be at least "
             f"{len(_NODE_NAMES)} apart, because the nodes use consecutive ports",
         )
@@ -232,7 +232,7 @@ class LocalCluster:
                 del self._start_at[name]
                 continue
             # If another program has taken the port for etcd's API, restart the node without it.
-            if code == ExitCode.PORT_TAKEN and self._etcd.disable_if_taken(name):
+            if code == ExitCode.PORT_IN_USE and self._etcd.disable_if_taken(name):
                 continue
             if code in _FATAL_EXIT_CODES:
                 self._fail(f"{name} exited with code {code}", code)

@@ -280,13 +280,13 @@ class ZapHandler(threading.Thread):
         self._next_check_cpu_s = time.process_time() + (0 if to_close else pause_s)
         for connections, connection in to_close:
             if address := self._close_connection(connections, connection):
-                self.counters.add("connections_ended_unread")
+                self.counters.add("connections_closed_input_backlog")
                 if self._backlog_closures.add(_now_us()) and self._log is not None:
                     message = (
                         f"closed the connection from {address}: it sent data faster than this "
                         "node could read it"
                     )
-                    self._log(LogLine(severity="warning", reason="unread", message=message))
+                    self._log(LogLine(severity="warning", reason="input_backlog", message=message))
         if to_close:
             trim_heap()  # Return the freed memory to the operating system.
 

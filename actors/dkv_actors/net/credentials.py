@@ -32,7 +32,7 @@ from dkv_actors.net.sockets import KeyPair
 from dkv_actors.settings import Settings
 
 _MAX_CLOCK_SKEW_S = 3_600
-_CA_LABEL = "of the authority"
+_CA_LABEL = "cluster-ca"
 
 
 class LoadedCredentials(NamedTuple):
@@ -275,8 +275,8 @@ class NodeCredentials:
         node_certs[node.certificate.name] = node.certificate
         expiries = {str(files.peer_cert): node.certificate.not_after}
         expiries[str(files.server_cert)] = server.certificate.not_after
-        expiries |= {f"of {name}": cert.not_after for name, cert in node_certs.items()}
-        del expiries[f"of {node.certificate.name}"]
+        expiries |= {f"peer:{name}": cert.not_after for name, cert in node_certs.items()}
+        del expiries[f"peer:{node.certificate.name}"]
         expiries[_CA_LABEL] = server.trust.not_after
         now_s = int(time.time())
         # A certificate's serial number is its time of issue in Unix milliseconds.

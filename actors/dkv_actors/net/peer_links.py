@@ -142,7 +142,7 @@ class PeerLinks:
                 )
                 self._log(LogLine(severity="warning", reason="unreachable", message=message))
         elif not link.send(frame):
-            self.counters.add("frames_dropped_pipe_full")
+            self.counters.add("frames_dropped_queue_full")
             link.note_send_failure(self._clock())
         elif link.down_since_us:
             link.down_since_us = 0
@@ -150,7 +150,7 @@ class PeerLinks:
                 self._log(
                     LogLine(
                         severity="info",
-                        reason="reached",
+                        reason="reachable",
                         message=f"peer {member} is reachable again",
                     )
                 )

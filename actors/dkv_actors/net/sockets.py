@@ -185,7 +185,7 @@ class Port:
                 f"cannot listen on {self._address}: {reason}; choose another address with "
                 f"{self._option}"
             )
-            raise FatalError(ExitCode.PORT_TAKEN, message) from error
+            raise FatalError(ExitCode.PORT_IN_USE, message) from error
 
     def _bind_one(self, ip: str, deadline_s: float) -> None:
         """Listen on one address, unless this machine does not have it.
@@ -239,7 +239,7 @@ class Port:
         if self.connections.orphaned_frames and self.connections.note_read(routing_id):
             self._closed_user_ids.clear()
         if routing_id in self._closed_user_ids and not part.more:
-            self.counters.add("messages_of_ended_connections")
+            self.counters.add("messages_from_closed_connections")
             self._count_orphaned_frame(self._closed_user_ids[routing_id], len(part))
             return None
         frame: bytes = part.bytes
@@ -293,14 +293,13 @@ class Port:
             routing_id, _read_property(frame, "User-Id"), descriptor
         )
         if connection is None:
-            self.counters.add("messages_under_a_foreign_id")
+            self.counters.add("messages_with_wrong_routing_id")
             self._close_connection(self.connections.get(descriptor))
         elif not connection.user_id:
             self.counters.add("messages_without_user")
             return None
         elif connection.unauthenticated_messages > MAX_UNAUTHENTICATED_MESSAGES:
-            # In this exported counter name, "guests" are unauthenticated clients.
-            self.counters.add("guests_ended", int(not connection.is_closing))
+            self.counters.add("connections_closed_unauthenticated", int(not connection.is_closing))
             self._close_connection(connection)
             return None
         return connection
@@ -381,7 +380,7 @@ class ClientPort(Port):
         if connection is None:
             return None
         if self.connections.monitor_endpoint and not connection.is_open:
-            self.counters.add("messages_of_ended_connections")
+            self.counters.add("messages_from_closed_connections")
             if self._bound_keys is not None:  # In insecure mode a client may reuse a routing id.
                 self._closed_user_ids[routing_id] = connection.user_id
             return None
@@ -430,7 +429,7 @@ class ClientPort(Port):
                 tracker = send(self.socket, frame, NOBLOCK, copy=False, track=True)
                 self.unsent.track(routing_id, tracker)
                 for evicted in self.unsent.evict(self.unsent.principals[routing_id]):
-                    self.counters.add("connections_ended_unsent")
+                    self.counters.add("connections_closed_output_backlog")
                     self._close_connection(self.connections.by_id.get(evicted))
             else:
                 send(self.socket, frame, NOBLOCK)

@@ -95,5 +95,5 @@ class NetworkJoinClient:
                 raise EvictedError(ExitCode.REMOVED, str(error)) from error
             if isinstance(error, Denied) or error.code in _PERMANENT_ERRORS:
                 message = f"cannot join the cluster at {', '.join(endpoints)}"
-                raise FatalError(ExitCode.NOT_JOINED, f"{message}: {error}") from error
+                raise FatalError(ExitCode.JOIN_REJECTED, f"{message}: {error}") from error
             raise JoinPendingError(str(error)) from error

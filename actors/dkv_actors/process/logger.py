@@ -42,7 +42,7 @@ _UNLIMITED_REASONS = (
     "slow_request",
     "etcd",
     "unreachable",
-    "reached",
+    "reachable",
     "reload",
 )
 

@@ -4,10 +4,6 @@ Collection runs on the HTTP server's thread. It reads the actors' status directl
 them messages, so values may be slightly stale, but a scrape adds no work for the actors and still
 succeeds while an actor hangs. File sizes and free space are omitted while the disk does not
 respond. Metrics never contain keys or values.
-
-The node's actors handle their messages in batches. The exported metric names call such a
-message a "letter", and the handling of one batch a "turn". They call a client's write operation a
-"command". These terms are part of the public interface.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -61,7 +57,7 @@ METRICS = (
         "dkv_raft_members", "gauge", "Number of cluster members, as seen by this node."
     ),
     MetricDescription(
-        "dkv_raft_differing_members",
+        "dkv_raft_diverged_members",
         "gauge",
         "Number of voting members whose data is inconsistent, if no majority agrees on the data. "
         "Reported by the leader.",
@@ -70,7 +66,7 @@ METRICS = (
         "dkv_raft_last_index", "gauge", "Index of the last entry in this node's Raft log."
     ),
     MetricDescription(
-        "dkv_raft_saved_index",
+        "dkv_raft_persisted_index",
         "gauge",
         "Index of the last Raft log entry that this node has persisted.",
     ),
@@ -80,7 +76,7 @@ METRICS = (
         "Highest Raft log index that this node knows to be committed.",
     ),
     MetricDescription(
-        "dkv_raft_pre_elections_total", "counter", "Number of pre-vote rounds started by this node."
+        "dkv_raft_pre_votes_total", "counter", "Number of pre-vote rounds started by this node."
     ),
     MetricDescription(
         "dkv_raft_elections_total",
@@ -118,7 +114,7 @@ METRICS = (
     ),
     # actors
     MetricDescription(
-        "dkv_actor_letters_total",
+        "dkv_actor_messages_total",
         "counter",
         "Number of messages processed by each internal component (actor).",
         ("actor",),
@@ -193,7 +189,7 @@ METRICS = (
         "dkv_state_revision", "gauge", "Current revision of the key-value store on this node."
     ),
     MetricDescription(
-        "dkv_state_compacted_revision",
+        "dkv_state_compact_revision",
         "gauge",
         "Oldest revision that can still be read after compaction.",
     ),
@@ -208,7 +204,7 @@ METRICS = (
         "dkv_state_watches", "gauge", "Number of watch requests waiting for events on this node."
     ),
     MetricDescription(
-        "dkv_state_checking",
+        "dkv_state_verifying",
         "gauge",
         "Whether the node is verifying its database after a restart (1 or 0).",
     ),
@@ -276,7 +272,7 @@ METRICS = (
     ),
     # security
     MetricDescription(
-        "dkv_refusals_total",
+        "dkv_rejections_total",
         "counter",
         "Number of requests rejected before execution, by error code.",
         ("reason",),
@@ -306,14 +302,14 @@ METRICS = (
         ("event",),
     ),
     MetricDescription(
-        "dkv_certificate_end_timestamp_seconds",
+        "dkv_certificate_expiry_timestamp_seconds",
         "gauge",
         "Expiry time of each node, server and CA certificate and of the trust file, as a Unix "
         "timestamp.",
         ("certificate",),
     ),
     MetricDescription(
-        "dkv_client_certificate_end_timestamp_seconds",
+        "dkv_client_certificate_expiry_timestamp_seconds",
         "gauge",
         "Earliest certificate expiry time among recently connected clients, as a Unix timestamp.",
         ("port",),
@@ -322,7 +318,7 @@ METRICS = (
 
 # Counters with their own metric, by actor and counter name. Others go into dkv_actor_events_total.
 _DEDICATED_COUNTERS = {
-    ("consensus", "pre_elections"): "dkv_raft_pre_elections_total",
+    ("consensus", "pre_votes"): "dkv_raft_pre_votes_total",
     ("consensus", "elections"): "dkv_raft_elections_total",
     ("consensus", "elections_won"): "dkv_raft_elections_won_total",
     ("consensus", "step_downs"): "dkv_raft_step_downs_total",
@@ -332,7 +328,7 @@ _DEDICATED_COUNTERS = {
     ("gateway", "admin_actions"): "dkv_admin_actions_total",
 }
 # The counters that the event loop keeps for every actor. Each has its own metric.
-_EVENT_LOOP_COUNTERS = ("turns", "letters", "busy_us", "turn_us_max")
+_EVENT_LOOP_COUNTERS = ("turns", "messages", "busy_us", "turn_us_max")
 _REFUSAL_PREFIX = "refused_"
 
 
@@ -405,9 +401,9 @@ class MetricsCollector(Collector):
         for event, count in sources.handshakes.as_dict().items():
             yield _Sample("dkv_handshakes_total", [event], count)
         for certificate, expiry_s in sources.certificate_expiries().items():
-            yield _Sample("dkv_certificate_end_timestamp_seconds", [certificate], expiry_s)
+            yield _Sample("dkv_certificate_expiry_timestamp_seconds", [certificate], expiry_s)
         for port, expiry_s in sources.client_expiries().items():
-            yield _Sample("dkv_client_certificate_end_timestamp_seconds", [port], expiry_s)
+            yield _Sample("dkv_client_certificate_expiry_timestamp_seconds", [port], expiry_s)
         yield _Sample("dkv_etcd_restarts_total", [], sources.etcd_restarts())
         stalled = sources.stalled()
         for part in PARTS:
@@ -437,21 +433,21 @@ def _gauges(status: NodeStatus) -> dict[str, int]:
         "dkv_raft_is_leader": status.consensus.role == "leader",
         "dkv_raft_has_leader": status.consensus.leader != "",
         "dkv_raft_members": len(status.consensus.members),
-        "dkv_raft_differing_members": len(status.consensus.diverged_voters),
+        "dkv_raft_diverged_members": len(status.consensus.diverged_voters),
         "dkv_raft_last_index": status.consensus.last_index,
-        "dkv_raft_saved_index": status.consensus.persisted_index,
+        "dkv_raft_persisted_index": status.consensus.persisted_index,
         "dkv_raft_commit_index": status.consensus.commit_index,
         "dkv_log_base_index": status.log.base_index,
         "dkv_log_last_index": status.log.last_index,
         "dkv_log_disk_pressure": status.log.disk_pressure,
         "dkv_state_applied_index": status.state_machine.applied_index,
-        "dkv_state_compacted_revision": status.state_machine.compact_revision,
+        "dkv_state_compact_revision": status.state_machine.compact_revision,
         "dkv_state_revision": status.state_machine.revision,
         "dkv_state_keys": status.state_machine.keys or 0,
         "dkv_state_sessions": status.state_machine.sessions,
         "dkv_state_leases": status.state_machine.leases,
         "dkv_state_watches": status.state_machine.watches,
-        "dkv_state_checking": status.state_machine.verifying,
+        "dkv_state_verifying": status.state_machine.verifying,
         "dkv_state_quota_reached": status.state_machine.quota_reached,
         "dkv_state_quota_bytes": status.state_machine.db_size_quota,
         "dkv_state_used_bytes": status.state_machine.db_size_in_use,
@@ -468,7 +464,7 @@ def _gauges(status: NodeStatus) -> dict[str, int]:
 
 def _counter_samples(actor: str, counts: Mapping[str, int]) -> Iterator[_Sample]:
     yield _Sample("dkv_actor_turns_total", [actor], counts.get("turns", 0))
-    yield _Sample("dkv_actor_letters_total", [actor], counts.get("letters", 0))
+    yield _Sample("dkv_actor_messages_total", [actor], counts.get("messages", 0))
     yield _Sample("dkv_actor_busy_seconds_total", [actor], counts.get("busy_us", 0) / SECOND)
     yield _Sample("dkv_actor_turn_max_seconds", [actor], counts.get("turn_us_max", 0) / SECOND)
     for (owner, counter), name in _DEDICATED_COUNTERS.items():
@@ -476,7 +472,7 @@ def _counter_samples(actor: str, counts: Mapping[str, int]) -> Iterator[_Sample]
             yield _Sample(name, [], counts.get(counter, 0))
     for event, count in counts.items():
         if event.startswith(_REFUSAL_PREFIX) and actor == "gateway":
-            yield _Sample("dkv_refusals_total", [event.removeprefix(_REFUSAL_PREFIX)], count)
+            yield _Sample("dkv_rejections_total", [event.removeprefix(_REFUSAL_PREFIX)], count)
         elif not (event in _EVENT_LOOP_COUNTERS or (actor, event) in _DEDICATED_COUNTERS):
             yield _Sample("dkv_actor_events_total", [actor, event], count)
 

@@ -115,7 +115,7 @@ class Node:
         self._credentials = NodeCredentials(self._settings)
         self._directory = DataDirectory(
             self._settings.data_dir,
-            lambda message: log_event("warning", "file_damaged", message),
+            lambda message: log_event("warning", "file_corrupt", message),
             lambda: self._events.put(StateCommitted()),
         )
         with closing(self._directory):
@@ -207,8 +207,7 @@ class Node:
         archive.mark_evicted(self._directory.path, self._disk_id or self._directory.disk_id())
         self._is_running = False
         if not (self._has_served or self._is_stopping):
-            # Evictions appear in the log under the reason "disowned".
-            log_event("warning", "disowned", f"restarting to rejoin the cluster: {error}")
+            log_event("warning", "evicted", f"restarting to rejoin the cluster: {error}")
             if self._child is not None:  # After exec, nothing would supervise the child.
                 self._child.configure(None)
                 self._child.join(_STOP_TIMEOUT_S)
@@ -403,8 +402,7 @@ class Node:
         """Handle an event from an actor or another thread. Raises if an actor has failed."""
         match event:
             case LogLine():
-                # The gateway logs the reason "open" when it starts to serve clients.
-                self._has_served = self._has_served or event.reason == "open"
+                self._has_served = self._has_served or event.reason == "ready"
                 log_event(event.severity, event.reason, event.message, event.request_id)
             case Probe():
                 self._network.loop.send(Local.GATEWAY, event)

@@ -79,7 +79,7 @@ def start(
             f"moved this node's old data to {archive_path}, because the cluster does not "
             "recognise it as the data of a current member"
         )
-        log_event("warning", "set_aside", message)
+        log_event("warning", "archived", message)
     log_store = directory.log_store()
     is_member = has_configuration(log_store)
     if (hard_state := log_store.hard_state()) is not None:
@@ -149,7 +149,7 @@ def _join(
     seed = join_client.discover()
     if seed.authority != authority:
         raise FatalError(
-            ExitCode.NOT_JOINED,
+            ExitCode.JOIN_REJECTED,
             "cannot join the cluster: it uses a different CA than this node; check --certs",
         )
     spec = NodeSpec(settings, seed, PeerList(()))

@@ -169,7 +169,7 @@ class EntryQueue:
             )
             outbox.append((GATEWAY, msg))
         elif results is not NO_RESULTS:  # The entry holds requests that were proposed elsewhere.
-            counts["entries_of_other_origins"] += 1
+            counts["entries_proposed_elsewhere"] += 1
         elif item.entry.kind == EntryKind.EXPIRE:
             # The leader waits for a report after each EXPIRE entry. A new reporter sends one even
             # if the expiry times have not changed.

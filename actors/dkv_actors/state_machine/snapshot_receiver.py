@@ -134,10 +134,10 @@ class SnapshotReceiver:
             )
             outbox.append((Local.CONSENSUS, request))
         else:
-            self._counters.add("snapshot_waits_for_space")
+            self._counters.add("snapshots_delayed_no_space")
             if not self.waits_for_space:
                 line = LogLine(
-                    severity="warning", reason="snapshot_waits", message=_NO_SPACE_MESSAGE
+                    severity="warning", reason="snapshot_no_space", message=_NO_SPACE_MESSAGE
                 )
                 outbox.append((Local.EVENT_LOOP, line))
         self.waits_for_space = not has_space
@@ -156,7 +156,7 @@ class SnapshotReceiver:
             return None
         parts = (chunk.version_id, chunk.versions, chunk.records, chunk.meta)
         if running_checksum(self._checksum, *parts) != chunk.checksum:
-            self._counters.add("chunks_unsound")  # The exported name for checksum mismatches.
+            self._counters.add("chunk_checksum_mismatches")
             return None
         old_position = self.last_id, len(self.records)
         try:
@@ -244,8 +244,8 @@ class SnapshotReceiver:
             self.discard()
 
     def _discard_corrupt(self) -> None:
-        self._counters.add("snapshots_damaged")
-        line = LogLine(severity="warning", reason="snapshot_damaged", message=_CORRUPT_MESSAGE)
+        self._counters.add("snapshots_corrupt")
+        line = LogLine(severity="warning", reason="snapshot_corrupt", message=_CORRUPT_MESSAGE)
         self._runner.outbox.append((Local.EVENT_LOOP, line))
         self.discard()
 

@@ -97,7 +97,7 @@ class SqliteLogStore:
             raise ObsoleteDirectoryError(str(self._db.path.parent))
         if format_version > DIRECTORY_FORMAT:
             raise FatalError(
-                ExitCode.NEWER_NEEDED,
+                ExitCode.UPGRADE_REQUIRED,
                 f"data directory {self._db.path.parent} has format {format_version}, but this "
                 f"version of dkv only supports formats up to {DIRECTORY_FORMAT}; install the "
                 "newer version that wrote it",

@@ -139,7 +139,7 @@ class SqliteStateStore:
         state_format, *fields = unpack(packed, use_list=False)
         if state_format != FORMAT:
             raise FatalError(
-                ExitCode.NEWER_NEEDED,
+                ExitCode.UPGRADE_REQUIRED,
                 f"{self._db.path} has format {state_format}, but this version of dkv only "
                 f"supports format {FORMAT}; install the version that wrote it",
             )

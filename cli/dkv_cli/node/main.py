@@ -443,8 +443,7 @@ def _exit_with_error(error: "DkvError | ActorCrashError", log_format: str = "tex
     if log_format == "json":
         from dkv_actors.process.logger import log_event
 
-        # "ended" is the documented log reason for a node that exits with an error.
-        log_event("error", "ended", str(error))
+        log_event("error", "fatal", str(error))
     else:
         sys.stderr.write(f"dkv: {printable_lines(redact(str(error)))}\n")
         sys.stderr.flush()

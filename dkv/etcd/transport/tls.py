@@ -93,11 +93,9 @@ class ServerTls:
 
     def expiries(self) -> dict[str, int]:
         """Return the earliest expiry time in each file in use, in Unix seconds, by metric label."""
-        times = {"of the etcd port": self._expiry_times}
+        times = {"etcd-server": self._expiry_times}
         if self._client_ca:
-            times["of the etcd client CA"] = _parse_expiry_times(
-                self._file_contents[self._client_ca]
-            )
+            times["etcd-client-ca"] = _parse_expiry_times(self._file_contents[self._client_ca])
         return {label: min(values) for label, values in times.items() if values}
 
     def warn_if_expiring(self, now_s: int) -> None:

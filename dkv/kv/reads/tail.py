@@ -17,7 +17,7 @@ from dkv.kv.apply import EntryResults
 from dkv.kv.response import unpack_response
 from dkv.limits import INT_MAX, MS, TAIL_HISTORY_BYTES, RequestLimits
 from dkv.messages.address import Instant
-from dkv.messages.entries import KIND_LABELS, Entry, Request, read_batch
+from dkv.messages.entries import Entry, EntryKind, Request, read_batch
 from dkv.messages.messages import EntryTimes, TailQuery
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
@@ -249,7 +249,7 @@ def _summarize_entry(item: _BufferedEntry, now: Instant) -> EntrySummary:
     return {
         "index": item.entry.index,
         "term": item.entry.term,
-        "kind": KIND_LABELS[item.entry.kind],
+        "kind": EntryKind(item.entry.kind).name.lower(),
         "origin": item.results.node,
         "bytes": len(item.entry.payload),
         "proposed": item.entry.wall_ms,

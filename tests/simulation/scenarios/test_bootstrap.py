@@ -2,7 +2,7 @@
 
 A disk id is the random id of a member's data directory. Bootstrap commits the initial members with
 their disk ids (INITIAL_CONFIG), and completes once all members have that entry. Until then, the
-error code and log reason are "forming".
+error code is "forming".
 
 `world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
 its `peer_filter` returns False.
@@ -128,14 +128,14 @@ def test_isolated_wiped_members_do_not_bootstrap_and_can_rejoin(seed: int) -> No
 def test_first_leader_does_not_log_waiting_for_bootstrap(seed: int) -> None:
     world = World(seed)
     reasons = [line.reason for line in world.nodes[world.serve()].log_lines]
-    assert "forming" not in reasons[reasons.index("leader") :]
+    assert "bootstrapping" not in reasons[reasons.index("leader") :]
 
 
 def test_joining_node_does_not_log_waiting_for_bootstrap() -> None:
     world = World(seed=1)
     world.join("n4", world.serve())
     world.run_until(lambda: world.is_serving("n4"))
-    assert "forming" not in [line.reason for line in world.nodes["n4"].log_lines]
+    assert "bootstrapping" not in [line.reason for line in world.nodes["n4"].log_lines]
 
 
 def test_node_reports_lost_quorum_if_two_others_were_wiped() -> None:

@@ -137,18 +137,17 @@ def test_bootstrap_logs_which_settings_differ(setting: str) -> None:
     world.run(10 * SECOND)
     # `invariants.leaders` records the leader of every term so far.
     assert world.invariants.leaders == {}
-    # "misfit" is the log reason for a peer that belongs to a different cluster.
     messages = [
         line.message
         for name in ("n1", "n3")
         for line in world.nodes[name].log_lines
-        if line.reason == "misfit"
+        if line.reason == "cluster_mismatch"
     ]
     assert any(
         "n2 belongs to a different cluster" in message and expected_message in message
         for message in messages
     ), messages
-    assert any(line.reason == "misfit" for line in world.nodes["n2"].log_lines)
+    assert any(line.reason == "cluster_mismatch" for line in world.nodes["n2"].log_lines)
     # A mismatch must not be mistaken for corruption.
     assert all(node.exit_error is None for node in world.nodes.values())
     world.wipe("n2")

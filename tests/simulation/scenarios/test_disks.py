@@ -134,7 +134,7 @@ def test_leader_low_on_space_transfers_leadership(level: DiskPressure) -> None:
         for rejection in (world.put(name, b"k", b"v"), world.get(name, b"k")):
             assert (rejection.code, rejection.applied) == ("disk_low", "no")
     # This counts the leadership transfers that a lack of disk space has caused.
-    assert world.nodes[leader].raft.counters.get("transfers_for_room") == 1
+    assert world.nodes[leader].raft.counters.get("transfers_disk_pressure") == 1
 
 
 def test_leader_without_space_stays_if_no_majority_has_space() -> None:

@@ -106,10 +106,10 @@ def get_diverged_members(world: World) -> list[str]:
     ] == names
     log_lines = [line for line in node.log_lines if line.reason.startswith("replicas_")]
     if names:
-        assert (log_lines[-1].severity, log_lines[-1].reason) == ("error", "replicas_differ")
+        assert (log_lines[-1].severity, log_lines[-1].reason) == ("error", "replicas_diverged")
         assert ", ".join(names) in log_lines[-1].message
     else:
-        assert not log_lines or log_lines[-1].reason == "replicas_agree"
+        assert not log_lines or log_lines[-1].reason == "replicas_consistent"
     return names
 
 

@@ -106,7 +106,7 @@ def test_old_node_is_rejected_once_level_is_raised(seed: int) -> None:
     world.run(SECOND)
     world.reinstall(follower, CURRENT_RELEASE)
     # NEWER_NEEDED means that the node's release is too old for the cluster.
-    assert get_exit_code(world, follower) is ExitCode.NEWER_NEEDED
+    assert get_exit_code(world, follower) is ExitCode.UPGRADE_REQUIRED
     assert "install the version that the other members run" in str(world.nodes[follower].exit_error)
     # The failed start must have left the data directory usable.
     world.install(follower, NEXT)
@@ -125,7 +125,7 @@ def test_downgraded_node_exits_when_it_learns_of_raised_level() -> None:
     assert world.nodes["n3"].raft.config.feature_level == CURRENT_RELEASE.level
     world.reinstall("n3", CURRENT_RELEASE)
     world.run_until(lambda: world.nodes["n3"].exit_error is not None)
-    assert get_exit_code(world, "n3") is ExitCode.NEWER_NEEDED
+    assert get_exit_code(world, "n3") is ExitCode.UPGRADE_REQUIRED
     world.install("n3", NEXT)
     world.start("n3")
     world.run_until(lambda: world.feature_levels() == {NEXT.level} and world.is_serving())

@@ -38,7 +38,11 @@ def restart(world: World, name: str, release: Release, level: int | None) -> Non
 
 def get_cap_log_severities(world: World, name: str) -> list[str]:
     """Return the severities of the node's log lines about the capped feature level."""
-    return [line.severity for line in world.nodes[name].log_lines if line.reason == "level_held"]
+    return [
+        line.severity
+        for line in world.nodes[name].log_lines
+        if line.reason == "feature_level_capped"
+    ]
 
 
 @pytest.mark.ci

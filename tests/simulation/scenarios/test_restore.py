@@ -167,8 +167,9 @@ def test_node_that_was_not_restored_from_same_backup_is_ignored(mismatch: str) -
     world.start()
     world.run(10 * SECOND)
     assert world.invariants.leaders == {}
-    # "misfit" is the log reason for a peer that belongs to a different cluster.
-    messages = [line.message for line in world.nodes["n1"].log_lines if line.reason == "misfit"]
+    messages = [
+        line.message for line in world.nodes["n1"].log_lines if line.reason == "cluster_mismatch"
+    ]
     assert any(
         "n3 belongs to a different cluster" in message and "the same backup" in message
         for message in messages
@@ -201,7 +202,7 @@ def test_member_of_original_cluster_cannot_disrupt_restored_cluster() -> None:
     world.start("n3")
     world.run(5 * SECOND)
     assert [world.nodes[name].raft.term for name in ("n1", "n2")] == terms
-    assert world.nodes["n1"].actors.consensus.counters.get("peer_of_another_cluster")  # type: ignore[union-attr]
+    assert world.nodes["n1"].actors.consensus.counters.get("peer_cluster_mismatch")  # type: ignore[union-attr]
     assert world.put("n1", b"k", b"v").ok
     world.crash("n3")
     world.nodes["n3"].disk = restored_disk

@@ -1,7 +1,5 @@
 """Tests how a node reports, in its log and to clients, whether it is ready to serve.
 
-Each log line has a reason tag: "open" when the node begins to serve, and "waiting" while it cannot.
-
 `world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
 its `peer_filter` returns False.
 """
@@ -28,16 +26,16 @@ def test_node_without_quorum_logs_unreachable_members() -> None:
         node.log_lines.clear()
     world.restart("n1")
     world.run(60 * SECOND)
-    assert get_log_messages(world, "n1", "open") == []
-    warnings = get_log_messages(world, "n1", "waiting")
+    assert get_log_messages(world, "n1", "ready") == []
+    warnings = get_log_messages(world, "n1", "unavailable")
     assert 3 <= len(warnings) <= 5, "the warning must repeat with backoff"
     assert all("n1 has no leader (no contact with n2, n3)" in message for message in warnings)
     world.restart("n2")
     world.run_until(world.is_serving)
     world.run(SECOND)
-    assert get_log_messages(world, "n1", "open") == ["ready to serve client requests"]
+    assert get_log_messages(world, "n1", "ready") == ["ready to serve client requests"]
     world.run(60 * SECOND)
-    assert len(get_log_messages(world, "n1", "waiting")) <= len(warnings) + 1
+    assert len(get_log_messages(world, "n1", "unavailable")) <= len(warnings) + 1
 
 
 def test_change_of_leader_is_not_logged_as_interruption() -> None:
@@ -47,8 +45,8 @@ def test_change_of_leader_is_not_logged_as_interruption() -> None:
     world.crash(leader)
     world.run(10 * SECOND)
     for name in world.running():
-        assert get_log_messages(world, name, "open") == ["ready to serve client requests"]
-        assert get_log_messages(world, name, "waiting") == []
+        assert get_log_messages(world, name, "ready") == ["ready to serve client requests"]
+        assert get_log_messages(world, name, "unavailable") == []
 
 
 def test_starting_node_without_leader_redirects_clients_immediately() -> None:

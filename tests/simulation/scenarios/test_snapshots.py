@@ -287,7 +287,7 @@ def test_corrupt_snapshot_is_logged() -> None:
     world.nodes[leader].state.id_sum += 1
     world.heal()
     world.run_until(
-        lambda: "snapshot_damaged" in [line.reason for line in world.nodes[lagging].log_lines]
+        lambda: "snapshot_corrupt" in [line.reason for line in world.nodes[lagging].log_lines]
     )
 
 
@@ -359,7 +359,7 @@ def test_snapshot_does_not_begin_on_full_disk() -> None:
     world.run(3 * SECOND)
     assert node.actors.state_machine._receiver.last_id == 0
     assert node.exit_error is None
-    assert [line.reason for line in node.log_lines].count("snapshot_waits") == 1
+    assert [line.reason for line in node.log_lines].count("snapshot_no_space") == 1
     node.disk.pressure = DiskPressure.NONE
     check_convergence(world)
 

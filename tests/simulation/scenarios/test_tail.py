@@ -1,9 +1,4 @@
-"""Tests the `tail` operation, which lists a node's recently applied entries once and in order.
-
-A command is one client operation in an entry. A page reports log indexes: "first" (the oldest
-available), "last", "saved" (persisted), "commit", "applied", and "after" (where to continue).
-`world` is a simulated cluster that runs in virtual time.
-"""
+"""Tests the `tail` operation, which lists a node's recently applied entries once and in order."""
 
 from typing import Any
 
@@ -53,7 +48,9 @@ def test_put_is_shown_at_every_node_with_its_author_and_times() -> None:
         assert item["saved_us"] >= 0
         assert 0 < item["committed_us"] <= item["applied_us"]
         assert 0 <= item["received"] - item["proposed"] < 10
-        assert page["last"] == page["saved"] == page["applied"] == item["index"]
+        assert (
+            page["last_index"] == page["persisted_index"] == page["applied_index"] == item["index"]
+        )
         assert (page["role"] == "leader", page["leader"]) == (reader.node == leader, leader)
 
 
@@ -100,10 +97,10 @@ def test_uncommitted_entry_is_counted_but_not_shown() -> None:
     start_us = world.now_us
     assert reader.read(wait_ms=300)["items"] == ()
     assert world.now_us - start_us >= 300 * MS
-    assert reader.page["last"] == reader.page["commit"] + 1
+    assert reader.page["last_index"] == reader.page["commit_index"] + 1
     world.heal()
     assert world.wait_for_outcome(put).ok
-    assert reader.read(wait_ms=1_000)["applied"] == reader.page["after"]
+    assert reader.read(wait_ms=1_000)["applied_index"] == reader.page["after"]
     assert reader.commands == [put_summary(b"k", value_bytes=1)]
 
 
@@ -111,7 +108,7 @@ def test_request_beyond_end_of_log_waits_for_log() -> None:
     world = World(seed=18)
     leader = world.serve()
     reader = TailReader(world, leader)
-    last = reader.read()["last"]
+    last = reader.read()["last_index"]
     reader.after = last + 2
     request_id = reader.request_page(wait_ms=1_000)
     world.run(200 * MS)
@@ -158,7 +155,7 @@ def test_history_is_bounded_and_reports_its_first_index() -> None:
     page = reader.read(after=2)
     while reader.read()["items"]:
         pass
-    assert [*reader.entries] == list(range(page["first"], page["last"] + 1))
+    assert [*reader.entries] == list(range(page["first_index"], page["last_index"] + 1))
     assert len(reader.commands) == 15
 
 
@@ -179,8 +176,8 @@ def test_node_that_got_snapshot_reports_entries_that_it_lacks() -> None:
     assert world.put(leader, b"after", b"").ok
     world.run(200 * MS)
     page = reader.read()
-    assert page["first"] > 30
-    assert indexes(page) == list(range(page["first"], page["last"] + 1))
+    assert page["first_index"] > 30
+    assert indexes(page) == list(range(page["first_index"], page["last_index"] + 1))
     assert reader.commands[-1].key == b"after"
 
 
@@ -259,7 +256,7 @@ def _poll_again(world: World, reader: TailReader, pending_requests: dict[str, in
 def _check_against_log(world: World, reader: TailReader) -> None:
     entries = world.nodes[reader.node].disk.entries
     page = reader.page
-    assert {*range(max(page["first"], 2), page["last"] + 1)} <= reader.entries.keys()
+    assert {*range(max(page["first_index"], 2), page["last_index"] + 1)} <= reader.entries.keys()
     assert all(
         entry["term"] == entries[i].term for i, entry in reader.entries.items() if i in entries
     )
@@ -282,7 +279,7 @@ def test_filters_leave_out_commands_and_position_advances() -> None:
         ("put", b"a/2"),
         ("delete_range", b"a/"),
     ]
-    assert page["after"] == page["last"]
+    assert page["after"] == page["last_index"]
     assert TailReader(world, leader, author="nobody").read(after=1)["items"] == ()
     assert len(TailReader(world, leader, author="insecure").read(after=1)["items"]) == 4
     # With `brief`, entries have only the number of their commands.
@@ -300,7 +297,7 @@ def test_pages_have_at_most_limit_entries_and_no_gaps() -> None:
     while pages[-1]:
         assert len(pages[-1]) <= 3
         pages.append(indexes(reader.read()))
-    assert [i for page in pages for i in page] == list(range(2, reader.page["last"] + 1))
+    assert [i for page in pages for i in page] == list(range(2, reader.page["last_index"] + 1))
 
 
 def test_large_entries_come_one_at_time() -> None:

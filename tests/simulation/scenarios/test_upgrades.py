@@ -188,7 +188,7 @@ def test_downgraded_node_exits_without_applying_new_entries(
     world.reinstall(follower, CURRENT_RELEASE)
     world.run_until(lambda: world.nodes[follower].exit_error is not None)
     # NEWER_NEEDED means that the node's release is too old for the cluster.
-    assert world.exits == [(follower, ExitCode.NEWER_NEEDED.name.lower())]
+    assert world.exits == [(follower, ExitCode.UPGRADE_REQUIRED.name.lower())]
     assert (disk.meta.applied_index, max(disk.entries)) == (applied_index, last)
     world.reinstall(follower)
     wait_for_upgrade(world)

@@ -47,7 +47,7 @@ from tests.support.waiting import wait_until
 
 # Larger than any index or timestamp that the cluster has reached.
 FAR_FUTURE = 2**40
-DROP_COUNTERS = ("peer_was_removed", "peer_disk_unknown", "peer_has_our_name")
+DROP_COUNTERS = ("peer_removed", "peer_disk_unknown", "peer_name_conflict")
 
 
 def forge_envelope_from_disk(data_dir: Path) -> Envelope:

@@ -210,7 +210,7 @@ def test_connection_with_self_chosen_routing_id_is_closed() -> None:
         assert port.drain(ReadLimit(10, 1_000)) == []
         dealer.wait_for_disconnect()
     # A "foreign id" is a routing id that the node has not assigned.
-    wait_until(lambda: counters.get("messages_under_a_foreign_id"), "the message is counted")
+    wait_until(lambda: counters.get("messages_with_wrong_routing_id"), "the message is counted")
     shutdown_thread = threading.Thread(target=context.term, daemon=True)
     shutdown_thread.start()
     shutdown_thread.join(1.0)
@@ -237,7 +237,7 @@ def test_too_many_unauthenticated_messages_close_connection(node: Cluster) -> No
         attacker.wait_for_disconnect()
         kv.put(b"k", b"v")
         # This counter is the number of unauthenticated connections that the node has closed.
-        assert kv.status().gateway.counters["guests_ended"] == 1
+        assert kv.status().gateway.counters["connections_closed_unauthenticated"] == 1
 
 
 def test_idle_unauthenticated_connections_do_not_block_new_clients(single_node: Cluster) -> None:

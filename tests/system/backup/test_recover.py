@@ -51,7 +51,7 @@ def test_one_surviving_data_directory_recovers_all_data(cluster: Cluster, tmp_pa
     # The old n3 must not be accepted as a member of the new cluster.
     shutil.copytree(old_dir, cluster.data_dir("n3"))
     cluster.start()
-    cluster.wait_for_log("n1", "misfit: peer n3")
+    cluster.wait_for_log("n1", "cluster_mismatch: peer n3")
     with cluster.client("n1", timeout=2) as kv, pytest.raises(DkvError):
         kv.get(b"key/1")
     cluster.kill("n3")

@@ -90,13 +90,13 @@ def test_health_of_unreachable_members_comes_from_the_leader(
     assert (code, [r["node"] for r in rows if r["health"] != "ok"]) == (Exit.UNHEALTHY, [follower])
     assert follower in stderr
     code, health, stderr = dkvctl(cluster, load_balancer, "health")
-    assert (code, health["alive"]) == (Exit.UNHEALTHY, 2), stderr
+    assert (code, health["healthy"]) == (Exit.UNHEALTHY, 2), stderr
 
 
 def test_reachable_members_report_their_own_status(cluster: Cluster, load_balancer: str) -> None:
     code, rows, stderr = dkvctl(cluster, load_balancer, "status")
     assert (code, [row["address"] for row in rows]) == (Exit.DONE, cluster.endpoints()), stderr
-    # "applied_index" is the applied index, which only the member itself reports.
+    # Only the member itself reports its applied index.
     assert None not in [row["applied_index"] for row in rows]
 
 

@@ -139,7 +139,7 @@ def test_port_in_use_names_the_option_and_starts_no_node(local: Local, option: s
     port = int(dict(argument.split("=") for argument in local.ports)[option]) + 1
     with socket.create_server(("127.0.0.1", port)):
         code, output = _run_until_exit(local)
-    assert code == ExitCode.PORT_TAKEN
+    assert code == ExitCode.PORT_IN_USE
     [line] = output.splitlines()
     assert f"127.0.0.1:{port}" in line
     assert option in line

@@ -197,7 +197,7 @@ def test_command_outlasts_the_ttl(start: Start) -> None:
 def test_program_that_cannot_start_frees_the_lock(start: Start, kv: Client, tmp_path: Path) -> None:
     (tmp_path / "script").write_text("#!/no/such/shell\n")
     (tmp_path / "script").chmod(0o700)
-    assert "#! line" in start(f"{LOCK} -- ./script").finish(Exit.NOT_STARTED)
+    assert "#! line" in start(f"{LOCK} -- ./script").finish(Exit.CANNOT_EXECUTE)
     assert [*kv.leases()] == []
 
 

@@ -1,6 +1,6 @@
 """`dkvctl tail`, `dkvctl top` and their `NodeSet`, during failover and membership changes.
 
-`tail` streams committed operations and node events, such as "away" (unreachable) and "back". `top`
+`tail` streams committed operations and node events, such as "unreachable". `top`
 shows the load of each node, one frame per interval. `NodeSet` keeps a client for each member.
 """
 
@@ -48,8 +48,10 @@ def test_tail_prints_each_command_once_and_in_order_across_failover(
             for number in range(20, 40):
                 kv.put(b"k%d" % number, b"v")
             records += read_json_until(tail, is_put("k39"))
-            if not any(line.get("event") == "away" for line in records):
-                records += read_json_until(tail, lambda line: bool(line.get("event") == "away"))
+            if not any(line.get("event") == "unreachable" for line in records):
+                records += read_json_until(
+                    tail, lambda line: bool(line.get("event") == "unreachable")
+                )
         tail.send_signal(signal.SIGINT)
         _out, err = tail.communicate(timeout=20)
     assert (tail.returncode, err) == (Exit.INTERRUPTED, "Error: interrupted\n")
@@ -61,7 +63,7 @@ def test_tail_prints_each_command_once_and_in_order_across_failover(
     events = {
         (line["event"], line.get("node", line.get("leader"))) for line in records if "event" in line
     }
-    assert ("away", leader) in events
+    assert ("unreachable", leader) in events
     assert any(event == "leader" and name != leader for event, name in events)
 
 
@@ -124,9 +126,13 @@ def test_tail_and_top_follow_membership_changes(cluster: Cluster, tmp_path: Path
         read_json_until(top, lambda frame: "n4" in node_names(frame))
         read_json_until(tail, lambda line: line.get("event") == "joined" and line["node"] == "n4")
         cluster.kill("n4")
-        read_json_until(tail, lambda line: line.get("event") == "away" and line["node"] == "n4")
+        read_json_until(
+            tail, lambda line: line.get("event") == "unreachable" and line["node"] == "n4"
+        )
         cluster.start("n4")
-        read_json_until(tail, lambda line: line.get("event") == "back" and line["node"] == "n4")
+        read_json_until(
+            tail, lambda line: line.get("event") == "reachable" and line["node"] == "n4"
+        )
         operator.remove("n4")
         read_json_until(tail, lambda line: line.get("event") == "left" and line["node"] == "n4")
         read_json_until(top, lambda frame: "n4" not in str(frame))

@@ -123,22 +123,22 @@ def test_rolling_restart(project: Project) -> None:
 def test_docker_stop_transfers_leadership(project: Project) -> None:
     with project.workload() as workload:
         leader, _term = project.leader()
-        takeovers = _count_takeovers(project, peers_of(leader))
+        transfer_elections = _count_transfer_elections(project, peers_of(leader))
         run("docker", "stop", project.container(leader))
         # The code would be 137 if Docker had had to kill the node.
         assert project.inspect(leader)["State"]["ExitCode"] == 0
         workload.wait_for_progress()
-        assert _count_takeovers(project, peers_of(leader)) > takeovers
+        assert _count_transfer_elections(project, peers_of(leader)) > transfer_elections
         project.start(leader)
     assert workload.errors == []
 
 
-def _count_takeovers(project: Project, nodes: list[str]) -> int:
+def _count_transfer_elections(project: Project, nodes: list[str]) -> int:
     """Return how many elections these nodes have started because of a leadership transfer."""
     total = 0
     for node in nodes:
         with project.client(node) as kv:
-            total += kv.status().consensus.counters.get("takeovers", 0)
+            total += kv.status().consensus.counters.get("transfer_elections", 0)
     return total
 
 

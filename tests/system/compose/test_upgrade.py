@@ -50,7 +50,7 @@ def _try_downgrade(project: Project) -> None:
     project.install(node, project.image)
     wait_until(
         # This exit code means that the node's release is too old for the cluster.
-        lambda: project.inspect(node)["State"]["ExitCode"] == ExitCode.NEWER_NEEDED,
+        lambda: project.inspect(node)["State"]["ExitCode"] == ExitCode.UPGRADE_REQUIRED,
         f"{node} exits",
         timeout_s=WAIT_TIMEOUT_S,
     )

@@ -123,8 +123,8 @@ def test_cluster_name_outlasts_outage(page: Page, dashboard: Dashboard, status: 
 def test_expiry_covers_own_certificates_and_ca_but_not_peers(
     page: Page, dashboard: Dashboard, status: NodeStatus, ca_days: float, text: str, style: str
 ) -> None:
-    days = {"n1.cert": 200, "server.cert": 90.5, "of n2": 3, "of the authority": ca_days}
-    assert "of the authority" in status.node.certificate_expiry
+    days = {"n1.cert": 200, "server.cert": 90.5, "peer:n2": 3, "cluster-ca": ca_days}
+    assert "cluster-ca" in status.node.certificate_expiry
     status.node.certificate_expiry = {
         name: now_ms() + int(count * DAY_MS) for name, count in days.items()
     }

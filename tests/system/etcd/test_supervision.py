@@ -95,7 +95,7 @@ def test_startup_fails_if_address_is_in_use(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, secure=False, etcd="http") as cluster:
         with socket.create_server(("127.0.0.1", cluster.nodes["n1"].etcd_port)):
             cluster.start()
-            assert cluster.wait("n1") == ExitCode.PORT_TAKEN
+            assert cluster.wait("n1") == ExitCode.PORT_IN_USE
         assert "--listen-etcd" in cluster.read_log("n1")
 
 

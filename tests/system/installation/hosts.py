@@ -170,8 +170,7 @@ class Hosts:
         log_path = self.work_dir / f"dkv@{name}.log"
         try:
             wait_until(
-                # A node logs the event "open" when it starts to serve clients.
-                lambda: " open: " in log_path.read_text(),
+                lambda: " ready: " in log_path.read_text(),
                 f"{name} serves clients",
                 timeout_s=WAIT_TIMEOUT_S,
             )

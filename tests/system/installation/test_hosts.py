@@ -41,7 +41,7 @@ def test_unit_restarts_node_only_after_transient_errors() -> None:
     assert service["Restart"] == "on-failure"
     # Exit code 2 is a command-line usage error.
     assert {*map(int, ExitCode), 2} - no_restart_codes == {
-        ExitCode.PORT_TAKEN,
+        ExitCode.PORT_IN_USE,
         ExitCode.DISK_UNWRITABLE,
     }
 

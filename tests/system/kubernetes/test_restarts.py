@@ -19,11 +19,11 @@ import sys
 from dkv.client import Client
 for pod in sys.argv[1:]:
     with Client(pod + ".dkv-peers:3000", pin=True, timeout=120, **{CREDENTIALS}) as kv:
-        print(kv.status().consensus.counters.get("takeovers", 0))
+        print(kv.status().consensus.counters.get("transfer_elections", 0))
 """
 
 
-def _count_takeovers(dkv: Namespace, pods: list[str]) -> int:
+def _count_transfer_elections(dkv: Namespace, pods: list[str]) -> int:
     """Return how many elections these pods have started because of a leadership transfer."""
     return sum(map(int, dkv.python(PRINT_TAKEOVERS, *pods).split()))
 
@@ -37,10 +37,10 @@ def test_deleting_the_leader_pod_transfers_leadership(dkv: Namespace) -> None:
             followers = [pod for pod in INITIAL_MEMBERS if pod != leader]
             if number % 2:
                 dkv.delete_pods(followers[number // 2])
-            takeovers = _count_takeovers(dkv, followers)
+            transfer_elections = _count_transfer_elections(dkv, followers)
             with workload.step(f"leader {leader} is deleted"):
                 dkv.delete_pods(leader)
-            assert _count_takeovers(dkv, followers) > takeovers
+            assert _count_transfer_elections(dkv, followers) > transfer_elections
     assert workload.report.errors == []
 
 

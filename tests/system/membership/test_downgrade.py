@@ -190,7 +190,7 @@ def upgrade_and_downgrade(scenario: Scenario) -> None:
     scenario.restart("n3", old=False, kill=True)
     scenario.use_leases_and_locks("later")
     assert fetch_member_list(kv).feature_level == CURRENT_RELEASE.level
-    cluster.wait_for_log("n4", " level_held: ")
+    cluster.wait_for_log("n4", " feature_level_capped: ")
 
     scenario.restart("n2", old=True, kill=True)
     scenario.make_leader("n2")

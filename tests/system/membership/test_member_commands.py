@@ -1,7 +1,6 @@
 """`dkvctl member`, `leader` and `health` with real nodes: correct and mistyped commands.
 
-In the output, a member is "invited" if it was added but has not joined yet, and "survives" is the
-number of further voter failures that the cluster tolerates.
+In the output, a member is "invited" if it was added but has not joined yet.
 """
 
 import json
@@ -42,7 +41,12 @@ def test_member_add_and_interrupted_replace_complete(
     assert cluster.wait("n4") == ExitCode.REMOVED
     assert sorted(admin.roles()) == ["n1", "n2", "n3", "n5"]
     code, report, stderr = admin.run("health")
-    assert (code, report["voters"], report["survives"], report["problems"]) == (0, 4, 1, []), stderr
+    assert (code, report["voters"], report["fault_tolerance"], report["problems"]) == (
+        0,
+        4,
+        1,
+        [],
+    ), stderr
 
 
 @pytest.mark.nightly
@@ -57,7 +61,7 @@ def test_node_killed_while_joining_resumes_with_same_options(
     for has_reached_stage in (
         lambda: (directory / "log.db").exists(),
         lambda: cluster.log_messages("n4", "joining", "info"),
-        lambda: cluster.log_messages("n4", "open"),
+        lambda: cluster.log_messages("n4", "ready"),
     ):
         cluster.start("n4")
         wait_until(
@@ -76,7 +80,7 @@ def test_node_killed_while_joining_resumes_with_same_options(
 def test_dry_run_shows_steps_and_changes_nothing(shared_cluster: Cluster) -> None:
     admin = AdminShell(shared_cluster)
     code, steps, _ = admin.run("member", "replace", "n3", "n4", "--dry-run")
-    quorum_sizes = [(step["voters"], step["majority"], step["survives"]) for step in steps]
+    quorum_sizes = [(step["voters"], step["quorum"], step["fault_tolerance"]) for step in steps]
     assert (code, quorum_sizes) == (Exit.DONE, [(3, 2, 1), (3, 2, 1), (4, 3, 1), (3, 2, 1)])
     for args in (
         "member remove n9",
@@ -125,7 +129,7 @@ def test_dead_member_fails_health_and_blocks_removal_of_another(cluster: Cluster
     cluster.kill(dead_node)
     assert admin.run("health", "--may-stop", live_follower).code == Exit.UNHEALTHY
     code, report, stderr = admin.run("health")
-    assert (code, report["alive"], report["survives"]) == (Exit.UNHEALTHY, 2, 0)
+    assert (code, report["healthy"], report["fault_tolerance"]) == (Exit.UNHEALTHY, 2, 0)
     assert dead_node in stderr
     for args in (("--dry-run",), ()):
         code, _, stderr = admin.run("member", "remove", live_follower, *args)
@@ -146,11 +150,11 @@ def test_health_detects_member_that_just_died(cluster: Cluster, pin: tuple[str, 
     leader = cluster.leader()
     cert_options = [f"--{name}={path}" for name, path in cluster.client_options().items()]
     args = [f"--endpoint={cluster.endpoints(leader)[0]}", *cert_options, *pin, "health", "-ojson"]
-    assert json.loads(CliRunner().invoke(cli, args).stdout)["alive"] == 3
+    assert json.loads(CliRunner().invoke(cli, args).stdout)["healthy"] == 3
     cluster.kill(next(n for n in cluster.names if n != leader))
     result = CliRunner().invoke(cli, args)
     report = json.loads(result.stdout)
-    assert (report["voters"], report["alive"], report["survives"]) == (3, 2, 0)
+    assert (report["voters"], report["healthy"], report["fault_tolerance"]) == (3, 2, 0)
     assert result.exit_code != Exit.DONE
 
 
@@ -188,7 +192,7 @@ def test_health_counts_member_that_only_the_leader_can_reach(cluster: Cluster) -
         == Exit.DONE
     )
     code, report, stderr = admin.run("health")
-    assert (code, report["alive"]) == (Exit.DONE, 3), stderr
+    assert (code, report["healthy"]) == (Exit.DONE, 3), stderr
 
 
 def test_leadership_is_shown_and_transferred(cluster: Cluster) -> None:

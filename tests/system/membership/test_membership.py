@@ -120,8 +120,8 @@ def test_leadership_is_transferred_on_request_and_when_the_leader_stops(cluster:
         kv.put(b"k", b"v")
         status = [kv.status(index) for index in range(len(others))]
     counters = [s.consensus.counters for s in status]
-    # "takeovers" counts the elections that a leadership transfer has started.
-    assert sum(c.get("takeovers", 0) for c in counters) >= 1
+    # "transfer_elections" counts the elections that a leadership transfer has started.
+    assert sum(c.get("transfer_elections", 0) for c in counters) >= 1
 
 
 def error_code(request: Callable[[], object]) -> Code:

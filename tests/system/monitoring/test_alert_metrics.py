@@ -17,8 +17,8 @@ from tests.support.processes.metrics import probe, read_samples
 from tests.support.waiting import wait_until
 
 DAY_S = 86_400
-CERTIFICATES = "dkv_certificate_end_timestamp_seconds"
-CLIENT_CERTIFICATES = "dkv_client_certificate_end_timestamp_seconds"
+CERTIFICATES = "dkv_certificate_expiry_timestamp_seconds"
+CLIENT_CERTIFICATES = "dkv_client_certificate_expiry_timestamp_seconds"
 
 
 def days_left(node: Cluster, name: str) -> dict[str, int]:
@@ -81,9 +81,9 @@ def test_quota_and_its_usage_are_exported(node: Cluster) -> None:
 
 def test_expiry_of_every_server_side_certificate_is_exported(node: Cluster) -> None:
     node.ctl(f"certs renew n1 --days 7 --dir {node.certs}")
-    wait_until(lambda: days_left(node, CERTIFICATES).get("of the etcd port") == 7, "it is reloaded")
+    wait_until(lambda: days_left(node, CERTIFICATES).get("etcd-server") == 7, "it is reloaded")
     files = {str(node.certs / name) for name in ("n1.cert", "server.cert", "trust")}
-    others = {"of the authority", "of the etcd port", "of the etcd client CA"}
+    others = {"cluster-ca", "etcd-server", "etcd-client-ca"}
     assert days_left(node, CERTIFICATES).keys() == files | others
 
 

@@ -18,12 +18,12 @@ from tests.support.alerts import ROOT, RULES, RULES_FILE
 
 RUNBOOKS = "docs/operations/runbooks.md"
 DAY_S = 86_400
-CERTIFICATE = 'dkv_certificate_end_timestamp_seconds{certificate="of n2"}'
-CLIENT_CERTIFICATE = 'dkv_client_certificate_end_timestamp_seconds{port="etcd"}'
+CERTIFICATE = 'dkv_certificate_expiry_timestamp_seconds{certificate="peer:n2"}'
+CLIENT_CERTIFICATE = 'dkv_client_certificate_expiry_timestamp_seconds{port="etcd"}'
 TIMEOUTS = 'dkv_gateway_requests_total{op="put",outcome="timeout"}'
 FAST_WRITES = 'dkv_gateway_request_seconds_bucket{kind="write",le="0.004096"}'
 FAST_FSYNCS = 'dkv_log_sync_seconds_bucket{le="0.004096"}'
-DUPLICATES = 'dkv_actor_events_total{event="peer_runs_twice"}'
+DUPLICATES = 'dkv_actor_events_total{event="peer_duplicate_process"}'
 AGENT_UP = 'up{job="dkv-backup"}'
 BACKUP_LAG = "dkv_backup_lag_seconds"
 BACKUP_GAPS = "dkv_backup_gaps_total"
@@ -36,7 +36,7 @@ HEALTHY_FOLLOWER = {
     "dkv_raft_term": "50x60",
     "dkv_raft_commit_index": "20000+100x60",
     "dkv_state_applied_index": "19990+100x60",
-    "dkv_raft_differing_members": "0x60",
+    "dkv_raft_diverged_members": "0x60",
     DUPLICATES: "1x60",
     'dkv_stalled{part="log"}': "0x60",
     'dkv_gateway_requests_total{op="put",outcome="ok"}': "0+100x60",
@@ -61,7 +61,7 @@ FAULTS = {
     "DkvMembersDown": {"dkv_raft_members": "3x50 stale"},
     "DkvFrequentElections": {"dkv_raft_term": "50x50 54x9"},
     "DkvReplicationLag": {"dkv_state_applied_index": "0+100x60"},
-    "DkvReplicasDiffer": {"dkv_raft_differing_members": "2x60"},
+    "DkvReplicasDiffer": {"dkv_raft_diverged_members": "2x60"},
     "DkvDuplicateNode": {DUPLICATES: "0+1x60"},
     "DkvStalled": {'dkv_stalled{part="log"}': "1x60"},
     "DkvHighErrorRate": {TIMEOUTS: "0+6x60"},
@@ -93,8 +93,8 @@ HARMLESS = {
         for code in (Code.CONDITION_FAILED, Code.NO_SUCH_LEASE, Code.COMPACTED, Code.DENIED)
     },
     "slow membership changes": {
-        'dkv_gateway_request_seconds_bucket{kind="lead",le="1.048576"}': "0x60",
-        'dkv_gateway_request_seconds_bucket{kind="lead",le="+Inf"}': "0+1x60",
+        'dkv_gateway_request_seconds_bucket{kind="leader",le="1.048576"}': "0x60",
+        'dkv_gateway_request_seconds_bucket{kind="leader",le="+Inf"}': "0+1x60",
     },
 }
 
@@ -162,10 +162,10 @@ def test_only_recent_gaps_are_reported(gaps: str, alerts: list[str], tmp_path: P
 def test_annotations_are_rendered(url: str, tmp_path: Path) -> None:
     alert = "DkvCertificateExpiring"
     expected = {
-        "exp_labels": {"severity": "ticket", "instance": "n1", "certificate": "of n2"},
+        "exp_labels": {"severity": "ticket", "instance": "n1", "certificate": "peer:n2"},
         "exp_annotations": {
             "summary": RULES[alert]["annotations"]["summary"],
-            "description": "On n1, the certificate of n2 is valid only until "
+            "description": "On n1, the certificate peer:n2 is valid only until "
             "1970-01-14 00:00:00 +0000 UTC.",
             "runbook_url": f"{url or RUNBOOKS}#dkvcertificateexpiring",
         },

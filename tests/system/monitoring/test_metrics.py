@@ -114,13 +114,12 @@ def test_metrics_port_in_use_fails_startup(tmp_path: Path) -> None:
         listener.bind(("127.0.0.1", port))
         listener.listen()
         cluster.start()
-        assert cluster.wait("n1") == ExitCode.PORT_TAKEN
+        assert cluster.wait("n1") == ExitCode.PORT_IN_USE
         assert f":{port}" in cluster.read_log("n1")
         cluster.start(log_format="json")
-        assert cluster.wait("n1") == ExitCode.PORT_TAKEN
+        assert cluster.wait("n1") == ExitCode.PORT_IN_USE
         last_record = json.loads(cluster.read_log("n1").splitlines()[-1])
-        # "ended" is the log event for the exit of a node.
-        assert (last_record["reason"], last_record["level"]) == ("ended", "error")
+        assert (last_record["reason"], last_record["level"]) == ("fatal", "error")
         assert f":{port}" in last_record["message"]
 
 

@@ -102,7 +102,7 @@ def reset_after_heartbeats(kind: str) -> int:
     while server.port.socket.poll(200):
         message_count += len(server.port.drain(ReadLimit(1_000, MIB)))
     # The port counts and drops the messages of connections that have closed.
-    return message_count + server.port.counters.get("messages_of_ended_connections")
+    return message_count + server.port.counters.get("messages_from_closed_connections")
 
 
 def send_small_frames(kind: str) -> int:

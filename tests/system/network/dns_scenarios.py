@@ -160,8 +160,7 @@ def changed_addresses(directory: Path, dns: NameServer) -> None:
             dns.hosts[f"{name}.test"] = [cluster.nodes[name].host]
             cluster.start(name)
             cluster.wait_serving()
-        # A node logs the event "open" when it starts to serve clients.
-        assert "n2.test" not in cluster.read_log("n1").rpartition(" open: ")[2]
+        assert "n2.test" not in cluster.read_log("n1").rpartition(" ready: ")[2]
 
 
 def slow_name_server(directory: Path, dns: NameServer) -> None:

@@ -257,7 +257,7 @@ def test_member_cannot_impersonate_leader(harness: AttackHarness) -> None:
     with (
         harness.expect_no_harm(),
         harness.impersonate_peer(harness.target) as peer,
-        harness.expect_counter_increase(harness.target, "consensus", "peer_is_no_member"),
+        harness.expect_counter_increase(harness.target, "consensus", "peer_not_member"),
     ):
         peer.send(forgery, name=leader, disk_id=disk_id)
 

@@ -53,7 +53,7 @@ def test_second_sigterm_stops_node(node: Cluster) -> None:
 def test_port_in_use_fails_startup(single_node: Cluster) -> None:
     with socket.create_server(("127.0.0.1", single_node.nodes["n1"].client_port)):
         code, line = start_expecting_exit(single_node)
-    assert code == ExitCode.PORT_TAKEN
+    assert code == ExitCode.PORT_IN_USE
     assert str(single_node.nodes["n1"].client_port) in line
 
 

@@ -429,7 +429,7 @@ def test_an_expiry_within_thirty_days_is_logged(cluster: Cluster) -> None:
 def test_the_status_shows_when_certificates_expire(cluster: Cluster) -> None:
     with cluster.client("n1") as kv:
         expiry_times = kv.status().node.certificate_expiry
-    other_labels = {"of n2", "of n3", "of the authority"}
+    other_labels = {"peer:n2", "peer:n3", "cluster-ca"}
     assert {Path(name).name for name in expiry_times} == {"n1.cert", "server.cert", *other_labels}
     assert all(
         time.time() < expiry_ms / 1_000 < time.time() + 30 * DAY_S

@@ -31,7 +31,7 @@ def startup_error(directory: Path, client_port: int) -> FatalError:
 
 def test_overlapping_ports_are_rejected(tmp_path: Path) -> None:
     error = startup_error(tmp_path, client_port=2382)
-    assert error.exit_code == ExitCode.PORT_TAKEN
+    assert error.exit_code == ExitCode.PORT_IN_USE
     assert "--peer-port 2380 and --client-port 2382 must be at least 3 apart" in str(error)
 
 

@@ -270,7 +270,7 @@ def test_every_kind_of_key_is_removed_from_log_lines(
     for key_file in certs.rglob("*.key"):
         for secret in mangle(key_file.read_text(), read_key_body(key_file)):
             configure_logging("n1", "info")
-            log_event("error", "ended", f"{secret.text!r} does not exist")
+            log_event("error", "fatal", f"{secret.text!r} does not exist")
             line = capsys.readouterr().err
             assert not secret.is_in(line), key_file.name
             assert line.endswith(" does not exist\n")

@@ -5,9 +5,7 @@ A client authenticates by sending its certificate in a `present` operation.
 
 A peer's frame has an envelope that identifies the cluster, the sender and the recipient. A disk id
 identifies a member's data directory, and a boot id one run of its process. The genesis and
-bootstrap checksums are those of the first log entry and of the initial configuration. In the names
-of counters, which are part of the status output, "letter" means message and "formation" means
-bootstrap.
+bootstrap checksums are those of the first log entry and of the initial configuration.
 """
 
 from random import Random
@@ -228,14 +226,14 @@ def test_cluster_mismatch_notice_is_rate_limited() -> None:
     ] == [ClusterMismatched]
     assert sent_to_peers(node.receive(foreign_envelope, HIGH_TERM_VOTE_REQUEST)) == []
     assert node.raft_state() == node.initial_state
-    assert node.counters.as_dict() == {"peer_of_another_cluster": 2}
+    assert node.counters.as_dict() == {"peer_cluster_mismatch": 2}
 
 
 @pytest.mark.parametrize(
     ("field", "counter"),
     [
-        ("genesis_checksum", "peer_of_another_cluster"),
-        ("bootstrap_checksum", "letter_of_another_formation"),
+        ("genesis_checksum", "peer_cluster_mismatch"),
+        ("bootstrap_checksum", "peer_bootstrap_mismatch"),
     ],
 )
 def test_wrong_genesis_or_bootstrap_checksum_does_not_change_term(field: str, counter: str) -> None:
@@ -248,7 +246,7 @@ def test_wrong_genesis_or_bootstrap_checksum_does_not_change_term(field: str, co
 
 @pytest.mark.parametrize(
     ("field", "counter"),
-    [("to_disk_id", "letter_for_another_disk"), ("to_boot_id", "letter_for_another_boot")],
+    [("to_disk_id", "frames_with_wrong_disk_id"), ("to_boot_id", "frames_with_wrong_boot_id")],
 )
 def test_message_for_other_disk_id_or_boot_id_is_dropped(field: str, counter: str) -> None:
     node = ConsensusHarness()
@@ -263,12 +261,12 @@ def test_message_for_other_disk_id_or_boot_id_is_dropped(field: str, counter: st
 def test_sender_name_must_match_connection_key() -> None:
     node = ConsensusHarness()
     node.assert_dropped(
-        node.receive(LEADER_ENVELOPE, HIGH_TERM_VOTE_REQUEST, key_owner="n3"), "peer_is_no_member"
+        node.receive(LEADER_ENVELOPE, HIGH_TERM_VOTE_REQUEST, key_owner="n3"), "peer_not_member"
     )
 
 
 @pytest.mark.parametrize(
-    ("name", "counter"), [("n9", "peer_is_no_member"), ("n1", "peer_has_our_name")]
+    ("name", "counter"), [("n9", "peer_not_member"), ("n1", "peer_name_conflict")]
 )
 def test_impostor_does_not_change_term(name: str, counter: str) -> None:
     """Knowing all the cluster's ids and checksums is not enough."""
@@ -306,7 +304,7 @@ def test_term_above_maximum_is_dropped(term: int) -> None:
     node = ConsensusHarness()
     node.assert_dropped(
         node.receive(LEADER_ENVELOPE, RequestVote(term=term, last_index=9, last_term=1)),
-        "terms_absurd",
+        "terms_out_of_range",
     )
 
 
@@ -360,7 +358,7 @@ PREV_CHECKSUM = build_log(1)[1].checksum
 )
 def test_inconsistent_append_truncates_nothing(msg: AppendEntries) -> None:
     node = ConsensusHarness()
-    node.assert_dropped(node.receive(LEADER_ENVELOPE, msg), "appends_incoherent")
+    node.assert_dropped(node.receive(LEADER_ENVELOPE, msg), "appends_malformed")
 
 
 def test_negative_index_is_malformed() -> None:
@@ -486,7 +484,7 @@ def test_reachability_changes_are_exempt_from_log_rate_limit(
     configure_logging_with_clock(lambda: 1_700_000_000)
     for peer in ("n2", "n3"):
         log_event("warning", "unreachable", f"peer {peer}")
-        log_event("info", "reached", f"peer {peer}")
+        log_event("info", "reachable", f"peer {peer}")
     assert capsys.readouterr().err.count("peer n3") == 2
 
 
@@ -494,10 +492,10 @@ def test_leader_changes_are_exempt_from_log_rate_limit(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     configure_logging_with_clock(lambda: 1_700_000_000)
-    # Lines are rate limited per reason (the second argument). "open" is an ordinary reason.
+    # Lines are rate limited per reason (the second argument). "ready" is an ordinary reason.
     for message in ("no leader is known", "n2 leads"):
         log_event("info", "leader", message)
-        log_event("info", "open", message)
+        log_event("info", "ready", message)
     assert capsys.readouterr().err.count("n2 leads") == 1
 
 

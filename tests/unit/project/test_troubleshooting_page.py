@@ -49,7 +49,7 @@ def test_quoted_messages_occur_in_source() -> None:
 @pytest.mark.parametrize(
     ("program", "codes"),
     [
-        ("dkv", {0, 1, 2, *ExitCode} - {ExitCode.PORT_OPEN}),  # That code is only reserved.
+        ("dkv", {0, 1, 2, *ExitCode}),
         ("dkvctl", set(Exit)),
     ],
 )

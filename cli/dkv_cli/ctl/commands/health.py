@@ -80,8 +80,8 @@ def _report_may_stop(output_format: str, member_list: MemberList, names: set[str
     record = {
         "may_stop": quorum.margin >= 0,
         "voters": quorum.voter_count,
-        "alive": quorum.healthy_count,
-        "majority": quorum.majority,
+        "healthy": quorum.healthy_count,
+        "quorum": quorum.majority,
     }
     message = (
         f"Without {', '.join(sorted(names))}, {quorum.healthy_count} of {quorum.voter_count} "
@@ -101,9 +101,9 @@ def _report_cluster(
     record = {
         "leader": member_list.leader,
         "voters": quorum.voter_count,
-        "alive": quorum.healthy_count,
-        "majority": quorum.majority,
-        "survives": tolerated_failures,
+        "healthy": quorum.healthy_count,
+        "quorum": quorum.majority,
+        "fault_tolerance": tolerated_failures,
         "feature_level": member_list.feature_level,
         "versions": {member.name: member.version for member in member_list.members},
         "problems": problems,

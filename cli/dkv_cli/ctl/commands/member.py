@@ -490,9 +490,7 @@ def _print_preview(
 ) -> None:
     """Print the steps of a change, then fail if there is a `problem` or the steps are unsafe."""
     problem = problem or preview.plan_problem(member_list, steps, force=force)
-    print_rows(
-        global_options.output_format, map(_step_to_json, steps), _STEP_COLUMNS, _format_step_cells
-    )
+    print_rows(global_options.output_format, map(_step_to_json, steps), _STEP_COLUMNS)
     if problem:
         raise CommandError(f"the change would be rejected: {problem}", Exit.FAILED)
     # The margin is the number of healthy voters beyond a majority.
@@ -507,24 +505,13 @@ def _print_preview(
     print_note(f"dry run, nothing was changed; {outlook}")
 
 
-def _format_step_cells(row: JsonObject) -> JsonObject:
-    return {
-        **row,
-        "quorum": row["majority"],
-        "healthy": row["alive"],
-        "fault_tolerance": row["survives"],
-        "writable": row["writes"],
-    }
-
-
 def _step_to_json(step: Step) -> JsonObject:
     quorum = step.quorum
     return {
         "step": step.description,
         "voters": quorum.voter_count,
-        "majority": quorum.majority,
-        "alive": quorum.healthy_count,
-        # How many more voters may fail, and whether writes are possible at this step.
-        "survives": max(quorum.margin, 0),
-        "writes": quorum.margin >= 0,
+        "quorum": quorum.majority,
+        "healthy": quorum.healthy_count,
+        "fault_tolerance": max(quorum.margin, 0),
+        "writable": quorum.margin >= 0,
     }

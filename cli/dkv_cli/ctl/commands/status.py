@@ -87,7 +87,7 @@ def _warn_about_expiring_certificates(rows: list[JsonObject]) -> None:
     ]
     for name, message in warnings:
         if message:
-            subject = "CA certificate" if name == "of the authority" else f"certificate {name}"
+            subject = "CA certificate" if name == "cluster-ca" else f"certificate {name}"
             print_note(f"warning: the {subject} {message}")
     if any(message for _name, message in warnings):
         print_note(

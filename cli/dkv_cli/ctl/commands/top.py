@@ -147,8 +147,7 @@ def _render_actors(loads: list[NodeLoad]) -> Table:
     for load in loads:
         for actor, rates in load["actors"].items():
             busy = rates["busy"]
-            # "Letters" is the JSON output's name for messages between actors.
-            messages_per_turn = rates["letters_per_turn"]
+            messages_per_turn = rates["messages_per_turn"]
             table.add_row(
                 load["node"] if actor == ACTOR_NAMES[0] else "",
                 actor,

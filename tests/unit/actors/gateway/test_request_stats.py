@@ -1,7 +1,7 @@
 """Tests for the slow request log, and for the text and JSON formats of its lines.
 
 The gateway is the actor that serves a node's clients. `log_event` takes a severity, a reason (the
-kind of event, such as "open" for a node that starts serving), a message and a request id.
+kind of event, such as "ready" for a node that starts serving), a message and a request id.
 """
 
 import json
@@ -91,17 +91,17 @@ def test_json_log_line_has_fixed_fields(
 ) -> None:
     times = (1_700_000_000 + offset_s for offset_s in (0.25, 0.5, 1, 3))
     configure_logging_with_clock(lambda: next(times), "json")
-    log_event("info", "open", 'n2 "serves"\x1b')
-    log_event("info", "open", "again")  # The rate limit suppresses this line.
+    log_event("info", "ready", 'n2 "serves"\x1b')
+    log_event("info", "ready", "again")  # The rate limit suppresses this line.
     log_event("warning", "slow_request", "put", b"\x00\xff")
     log_event("debug", "quiet", "below the level")
-    log_event("info", "open", "n1 serves")
+    log_event("info", "ready", "n1 serves")
     first, second, third = [json.loads(line) for line in capsys.readouterr().err.splitlines()]
     assert first == {
         "ts": "2023-11-14T22:13:20.250Z",
         "level": "info",
         "node": "n1",
-        "reason": "open",
+        "reason": "ready",
         "message": 'n2 "serves"\\x1b',
     }
     assert second["request_id"] == "00ff"

@@ -54,7 +54,7 @@ def test_largest_report_of_the_etcd_port_reaches_the_node(character: str) -> Non
         {"notAfter": f"Jan 1 00:00:00 {year} GMT", "subject": [[("commonName", character * 500)]]}
         for year in range(9000, 9100)
     )
-    report = ExpiryReport({"of the etcd port": NOW_S, "of the etcd client CA": NOW_S}, clients)
+    report = ExpiryReport({"etcd-server": NOW_S, "etcd-client-ca": NOW_S}, clients)
     lines: list[LogLine] = []
     output = OutputForwarder(lines.append)
     output.feed(msgspec.json.encode(report) + b"\n", 0)

@@ -59,8 +59,7 @@ def test_renewed_certificates_load_without_sighup(certs: NodeCertificates) -> No
         directory.certify("n1", "node", renew=True)
         directory.certify("n2", "node", renew=True)
     certs.credentials.use_renewed()
-    # Another node's certificate is listed as "of NAME", which is how warnings describe it.
-    assert certs.expiries["n1.cert"] == certs.expiries["of n2"] == NOW_S + 374 * DAY_S
+    assert certs.expiries["n1.cert"] == certs.expiries["peer:n2"] == NOW_S + 374 * DAY_S
     assert key_material(certs.credentials.keys) == key_material(before)
 
 
@@ -89,7 +88,7 @@ def test_new_node_certificate_loads_without_sighup(certs: NodeCertificates) -> N
         directory.certify("n3", "node")
     assert poll_twice(certs) == [False, True]
     certs.credentials.use_renewed()
-    assert "of n3" in certs.expiries
+    assert "peer:n3" in certs.expiries
 
 
 def test_new_key_requires_sighup_even_after_partial_copy(certs: NodeCertificates) -> None:

@@ -41,7 +41,7 @@ WAIT_TIMEOUT_S = 10
 
 
 def message(text: str) -> LogLine:
-    return LogLine("info", "open", text)
+    return LogLine("info", "ready", text)
 
 
 class StubPort(Mailbox):

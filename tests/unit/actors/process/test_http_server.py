@@ -197,7 +197,7 @@ def test_address_in_use_is_a_fatal_error() -> None:
         address = Address("127.0.0.1", listener.getsockname()[1])
         with pytest.raises(FatalError, match="for metrics: Address already in use") as caught:
             HttpServer(address, bytes, HealthCheck(print, ReadinessProbe(), list))
-    assert caught.value.exit_code is ExitCode.PORT_TAKEN
+    assert caught.value.exit_code is ExitCode.PORT_IN_USE
 
 
 def probe_failure(harness: GatewayHarness) -> str | None:

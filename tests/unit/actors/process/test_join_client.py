@@ -23,7 +23,7 @@ def test_join_response_overrides_stale_certificates_after_restart(tmp_path: Path
     response = world.join("n2", "n1", learner=True)
     settings = Settings("n2", tmp_path)
     members = MemberAddresses(settings, is_member=False)
-    members.adopt(unpack_configuration(response["configuration"]))
+    members.adopt(unpack_configuration(response.configuration))
     members.save()
     members.close()
     restarted = MemberAddresses(settings, is_member=True)

@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from dkv.counters import Counters, Histogram
 from dkv.messages.messages import Applied
 from dkv.protocol.status import ConsensusStatus, NodeStatus
-from dkv_actors.gateway.request_stats import ROUTE_LABELS
+from dkv_actors.gateway.request_stats import ROUTES
 from dkv_actors.process.metrics import METRICS, MetricsCollector, MetricSources
 from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness
 
@@ -102,14 +102,14 @@ def test_requests_are_counted_by_op_and_outcome(tmp_path: Path) -> None:
     requests = "dkv_gateway_requests_total"
     assert samples[requests, (("op", "put"), ("outcome", "ok"))] == 1
     assert samples[requests, (("op", "put"), ("outcome", "timeout"))] == 1
-    assert samples["dkv_refusals_total", (("reason", "too_large"),)] == 1
+    assert samples["dkv_rejections_total", (("reason", "too_large"),)] == 1
     assert samples["dkv_gateway_request_seconds_count", (("kind", "write"),)] == 2
     assert samples["dkv_gateway_request_seconds_sum", (("kind", "write"),)] > 0.005
     assert b"secret-value" not in text
 
 
 # A route is a kind of request, such as "write", and is exported as the label "kind".
-@pytest.mark.parametrize("route", ROUTE_LABELS.values())
+@pytest.mark.parametrize("route", ROUTES)
 def test_each_request_kind_has_latency_histogram(tmp_path: Path, route: str) -> None:
     samples = parse_samples(MetricsCollector(build_sources(tmp_path)).text())
     assert ("dkv_gateway_request_seconds_count", (("kind", route),)) in samples

@@ -254,7 +254,7 @@ def test_malformed_chunk_with_valid_checksum_restarts_transfer(
     parts = (chunk.version_id, chunk.versions, chunk.records, chunk.meta)
     chunk = replace(chunk, checksum=running_checksum(transfer.receiver._checksum, *parts))
     assert transfer.receiver.receive(chunk) is None
-    assert transfer.counters.get("snapshots_damaged") == 1
+    assert transfer.counters.get("snapshots_corrupt") == 1
     assert transfer.receiver.store is None
     assert transfer.copy_chunks() is not None
 

@@ -419,7 +419,7 @@ def test_unsupported_format_is_refused(tmp_path: Path, number: int) -> None:
     with pytest.raises(FatalError, match=f"format {number}") as caught:
         SqliteStateStore(tmp_path / "state.db", DISK_ID)
     # This exit code tells the operator to install a newer version of dkv.
-    assert caught.value.exit_code is ExitCode.NEWER_NEEDED
+    assert caught.value.exit_code is ExitCode.UPGRADE_REQUIRED
 
 
 @pytest.mark.parametrize(

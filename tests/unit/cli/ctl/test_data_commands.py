@@ -347,8 +347,8 @@ def test_key_is_reverted_unless_its_lease_has_expired(ctl: Ctl) -> None:
 def test_missing_program_is_reported_before_any_waiting(ctl: Ctl) -> None:
     for line in ("lock k", "elect k", "watch k"):
         # As in shells, the exit codes distinguish a missing from a non-executable program.
-        ctl.run(f"{line} -- no-such-program", Exit.NO_PROGRAM)
-        ctl.run(f"{line} -- /etc/passwd", Exit.NOT_STARTED)
+        ctl.run(f"{line} -- no-such-program", Exit.COMMAND_NOT_FOUND)
+        ctl.run(f"{line} -- /etc/passwd", Exit.CANNOT_EXECUTE)
 
 
 def test_backup_that_fails_verification_is_not_saved(ctl: Ctl, tmp_path: Path) -> None:

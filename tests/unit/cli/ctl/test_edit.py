@@ -200,7 +200,7 @@ def test_long_key_fits_into_a_file_name(harness: EditHarness) -> None:
 @pytest.mark.parametrize(
     ("editor", "code", "message"),
     [
-        ("no-such-editor", Exit.NO_PROGRAM, "set VISUAL or EDITOR"),
+        ("no-such-editor", Exit.COMMAND_NOT_FOUND, "set VISUAL or EDITOR"),
         ("'", Exit.USAGE, "cannot parse the editor command"),
         ("", Exit.USAGE, "without a terminal"),
     ],

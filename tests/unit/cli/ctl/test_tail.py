@@ -42,7 +42,7 @@ def make_entry(index: int, *keys: bytes, applied_us: int | None = 1_500, delay_m
 
 def make_page(*items: Any, after: int, first: int = 1, leader: str = "n1", term: int = 2) -> Any:
     """Build a `tail` response up to index `after`, from a node whose oldest entry is `first`."""
-    indexes = {"after": after, "first": first, "applied": after}
+    indexes = {"after": after, "first_index": first, "applied_index": after}
     return {"items": [*items], **indexes, "leader": leader, "term": term}
 
 
@@ -72,7 +72,7 @@ def test_log_of_a_new_cluster_is_printed_from_its_beginning(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     merger = LogMerger(TailPrinter("jsonl"), include_internal=False)
-    old, new = ({**make_page(after=9), "cluster": cluster} for cluster in (b"old", b"new"))
+    old, new = ({**make_page(after=9), "cluster_id": cluster} for cluster in (b"old", b"new"))
     for name in ("n1", "n2"):
         merger.check_cluster_id(name, old)
     merger.add_page("n1", old)
@@ -173,7 +173,7 @@ def make_status(
     name: str, pid: int, commands: int, busy_us: int, applied: int = 90, write_histogram: Any = None
 ) -> NodeStatus:
     """Build a node's status. `write_histogram` counts latencies in power-of-two buckets."""
-    counters = {"turns": commands, "letters": 3 * commands, "busy_us": busy_us}
+    counters = {"turns": commands, "messages": 3 * commands, "busy_us": busy_us}
     return NodeStatus(
         node=ProcessStatus(name=name, pid=pid, uptime_us=10**9, cpu=CpuTime(process_us=busy_us)),
         gateway=GatewayStatus(
@@ -206,7 +206,7 @@ def test_rates_are_the_growth_of_counters_per_second() -> None:
     assert (row["commands_per_s"], row["commands_per_entry"], row["lag"]) == (50, 2, 10)
     assert (row["cpu"], row["sync_us"]) == (0.25, 2_000)
     log = row["actors"]["log"]
-    assert (log["busy"], log["turn_us"], log["letters_per_turn"]) == (0.25, 5_000, 3)
+    assert (log["busy"], log["turn_us"], log["messages_per_turn"]) == (0.25, 5_000, 3)
 
 
 def test_write_latencies_cover_the_time_between_two_samples() -> None:
@@ -249,7 +249,7 @@ def test_screen_fits_80_columns_without_truncation() -> None:
         2, a=make_status("n1", 7, 180_000, 800_000, write_histogram=[0] * 11 + [8, 8])
     )
     rows = load_rows(before, now, {"a": "n1"}, {})
-    rows[0] |= {"commit": 1_234_567, "lag": 123, "keys": 234_567, "role": "follower"}
+    rows[0] |= {"commit_index": 1_234_567, "lag": 123, "keys": 234_567, "role": "follower"}
     console = Console(width=80)
     with console.capture() as captured:
         console.print(top.render_screen(rows))

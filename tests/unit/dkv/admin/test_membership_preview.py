@@ -72,7 +72,7 @@ def test_replacement_is_promoted_before_removal_unless_it_reuses_the_name() -> N
 def test_writes_stop_without_a_quorum() -> None:
     last = _step_to_json(preview.plan_removal(make_member_list(THREE_VOTERS, ("n3",)), "n2")[-1])
     # The JSON fields state whether writes are possible, and how many failures are tolerated.
-    assert (last["writes"], last["survives"]) == (False, 0)
+    assert (last["writable"], last["fault_tolerance"]) == (False, 0)
 
 
 # Rejected changes

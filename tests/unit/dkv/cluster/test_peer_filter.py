@@ -147,7 +147,7 @@ def test_removed_member_is_notified_once_unless_its_name_is_in_use() -> None:
     assert harness.raft.outbox == [(Peer("n4", disk_id=0, boot_id=0), Removed(index=7))]
     peer_filter.receive(b"n3" * 16, b"decoded")
     assert [
-        harness.counters.get(counter) for counter in ("peer_was_removed", "peer_frame_malformed")
+        harness.counters.get(counter) for counter in ("peer_removed", "peer_frame_malformed")
     ] == [6, 1]
 
 

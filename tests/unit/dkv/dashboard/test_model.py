@@ -1,8 +1,8 @@
 """The dashboard's cluster model: the log cache, leader history, update feed and log polling.
 
 A command is one client operation in a Raft log entry. The dashboard reads entries with the `tail`
-operation, whose responses use "saved" for persisted. The log source is the one node from which it
-reads the commands. A `Feed` produces the updates for one browser.
+operation. The log source is the one node from which it reads the commands. A `Feed` produces the
+updates for one browser.
 """
 
 import asyncio
@@ -269,8 +269,18 @@ class FakeLog:
         after = fields["after"] or self.applied
         items = self.entries[after : min(after + 256, self.applied)]
         term = self.entries[-1]["term"] if self.entries else 1
-        raft_state = {"role": "leader", "term": term, "leader": "n1", "last": last, "saved": last}
-        raft_state |= {"commit": self.applied, "applied": self.applied, "cluster": self.cluster}
+        raft_state = {
+            "role": "leader",
+            "term": term,
+            "leader": "n1",
+            "last_index": last,
+            "persisted_index": last,
+        }
+        raft_state |= {
+            "commit_index": self.applied,
+            "applied_index": self.applied,
+            "cluster_id": self.cluster,
+        }
         return {**raft_state, "after": after + len(items), "items": items}
 
 

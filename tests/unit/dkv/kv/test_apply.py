@@ -124,7 +124,7 @@ def test_unknown_kind_of_entry_stops_the_node() -> None:
     with pytest.raises(FatalError, match="newer version") as raised:
         replica.apply_entry(max(EntryKind) + 1)
     # This exit code tells the operator to install a newer version of dkv.
-    assert raised.value.exit_code is ExitCode.NEWER_NEEDED
+    assert raised.value.exit_code is ExitCode.UPGRADE_REQUIRED
     assert replica.state.applied_index == 0
 
 

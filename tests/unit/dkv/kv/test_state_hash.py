@@ -83,11 +83,11 @@ def build_node_hashes(*hashes: str | None) -> list[NodeHash]:
     [
         (("a", "a", "a"), ["equal", "equal", "equal"]),
         (("a", "b", "a"), ["equal", "differs", "equal"]),
-        (("a", None, "b"), ["differs", "not asked", "differs"]),
-        (("a", None, "a"), ["equal", "not asked", "equal"]),
+        (("a", None, "b"), ["differs", "unknown", "differs"]),
+        (("a", None, "a"), ["equal", "unknown", "equal"]),
         (("a", "b", "c"), ["differs", "differs", "differs"]),
-        ((None, None, "a"), ["not asked", "not asked", "equal"]),
-        ((None,), ["not asked"]),
+        ((None, None, "a"), ["unknown", "unknown", "equal"]),
+        ((None,), ["unknown"]),
     ],
 )
 def test_majority_decides_which_replica_differs(

@@ -333,7 +333,7 @@ def test_term_above_maximum_is_dropped() -> None:
     harness.receive(N2, PreVoteResponse(term=2**62, requested_term=2, granted=False))
     assert harness.raft.term == 1
     # This counts messages whose term exceeds MAX_TERM.
-    assert harness.counters.get("terms_absurd") == 2
+    assert harness.counters.get("terms_out_of_range") == 2
 
 
 @pytest.mark.parametrize(
@@ -357,7 +357,7 @@ def test_inconsistent_append_is_dropped(
     )
     assert harness.receive(N2, msg) == []
     assert (harness.raft.tail.last.index, harness.raft.commit_index) == (3, 1)
-    assert harness.counters.get("appends_incoherent") == 1
+    assert harness.counters.get("appends_malformed") == 1
 
 
 # -- The leader ------------------------------------------------------------------------------------
@@ -398,7 +398,7 @@ def test_acknowledgement_of_an_older_term_is_ignored() -> None:
     assert isinstance(harness.raft.role, Leader)
     assert harness.raft.role.progress["n2"].match_index == 0
     # This counts messages with a stale term. The name is part of the status output.
-    assert harness.counters.get("letters_of_older_terms") == 1
+    assert harness.counters.get("messages_with_stale_term") == 1
 
 
 def test_acknowledgement_with_wrong_checksum_is_ignored() -> None:
