@@ -46,14 +46,6 @@ class Watch:
         """
         return self._inner.cursor
 
-    @property
-    def synced(self) -> bool:
-        """Whether the watch has returned all changes that its node had when it last responded.
-
-        A synced watch is never in the middle of a write that takes several revisions.
-        """
-        return self._inner.synced
-
     def __iter__(self) -> Self:
         return self
 
@@ -97,22 +89,6 @@ class Watch:
         if not self._inner._events:
             self._run(self._inner._wait, timeout)
         return self._inner._pop_all()
-
-    def atomic_batch(self, timeout: float | None = None) -> list[Event]:
-        """Like `batch`, but never end within a write that takes several revisions.
-
-        Args:
-            timeout: Seconds to wait for the first event, or None to wait forever.
-
-        Returns:
-            The events of complete writes, or none if the timeout expired or the watch is closed.
-
-        Raises:
-            Compacted: Undelivered changes were compacted, and the watch lacks the option `initial`.
-            Denied: The client may not read the watched keys.
-            Invalid: The watch lacks the option `progress`.
-        """
-        return self._run(self._inner.atomic_batch, timeout)
 
     def close(self) -> None:
         """Stop the iteration, even in another thread, and cancel the long poll on the node."""

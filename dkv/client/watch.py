@@ -76,10 +76,9 @@ class _PollResult(Struct, frozen=True):
 
     events: list[_BufferedEvent]
     cursor: Cursor
-    store_revision: int
 
 
-def _parse_poll(result: tuple[Any, ...], store_revision: int) -> _PollResult:
+def _parse_poll(result: tuple[Any, ...]) -> _PollResult:
     """Parse the result of a `watch` operation. docs/protocol.md lists the fields of an event."""
     rows, cursor, *_ = result
     entries = []
@@ -96,7 +95,7 @@ def _parse_poll(result: tuple[Any, ...], store_revision: int) -> _PollResult:
         entries.append(_BufferedEvent(revision * MAX_SUB_REVISIONS + sub - 1, event))
         next_revision = revision
     entries.reverse()
-    return _PollResult(entries, read_cursor(cursor), store_revision)
+    return _PollResult(entries, read_cursor(cursor))
 
 
 class _Fetch(ABC):
@@ -180,7 +179,7 @@ class _SharedPoll(_Fetch):
         self._finish(None)
 
     def _deliver(self, response: CallResult) -> None:
-        result = _parse_poll(response.result, response.revision)
+        result = _parse_poll(response.result)
         self.cursor = result.cursor
         for watch in self.watches:
             watch._receive(result)
@@ -281,18 +280,6 @@ class AsyncWatch:
         self._events: deque[_BufferedEvent] = deque()
         self._fetch: _Fetch | None = None
         self._is_closed = False
-        self._store_revision = 0  # The node's revision when it sent the last response.
-
-    @property
-    def synced(self) -> bool:
-        """Whether the watch has returned all changes that its node had when it last responded.
-
-        A synced watch is never in the middle of a write that takes several revisions.
-        """
-        position = self._position
-        return (
-            not self._events and position is not None and position.through >= self._store_revision
-        )
 
     @property
     def cursor(self) -> bytes:
@@ -367,47 +354,6 @@ class AsyncWatch:
             await self._wait(timeout)
         return self._pop_all()
 
-    async def atomic_batch(self, timeout: float | None = None) -> list[Event]:
-        """Like `batch`, but never end within a write that takes several revisions.
-
-        Args:
-            timeout: Seconds to wait for the first event, or None to wait forever.
-
-        Returns:
-            The events of complete writes, or none if the timeout expired or the watch is closed.
-
-        Raises:
-            Compacted: Undelivered changes were compacted, and the watch lacks the option `initial`.
-            Denied: The client may not read the watched keys.
-            Invalid: The watch lacks the option `progress`.
-        """
-        if not self._progress:
-            raise Invalid(Code.BAD_REQUEST, "`atomic_batch` needs progress; pass `progress=True`")
-        await self._wait(timeout)
-        # The events do not show where a write ends, because it may include unwatched keys. But a
-        # node responds only between writes, so its revision is a safe place to stop. That target
-        # stays fixed, because a watch may never catch up with fast writers.
-        target = self._store_revision
-        if not self._events or self._has_received(target):
-            return self._pop_all()
-        held = list(self._events)
-        self._events.clear()
-        try:
-            while not self._has_received(target):
-                await self._wait(None)
-                if self._is_closed:
-                    return []
-                if self._events[0].event.kind == "reset":
-                    held.clear()
-                    return self._pop_all()
-                while self._events and self._events[0].event.revision <= target:
-                    held.append(self._events.popleft())
-        finally:
-            # After a cancellation or an error, these events are still to be delivered.
-            self._events.extendleft(reversed(held))
-        self._has_delivered = True
-        return [self._events.popleft().event for _ in held]
-
     async def close(self) -> None:
         """Stop the iteration, even in another task, and cancel the poll on the node."""
         self._is_closed = True
@@ -417,9 +363,6 @@ class AsyncWatch:
             for wakeup, watch in fetch.waiters.items():
                 if watch is self:
                     _wake(wakeup)
-
-    def _has_received(self, revision: int) -> bool:
-        return self._position is not None and self._position.through >= revision
 
     def _pop(self) -> Event | None:
         if not self._events or self._is_closed:
@@ -464,7 +407,7 @@ class AsyncWatch:
         position = self._position
         if position is None:
             return _TaskFetch(self._start())
-        if self._partial or (self._progress and not self.synced):
+        if self._partial:
             return _TaskFetch(self._read_rest_of_revision(position))
         if poll := self._polls.find(self._spec, position):
             return poll
@@ -507,7 +450,6 @@ class AsyncWatch:
         if result.cursor.version_id >= version_id:
             # A shared poll may include events that this watch has already received.
             entries = [entry for entry in result.events if entry.resume_id >= version_id]
-            self._store_revision = result.store_revision
             self._buffer(entries, result.cursor)
 
     async def _read_rest_of_revision(self, position: Cursor) -> None:
@@ -522,7 +464,6 @@ class AsyncWatch:
             result = await self._poll(
                 wait_ms=wait_ms, revision=self._revision, cursor=self._start_cursor
             )
-            self._store_revision = result.store_revision
             self._buffer(result.events, result.cursor)
         except Compacted:
             if not self._initial:
@@ -540,7 +481,8 @@ class AsyncWatch:
 
     async def _poll(self, **fields: Any) -> _PollResult:
         arguments = self._spec._asdict() | fields
-        return _parse_poll(*await self._kv.execute(ops.Watch(**arguments), timeout=self._timeout))
+        response = await self._kv.execute(ops.Watch(**arguments), timeout=self._timeout)
+        return _parse_poll(response.result)
 
     def _buffer(self, entries: list[_BufferedEvent], cursor: Cursor) -> None:
         """Queue the events of complete revisions for delivery, and keep the rest in `_partial`."""
@@ -589,7 +531,6 @@ class AsyncWatch:
             events.append(Event("progress", revision=revision))
         self._events += [_BufferedEvent(0, event) for event in events]
         self._partial = []
-        self._store_revision = revision
         self._buffer([], cursor)
 
     async def _read_items(self, revision: int) -> list[Item]:

@@ -302,8 +302,8 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
 
     async def _apply_next_batch(self, watch: AsyncWatch, timeout: float | None) -> bool:
         """Publish and report the next events. Return False if none arrive in time."""
-        # A batch holds whole writes, or all keys followed by a progress event.
-        events = await watch.atomic_batch(timeout)
+        # A batch holds whole revisions, or all keys followed by a progress event.
+        events = await watch.batch(timeout)
         if not events:
             return False
         cursor = watch.cursor
@@ -378,7 +378,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         with Cache(kv, "config/", decode=json.loads) as config:
             print(config["web"]["workers"])  # From the key "config/web".
 
-    The cache applies whole writes, in order. After a compaction or a restore it loads the keys
+    The cache applies whole revisions, in order. After a compaction or a restore it loads the keys
     again, and replaces its contents in one step. Use `snapshot` to read several keys consistently.
 
     `decode` and the callbacks run on separate threads. The cache applies no further changes until

@@ -17,6 +17,7 @@ from dkv.dashboard.lease_poller import LeasePoller
 from dkv.dashboard.log_poller import LogPoller
 from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.dashboard.recent_log import EntryFilter
+from dkv.protocol import ops
 from dkv.testing import MemoryCluster
 
 
@@ -124,7 +125,7 @@ def test_access_changes_are_log_rows_without_keys(cluster: MemoryCluster) -> Non
         (None, "revoke web"),
     ]
     # `tail` lists recent log entries. No access change matches a filter on the key prefix.
-    assert admin.tail(after=1, prefix="web")["items"] == ()
+    assert admin.execute(ops.Tail(after=1, prefix=b"web")).result["items"] == ()
 
 
 def test_cached_log_is_cleared_when_access_is_denied(cluster: MemoryCluster) -> None:

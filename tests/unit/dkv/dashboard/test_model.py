@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from dkv.client import Response
 from dkv.dashboard.feed import MAX_ROWS_PER_UPDATE, Feed
 from dkv.dashboard.leader_history import LeaderHistory
 from dkv.dashboard.log_poller import LogPoller
@@ -26,6 +27,7 @@ from dkv.dashboard.recent_log import (
     RecentLog,
 )
 from dkv.kv.reads.tail import CommandSummary
+from dkv.protocol.ops import Tail
 
 NO_FILTER = EntryFilter()
 
@@ -262,6 +264,10 @@ class FakeLog:
 
     def apply(self, through: int) -> None:
         self.applied = through
+
+    async def execute(self, op: Tail) -> Response:
+        page = await self.tail(after=op.after, wait_ms=op.wait_ms, brief=op.brief)
+        return Response(page, revision=0)
 
     async def tail(self, **fields: Any) -> dict[str, Any]:
         self.requests.append(fields)
