@@ -2,7 +2,6 @@
 # Before you install, create the Secrets: dkvctl certs kubernetes | kubectl apply -f -
 
 # Number of members, from 1 to 9. The chart adds or removes members to match it.
-# `replicaCount` is accepted as an alias, and takes precedence.
 replicas: 3
 # Number of pods that bootstrap the cluster. It cannot be changed after the first install.
 # A cluster with one initial member cannot be scaled up.

@@ -3,19 +3,6 @@ After `helm upgrade --reuse-values`, Helm uses the previous chart's defaults ins
 All templates must therefore tolerate the absence of any value that is added after chart 1.0.
 */}}
 
-{{/* The number of members. */}}
-{{- define "dkv.replicas" -}}
-{{ .Values.replicaCount | default .Values.replicas | int }}
-{{- end }}
-
-{{/*
-The number of initial members. The deprecated alias `founders` takes precedence, because `initialMembers`
-may merely hold its default. After `helm upgrade --reuse-values` from 0.4, `initialMembers` is missing altogether.
-*/}}
-{{- define "dkv.initialMembers" -}}
-{{ .Values.founders | default .Values.initialMembers | int }}
-{{- end }}
-
 {{/*
 Non-empty if Helm can see the release's namespace. Hooks are rendered only then, because `kubectl apply` would
 create them as ordinary, immutable objects, and Argo CD would run them before the first install.
@@ -29,24 +16,11 @@ create them as ordinary, immutable objects, and Argo CD would run them before th
 {{ if lookup "v1" "Secret" .Release.Namespace (printf "%s-backup-agent" (include "dkv.fullname" .)) }}true{{ end }}
 {{- end }}
 
-{{/* The client Service's settings as YAML. `outside` is the deprecated alias of `service`. */}}
-{{- define "dkv.service" -}}
-{{- $service := mergeOverwrite (dict "type" "ClusterIP" "port" 3000) (.Values.service | default dict | deepCopy) }}
-{{- if (.Values.outside).enabled }}
-{{- $service = merge $service .Values.outside }}
-{{- if eq $service.type "ClusterIP" }}
-{{- $_ := set $service "type" (.Values.outside.type | default "NodePort") }}
-{{- end }}
-{{- end }}
-{{- toYaml $service }}
-{{- end }}
-
 {{/* The security context of every pod. OpenShift assigns ids itself, and would reject the image's. */}}
 {{- define "dkv.podSecurityContext" -}}
 {{- $imageIds := dict "runAsUser" 10001 "runAsGroup" 10001 "fsGroup" 10001 }}
 {{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
-{{- $reusesOldDefaults := not (hasKey .Values "nameOverride") }}
-{{- $context = mergeOverwrite $context ($reusesOldDefaults | ternary $imageIds dict) (.Values.podSecurityContext | default dict) }}
+{{- $context = mergeOverwrite $context (.Values.podSecurityContext | default dict) }}
 {{- range $field, $id := $imageIds }}
 {{- if and ($.Capabilities.APIVersions.Has "security.openshift.io/v1") (eq (get $context $field | int) $id) }}
 {{- $_ := unset $context $field }}
@@ -60,9 +34,8 @@ create them as ordinary, immutable objects, and Argo CD would run them before th
 automountServiceAccountToken: {{ (.Values.serviceAccount).automount | default false }}
 enableServiceLinks: false # The injected DKV_* variables could be mistaken for node options.
 securityContext: {{- include "dkv.podSecurityContext" . | nindent 2 }}
-{{- /* `image.pullSecrets` is the deprecated alias of `imagePullSecrets`. */}}
 {{- $pullSecrets := list }}
-{{- range list .Values.imagePullSecrets .Values.image.pullSecrets (.Values.global).imagePullSecrets }}
+{{- range list .Values.imagePullSecrets (.Values.global).imagePullSecrets }}
 {{- range . }}
 {{- $pullSecrets = append $pullSecrets (kindIs "string" . | ternary (dict "name" .) .) }}
 {{- end }}
@@ -125,7 +98,7 @@ env:
   - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
   - {name: DKV_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
   - {name: DKV_HOST, value: "{name}.{{ include "dkv.fullname" . }}-peers.$(NAMESPACE).svc"}
-  - {name: DKV_INITIAL_CLUSTER, value: "{{ include "dkv.podNames" (list . (include "dkv.initialMembers" .)) }}"}
+  - {name: DKV_INITIAL_CLUSTER, value: "{{ include "dkv.podNames" (list . .Values.initialMembers) }}"}
   - {name: DKV_DATA_DIR, value: /data/node}
   - {name: DKV_CERTS, value: /certs}
   - {name: DKV_PEER_KEY_FILE, value: /key/node.key}
@@ -176,7 +149,7 @@ env:
   - {name: DKVCTL_CERTS, value: /certs}
   - name: DKVCTL_ENDPOINT
     value: >-
-      {{- range include "dkv.podNames" (list . (include "dkv.initialMembers" .)) | splitList "," }}
+      {{- range include "dkv.podNames" (list . .Values.initialMembers) | splitList "," }}
       {{ . }}.{{ include "dkv.fullname" $ }}-peers.$(NAMESPACE).svc:3000
       {{- end }}
 {{- end }}

@@ -1,6 +1,6 @@
 {{/*
 The application's name in labels. .Chart.Name is a subchart's alias, which keeps the selectors of two clusters in one
-release apart. A cluster that is named after its release may date from chart 0.4, whose selectors always had "dkv".
+release apart. A cluster that is named after its release always uses "dkv", so that it can become a subchart later.
 */}}
 {{- define "dkv.name" -}}
 {{ .Values.nameOverride | default (eq (include "dkv.fullname" .) .Release.Name | ternary "dkv" .Chart.Name) }}

@@ -1,4 +1,4 @@
-{{- $members := include "dkv.podNames" (list . (include "dkv.replicas" .)) | splitList "," -}}
+{{- $members := include "dkv.podNames" (list . .Values.replicas) | splitList "," -}}
 # Adds and removes members to match the number of replicas, and becomes ready when it has done so.
 # Unlike a Job, a Deployment can be updated in place, and never runs an old and a new member list at once.
 apiVersion: apps/v1

@@ -16,7 +16,7 @@ spec:
         - podSelector:
             matchLabels: {{- $nodes | nindent 14 }}
     - ports: [{port: 3000}{{ if .Values.etcd.enabled }}, {port: 2379}{{ end }}]
-      {{- if eq (include "dkv.service" . | fromYaml).type "ClusterIP" }}
+      {{- if eq .Values.service.type "ClusterIP" }}
       from:
         - podSelector: # Allow the chart's own pods, such as the backup agent and joining nodes.
             matchLabels:

@@ -1,5 +1,5 @@
 {{- $name := include "dkv.fullname" . }}
-{{- $replicas := include "dkv.replicas" . | int }}
+{{- $replicas := .Values.replicas | int }}
 {{- $restore := .Values.restore }}
 {{- $mountsIdentity := and $restore.url $restore.identitySecret }}
 {{- $selector := include "dkv.selectorLabels" (list . "node") }}
@@ -139,7 +139,7 @@ spec:
       metadata:
         name: data
         annotations:
-          dkv/founders: "{{ include "dkv.initialMembers" . }}" # Records initialMembers. The key and value are immutable.
+          dkv/founders: "{{ .Values.initialMembers }}" # Records initialMembers. The key and value are immutable.
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: {{ .Values.storage.size }}}}

@@ -6,7 +6,7 @@ Scaling also works without them: see membership.yaml.
 {{- /* A hook that runs `dkvctl member set`. */}}
 {{- define "dkv.membershipJob" }}
 {{- $labels := include "dkv.labels" (list .root "scaling") }}
-{{- $members := include "dkv.podNames" (list .root (include "dkv.replicas" .root)) | splitList "," }}
+{{- $members := include "dkv.podNames" (list .root .root.Values.replicas) | splitList "," }}
 {{- $seconds := int .root.Values.scaleWaitSeconds }}
 ---
 apiVersion: batch/v1
@@ -47,7 +47,7 @@ Any other upgrade runs them, because an earlier failed upgrade may have changed 
 A rollback runs the hooks that were rendered for the old revision, so rollback hooks are always rendered.
 */}}
 {{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "dkv.fullname" .) }}
-{{- $replicasChanged := ne (dig "metadata" "annotations" "dkv/members" "" $statefulSet | int) (include "dkv.replicas" . | int) }}
+{{- $replicasChanged := ne (dig "metadata" "annotations" "dkv/members" "" $statefulSet | int) (.Values.replicas | int) }}
 {{- $preHooks := list "pre-rollback" }}
 {{- $postHooks := list "post-rollback" }}
 {{- if or $replicasChanged (dig "status" "readyReplicas" 0 $statefulSet) }}

@@ -1,5 +1,5 @@
 {{- $name := include "dkv.fullname" . }}
-{{- $service := include "dkv.service" . | fromYaml }}
+{{- $service := .Values.service }}
 {{- $nodes := include "dkv.selectorLabels" (list . "node") -}}
 apiVersion: v1
 kind: Service

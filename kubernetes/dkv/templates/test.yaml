@@ -1,6 +1,6 @@
 {{- if include "dkv.isConnected" . }}
 {{- $name := include "dkv.fullname" . }}
-{{- $endpoint := printf "%s:%v" $name (include "dkv.service" . | fromYaml).port }}
+{{- $endpoint := printf "%s:%v" $name .Values.service.port }}
 {{- $key := printf "helm-test/%s" $name -}}
 # `helm test` writes a key through the Service and reads it back. The key expires after a minute.
 apiVersion: v1

@@ -1,18 +1,10 @@
 {{- /* This template renders nothing. It rejects values with which the cluster would be unsafe or never start. */}}
 {{- $name := include "dkv.fullname" . }}
-{{- $replicas := int (include "dkv.replicas" .) }}
-{{- $initialMembers := int (include "dkv.initialMembers" .) }}
+{{- $replicas := int .Values.replicas }}
+{{- $initialMembers := int .Values.initialMembers }}
 
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,39}$" $name) }}
 {{- fail (printf "The name %q cannot be used as a host name. It must start with a letter and contain at most 40 lower-case letters, digits and hyphens. Change the release name, or set fullnameOverride." $name) }}
-{{- end }}
-
-{{- /* A template cannot distinguish an explicit 3 from the default, so 3 never conflicts with an alias. */}}
-{{- if not (has (int .Values.replicas) (list 3 $replicas)) }}
-{{- fail "replicas conflicts with its alias, replicaCount. Set only one of them." }}
-{{- end }}
-{{- if and .Values.initialMembers (not (has (int .Values.initialMembers) (list 3 $initialMembers))) }}
-{{- fail (printf "initialMembers=%d conflicts with its deprecated alias, founders=%d. Set only initialMembers, which cannot change after the first install." (int .Values.initialMembers) $initialMembers) }}
 {{- end }}
 
 {{- /*

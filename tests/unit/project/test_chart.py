@@ -314,23 +314,8 @@ def test_zero_removes_the_feature_level_cap() -> None:
     assert _render("featureLevelMax=0") == _render() != _render("featureLevelMax=3")
 
 
-@pytest.mark.parametrize("count", [1, 3, 5])
-def test_deprecated_alias_sets_initial_members(count: int) -> None:
-    """`founders` is the deprecated name of `initialMembers`."""
-    values = (*ALL_FEATURES, f"replicas={count}")
-    expected = _render(*values, f"initialMembers={count}")
-    assert _render(*values, f"founders={count}") == expected
-    assert _render(*values, f"founders={count}", f"initialMembers={count}") == expected
-
-
-def test_deprecated_service_and_pull_secret_values_still_work() -> None:
-    old = (
-        "outside.enabled=true,outside.nodePort=30000,outside.annotations.a=b,image.pullSecrets={s}"
-    )
-    new = "service.type=NodePort,service.nodePort=30000,service.annotations.a=b"
-    new += ",imagePullSecrets[0].name=s"
-    objects = _render(new, "networkPolicy.enabled=true")
-    assert _render(old, "networkPolicy.enabled=true") == objects
+def test_node_port_is_reachable_from_outside() -> None:
+    objects = _render("service.type=NodePort,service.nodePort=30000,networkPolicy.enabled=true")
     assert objects["Service/dkv"]["spec"]["ports"][0]["nodePort"] == 30000
     assert "from" not in objects["NetworkPolicy/dkv"]["spec"]["ingress"][1]
 
@@ -405,7 +390,7 @@ def test_conventional_values_reach_the_pods_of_a_subchart(tmp_path: Path) -> Non
         global: {imageRegistry: registry.example, imagePullSecrets: [login]}
         dkv:
           enabled: true
-          replicaCount: 5
+          replicas: 5
           podLabels: {team: a, app.kubernetes.io/name: ignored}
           priorityClassName: high
           serviceAccount: {create: false, name: mine}
@@ -507,7 +492,6 @@ def test_large_number_in_env_keeps_its_notation(tmp_path: Path) -> None:
     ("name", "values", "message"),
     [
         ("dkv", "replicas=2", "needs all 3 initial members"),
-        ("dkv", "initialMembers=1,replicas=2", "one initial member cannot grow"),
         ("dkv", "backup.url=s3://b", "need a public key"),
         ("dkv", "backup.url=/tmp/b", "neither a bucket nor a directory in volumeMounts"),
         ("dkv", "backup.recipients={AGE-SECRET-KEY-1A}", "other than a public key"),
@@ -516,8 +500,7 @@ def test_large_number_in_env_keeps_its_notation(tmp_path: Path) -> None:
         ("dkv", "restore.toRevision=7", "needs restore.url"),
         ("dkv", "restore.timeline=ab12", "needs restore.url"),
         ("dkv", "ingress.enabled=true", "dashboard.enabled"),
-        ("dkv", "founders=1,replicas=2", "one initial member cannot grow"),
-        ("dkv", "founders=3,initialMembers=5,replicas=5", "conflicts with its deprecated alias"),
+        ("dkv", "initialMembers=1,replicas=2", "one initial member cannot grow"),
         ("dkv", "initialMembers=null", "initialMembers"),
         ("dkv", "replicas=10", "replicas"),
         ("dkv", "replicas=0", "replicas"),
