@@ -202,6 +202,9 @@ class Store(Protocol):
         """
 
     # -- commits ---------------------------------------------------------------------------------
+    def has_space_to_commit(self) -> bool:
+        """Return whether the disk has room for the uncommitted changes."""
+
     def commit(
         self, meta: Meta, changed: Iterable[tuple[RecordId, bytes]], deleted: Iterable[RecordId]
     ) -> None:

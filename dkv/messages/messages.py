@@ -233,6 +233,7 @@ class Propose(PeerMessage, frozen=True, tag=120):
             without comparing clocks. The gateway sets 0.
         needs_space: Whether to reject the requests while disk space is low.
         requests: The packed `dkv.messages.entries.Request`s.
+        max_write_bytes: The most that the writes of keys can add to the log and the state.
     """
 
     batch: Uint
@@ -240,6 +241,7 @@ class Propose(PeerMessage, frozen=True, tag=120):
     round: Uint
     needs_space: bool
     requests: Array[bytes]
+    max_write_bytes: Uint = 0
 
 
 class ReadIndex(PeerMessage, frozen=True, tag=121):
@@ -402,9 +404,17 @@ class BaseAdvanced(LocalMessage, frozen=True):
 
 
 class DiskSpaceChanged(LocalMessage, frozen=True):
-    """The free disk space has crossed a threshold."""
+    """A new measurement of the free disk space.
 
-    disk_pressure: DiskPressure
+    Attributes:
+        disk_pressure: How the free space compares with the thresholds.
+        available_bytes: The space for further writes, once the applied entries are stored.
+        applied_index: The entries through this index had been applied before the measurement.
+    """
+
+    disk_pressure: DiskPressure = DiskPressure.NONE
+    available_bytes: int = INT_MAX
+    applied_index: int = 0
 
 
 # == Consensus → state machine ====================================================================
@@ -637,7 +647,11 @@ class AwaitApplied(LocalMessage, frozen=True):
 
 
 class AppliedUpTo(LocalMessage, frozen=True):
-    """The response to `AwaitApplied`, with the index of the last applied entry."""
+    """The index of the last applied entry.
+
+    The gateway gets it in response to `AwaitApplied`. The log actor gets it periodically, and then
+    measures the disk space that those entries have left.
+    """
 
     index: int
 

@@ -17,6 +17,8 @@ from dkv.errors import Code
 from dkv.limits import (
     INT_MAX,
     KIB,
+    MAX_IMPLICIT_COPY_BYTES,
+    MAX_IMPLICIT_DELETE_BYTES,
     MAX_MESSAGE_BYTES,
     MAX_TXN_DEPTH,
     MAX_TXN_LIST_LENGTH,
@@ -117,6 +119,7 @@ class WriteFlags(Struct, frozen=True):
             transaction then fails, the keys remain, so a client can cause that work repeatedly.
         parts: The number of compares and operations in its transactions.
         is_long: It exceeds the lowest --txn-ops-max, so a node may reject it.
+        implicit_bytes: The most that it can store beyond the keys and values that it contains.
     """
 
     writes: bool = True
@@ -126,6 +129,7 @@ class WriteFlags(Struct, frozen=True):
     revokes: bool = False
     parts: int = 0
     is_long: bool = False
+    implicit_bytes: int = 0
 
     @property
     def must_be_alone(self) -> bool:
@@ -145,6 +149,7 @@ def classify_txn(txn: TxnBody) -> WriteFlags:
     reads = False
     is_heavy = False
     revokes = False
+    implicit_bytes = 0
     parts = list(txn.parts())
     for part in parts:
         if isinstance(part, Compare):
@@ -157,7 +162,10 @@ def classify_txn(txn: TxnBody) -> WriteFlags:
             needs_space |= part.kind.needs_space
             is_heavy |= type(part) is ops.DeleteRange or copies_values(part)
             revokes |= type(part) is ops.Revoke
-    return WriteFlags(writes, needs_space, reads, is_heavy, revokes, len(parts), txn.is_long())
+            implicit_bytes = max(implicit_bytes, max_implicit_bytes(part))
+    return WriteFlags(
+        writes, needs_space, reads, is_heavy, revokes, len(parts), txn.is_long(), implicit_bytes
+    )
 
 
 def estimate_part_count(data: bytes) -> int:
@@ -168,6 +176,13 @@ def estimate_part_count(data: bytes) -> int:
 def copies_values(op: Operation) -> bool:
     """Return whether an operation writes values that it reads from the store."""
     return type(op) is ops.Copy or (type(op) is ops.Put and op.keep_value)
+
+
+def max_implicit_bytes(op: Operation) -> int:
+    """Return the most that an operation can store beyond the keys and values that it contains."""
+    if copies_values(op):
+        return MAX_IMPLICIT_COPY_BYTES
+    return MAX_IMPLICIT_DELETE_BYTES if type(op) in (ops.DeleteRange, ops.Revoke) else 0
 
 
 def pack_txn(txn: TxnBody) -> bytes:

@@ -20,6 +20,7 @@ from dkv.protocol.txn import (
     copies_values,
     decode_txn,
     estimate_part_count,
+    max_implicit_bytes,
 )
 from dkv.protocol.validation import Validator
 
@@ -49,6 +50,7 @@ def classify_writes(writes: Sequence[Operation | RawOp], validator: Validator) -
     needs_space = False
     revokes = False  # Whether a transaction revokes a lease.
     overhead_bytes = 0
+    implicit_bytes = 0
     parts = 0  # The number of compares and operations in all transactions.
     for op in writes:
         # `keep_value` is etcd's `ignore_value`: the put copies the key's stored value.
@@ -65,7 +67,11 @@ def classify_writes(writes: Sequence[Operation | RawOp], validator: Validator) -
                     overhead_bytes += len(op.body) - _count_deleted_key_bytes(txn)
             else:
                 # A heavy write can cause much work although its request is small.
-                flags = WriteFlags(needs_space=op.kind.needs_space, is_heavy=copies_values(op))
+                flags = WriteFlags(
+                    needs_space=op.kind.needs_space,
+                    is_heavy=copies_values(op),
+                    implicit_bytes=max_implicit_bytes(op),
+                )
         except InvalidRequestError:
             if len(writes) == 1:
                 raise
@@ -81,7 +87,10 @@ def classify_writes(writes: Sequence[Operation | RawOp], validator: Validator) -
             raise InvalidRequestError(Code.BAD_REQUEST, _MUST_BE_ALONE_MESSAGE)
         revokes |= flags.revokes
         parts += flags.parts
-    return WriteFlags(needs_space=needs_space, revokes=revokes, parts=parts)
+        implicit_bytes = max(implicit_bytes, flags.implicit_bytes)
+    return WriteFlags(
+        needs_space=needs_space, revokes=revokes, parts=parts, implicit_bytes=implicit_bytes
+    )
 
 
 def _count_deleted_key_bytes(txn: TxnBody) -> int:

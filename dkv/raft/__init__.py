@@ -21,6 +21,7 @@ State lives in classes, and changes only through their methods:
     failover                the ranking of candidates after the leader has exited
     leader_state            pending reads, delayed sends and leadership transfer
     lease_timer             the replicated clock, and lease expiry
+    disk_reservations       the disk space for entries that are not applied yet
     progress                the leader's view of one member
     configuration           the member list and its history
     log_tail, log_size      the recent entries, and the size of the log

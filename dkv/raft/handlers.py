@@ -89,6 +89,7 @@ _FAST_PATH_TYPES = frozenset(
         AppendEntries,
         AppendAccepted,
         Persisted,
+        DiskSpaceChanged,
         Commit,
         Expedite,
         ReadIndex,

@@ -10,7 +10,7 @@ followers and then to the leader's own disk, so that the writes run in parallel 
 """
 
 from dkv.errors import Code
-from dkv.limits import MAX_BACKLOG_BYTES, MS
+from dkv.limits import MAX_BACKLOG_BYTES, MAX_IMPLICIT_DELETE_BYTES, MS
 from dkv.messages.address import GATEWAY, Peer
 from dkv.messages.entries import EntryKind, create_entry, pack_batch
 from dkv.messages.messages import DiskPressure, Propose, Refused
@@ -34,6 +34,8 @@ def handle_propose(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> No
     if is_forwarded and leader.request_age_us(raft.now.us, msg.round) > msg.ttl_ms * MS:
         raft.counters.add("proposals_expired")
         code = Code.TIMEOUT
+    if code is None:
+        code = _reserve_disk_space(raft, leader, msg.max_write_bytes)
     if code is not None:
         raft.send(sender if is_forwarded else GATEWAY, Refused(batch=msg.batch, code=code))
         # The batch may have contained lease renewals. Ask for a run of `propose_housekeeping`,
@@ -49,7 +51,7 @@ def handle_propose(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> No
 def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code | None:
     """Return the error code with which a proposal would be rejected now, or None.
 
-    `needs_space` is False for requests that do not grow the database, such as deletions and lease
+    `needs_space` is False for requests that store no values, such as deletions and lease
     renewals. These are still accepted when disk space is low. They are also allowed twice the usual
     backlog, which is the size of the entries that the state machine has not durably applied yet.
     """
@@ -70,6 +72,10 @@ def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code |
     if needs_space and raft.state_machine.quota_reached:
         return Code.QUOTA
     return None
+
+
+def _reserve_disk_space(raft: Raft, leader: Leader, size: int) -> Code | None:
+    return leader.disk_reservations.reserve(raft.tail.last.index + 1, size, raft.disk)
 
 
 def append_entry(raft: Raft, leader: Leader, kind: EntryKind, payload: bytes = b"") -> None:
@@ -123,8 +129,9 @@ def _propose_expiry(raft: Raft, leader: Leader) -> None:
         return
     time_ms = leader.clock.advance(raft.now.us)
     if leader.lease_timer.is_due(expiry, time_ms, raft.now.us):
-        append_entry(raft, leader, EntryKind.EXPIRE)
-        leader.lease_timer.await_entry(raft.tail.last.index)
+        if _reserve_disk_space(raft, leader, MAX_IMPLICIT_DELETE_BYTES) is None:
+            append_entry(raft, leader, EntryKind.EXPIRE)
+            leader.lease_timer.await_entry(raft.tail.last.index)
     elif expiry.has_leases and time_ms - raft.cluster_time_ms >= CLOCK_CHECKPOINT_INTERVAL_MS:
         # The next leader continues the cluster time from the last entry, which may be old in an
         # idle cluster. An election would then set the clock back and so extend every lease. This

@@ -14,6 +14,7 @@ from dkv.limits import Timing
 from dkv.messages.address import Peer
 from dkv.messages.messages import DiskPressure, RequestVote
 from dkv.raft.configuration import Configuration
+from dkv.raft.disk_reservations import DiskReservations
 from dkv.raft.leader_state import (
     LeadershipTransfer,
     LocalHealthTimers,
@@ -167,6 +168,7 @@ class Leader(Role):
             leader takes the `follower_acks_needed` voting followers with the lowest pressure, and
             this is the highest pressure among them. With three voters, for example, one follower is
             enough, so a full disk on the other follower does not stop writes.
+        disk_reservations: The space on this node's disk that unapplied entries may need.
         clock: The cluster time, a monotonic clock that each leader continues from the last entry.
         send_schedule: The fastest majority is sent new entries at once, and the other members get
             them later in batches. This decides when those batches are due.
@@ -197,6 +199,7 @@ class Leader(Role):
         self.voters: list[Progress] = []
         self.follower_acks_needed = 0
         self.quorum_disk_pressure: int = DiskPressure.NONE
+        self.disk_reservations = DiskReservations(first_index)
 
         self.send_schedule = SendSchedule(first_index)
         self.reads = ReadIndexQueue()

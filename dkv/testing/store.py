@@ -71,6 +71,10 @@ class DictStore:
     def merge(self) -> None:
         """Do nothing, because a dictionary needs no defragmentation."""
 
+    def has_space_to_commit(self) -> bool:
+        """Return True, because there is no disk."""
+        return True
+
     def commit(self, meta: Meta, _changed: object, _deleted: object) -> None:
         """Store the metadata, and ignore the changed and deleted records."""
         self._meta = meta

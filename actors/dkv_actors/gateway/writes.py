@@ -27,10 +27,12 @@ from msgspec import Struct
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.kv.response import has_errors, is_rejection, is_unfinished
-from dkv.limits import MS, NEVER_US, SECOND
+from dkv.limits import MS, NEVER_US, SECOND, VERSION_METADATA_BYTES
 from dkv.messages.address import CONSENSUS
 from dkv.messages.entries import MAX_COMMANDS_PER_ENTRY, MAX_ENTRY_BYTES
 from dkv.messages.messages import Applied, Propose
+from dkv.protocol.ops import OPERATIONS
+from dkv.protocol.schema import Role
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.fair_queue import FairQueue, Flow
 from dkv_actors.gateway.pending import (
@@ -53,6 +55,10 @@ LIGHT_LOAD_OPERATIONS = 16
 # Otherwise it waits for the batches in flight, but at most this long after the previous proposal.
 BATCH_LINGER_US = 10 * MS
 RENEWAL_INTERVAL_US = 250 * MS
+# Other writes, such as renewals and compactions, reserve no disk space.
+_KEY_WRITES = frozenset(
+    name for name, kind in OPERATIONS.items() if kind.is_sequenced and kind.role is Role.WRITER
+)
 
 
 class _InFlightBatch(Struct, frozen=True):
@@ -197,11 +203,11 @@ class ClientWrites:
         """Propose the requests that are still open, in as many batches as necessary.
 
         A batch stays within the limits of a log entry, unless it has only one request. Writes that
-        need disk space are batched separately, because only they are rejected when space is low.
+        need more disk space are batched separately, so that others are not rejected with them.
         """
         requests = self._replies.fail_expired(requests)
         while requests:
-            needs_space = requests[0].flags.needs_space
+            flags = requests[0].flags
             batch: list[PendingRequest] = []
             remainder = []
             is_full = False
@@ -214,7 +220,11 @@ class ClientWrites:
                         or cost + request.cost > MAX_COMMANDS_PER_ENTRY
                         or size + request.size > MAX_ENTRY_BYTES
                     )
-                if is_full or request.flags.needs_space != needs_space:
+                if (
+                    is_full
+                    or request.flags.needs_space != flags.needs_space
+                    or request.flags.implicit_bytes != flags.implicit_bytes
+                ):
                     remainder.append(request)
                 else:
                     batch.append(request)
@@ -231,10 +241,16 @@ class ClientWrites:
         payloads = []
         op_count = 0
         deadline_us = 0
+        # The requests of an entry share one budget for implicit writes.
+        max_write_bytes = requests[0].flags.implicit_bytes
         for request in requests:
             payloads.append(request.payload)
             op_count += request.op_count
             deadline_us = max(deadline_us, request.deadline_us)
+            if not _KEY_WRITES.isdisjoint(request.op_names):
+                key_count = request.op_count + request.flags.parts
+                # The keys and values are stored both in the log and in the state.
+                max_write_bytes += 2 * request.size + key_count * VERSION_METADATA_BYTES
         self._counters.add("batches")
         self._counters.add("commands", op_count)  # The metrics call operations "commands".
         msg = Propose(
@@ -245,6 +261,7 @@ class ClientWrites:
             round=0,
             needs_space=requests[0].flags.needs_space,
             requests=tuple(payloads),
+            max_write_bytes=max_write_bytes,
         )
         self._context.outbox.append((CONSENSUS, msg))
 

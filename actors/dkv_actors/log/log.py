@@ -22,7 +22,7 @@ from collections.abc import Iterable
 
 from dkv.counters import Counters
 from dkv.errors import ExitCode, FatalError
-from dkv.limits import KIB, MIB, MS, NEVER_US
+from dkv.limits import KIB, MIB, MS, NEVER_US, SECOND
 from dkv.messages.address import CONSENSUS, Instant, Local, Outbox, PeerConnection
 from dkv.messages.entries import (
     CHECKSUM_BYTES,
@@ -35,10 +35,10 @@ from dkv.messages.entries import (
 )
 from dkv.messages.messages import (
     AdvanceBase,
+    AppliedUpTo,
     BaseAdvanced,
     CheckDisk,
     DeclareDataLost,
-    DiskPressure,
     DiskSpaceChanged,
     Fetch,
     Fetched,
@@ -63,6 +63,8 @@ from dkv_actors.storage.interfaces import (
 
 MAX_FETCH_BYTES = 4 * MIB
 MAINTENANCE_INTERVAL_US = 100 * MS
+# Other programs can fill the disk, so even an idle node must keep its measurement current.
+IDLE_MAINTENANCE_INTERVAL_US = 1 * SECOND
 
 # All actors share one thread. If fsyncs take this long, the disk counts as slow, and writes move to
 # a background thread so that they do not block the other actors.
@@ -160,7 +162,8 @@ class Log:
         self._sequence_at_maintenance = 0
         self._bytes_since_maintenance = 0
         self._bytes_since_space_check = 0
-        self._disk_pressure = DiskPressure.NONE
+        self._applied_index = 0
+        self._disk = DiskSpaceChanged()
         self._is_disk_check_requested = False
 
     def may_be_slow(self, batch: list[Message], now_us: int) -> bool:
@@ -171,6 +174,8 @@ class Log:
         """
         size = 0
         for msg in batch:
+            if isinstance(msg, AppliedUpTo):
+                continue
             if not isinstance(msg, Persist) or msg.truncate_from:
                 return True
             for entry in msg.entries:
@@ -225,6 +230,8 @@ class Log:
                     outbox.append((CONSENSUS, BaseAdvanced(self._hard_state.base)))
                 case Installed():
                     self._reset_to_snapshot(msg)
+                case AppliedUpTo():
+                    self._applied_index = msg.index
                 case CheckDisk():
                     self._is_disk_check_requested = True
                 case DeclareDataLost():
@@ -250,7 +257,8 @@ class Log:
             self._run_maintenance(now, outbox)
         else:
             self.deadline = self._last_maintenance_us + MAINTENANCE_INTERVAL_US
-            if self._bytes_since_space_check > _LARGE_WRITE_BYTES:
+            has_applied = self._applied_index != self._disk.applied_index
+            if has_applied or self._bytes_since_space_check > _LARGE_WRITE_BYTES:
                 self._check_disk_space(outbox)
         return outbox
 
@@ -432,7 +440,7 @@ class Log:
         self._check_disk_space(outbox)
         # A health check tests the disk by rewriting the watermark. Skip that on a full disk, where
         # even an overwrite can fail.
-        if self._is_disk_check_requested and not self._disk_pressure:
+        if self._is_disk_check_requested and not self._disk.disk_pressure:
             self._write_watermark()
 
         self._last_maintenance_us = now.us
@@ -440,17 +448,20 @@ class Log:
         self._bytes_since_maintenance = 0
         if is_idle and has_shrunk:
             self.deadline = 0  # Continue shrinking at once.
-        elif is_idle and not self._disk_pressure:
-            self.deadline = NEVER_US
+        elif is_idle and not self._disk.disk_pressure:
+            self.deadline = now.us + IDLE_MAINTENANCE_INTERVAL_US
         else:
             self.deadline = now.us + MAINTENANCE_INTERVAL_US
 
     def _check_disk_space(self, outbox: Outbox) -> None:
         self._bytes_since_space_check = 0
         disk_pressure = self._disk_space.measure()
-        if disk_pressure != self._disk_pressure:
-            self._disk_pressure = disk_pressure
-            outbox.append((CONSENSUS, DiskSpaceChanged(disk_pressure)))
+        disk = DiskSpaceChanged(
+            disk_pressure, self._disk_space.available_bytes, self._applied_index
+        )
+        if disk != self._disk:
+            self._disk = disk
+            outbox.append((CONSENSUS, disk))
 
     def status(self) -> LogStatus:
         """Return this actor's section of the node status."""
@@ -458,7 +469,7 @@ class Log:
             base_index=self._hard_state.base.index,
             last_index=self._last_index,
             watermark_index=self._watermark.index,
-            disk_pressure=self._disk_pressure.value,
+            disk_pressure=self._disk.disk_pressure.value,
             **self._log_store.sizes(),
             counters=self.counters.as_dict(),
         )

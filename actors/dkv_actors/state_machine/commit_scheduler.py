@@ -7,15 +7,19 @@ A background thread writes one commit while the state machine collects changes f
 bound memory, the state machine pauses once it has collected `STATE_COMMIT_BYTES`. This limit counts
 the changes rather than just the log entries, because a small entry can write megabytes, for example
 by copying values.
+
+A commit that does not fit on the disk waits. The leader admits entries by its own free space, and a
+follower may have less. If the commit failed instead, it would fail again after every restart.
 """
 
 from dkv.kv.state import State
 from dkv.kv.store import STATE_COMMIT_BYTES
-from dkv.limits import NEVER_US, SECOND
+from dkv.limits import MS, NEVER_US, SECOND
 
 # A commit is due after this many operations or this much time, whichever comes first.
 STATE_COMMIT_OPERATIONS = 1_000
 STATE_COMMIT_US = 1 * SECOND
+_SPACE_CHECK_INTERVAL_US = 100 * MS
 # Only bytes are counted. Each operation adds this nominal size to the count, so that
 # STATE_COMMIT_OPERATIONS operations reach the byte limit however small they are.
 NOMINAL_OPERATION_BYTES = STATE_COMMIT_BYTES // STATE_COMMIT_OPERATIONS
@@ -54,14 +58,18 @@ class CommitScheduler:
         if self._due_us != NEVER_US:
             self._due_us = 0
 
-    def begin(self, state: State) -> None:
-        """Start a commit if changes are pending. No entry may be partially applied."""
-        if self._due_us != NEVER_US:
-            state.commit()
-            self.in_flight_index = state.applied_index
-            self.has_capacity = True
-            self._pending_bytes = 0
-            self._due_us = NEVER_US
+    def begin(self, state: State, now_us: int) -> None:
+        """Start a commit if changes are pending and fit. No entry may be partially applied."""
+        if self._due_us == NEVER_US:
+            return
+        if not state.store.has_space_to_commit():
+            self._due_us = now_us + _SPACE_CHECK_INTERVAL_US
+            return
+        state.commit()
+        self.in_flight_index = state.applied_index
+        self.has_capacity = True
+        self._pending_bytes = 0
+        self._due_us = NEVER_US
 
     def poll(self, state: State, *, wait: bool) -> int | None:
         """Return the last log index of a newly completed commit, or None. `wait` makes it block."""

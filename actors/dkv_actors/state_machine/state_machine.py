@@ -106,6 +106,7 @@ class StateMachine:
         # `staged_bytes` is how much of an incoming snapshot is received between two commits.
         self._receiver = SnapshotReceiver(runner, stores, counters, sizes.staged_bytes)
         self._has_reported_cluster_id = False
+        self._reported_index = 0  # The last applied entry that the log actor knows of.
         # What `_publish_access` last reported.
         self._published_access: Access | None = None
         self._published_is_current = False
@@ -222,8 +223,11 @@ class StateMachine:
             # That id is final only once the bootstrap is complete.
             self._has_reported_cluster_id = True
             outbox.append((GATEWAY, ClusterIdAssigned(state.incarnation.cluster_id)))
+        if state.applied_index != self._reported_index:
+            self._reported_index = state.applied_index
+            outbox.append((Local.LOG, AppliedUpTo(state.applied_index)))
         if now_us >= self._commits.deadline:
-            self._commits.begin(state)
+            self._commits.begin(state, now_us)
             # Abort a snapshot transfer if log replication has advanced the state past it.
             self._receiver.discard_if_overtaken()
         self.deadline = (
@@ -248,7 +252,7 @@ class StateMachine:
         self._poll_commit(state, outbox, wait=True)
         # A partially applied entry must not be committed. The next start replays the log instead.
         if self._entries.applying is None:
-            self._commits.begin(state)
+            self._commits.begin(state, self._runner.now_us)
         self._poll_commit(state, outbox, wait=True)
         state.store.close()
         self.deadline = NEVER_US

@@ -8,6 +8,9 @@ So the node reacts in two stages:
 * CRITICAL: free space is below a quarter of the mark, usually because of another program. No
   entries are accepted, and a reserve file of that size is deleted so that accepted work can finish.
 
+Even a delete takes space until it is compacted. The leader therefore also admits only entries that
+fit (`dkv.raft.disk_reservations`), and each node postpones a commit of state.db that does not.
+
 A checkpoint will copy the pages in a WAL into the database, so their size is subtracted from the
 free space in advance. The Raft log's WAL is preallocated, and new entries can fill its unused part
 without taking more space. That part counts as free when testing for LOW, but not for CRITICAL.
@@ -53,6 +56,7 @@ class FileDiskSpace:
     Attributes:
         mark: The low-water mark in bytes.
         free_bytes: The file system's free space at the last measurement, or None if that failed.
+        available_bytes: How much of it further writes of keys may use. It can be negative.
     """
 
     def __init__(
@@ -73,6 +77,7 @@ class FileDiskSpace:
         self._has_reserve = self._reserve_path.exists()
         self.mark = low_water_mark(os.statvfs(directory))
         self.free_bytes: int | None = None
+        self.available_bytes = 0
         self.measure()
 
     @property
@@ -88,6 +93,9 @@ class FileDiskSpace:
             return DiskPressure.CRITICAL
         self.free_bytes = stats.f_bavail * stats.f_frsize
         free = self.free_bytes - self._pending_bytes()
+        # Writes of keys must stop well before CRITICAL, also on followers with a little less space.
+        # Otherwise the compaction that frees the space of deleted keys would be rejected too.
+        self.available_bytes = free - 3 * self._reserve_bytes // 2
         if free < self._reserve_bytes:
             self._release_reserve()
             pressure = DiskPressure.CRITICAL

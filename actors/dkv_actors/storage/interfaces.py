@@ -219,5 +219,9 @@ class WatermarkStore(Protocol):
 class DiskSpace(Protocol):
     """Monitors the free space of the data directory's file system."""
 
+    @property
+    def available_bytes(self) -> int:
+        """The space that further writes of keys may use, as of the last measurement."""
+
     def measure(self) -> DiskPressure:
         """Return whether the free space is sufficient, low or critical."""

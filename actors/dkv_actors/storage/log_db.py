@@ -67,6 +67,8 @@ class SqliteLogStore:
         # An estimate of the pages written since the last checkpoint. At first, assume that the
         # whole WAL is in use.
         self._dirty_pages = self._db.wal_pages()
+        # How many of them are known not to extend the file. Most commits rewrite the same pages.
+        self._rewritten_pages = 0
         self._preallocated_pages = 0
         self.syncs = Histogram()
         self._last_sync_us = 0  # The duration of the last sync.
@@ -117,6 +119,8 @@ class SqliteLogStore:
     def preallocate_wal(self, wal_bytes: int) -> None:
         """Checkpoint the WAL and extend it to this size: syncing a growing file is slower."""
         try:
+            if not self._db.can_checkpoint():
+                return
             self._db.checkpoint()
             self._db.grow_wal(wal_bytes)
         except (sqlite3.Error, OSError) as error:
@@ -195,9 +199,12 @@ class SqliteLogStore:
 
     def maybe_checkpoint(self, *, idle: bool) -> None:
         """Checkpoint the WAL if it is large. The threshold is lower when the node is idle."""
-        if self._dirty_pages > (CHECKPOINT_PAGES // 4 if idle else CHECKPOINT_PAGES):
+        max_pages = CHECKPOINT_PAGES // 4 if idle else CHECKPOINT_PAGES
+        if self._dirty_pages > max_pages and self._db.can_checkpoint():
             self._db.checkpoint()
             self._dirty_pages = 0
+        new_pages = self._db.growth_bytes(self._db.pages()) // PAGE_BYTES
+        self._rewritten_pages = self._dirty_pages - new_pages
 
     def shrink(self) -> bool:
         """Vacuum some free pages if there are many, and return whether any were released.
@@ -205,19 +212,20 @@ class SqliteLogStore:
         Vacuuming writes to the WAL, so the WAL is checkpointed first to avoid needing more disk
         space. The WAL is also truncated to its preallocated size.
         """
-        if self._db.free_pages() <= 2 * VACUUM_PAGES:
+        if self._db.free_pages() <= 2 * VACUUM_PAGES or not self._db.can_checkpoint():
             return False
         self._db.check_lengths()
         self._db.checkpoint()
         self._db.vacuum(VACUUM_PAGES, max_wal_bytes=self._preallocated_pages * PAGE_BYTES)
         self._db.checkpoint()  # The file only shrinks at a checkpoint.
         self._dirty_pages = 0
+        self._rewritten_pages = 0
         return True
 
     @property
     def pending_bytes(self) -> int:
         """How much the file may grow at the next checkpoint."""
-        return self._dirty_pages * PAGE_BYTES
+        return (self._dirty_pages - self._rewritten_pages) * PAGE_BYTES
 
     @property
     def preallocated_bytes(self) -> int:

@@ -33,6 +33,7 @@ from dkv_actors.storage.file_guard import FileGuard
 PAGE_BYTES = 4096
 VACUUM_PAGES = 256  # Free pages that one vacuum step returns to the file system.
 _WAL_HEADER_BYTES = 32
+_SPARE_BYTES = 32 * PAGE_BYTES  # Left free for small writes, such as metadata and votes.
 _SPILL_CACHE_PAGES = 10  # The tiny page cache with which `grow_wal` forces pages into the WAL.
 _BUSY_TIMEOUT_S = 1.0  # How long to wait for another process's lock.
 
@@ -235,6 +236,20 @@ class Database:
         self._wal_bytes = os.lseek(self._wal, 0, os.SEEK_END)
 
     # -- between transactions ----------------------------------------------------------------------
+    def growth_bytes(self, pages: int, wal_pages: int = 0) -> int:
+        """Return how much the file and its WAL must grow to hold this many pages. Thread-safe."""
+        file_growth = max(pages * PAGE_BYTES - self._file_bytes, 0)
+        return file_growth + max(wal_pages * PAGE_BYTES - self._wal_bytes, 0)
+
+    def can_grow(self, size: int) -> bool:
+        """Return whether the disk has room for `size` more bytes. Thread-safe."""
+        stats = os.fstatvfs(self._file)
+        return not size or size + _SPARE_BYTES <= stats.f_bavail * stats.f_frsize
+
+    def can_checkpoint(self) -> bool:
+        """Return whether a checkpoint would fit. Until it does, the data is safe in the WAL."""
+        return self.can_grow(self.growth_bytes(self.pages()))
+
     def checkpoint(self) -> int:
         """Copy the WAL into the database. Call this only between transactions.
 
@@ -310,7 +325,7 @@ class Database:
     # -- closing -----------------------------------------------------------------------------------
     def close(self, *, orderly: bool = True) -> None:
         """Close the file. If `orderly`, first free all unused pages and empty the WAL."""
-        if orderly:
+        if orderly and self.can_checkpoint():
             if self.free_pages():
                 self.vacuum(self.free_pages())
             self.execute("PRAGMA wal_checkpoint(TRUNCATE)")

@@ -34,7 +34,7 @@ from dkv.kv.records import record_checksum
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.store import READ_AHEAD_VERSIONS, SLICE_BYTES, Meta, RecordId
 from dkv.kv.version import Version, unpack_newest_versions, unpack_versions, version_bytes
-from dkv.limits import INT_MAX
+from dkv.limits import INT_MAX, SPACE_AMPLIFICATION, VERSION_METADATA_BYTES
 from dkv.packing import pack, unpack
 from dkv_actors.storage.chunks import (
     UNDERFULL_BYTES,
@@ -65,7 +65,7 @@ _SELECT_CHUNKS_AFTER = "SELECT id, body, chk FROM chunks WHERE id > ? ORDER BY i
 # SQLite clears the read-only connection's page cache after each commit. The cache is kept small,
 # because clearing 64 MiB would take 5 ms.
 _CACHE_KIB = 8 * 1024
-_VERSION_OVERHEAD_BYTES = 100  # The approximate size of a version without its value.
+_METADATA_PAGES = 16  # Allowance per commit for the metadata row, records and interior pages.
 _CHECKSUM_BITS = 32
 _CHECKSUM_MASK = (1 << _CHECKSUM_BITS) - 1
 
@@ -112,8 +112,8 @@ class SqliteStateStore:
         self._read = self._db.reader.execute
         self._new = Changes({}, {})  # Changes since the last call to `commit`.
         self._in_flight = Changes({}, {})  # Changes that the writer thread is committing.
-        self._new_value_bytes = 0
-        self._in_flight_value_bytes = 0
+        self._new_bytes = 0
+        self._in_flight_bytes = 0
         self._is_committing = False
         self._chunks = SortedSet(0)  # A `_ChunkRef` for each chunk.
         self._merge_candidates: set[int] = set()  # The ids of chunks that may be underfull.
@@ -178,7 +178,7 @@ class SqliteStateStore:
                 result += versions
                 # Decoding takes time for each version. A short body can hold many versions, because
                 # a field that is equal in all of them is stored only once.
-                budget_bytes -= max(len(body), len(versions) * _VERSION_OVERHEAD_BYTES)
+                budget_bytes -= max(len(body), len(versions) * VERSION_METADATA_BYTES)
                 if budget_bytes <= 0:
                     break
         return result
@@ -186,7 +186,7 @@ class SqliteStateStore:
     def add(self, version: Version) -> None:
         """Buffer a new version for the next commit."""
         self._new.versions[version.id] = version
-        self._new_value_bytes += len(version.value or b"")
+        self._new_bytes += VERSION_METADATA_BYTES + len(version.key) + len(version.value or b"")
 
     def version(self, version_id: int) -> Version:
         """Return the version with this id. Raises `FatalError` if it is missing or corrupt."""
@@ -378,6 +378,10 @@ class SqliteStateStore:
         return run, read_bytes
 
     # -- commits ---------------------------------------------------------------------------------
+    def has_space_to_commit(self) -> bool:
+        """Return whether the disk can hold the buffered changes, and the checkpoint after them."""
+        return self._db.can_grow(self.pending_bytes)
+
     def commit(
         self, meta: Meta, changed: Iterable[tuple[RecordId, bytes]], deleted: Iterable[RecordId]
     ) -> None:
@@ -388,8 +392,8 @@ class SqliteStateStore:
         self.poll_commit(wait=True)
         self._in_flight = self._new
         self._new = Changes({}, {})
-        self._in_flight_value_bytes = self._new_value_bytes
-        self._new_value_bytes = 0
+        self._in_flight_bytes = self._new_bytes
+        self._new_bytes = 0
         self._meta = meta
         self._is_committing = True
         self._writer.submit(Transaction(self._in_flight, _pack_meta(meta), changed, deleted))
@@ -415,7 +419,7 @@ class SqliteStateStore:
                 self._merge_candidates.add(chunk.id)
             self._chunks.add(_chunk_ref(chunk.id, chunk.checksum))
         self._in_flight = Changes({}, {})
-        self._in_flight_value_bytes = 0
+        self._in_flight_bytes = 0
         self._is_committing = False
 
     def mark_diverged(self, meta: Meta) -> None:
@@ -425,7 +429,7 @@ class SqliteStateStore:
         """
         self.poll_commit(wait=True)
         self._new = Changes({}, {})
-        self._new_value_bytes = 0
+        self._new_bytes = 0
         self.commit(meta, (), ())
         self.poll_commit(wait=True)
 
@@ -440,11 +444,14 @@ class SqliteStateStore:
     @property
     def pending_bytes(self) -> int:
         """How much the files may still grow. Pending data counts for both WAL and database."""
-        count = len(self._new.versions) + len(self._in_flight.versions)
-        buffered_bytes = (
-            self._new_value_bytes + self._in_flight_value_bytes + count * _VERSION_OVERHEAD_BYTES
+        writer = self._writer
+        disk_bytes = SPACE_AMPLIFICATION * (self._new_bytes + self._in_flight_bytes)
+        new_pages = disk_bytes // 2 // PAGE_BYTES  # In each of the two files.
+        modified_pages = len(self._new.chunks) + len(self._in_flight.chunks) + _METADATA_PAGES
+        return self._db.growth_bytes(
+            pages=writer.pages + max(new_pages - writer.free_pages, 0),
+            wal_pages=writer.dirty_pages + new_pages + modified_pages,
         )
-        return 2 * (buffered_bytes + self._writer.dirty_pages * PAGE_BYTES)
 
     def to_fatal_error(self, error: Exception) -> FatalError:
         """Convert an SQLite error into the error with which the node exits."""

@@ -148,7 +148,7 @@ class StateWriter:
                 return self._queue.get(timeout=_IDLE_S)
             except Empty:
                 self._maybe_checkpoint(VACUUM_PAGES)
-                if not self._vacuum():
+                if self._db.can_checkpoint() and not self._vacuum():
                     self.busy_since_us = 0
                     return self._queue.get()
 
@@ -192,6 +192,7 @@ class StateWriter:
 
     def _write_chunks(self, changes: Changes) -> list[WrittenChunk]:
         self._delete(_DELETE_CHUNK, [(chunk_id,) for chunk_id in sorted(changes.chunks)])
+        self.dirty_pages += len(changes.chunks)
         chunks = sorted(
             (chunk_id, versions) for chunk_id, versions in changes.chunks.items() if versions
         )
@@ -222,7 +223,7 @@ class StateWriter:
     # -- between transactions --------------------------------------------------------------------
     def _maybe_checkpoint(self, max_pages: int) -> None:
         """Run a checkpoint if the WAL has more than `max_pages` pages."""
-        if self.dirty_pages > max_pages:
+        if self.dirty_pages > max_pages and self._db.can_checkpoint():
             self._begin_step()
             self.dirty_pages = self._db.checkpoint()
 
@@ -230,9 +231,12 @@ class StateWriter:
         """Release some free pages if there are many, and return whether any were released."""
         if self.free_pages <= self.pages // _FREE_PAGES_DIVISOR + VACUUM_PAGES:
             return False
+        dirty_pages = self.dirty_pages + 2 * VACUUM_PAGES
+        if not self._db.can_grow(self._db.growth_bytes(self.pages, dirty_pages)):
+            return False
         self._begin_step()
         self._db.vacuum(VACUUM_PAGES)
-        self.dirty_pages += 2 * VACUUM_PAGES
+        self.dirty_pages = dirty_pages
         self._update_page_counts()
         return True
 

@@ -17,7 +17,7 @@ from dkv.client.grouping import MAX_GROUP_BYTES
 from dkv.errors import Code
 from dkv.limits import KIB, MAX_CONDITION_BYTES, MS, SECOND
 from dkv.messages.address import Local
-from dkv.messages.messages import DiskPressure, DiskSpaceChanged, Durable
+from dkv.messages.messages import DiskPressure, Durable
 from dkv.protocol.schema import RawOp
 from tests.support.outcome import parse_outcomes
 from tests.support.requests import execute_op, pick_follower, session_header, txn
@@ -75,20 +75,19 @@ def conditional_delete(size: int) -> RawOp:
     return txn(DELETE, when=(("value", "=", bytes(size), b"k"),))
 
 
-@pytest.mark.parametrize(
-    ("full_message", "code"),
-    # These internal messages report an exhausted quota and a nearly full disk.
-    [(Durable(0, is_full=True), "quota"), (DiskSpaceChanged(DiskPressure.LOW), "disk_low")],
-)
-def test_full_cluster_accepts_deletes_but_no_large_payloads(full_message: Any, code: str) -> None:
+@pytest.mark.parametrize("code", ["quota", "disk_low"])
+def test_full_cluster_accepts_deletes_but_no_large_payloads(code: str) -> None:
     world = World(seed=1)
     leader = world.serve()
     node = pick_follower(world)
     # `first` and `lowest` are sequence numbers, by which a session deduplicates retries.
     header = {"session": world.open_session(node), "lowest": 1}
     for name in world.names:
-        world.deliver(name, Local.CONSENSUS, full_message)
-    world.run(10 * MS)
+        if code == "quota":
+            world.deliver(name, Local.CONSENSUS, Durable(0, is_full=True))
+        else:
+            world.nodes[name].disk.pressure = DiskPressure.LOW
+    world.run(100 * MS)
     before = last_index(world)
     for ops in (
         (DELETE, ("secret", LARGE_PAYLOAD)),

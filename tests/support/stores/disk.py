@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from dkv.kv.store import Meta, RecordId
 from dkv.kv.version import Version
+from dkv.limits import INT_MAX
 from dkv.messages.entries import Entry
 from dkv_actors.storage.interfaces import HardState, Watermark
 from tests.support.stores import corruption
@@ -96,6 +97,8 @@ class SimDisk:
     def __init__(self) -> None:
         self.injector = FaultInjector()
         self.pressure = 0  # The reported free space: 0 is enough, 1 is low and 2 is critical.
+        # Each new version lowers this. While it is negative, a commit of the state fails.
+        self.available_bytes = INT_MAX
         self.sync_us = 0  # The duration that a log commit reports.
         self.full = False  # If true, every write fails, whatever `pressure` says.
         self.undo: list[UndoRecord] = []  # For the log's open transaction.

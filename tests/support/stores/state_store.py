@@ -16,8 +16,8 @@ from sortedcontainers import SortedList
 
 from dkv.errors import ExitCode, FatalError
 from dkv.kv.store import Meta, RecordId
-from dkv.kv.version import Version
-from dkv.limits import INT_MAX
+from dkv.kv.version import Version, version_bytes
+from dkv.limits import INT_MAX, SPACE_AMPLIFICATION
 from dkv.packing import new_packer
 from tests.support.stores.base import MemoryStoreBase
 from tests.support.stores.corruption import CorruptItem
@@ -90,6 +90,7 @@ class MemoryStateStore(MemoryStoreBase):
     def _add(self, version: Version) -> None:
         version_id = version.id
         assert version_id not in self.file.versions, version_id
+        self.disk.available_bytes -= SPACE_AMPLIFICATION * version_bytes(version)
         self.disk.all_versions[version_id] = version
         self.file.versions[version_id] = (
             self.disk.all_versions[version_id],
@@ -118,10 +119,15 @@ class MemoryStateStore(MemoryStoreBase):
         return [version for version in versions if first_key <= version.key <= last_key]
 
     # -- commits ---------------------------------------------------------------------------------
+    def has_space_to_commit(self) -> bool:
+        return self.disk.available_bytes >= 0
+
     def commit(
         self, meta: Meta, updates: Iterable[tuple[RecordId, bytes]], deleted_ids: Iterable[RecordId]
     ) -> None:
         self.poll_commit(wait=True)
+        if not self.has_space_to_commit():
+            raise DiskError("database or disk is full")
         for record_id, packed in updates:
             self._write_record(record_id, packed)
         for record_id in deleted_ids:

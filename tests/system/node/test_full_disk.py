@@ -1,12 +1,14 @@
-"""A node whose disk suddenly fills up rejects writes, but can restart and serve reads."""
+"""A node whose disk fills up rejects writes, but can restart and serve reads."""
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from dkv.client import Unavailable
+from dkv.client import Do, Unavailable
 from dkv.errors import Code
+from dkv.limits import MIB
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.disk import Disk
 from tests.support.processes.namespaces import sandbox_skip_reason
@@ -37,7 +39,9 @@ def test_node_restarts_on_full_disk_and_rejects_writes_until_space_is_freed(
 ) -> None:
     cluster.serve()
     with cluster.client() as kv:
-        kv.put(b"k", b"v")
+        # These writes are not in state.db yet, and the emergency reserve is too small for them.
+        kv.put(b"k", bytes(MIB))
+        kv.put(b"k", bytes(MIB))
     # Without the pause, `fill` could also take the emergency reserve that the node releases.
     cluster.pause("n1")
     disk.fill(0)
@@ -62,3 +66,31 @@ def test_node_restarts_on_full_disk_and_rejects_writes_until_space_is_freed(
             return True
 
         wait_until(try_put, "the node accepts writes again")
+
+
+def test_concurrent_deletes_leave_room_to_restart_and_compact(cluster: Cluster, disk: Disk) -> None:
+    prefixes = [f"{number:02}/" for number in range(16)]
+    cluster.serve()
+    with cluster.client() as kv:
+        for prefix in prefixes:
+            for first in (0, 125):
+                kv.txn(then=[Do.put(f"{prefix}{first + n:04000}", "") for n in range(125)])
+    cluster.stop("n1")  # This empties the WALs, so that they offer no room.
+    disk.fill(10 * MIB)
+    cluster.serve()
+
+    def delete(prefix: str) -> Code | None:
+        try:
+            with cluster.client() as kv:
+                kv.delete_prefix(prefix)
+        except Unavailable as error:
+            return error.code
+        return None
+
+    with ThreadPoolExecutor(len(prefixes)) as pool:
+        assert set(pool.map(delete, prefixes)) <= {None, Code.DISK_LOW}
+    cluster.kill("n1")
+    cluster.serve()
+    with cluster.client() as kv:
+        kv.compact()
+        assert kv.count("") < 250 * len(prefixes)

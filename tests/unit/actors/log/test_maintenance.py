@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from dkv.counters import Counters
-from dkv.limits import KIB, MS, NEVER_US
+from dkv.limits import KIB, MS
 from dkv.messages.address import Instant
 from dkv.messages.entries import EntryKind, create_entry, entry_position
 from dkv.messages.messages import DiskPressure, DiskSpaceChanged, Fetch, Persist
-from dkv_actors.log.log import MAINTENANCE_INTERVAL_US, Log
+from dkv_actors.log.log import IDLE_MAINTENANCE_INTERVAL_US, MAINTENANCE_INTERVAL_US, Log
 from dkv_actors.storage.interfaces import Watermark
 from tests.support.sample_log import GENESIS, HARD_STATE
 from tests.support.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
@@ -65,7 +65,8 @@ def test_maintenance_advances_watermark_then_goes_idle() -> None:
     for _ in range(2):
         harness.now_us = harness.log.deadline
         harness.handle()
-    assert (harness.log.status().watermark_index, harness.log.deadline) == (3, NEVER_US)
+    assert harness.log.status().watermark_index == 3
+    assert harness.log.deadline == harness.now_us + IDLE_MAINTENANCE_INTERVAL_US
 
 
 @pytest.mark.parametrize(("size", "writes"), [(0, 17), (128 * KIB, 1)])
