@@ -234,7 +234,7 @@ class PendingRequest:
 
     @property
     def is_definitely_unapplied(self) -> bool:
-        """Whether no attempt can have reached any node's Raft log."""
+        """Whether no attempt can have taken effect."""
         return self.attempts == self.rejected_attempts
 
     def record_rejected_attempt(self, code: Code, message: str = "") -> None:

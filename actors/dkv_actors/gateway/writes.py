@@ -293,6 +293,8 @@ class ClientWrites:
 
     def _defer(self, request: PendingRequest) -> None:
         """Queue a request again, behind other clients' writes, because its entry was full."""
+        if request.op_count == 1:  # No operation preceded the deferred one.
+            request.record_rejected_attempt(Code.BUSY)
         if not request.done:
             request.is_deferred = True
             self.has_unproposed = True

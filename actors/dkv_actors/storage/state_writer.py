@@ -20,6 +20,7 @@ from dkv.counters import Histogram
 from dkv.kv.records import record_checksum
 from dkv.kv.store import RecordId
 from dkv.kv.version import Version, pack_versions
+from dkv.limits import MAX_LOW_WATER_BYTES
 from dkv_actors.storage.chunks import (
     UNDERFULL_BYTES,
     chunk_bytes,
@@ -229,7 +230,10 @@ class StateWriter:
 
     def _vacuum(self) -> bool:
         """Release some free pages if there are many, and return whether any were released."""
-        if self.free_pages <= self.pages // _FREE_PAGES_DIVISOR + VACUUM_PAGES:
+        # Writes are admitted by the file system's free space, so a low disk needs the pages back.
+        is_disk_low = not self._db.can_grow(MAX_LOW_WATER_BYTES)
+        kept_pages = 0 if is_disk_low else self.pages // _FREE_PAGES_DIVISOR
+        if self.free_pages <= kept_pages + VACUUM_PAGES:
             return False
         dirty_pages = self.dirty_pages + 2 * VACUUM_PAGES
         if not self._db.can_grow(self._db.growth_bytes(self.pages, dirty_pages)):
