@@ -682,7 +682,7 @@ CATALOGUE = (
                 "use",
                 "        return Code.SESSION_LOST\n",
                 "        session = self._sessions[session_id] = Session(owner, cluster_time_ms)\n"
-                "        self._ids_by_owner.setdefault(owner, set()).add(session_id)\n",
+                "        self._by_owner.setdefault(owner, {})[session_id] = session\n",
             ),
         ),
     ),

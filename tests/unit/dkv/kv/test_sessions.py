@@ -184,8 +184,9 @@ def test_expired_session_stays_expired_after_restart() -> None:
 
 
 # -- Limits ----------------------------------------------------------------------------------------
-def test_sessions_are_limited_to_1000_per_principal_and_10000_in_total() -> None:
-    sessions = Sessions(LIMITS, Records({}), last_id=0)
+def test_sessions_are_limited_per_principal_and_in_total() -> None:
+    limits = StateLimits(sessions_max=10_000, sessions_per_name_max=1_000)
+    sessions = Sessions(limits, Records({}), last_id=0)
     for name in range(10):
         owner = f"name{name}"
         assert all(sessions.open(owner, 0) for _ in range(1_000))
@@ -360,6 +361,15 @@ def test_principal_over_memory_limit_loses_oldest_session(restarts: bool) -> Non
     )
     for session_id, author in ((newer, "anna"), (current, "anna"), (other, "bert")):
         assert replica.execute("keep_alive", {"author": author}, session=session_id).code is Code.OK
+
+
+def test_eviction_goes_by_last_use_and_then_by_id() -> None:
+    sessions = Sessions(StateLimits(sessions_per_name_max=3), Records({}), last_id=0)
+    assert [sessions.open("anna", 0) for _ in range(3)] == [1, 2, 3]
+    for session_id, time_ms in ((3, 1), (2, 1), (1, 2)):
+        sessions.use(session_id, "anna", time_ms)
+    assert sessions.open("anna", 2 * SESSION_IDLE_MS)
+    assert sessions.use(2, "anna", 2 * SESSION_IDLE_MS) is Code.SESSION_LOST
 
 
 def test_acknowledged_responses_do_not_count_against_memory_limit() -> None:
