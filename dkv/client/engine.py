@@ -35,11 +35,11 @@ from dkv.client.retries import RetryEngine
 from dkv.errors import Code, Misconfigured, Rejected
 from dkv.host.variables import read_variable
 from dkv.ids import parse_address, split_addresses
-from dkv.limits import MAX_MEMBERS, MIB, MS, NEVER_US
+from dkv.limits import MAX_MEMBERS, MAX_VALUE_BYTES, MS, NEVER_US
 from dkv.packing import pack
 from dkv.security.certificate import CLIENT_ROLES
 
-_MAX_REPLY_BYTES = 32 * MIB
+_MAX_REPLY_BYTES = 4 * MAX_VALUE_BYTES  # One watch event can hold two values.
 # This allows for the addresses of both current and former members.
 _MAX_DISCOVERED_ENDPOINTS = 2 * MAX_MEMBERS
 # How long closing the session may take.

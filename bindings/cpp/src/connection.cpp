@@ -9,7 +9,7 @@ namespace {
 constexpr int heartbeat_ms = 1000;
 constexpr int heartbeat_timeout_ms = 3000;
 constexpr int connect_ms = 2000;
-constexpr std::int64_t reply_bytes_max = 32 * 1024 * 1024;
+constexpr std::int64_t reply_bytes_max = 64 * 1024 * 1024;
 constexpr std::int64_t reopen_ms_min = 50;
 constexpr std::int64_t reopen_ms_max = 1000;
 constexpr int monitored_events =

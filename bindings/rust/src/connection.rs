@@ -12,7 +12,7 @@ use crate::credentials::Credentials;
 use crate::error::Failure;
 use crate::resolver::Resolver;
 
-const REPLY_BYTES_MAX: i64 = 32 << 20;
+const REPLY_BYTES_MAX: i64 = 64 << 20;
 const REOPEN_MIN: Duration = Duration::from_millis(50);
 const REOPEN_MAX: Duration = Duration::from_secs(1);
 const UNREACHABLE: &str =

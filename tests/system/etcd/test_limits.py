@@ -25,6 +25,7 @@ from dkv.limits import (
     ETCD_MAX_REQUEST_PARTS,
     ETCD_MAX_STREAMS,
     ETCD_MAX_USER_BYTES,
+    MAX_REQUEST_BYTES,
     MIB,
     RequestLimits,
 )
@@ -268,7 +269,9 @@ def test_stream_with_too_many_queued_requests_fails(node: Cluster) -> None:
     renewal = raw.encode_request("Lease.LeaseKeepAlive", {"ID": 0})
     opening = raw.call(1, raw.header_block("Lease.LeaseKeepAlive"), b"", 0)
     with raw.connect(node.etcd.address(), PREFACE + raw.ZERO_STREAM_WINDOW + opening) as connection:
-        assert not flood(connection, frame(raw.DATA, 0, 1, 3_200 * renewal), 400)
+        data = 3_200 * renewal
+        count = (2 * MAX_REQUEST_BYTES + 2 * MIB) // len(data)
+        assert not flood(connection, frame(raw.DATA, 0, 1, data), count)
         connection.sendall(raw.OPEN_WINDOWS)
         assert (
             next(raw.read_trailers(connection))["grpc-message"] == "etcdserver: too many requests"
