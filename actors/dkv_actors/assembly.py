@@ -179,7 +179,10 @@ def _assemble(
         Admission(settings.limits, spec.verify, counters),
         lambda: NodeStatus(
             node=replace(
-                spec.process_status(), name=settings.name, cluster_name=recovered.seed.token
+                spec.process_status(),
+                name=settings.name,
+                cluster_name=recovered.seed.token,
+                settings=settings.shared_options(),
             ),
             consensus=consensus.status(),
             log=log.status(),

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from dkv.errors import Misconfigured
 from dkv.ids import Address, check_name
 from dkv.kv.retention import RetentionPolicy
-from dkv.limits import RequestLimits, check_limits
+from dkv.limits import MS, RequestLimits, check_limits
 from dkv.raft.settings import RaftSettings
 from dkv.release import MIN_SUPPORTED_LEVEL
 
@@ -67,6 +67,22 @@ class Settings(NamedTuple):
     policy: RetentionPolicy = RetentionPolicy()
     slow_request_us: int = 0
     metrics: Address | None = None
+
+    def shared_options(self) -> dict[str, str]:
+        """Return the options that should be equal on all members, as an operator would set them.
+
+        If they differ, the cluster's behaviour depends on which node leads or gets a request.
+        """
+        age_ms = self.policy.keep_age_ms
+        return {
+            "--value-bytes-max": str(self.limits.value_bytes_max),
+            "--txn-ops-max": str(self.limits.txn_ops_max),
+            "--quota": str(self.policy.quota),
+            "--compact-keep-revisions": str(self.policy.keep_revisions),
+            "--compact-keep-age": f"{age_ms}ms" if age_ms % 1_000 else f"{age_ms // 1_000}s",
+            "--heartbeat-interval-ms": str(self.raft.timing.heartbeat_us // MS),
+            "--election-timeout-ms": str(self.raft.timing.election_us_min // MS),
+        }
 
 
 def check_settings(settings: Settings) -> None:

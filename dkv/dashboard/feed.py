@@ -80,7 +80,7 @@ class Feed:
             update["cluster_name"] = self._cluster_name
         if self._model_version != model.version:
             self._model_version = model.version
-            nodes = [node.summarize() for node in model.sorted_nodes]
+            nodes = model.summarize_nodes()
             if nodes != self._nodes:
                 self._nodes = nodes
                 update["nodes"] = nodes

@@ -24,6 +24,7 @@ from dkv.dashboard.recent_log import RecentLog
 from dkv.messages.address import ACTOR_NAMES
 from dkv.monitoring.health_rules import self_reported_problem
 from dkv.monitoring.rates import Rates
+from dkv.monitoring.settings_drift import describe_drift
 from dkv.security.dates import EXPIRY_WARNING_S
 
 MAX_SAMPLES = 300
@@ -46,6 +47,7 @@ class NodeView:
         lag_entries: How far the node is behind the leader, or None if unknown.
         commands_per_s: The rate at which the node applies commands (client operations in the log).
         actor_utilization: The busy fraction of each of the node's actors, as in `ACTOR_NAMES`.
+        settings: The options that should be equal on all members.
     """
 
     address: str
@@ -72,6 +74,7 @@ class NodeView:
     log_bytes: int | None = None
     state_bytes: int | None = None
     lease_count: int = 0
+    settings: dict[str, str] = field(default_factory=dict)
 
     @property
     def unapplied_entries(self) -> int:
@@ -84,6 +87,7 @@ class NodeView:
         state_machine = status.state_machine
         process = status.node
         self.name = process.name
+        self.settings = process.settings
         self.version = consensus.version
         self.certificate = _earliest_expiry(process.certificate_expiry, now_ms)
         self.cluster_name = process.cluster_name
@@ -113,7 +117,7 @@ class NodeView:
         self.commit_index = page["commit_index"]
         self.applied_index = page["applied_index"]
 
-    def summarize(self) -> NodeSummary:
+    def summarize(self, warnings: list[str]) -> NodeSummary:
         """Return the JSON representation for the frontend."""
         return {
             "name": self.name,
@@ -136,6 +140,7 @@ class NodeView:
             "why": (self.problem_seen_by_leader or self.problem) if self.is_up else self.problem,
             "uncommitted": max(self.last_index - self.commit_index, 0),
             "unapplied": self.unapplied_entries,
+            "warnings": warnings if self.is_up else [],
         }
 
 
@@ -198,6 +203,12 @@ class ClusterModel:
             node.name: LogProgress(node.persisted_index, node.applied_index)
             for node in self.nodes.values()
         }
+
+    def summarize_nodes(self) -> list[NodeSummary]:
+        """Return the nodes for the frontend, sorted by name."""
+        nodes = self.sorted_nodes
+        warnings = describe_drift({node.name: node.settings for node in nodes if node.is_up})
+        return [node.summarize(warnings) for node in nodes]
 
     def mark_up(self, node: NodeView, now_ms: int) -> None:
         """Record that a node responded. Call this after storing the response in `node`."""

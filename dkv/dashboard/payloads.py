@@ -44,6 +44,7 @@ class NodeSummary(TypedDict):
     why: str
     uncommitted: int  # The number of entries after the commit index.
     unapplied: int  # The number of committed entries after the applied index.
+    warnings: list[str]  # The options in which this node differs from another.
 
 
 class LogProgress(NamedTuple):

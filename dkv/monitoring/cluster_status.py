@@ -17,6 +17,7 @@ from dkv.monitoring.health_rules import problem_seen_by_leader, self_reported_pr
 from dkv.monitoring.member_list import fetch_member_list, find_member
 from dkv.monitoring.member_probe import poll_member_list
 from dkv.monitoring.node_set import client_address, find_unreachable, query_nodes
+from dkv.monitoring.settings_drift import describe_drift
 from dkv.protocol.status import MemberInfo, MemberList, MemberReport, NodeStatus, actor_counters
 
 _LEADER_TIMEOUT_S = 2.0
@@ -112,6 +113,13 @@ def summarize_actors(status: NodeStatus) -> list[ActorSummary]:
             )
         )
     return summaries
+
+
+def settings_warnings(reports: Iterable[NodeReport]) -> list[str]:
+    """Return a warning for each option that differs among the nodes that have responded."""
+    return describe_drift(
+        {report.name: report.status.node.settings for report in reports if report.status}
+    )
 
 
 async def collect_cluster_status(client_options: dict[str, Any]) -> list[NodeReport]:

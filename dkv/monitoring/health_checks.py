@@ -15,7 +15,12 @@ from dkv.health import (
     read_problem,
     write_problems,
 )
-from dkv.monitoring.cluster_status import collect_cluster_status, fetch_node_reports
+from dkv.monitoring.cluster_status import (
+    NodeReport,
+    collect_cluster_status,
+    fetch_node_reports,
+    settings_warnings,
+)
 from dkv.monitoring.health_rules import problem_seen_by_leader
 from dkv.monitoring.member_list import Quorum, get_voters, unknown_member_problem
 from dkv.monitoring.node_set import client_address, find_unreachable
@@ -31,10 +36,12 @@ class ClusterHealth(NamedTuple):
     Attributes:
         quorum: How many voters are healthy, and how many are needed.
         problems: One message per problem. The check has passed if there are none.
+        warnings: Findings that do not fail the check.
     """
 
     quorum: Quorum
     problems: list[str]
+    warnings: Sequence[str] = ()
 
 
 def check_liveness(client: Client) -> str:
@@ -104,8 +111,11 @@ def check_cluster(member_list: MemberList, client_options: dict[str, Any]) -> Cl
             problems.append(f"{member.name} {problem}")
         else:
             healthy_members.append(member)
-    problems += collect_node_problems(client_options, healthy_members)
-    return ClusterHealth(Quorum.from_voters(get_voters(member_list)), problems)
+    reports = _query_members(client_options, healthy_members)
+    # A node may have responded at both an endpoint and its advertised address.
+    problems += dict.fromkeys(report.problem for report in reports if report.problem)
+    quorum = Quorum.from_voters(get_voters(member_list))
+    return ClusterHealth(quorum, problems, settings_warnings(reports))
 
 
 def diagnose_outage(client_options: dict[str, Any]) -> list[str]:
@@ -122,10 +132,10 @@ def diagnose_outage(client_options: dict[str, Any]) -> list[str]:
     ]
 
 
-def collect_node_problems(
+def _query_members(
     client_options: dict[str, Any], members: Sequence[MemberReport]
-) -> list[str]:
-    """Return the problems that nodes report about themselves, and any wrong clocks.
+) -> list[NodeReport]:
+    """Return the members' own reports, and those of any nodes with a wrong clock.
 
     Nodes that this machine cannot connect to are ignored: whether they are up is the leader's
     decision.
@@ -143,10 +153,8 @@ def collect_node_problems(
     unreachable = asyncio.run(find_unreachable(addresses, timeout_s))
     addresses = [address for address in addresses if address not in unreachable]
     reports = asyncio.run(fetch_node_reports(addresses, {**client_options, "timeout": timeout_s}))
-    problems = []
-    for report in reports:
-        is_selected = report.name in names if names else bool(report.name)
-        if report.problem and (is_selected or report.has_wrong_clock):
-            problems.append(report.problem)
-    # A node may have responded at both an endpoint and its advertised address.
-    return list(dict.fromkeys(problems))
+    return [
+        report
+        for report in reports
+        if (report.name in names if names else report.name) or report.has_wrong_clock
+    ]

@@ -170,6 +170,7 @@ class ProcessStatus(Struct):
         certificate_expiry: In Unix milliseconds, by certificate.
         stalled: The parts that make no progress (see `dkv.health`).
         unreachable_peers: The address and the cause of the failure, by name.
+        settings: The values of the options that should be equal on all members, by option.
     """
 
     name: str = ""
@@ -186,6 +187,7 @@ class ProcessStatus(Struct):
     connections: ConnectionCounts = field(default_factory=ConnectionCounts)
     log_sync_latency: Latency = field(default_factory=Latency)
     state_commit_latency: Latency = field(default_factory=Latency)
+    settings: dict[str, str] = field(default_factory=dict)
 
 
 class ActorStatus(Struct):

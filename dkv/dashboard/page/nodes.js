@@ -18,6 +18,7 @@ function appendCard (root) {
   const parts = {
     header: createElement('header'),
     problem: createElement('p.problem'),
+    warnings: createElement('div.has-warning'),
     overview: createElement('dl.details.overview'),
     statistics: createElement('dl.details.statistics'),
     actors: createElement('dl.details.actors')
@@ -35,7 +36,9 @@ function updateCard (card, node) {
   card.problem.hidden = !problem
   card.statistics.hidden = !node.up
   card.actors.hidden = !node.up
+  card.warnings.hidden = !node.warnings.length
   setText(card.problem, problem)
+  updateChildren(card.warnings, node.warnings.map(warning => createElement('p', warning)))
   updateChildren(card.header, headerItems(node))
   updateChildren(card.overview, [field('Address', node.address), ...(node.up ? overviewFields(node) : [])])
   updateChildren(card.statistics, statisticsFields(node))

@@ -6,10 +6,32 @@ import pytest
 
 from dkv.client import Do, Invalid
 from dkv.limits import MAX_VALUE_BYTES
+from tests.support.processes.admin_shell import AdminShell
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
 
 LARGEST_VALUE = bytes(MAX_VALUE_BYTES)
+
+
+def test_status_and_health_warn_about_differing_options(tmp_path: Path) -> None:
+    options = {
+        "value_bytes_max": "4MiB",
+        "txn_ops_max": "256",
+        "quota": "1GiB",
+        "compact_keep_revisions": "5",
+        "compact_keep_age": "8h",
+        "heartbeat_interval_ms": "150",
+        "election_timeout_ms": "5000",
+    }
+    with Cluster(tmp_path, size=2) as cluster:
+        cluster.start("n1")
+        cluster.start("n2", **options)
+        cluster.wait_serving()
+        for command in ("status", "health"):
+            code, _, stderr = AdminShell(cluster).run(command)
+            assert code == 0, stderr
+            for option in options:
+                assert f"--{option.replace('_', '-')} differs" in stderr
 
 
 @pytest.mark.nightly

@@ -76,7 +76,7 @@ def health(
 def _report_may_stop(output_format: str, member_list: MemberList, names: set[str]) -> list[str]:
     """Print the quorum without the named members, and return the problems."""
     # The quorum's margin is the number of healthy voters beyond a majority.
-    quorum, problems = health_checks.check_may_stop(member_list, names)
+    quorum, problems, _warnings = health_checks.check_may_stop(member_list, names)
     record = {
         "may_stop": quorum.margin >= 0,
         "voters": quorum.voter_count,
@@ -95,9 +95,9 @@ def _report_cluster(
     output_format: str, member_list: MemberList, client_options: dict[str, Any]
 ) -> list[str]:
     """Print a summary of the cluster's health, and return the problems."""
-    quorum, problems = health_checks.check_cluster(member_list, client_options)
+    quorum, problems, node_warnings = health_checks.check_cluster(member_list, client_options)
     tolerated_failures = max(quorum.margin, 0)
-    warnings = member_list.warnings
+    warnings = [*member_list.warnings, *node_warnings]
     record = {
         "leader": member_list.leader,
         "voters": quorum.voter_count,

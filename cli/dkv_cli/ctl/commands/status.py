@@ -7,7 +7,12 @@ import click
 
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import format_size
-from dkv.monitoring.cluster_status import NodeReport, collect_cluster_status, summarize_actors
+from dkv.monitoring.cluster_status import (
+    NodeReport,
+    collect_cluster_status,
+    settings_warnings,
+    summarize_actors,
+)
 from dkv.security.dates import describe_expiry
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
@@ -71,6 +76,8 @@ def status(global_options: GlobalOptions, actors: bool) -> None:
         )
     _warn_about_expiring_certificates(rows)
     _print_feature_level_caps(rows)
+    for warning in settings_warnings(reports):
+        print_note(f"warning: {warning}")
     problems = [report.problem for report in reports if report.problem]
     for problem in problems:
         print_note(problem)
