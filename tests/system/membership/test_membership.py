@@ -164,7 +164,7 @@ def test_member_killed_right_after_joining_finds_its_peers(
     cluster.start("n4")
     wait_until(lambda: cluster.log_messages("n4", "joining", "info"), "n4 joins", interval_s=0)
     cluster.kill("n4")
-    cluster.start("n4", initial_cluster=None, advertise_nodes=None)
+    cluster.start("n4", initial_cluster=None)
     cluster.wait_serving("n4")
 
 
