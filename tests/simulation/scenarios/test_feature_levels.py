@@ -80,7 +80,7 @@ def test_level_stays_until_last_old_node_is_replaced(seed: int) -> None:
     assert list_members(world, "n3").feature_level == NEXT.level
     assert all(world.put(name, b"k", b"w").ok for name in world.names)
     for name in world.names:
-        assert [line.reason for line in world.nodes[name].log_lines].count("level") == 1
+        assert [line.reason for line in world.nodes[name].log_lines].count("feature_level") == 1
 
 
 def test_unreachable_member_blocks_level_increase_despite_earlier_report() -> None:
