@@ -86,10 +86,10 @@ groups:
         # and status polling are excluded, because they succeed even during an outage.
         expr: |-
           sum without (op, outcome) (rate(dkv_gateway_requests_total{
-            op!~"members|present|status",
-            outcome=~"busy|timeout|no_leader|not_leader|not_ready|forming|disk_low|quota|sessions_full|leases_full"
+            op!~"members|authenticate|status",
+            outcome=~"busy|timeout|no_leader|not_leader|not_ready|bootstrapping|disk_low|quota_exceeded|too_many_sessions|lease_limit_exceeded"
           }[5m]))
-          / sum without (op, outcome) (rate(dkv_gateway_requests_total{op!~"members|present|status"}[5m]))
+          / sum without (op, outcome) (rate(dkv_gateway_requests_total{op!~"members|authenticate|status"}[5m]))
           > 0.05
         for: 10m
         labels: {severity: page}

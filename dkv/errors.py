@@ -37,45 +37,45 @@ class Code(IntEnum):
     CONDITION_FAILED = 3
     # A client session numbers its writes with sequence numbers, so that retries are deduplicated.
     SESSION_LOST = 4  # The client session has expired or was evicted.
-    STALE = 5  # The client has already acknowledged the response for this sequence number.
+    STALE_SEQUENCE = 5  # The client has already acknowledged the response for this sequence number.
     SEQUENCE_REUSED = 6  # A different write of the session had this sequence number.
     SEQUENCE_WINDOW = 7  # The session has too many unacknowledged writes.
-    SESSIONS_FULL = 8
-    ANSWER_DROPPED = 9  # A transaction was applied, but the results of its reads are unavailable.
+    TOO_MANY_SESSIONS = 8
+    RESULT_UNAVAILABLE = 9
     COMPACTED = 10
     FUTURE_REVISION = 11
-    NO_SUCH_LEASE = 12
+    LEASE_NOT_FOUND = 12
     LEASE_EXISTS = 13
-    LEASES_FULL = 14
+    LEASE_LIMIT_EXCEEDED = 14
     TXN_TOO_LARGE = 15
     DEFERRED = 16  # The write did not fit into its log entry. The gateway proposes it again.
     BAD_REQUEST = 20
     UNSUPPORTED = 21
-    CERTIFICATE_NEEDED = 22
+    CERTIFICATE_REQUIRED = 22
     CERTIFICATE_REFUSED = 23
     CERTIFICATE_EXPIRED = 24
     DENIED = 25
     BUSY = 26
-    FORMING = 27  # The cluster is still bootstrapping.
+    BOOTSTRAPPING = 27
     NO_LEADER = 28
     NOT_LEADER = 29
     DISK_LOW = 30
     STOPPING = 31
     NOT_READY = 32
     TIMEOUT = 33
-    LOST = 34  # Set by the client if the connection closes after the request was sent.
-    QUOTA = 35
+    CONNECTION_LOST = 34  # Set by the client if the connection closes after the request was sent.
+    QUOTA_EXCEEDED = 35
     CHANGE_PENDING = 40  # Another membership change is in progress.
-    ALREADY_MEMBER = 41
-    NO_SUCH_MEMBER = 42
-    NOT_A_LEARNER = 43
-    NOT_CAUGHT_UP = 44
+    MEMBER_EXISTS = 41
+    MEMBER_NOT_FOUND = 42
+    MEMBER_NOT_LEARNER = 43
+    LEARNER_NOT_READY = 44
     QUORUM_AT_RISK = 45  # The membership change would leave too few healthy voters.
-    NOT_INVITED = 46  # A node tried to join before an operator added it.
-    ANOTHER_DISK = 47  # A node tried to join with a member's name but a different data directory.
-    MEMBERS_FULL = 48
-    SUCCESSOR_UNFIT = 49  # The target of a leadership transfer cannot take over.
-    NEWER_NEEDED = 50  # The joining node's version of dkv is too old.
+    MEMBER_NOT_ADDED = 46  # A node tried to join before an operator added it.
+    DISK_ID_MISMATCH = 47
+    TOO_MANY_MEMBERS = 48
+    BAD_LEADER_TRANSFEREE = 49
+    UPGRADE_REQUIRED = 50  # The joining node's version of dkv is too old.
     CANNOT_GROW = 51  # The only member is still configured to bootstrap a new cluster by itself.
 
 
@@ -119,7 +119,7 @@ RULES: dict[Code, Rule] = {
         "client session has expired or was evicted",
         "check whether the write was applied before you retry it",
     ),
-    Code.STALE: Rule(
+    Code.STALE_SEQUENCE: Rule(
         "never",
         "cannot retry this write: the client has already acknowledged its response, so the "
         "result is no longer cached",
@@ -132,7 +132,7 @@ RULES: dict[Code, Rule] = {
         "too many unacknowledged writes in this session",
         "wait for responses before sending more",
     ),
-    Code.SESSIONS_FULL: Rule(
+    Code.TOO_MANY_SESSIONS: Rule(
         "later",
         "too many client sessions",
         "reuse one client per process, close unused clients, or give each application its own "
@@ -142,14 +142,14 @@ RULES: dict[Code, Rule] = {
         "never", "requested revision has been compacted", "use a more recent revision"
     ),
     Code.FUTURE_REVISION: Rule("never", "requested revision does not exist yet"),
-    Code.ANSWER_DROPPED: Rule(
+    Code.RESULT_UNAVAILABLE: Rule(
         "never",
         "transaction was applied, but its read results are no longer available",
         "read the keys again, and do not repeat the transaction",
     ),
-    Code.NO_SUCH_LEASE: Rule("never", "lease not found", "it may have expired or been revoked"),
+    Code.LEASE_NOT_FOUND: Rule("never", "lease not found", "it may have expired or been revoked"),
     Code.LEASE_EXISTS: Rule("never", "lease already exists", "choose another lease ID"),
-    Code.LEASES_FULL: Rule(
+    Code.LEASE_LIMIT_EXCEEDED: Rule(
         "never",
         "too many leases, or too many keys attached to one lease",
         "revoke unused leases (see `dkvctl lease list`), and attach at most 4,096 keys, or 1 MiB "
@@ -169,7 +169,7 @@ RULES: dict[Code, Rule] = {
         "this version of dkv does not support the request",
         "check that all members have been upgraded",
     ),
-    Code.CERTIFICATE_NEEDED: Rule(
+    Code.CERTIFICATE_REQUIRED: Rule(
         "same", "connection is not authenticated", "present a client certificate, then retry"
     ),
     Code.CERTIFICATE_REFUSED: Rule(
@@ -184,7 +184,7 @@ RULES: dict[Code, Rule] = {
     ),
     Code.DENIED: Rule("never", "permission denied"),
     Code.BUSY: Rule("later", "node is overloaded", "retry shortly"),
-    Code.FORMING: Rule(
+    Code.BOOTSTRAPPING: Rule(
         "later", "cluster is still bootstrapping", "make sure that all initial members are running"
     ),
     Code.NO_LEADER: Rule(
@@ -202,7 +202,7 @@ RULES: dict[Code, Rule] = {
         "run `dkvctl status` to find the node, then free up space or enlarge its disk. Writes "
         "resume automatically",
     ),
-    Code.QUOTA: Rule(
+    Code.QUOTA_EXCEEDED: Rule(
         "later",
         "write rejected because the storage quota is exceeded",
         "delete keys (`dkvctl df` shows usage by prefix), or raise --quota on every node",
@@ -212,14 +212,14 @@ RULES: dict[Code, Rule] = {
     Code.CHANGE_PENDING: Rule(
         "later", "another membership change is in progress", "retry when it has finished"
     ),
-    Code.ALREADY_MEMBER: Rule("never", "member already exists", "see `dkvctl member list`"),
-    Code.NO_SUCH_MEMBER: Rule("never", "member not found", "see `dkvctl member list`"),
-    Code.NOT_A_LEARNER: Rule(
+    Code.MEMBER_EXISTS: Rule("never", "member already exists", "see `dkvctl member list`"),
+    Code.MEMBER_NOT_FOUND: Rule("never", "member not found", "see `dkvctl member list`"),
+    Code.MEMBER_NOT_LEARNER: Rule(
         "never",
         "member is not a learner",
         "only a learner that has joined the cluster can be promoted",
     ),
-    Code.NOT_CAUGHT_UP: Rule(
+    Code.LEARNER_NOT_READY: Rule(
         "later",
         "learner has not caught up with the leader",
         "retry when `dkvctl member list` shows little or no lag",
@@ -229,23 +229,23 @@ RULES: dict[Code, Rule] = {
         "membership change would leave too few healthy voters for a quorum",
         "fix the unhealthy members first, or override this check with --force",
     ),
-    Code.NOT_INVITED: Rule(
+    Code.MEMBER_NOT_ADDED: Rule(
         "never", "node has not been added to the cluster", "run `dkvctl member add NAME` first"
     ),
-    Code.ANOTHER_DISK: Rule(
+    Code.DISK_ID_MISMATCH: Rule(
         "never",
         "member is registered with a different data directory",
         "restore its original data directory, or run `dkvctl member replace NAME`",
     ),
-    Code.MEMBERS_FULL: Rule(
+    Code.TOO_MANY_MEMBERS: Rule(
         "never", "cluster has reached its member limit", "remove a member first"
     ),
-    Code.SUCCESSOR_UNFIT: Rule(
+    Code.BAD_LEADER_TRANSFEREE: Rule(
         "later",
         "cannot transfer leadership to that member",
         "choose a healthy voter, or omit the name to let the leader choose",
     ),
-    Code.NEWER_NEEDED: Rule(
+    Code.UPGRADE_REQUIRED: Rule(
         "never",
         "node's version of dkv is too old for this cluster",
         "install the version that the other members run",
@@ -255,7 +255,7 @@ RULES: dict[Code, Rule] = {
         "single-node cluster is not configured to accept more members",
         "see docs/operations/members.md for how to expand a single-node cluster",
     ),
-    Code.LOST: Rule(
+    Code.CONNECTION_LOST: Rule(
         "same",
         "connection closed before the response arrived",
         "the request may or may not have been applied",
@@ -353,10 +353,10 @@ class RequestError(DkvError):
         leader: The leader that the node reported, or "".
         retry: Whether the request may be sent again: "never", to the "same" node, "later", or to
             an "other" node.
-        at: For a transaction, the zero-based index of the rejected operation in its branch.
+        txn_index: For a transaction, the zero-based index of the rejected operation in its branch.
     """
 
-    at: int | None = None
+    txn_index: int | None = None
 
     def __init__(self, code: Code, message: str, applied: Applied = "no", leader: str = "") -> None:
         super().__init__(message)
@@ -389,10 +389,10 @@ class Compacted(Rejected):
     """The requested revision has been compacted.
 
     Attributes:
-        first: For a watch, the oldest revision that can still be watched.
+        oldest_revision: For a watch, the oldest revision that can still be watched.
     """
 
-    first = 0
+    oldest_revision = 0
 
 
 class Denied(Rejected):
@@ -417,7 +417,7 @@ class Uncertain(RequestError):
 
 
 _DENIED_CODES = (
-    Code.CERTIFICATE_NEEDED,
+    Code.CERTIFICATE_REQUIRED,
     Code.CERTIFICATE_REFUSED,
     Code.CERTIFICATE_EXPIRED,
     Code.DENIED,
@@ -467,8 +467,7 @@ def parse_error(fields: dict[str, Any]) -> RequestError:
     applied: Applied = fields.get("applied", "unknown")
     if applied not in _APPLIED_VALUES:
         applied = "unknown"
-    # "words" is the protocol's key for the human-readable error message.
-    error = request_error(code, fields.get("words", RULES[code].message), applied)
+    error = request_error(code, fields.get("message", RULES[code].message), applied)
     error.leader = fields.get("leader", "")
     if name not in CODE_BY_NAME:
         error.name = name
@@ -476,6 +475,6 @@ def parse_error(fields: dict[str, Any]) -> RequestError:
     if isinstance(error, ConditionFailed):
         error.key_revision = fields.get("key_revision", 0)
     if isinstance(error, Compacted):
-        error.first = fields.get("first", 0)
-    error.at = fields.get("at")
+        error.oldest_revision = fields.get("oldest_revision", 0)
+    error.txn_index = fields.get("txn_index")
     return error

@@ -46,7 +46,7 @@ def error_code_rows() -> Iterator[Row]:
     """Yield a header and a row for each error code that a node can return."""
     yield "Code", "Retry", "Default message"
     for code in Code:
-        if code not in (Code.OK, Code.LOST, Code.DEFERRED):  # No reply has these codes.
+        if code not in (Code.OK, Code.CONNECTION_LOST, Code.DEFERRED):  # No reply has these codes.
             rule = RULES[code]
             yield f"`{code.name.lower()}`", rule.retry, rule.message
 

@@ -79,17 +79,17 @@ _EXIT_BY_ERROR_CLASS: tuple[tuple[type[DkvError], Exit], ...] = (
 _EXIT_BY_ERROR_CODE = {
     Code.COMPACTED: Exit.FAILED,
     Code.FUTURE_REVISION: Exit.FAILED,
-    Code.NO_SUCH_LEASE: Exit.NOT_FOUND,
+    Code.LEASE_NOT_FOUND: Exit.NOT_FOUND,
     Code.CERTIFICATE_EXPIRED: Exit.DENIED,
-    Code.NO_SUCH_MEMBER: Exit.NOT_FOUND,
-    Code.ALREADY_MEMBER: Exit.FAILED,
-    Code.NOT_A_LEARNER: Exit.FAILED,
-    Code.NOT_CAUGHT_UP: Exit.FAILED,
+    Code.MEMBER_NOT_FOUND: Exit.NOT_FOUND,
+    Code.MEMBER_EXISTS: Exit.FAILED,
+    Code.MEMBER_NOT_LEARNER: Exit.FAILED,
+    Code.LEARNER_NOT_READY: Exit.FAILED,
     Code.QUORUM_AT_RISK: Exit.FAILED,
-    Code.MEMBERS_FULL: Exit.FAILED,
+    Code.TOO_MANY_MEMBERS: Exit.FAILED,
     Code.CANNOT_GROW: Exit.FAILED,  # A single-node cluster is not set up to accept members.
-    Code.SUCCESSOR_UNFIT: Exit.FAILED,  # The target of a leadership transfer is down or lags.
-    Code.NEWER_NEEDED: Exit.FAILED,  # A node's version of dkv is too old for the cluster.
+    Code.BAD_LEADER_TRANSFEREE: Exit.FAILED,
+    Code.UPGRADE_REQUIRED: Exit.FAILED,
 }
 
 

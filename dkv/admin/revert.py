@@ -50,7 +50,7 @@ def plan_key_revert(client: Client, key: bytes, revision: int) -> RevertPlan:
         raise PreconditionError(
             f'cannot revert key "{escape(key)}": it was attached to lease '
             f"{format_lease_id(current.lease)} after revision {revision}; {hint} "
-            "(with --keep-lease to keep the lease)"
+            "(with --ignore-lease to keep the lease)"
         )
     if target and target.lease and client.lease_info(target.lease) is None:
         raise PreconditionError(

@@ -30,8 +30,7 @@ _NOBLOCK = int(zmq.NOBLOCK)
 _BACKOFF_US = 20 * MS  # The pause after a retryable error.
 _OPEN_SESSION_RETRY_US = 1_000 * MS
 _GRACE_US = 250 * MS  # A node may reply right at the deadline, and the reply takes time to arrive.
-# `STALE` means that the node has already discarded the result for a sequence number.
-_SESSION_ERRORS = frozenset((Code.SESSION_LOST, Code.STALE))
+_SESSION_ERRORS = frozenset((Code.SESSION_LOST, Code.STALE_SEQUENCE))
 # A session's window starts at its oldest unanswered write, so one slow reply keeps the window from
 # advancing. Using only half of the window leaves room for further writes in the meantime.
 MAX_IN_FLIGHT_PER_SESSION = 512
@@ -337,12 +336,12 @@ class LoadConnection:
     def _handle_error_reply(self, pending: PendingMessage, reply: Reply) -> None:
         """Handle a reply with errors.
 
-        An error's "place" is the index of the failed operation. An error without that field
+        An error's "op_index" is the index of the failed operation. An error without that field
         applies to the whole message.
         """
         for fields in reply.errors or ():
             error = parse_error(fields)
-            index = fields.get("place")
+            index = fields.get("op_index")
             keys = [k for k in pending.keys if k] if index is None else [pending.keys[index]]
             self._counts.errors[error.name] += len(keys)
             if pending.is_put and error.applied != "no":
@@ -359,8 +358,8 @@ class LoadConnection:
 
     def _recover(self, error: RequestError, session: SessionSequence | None) -> None:
         """React to an error: authenticate again, replace the session, back off, or stop the run."""
-        if error.code is Code.CERTIFICATE_NEEDED:
-            self._present_certificate()
+        if error.code is Code.CERTIFICATE_REQUIRED:
+            self._authenticate()
         elif error.code is Code.SESSION_LOST and session in self._sessions:
             self._sessions[self._sessions.index(session)] = SessionSequence()
             self._sessions_requested_us = 0
@@ -376,10 +375,9 @@ class LoadConnection:
         if not name:
             self._counts.late_replies += 1
         elif error is not None:
-            # `present` authenticates the connection with the client's certificate.
-            if name == "present" or (
+            if name == "authenticate" or (
                 name == "open_session"
-                and (error.retry == "never" or error.code is Code.SESSIONS_FULL)
+                and (error.retry == "never" or error.code is Code.TOO_MANY_SESSIONS)
             ):
                 self._counts.fatal_error = self._counts.fatal_error or error
         elif name == "open_session" and not self._sessions[session_index].id:
@@ -431,18 +429,18 @@ class LoadConnection:
     def _on_connect(self) -> None:
         self.is_connected = True
         self._sessions_requested_us = 0
-        self._present_certificate()
+        self._authenticate()
 
     def _on_disconnect(self, at_us: int, reason: str) -> None:
         self.down_reason = reason
         if self.is_connected:
             self.is_connected = False
             self.disconnected_us = at_us
-            self._fail_messages(list(self._pending), Code.LOST)
+            self._fail_messages(list(self._pending), Code.CONNECTION_LOST)
 
-    def _present_certificate(self) -> None:
+    def _authenticate(self) -> None:
         if self._certificate:
-            self._send_control("present", self._certificate)
+            self._send_control("authenticate", self._certificate)
 
     def _open_sessions(self, at_us: int) -> None:
         self._sessions_requested_us = at_us
@@ -460,7 +458,7 @@ class LoadConnection:
     # -- moving to another node ------------------------------------------------------------------
     def move(self, at_us: int) -> None:
         """Connect to `target`. Operations that are still pending are lost."""
-        self._fail_messages(list(self._pending), Code.LOST)
+        self._fail_messages(list(self._pending), Code.CONNECTION_LOST)
         self._socket.close()
         self._socket = self._connect(self.target)
         self.is_connected = False

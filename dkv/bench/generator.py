@@ -202,7 +202,7 @@ class LoadGenerator:
                     message = (
                         f"timed out while preloading the test keys. {self._describe_down_nodes()}"
                     )
-                    counts.fatal_error = request_error(Code.LOST, message, "no")
+                    counts.fatal_error = request_error(Code.CONNECTION_LOST, message, "no")
                 self._poll(sending=True)
             self._finish()
         finally:

@@ -79,12 +79,12 @@ class AsyncMethods(ABC):
         expected: int | None = None,
         lease: HasId | int | None = None,
         ttl: float | None = None,
-        keep_lease: bool = False,
+        ignore_lease: bool = False,
         timeout: float | None = None,
     ) -> Written:
         """Set a key.
 
-        At most one of `lease`, `ttl` and `keep_lease` may be given. Without any of them, the put
+        At most one of `lease`, `ttl` and `ignore_lease` may be given. Without any of them, the put
         detaches the key from its current lease.
 
         Args:
@@ -93,7 +93,7 @@ class AsyncMethods(ABC):
             expected: Write only if the key is at this revision, or with 0, if it does not exist.
             lease: A lease or lease id. The key is deleted when the lease expires or is revoked.
             ttl: Delete the key after this many seconds, using a new lease that is not renewed.
-            keep_lease: Keep the key attached to its current lease.
+            ignore_lease: Keep the key attached to its current lease.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
@@ -104,7 +104,7 @@ class AsyncMethods(ABC):
             Rejected: The lease does not exist, or the cluster is out of space.
         """
         return await self._call(
-            txn.put(key, value, expected, lease, ttl, keep_lease, self._rng), timeout
+            txn.put(key, value, expected, lease, ttl, ignore_lease, self._rng), timeout
         )
 
     async def get(
@@ -544,7 +544,7 @@ class AsyncMethods(ABC):
         return count
 
     # -- leases without automatic renewal --------------------------------------------------------
-    async def grant(self, ttl: float, *, timeout: float | None = None) -> int:
+    async def lease_grant(self, ttl: float, *, timeout: float | None = None) -> int:
         """Grant a lease. Unlike the client's `lease` method, this does not renew it automatically.
 
         Args:
@@ -557,9 +557,9 @@ class AsyncMethods(ABC):
         Raises:
             Invalid: `ttl` is out of range.
         """
-        return await self._call(calls.grant(txn.generate_lease_id(self._rng), ttl), timeout)
+        return await self._call(calls.lease_grant(txn.generate_lease_id(self._rng), ttl), timeout)
 
-    async def renew(self, lease: HasId | int, *, timeout: float | None = None) -> float:
+    async def lease_renew(self, lease: HasId | int, *, timeout: float | None = None) -> float:
         """Renew a lease once.
 
         Args:
@@ -569,9 +569,9 @@ class AsyncMethods(ABC):
         Returns:
             The lease's TTL in seconds, or 0 if the lease does not exist.
         """
-        return await self._call(calls.renew(lease), timeout)
+        return await self._call(calls.lease_renew(lease), timeout)
 
-    async def revoke(self, lease: HasId | int, *, timeout: float | None = None) -> int:
+    async def lease_revoke(self, lease: HasId | int, *, timeout: float | None = None) -> int:
         """Revoke a lease and delete its keys.
 
         Args:
@@ -582,9 +582,9 @@ class AsyncMethods(ABC):
             The number of deleted keys.
 
         Raises:
-            Rejected: The lease does not exist (code `NO_SUCH_LEASE`).
+            Rejected: The lease does not exist (code `LEASE_NOT_FOUND`).
         """
-        return await self._call(calls.revoke(lease), timeout)
+        return await self._call(calls.lease_revoke(lease), timeout)
 
     def leases(self, *, timeout: float | None = None) -> AsyncIterator[LeaseInfo]:
         """List all leases.

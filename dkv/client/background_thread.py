@@ -101,7 +101,7 @@ class BackgroundRunner:
             self.close()  # type: ignore[unreachable]
         if thread.id == thread_id():
             # The thread cannot wait for itself. LOST is the code for client-side failures.
-            raise Rejected(Code.LOST, _IN_FINALISER)
+            raise Rejected(Code.CONNECTION_LOST, _IN_FINALISER)
         job = _Job(thread, partial(work, *args))
         try:
             thread.call_soon(job.begin)

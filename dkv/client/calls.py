@@ -260,19 +260,19 @@ def copy(prefix: Key, to: Key, move: bool) -> CallSpec[int]:
     return CallSpec(encode(ops.Copy(as_bytes(prefix), as_bytes(to), move)), raw_result)
 
 
-def grant(lease: int, ttl: float) -> CallSpec[int]:
+def lease_grant(lease: int, ttl: float) -> CallSpec[int]:
     """Build a lease grant, whose result is the lease id."""
-    return CallSpec(encode(ops.Grant(lease, ttl_ms(ttl))), lambda _response: lease)
+    return CallSpec(encode(ops.LeaseGrant(lease, ttl_ms(ttl))), lambda _response: lease)
 
 
-def renew(lease: HasId | int) -> CallSpec[float]:
+def lease_renew(lease: HasId | int) -> CallSpec[float]:
     """Build a lease renewal."""
-    return CallSpec(encode(ops.Renew(lease_id(lease))), parse_ttl)
+    return CallSpec(encode(ops.LeaseRenew(lease_id(lease))), parse_ttl)
 
 
-def revoke(lease: HasId | int) -> CallSpec[int]:
+def lease_revoke(lease: HasId | int) -> CallSpec[int]:
     """Build a lease revocation."""
-    return CallSpec(encode(ops.Revoke(lease_id(lease))), raw_result)
+    return CallSpec(encode(ops.LeaseRevoke(lease_id(lease))), raw_result)
 
 
 def delete(key: Key, expected: int | None) -> CallSpec[Deleted]:

@@ -55,7 +55,7 @@ def _now_us() -> int:
 def closed_error() -> Rejected:
     """Return the exception for a call on a closed client."""
     # LOST is the code for failures that the client detects itself.
-    error = Rejected(Code.LOST, _CLOSED)
+    error = Rejected(Code.CONNECTION_LOST, _CLOSED)
     error.retry = "never"
     return error
 

@@ -25,7 +25,7 @@ _MAX_QUIET_WITH_LEASE_US = 4 * SECOND
 _MAX_QUIET_WITH_LISTENER_US = 1_500 * MS
 # A blocking client may read a response only during its next call, when it is no longer true.
 _MAX_RESPONSE_AGE_US = 3 * SECOND
-_OUTAGE_CODES = (Code.NO_LEADER, Code.FORMING, Code.NOT_READY, Code.STOPPING)
+_OUTAGE_CODES = (Code.NO_LEADER, Code.BOOTSTRAPPING, Code.NOT_READY, Code.STOPPING)
 
 
 class HealthCheck:
@@ -109,7 +109,7 @@ class HealthCheck:
         elif self._is_denied:
             is_unanimous = all(node.denial for node in self._nodes.endpoints.values())
             monitor.record_failure(str(error), is_conclusive=is_unanimous)
-        elif error.code is Code.LOST and monitor.succeeded_us < sent_us:
+        elif error.code is Code.CONNECTION_LOST and monitor.succeeded_us < sent_us:
             self._record_silence(now_us)
 
     def record_retry(self, group: CallGroup, code: Code, now_us: int) -> None:
@@ -117,10 +117,10 @@ class HealthCheck:
         if group.pinned_endpoint is not None:
             return
         # A node's own error message may quote the request, so the log gets the standard text.
-        reason = "no response" if code is Code.LOST else RULES[code].summary
+        reason = "no response" if code is Code.CONNECTION_LOST else RULES[code].summary
         address = self._nodes.endpoints[group.location].address
         self._monitor.record_retry(group.calls[0].name, address, reason)
-        if code is Code.LOST:
+        if code is Code.CONNECTION_LOST:
             self._record_silence(now_us)
         elif code in _OUTAGE_CODES:
             self._record_failure(RULES[code].message, now_us)

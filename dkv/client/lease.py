@@ -147,7 +147,7 @@ class AsyncLease:
         self._stop("it was revoked")
         if not self._pending_cleanups():
             with suppress(RequestError):
-                self._cleanups = [self._kv._start_cleanup(calls.revoke(self.id))]
+                self._cleanups = [self._kv._start_cleanup(calls.lease_revoke(self.id))]
                 if self._lock_key:
                     self._cleanups.append(self._start_deleting_lock_key(was_held))
 
@@ -178,7 +178,7 @@ class AsyncLease:
         if not self._cleanups or not (revocation := self._cleanups[0]).done():
             return False
         if isinstance(error := revocation.exception(), RequestError):
-            return error.code is Code.NO_SUCH_LEASE
+            return error.code is Code.LEASE_NOT_FOUND
         deleted_keys: int = revocation.result().result
         return deleted_keys == 0
 
@@ -187,7 +187,7 @@ class AsyncLease:
         sent_at = self._kv._clock()
         # `Do` builds the operations of a transaction.
         outcome = await self._kv.txn(
-            then=[Do.grant(self.id, self.ttl), *then], timeout=self._grant_timeout
+            then=[Do.lease_grant(self.id, self.ttl), *then], timeout=self._grant_timeout
         )
         self.ttl = outcome.results[0]
         self._exists = True
@@ -199,7 +199,7 @@ class AsyncLease:
         clock = self._kv._clock
         while clock() - sent_at > self.ttl / 2:
             sent_at = clock()
-            ttl = await self._kv.renew(self.id, timeout=self._grant_timeout)
+            ttl = await self._kv.lease_renew(self.id, timeout=self._grant_timeout)
             if not ttl:
                 raise LeaseLost(f"lease {self.id:x} not found; it may have expired or been revoked")
             self.ttl = ttl
@@ -239,7 +239,7 @@ class AsyncLease:
             if sent_at < due_at - RETRY_DELAY_S:
                 continue
             try:
-                if not await self._kv.renew(self.id):
+                if not await self._kv.lease_renew(self.id):
                     self._mark_lost("it has expired or been revoked")
                 elif self.remaining:
                     # A late acknowledgement must not revive a lease that already counted as lost.

@@ -56,7 +56,7 @@ class LoopClient(AsyncMethods):
         # An ordered set of the in-flight calls from `_start_cleanup`.
         self._cleanups: dict[asyncio.Future[CallResult], None] = {}
 
-    async def revoke(self, lease: HasId | int, *, timeout: float | None = None) -> int:
+    async def lease_revoke(self, lease: HasId | int, *, timeout: float | None = None) -> int:
         """Revoke a lease and delete its keys. This continues even if the caller is cancelled.
 
         Args:
@@ -67,9 +67,9 @@ class LoopClient(AsyncMethods):
             The number of deleted keys.
 
         Raises:
-            Rejected: The lease does not exist (code `NO_SUCH_LEASE`).
+            Rejected: The lease does not exist (code `LEASE_NOT_FOUND`).
         """
-        request = calls.revoke(lease)
+        request = calls.lease_revoke(lease)
         if timeout is not None:
             request = request.with_timeout(timeout)
         future = self._start_cleanup(request)
@@ -175,7 +175,7 @@ class LoopClient(AsyncMethods):
         if loop.is_running():
             message = "this AsyncClient is in use by another event loop"
             # LOST is the code for failures that the client detects itself.
-            raise Rejected(Code.LOST, f"{message}; create one client per loop")
+            raise Rejected(Code.CONNECTION_LOST, f"{message}; create one client per loop")
         engine = self._engine
         engine.retries.fail_all("the event loop that started this request has stopped")
         for connection in engine.connections.values():

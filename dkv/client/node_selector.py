@@ -24,15 +24,15 @@ _NO_RESPONSE = (
 class Endpoint:
     """What the client knows about the node at one address.
 
-    The client authenticates by sending its certificate in a `present` operation.
+    The client authenticates by sending its certificate in an `authenticate` operation.
 
     Attributes:
         node: The node's name, or an empty string until the node has reported it.
         term: The Raft term in which the node last reported a leader on this connection, or 0.
         last_reply_us: When the node last sent anything.
         is_deposed: Whether the node was replaced as the leader, and has sent nothing since.
-        present_message_id: The id of the last `present` message on this connection, or 0.
-        next_present_us: From this time on, a `present` precedes the next message.
+        auth_message_id: The id of the last `authenticate` message on this connection, or 0.
+        next_auth_us: From this time on, an `authenticate` precedes the next message.
         avoid_until_us: Until this time, other endpoints are preferred.
         failure_reason: Why the endpoint is not connected.
         denial: The error with which the node rejected the certificate, or None.
@@ -45,17 +45,18 @@ class Endpoint:
         self.term = 0
         self.last_reply_us = 0
         self.is_deposed = False
-        self.present_message_id = 0
-        self.next_present_us = 0
+        self.auth_message_id = 0
+        self.next_auth_us = 0
         self.avoid_until_us = 0
         self.failure_reason = "connection timed out"
         self.denial: ErrorFields | None = None
 
     def last_denial(self) -> ErrorFields | None:
-        """Return `denial` if it is the response to the most recent `present`, otherwise None."""
-        # `next_present_us` is a real time only after a rejection, which schedules a retry.
-        # Otherwise it is 0 or NEVER_US, and any `denial` is left over from an earlier `present`.
-        return self.denial if 0 < self.next_present_us < NEVER_US else None
+        """Return `denial` if it is the response to the latest `authenticate`, otherwise None."""
+        # `next_auth_us` is a real time only after a rejection, which schedules a retry.
+        # Otherwise it is 0 or NEVER_US, and any `denial` is left over from an earlier
+        # `authenticate`.
+        return self.denial if 0 < self.next_auth_us < NEVER_US else None
 
 
 class NodeSelector:
@@ -88,8 +89,8 @@ class NodeSelector:
         endpoint.node = ""
         endpoint.term = 0
         endpoint.is_deposed = False
-        endpoint.present_message_id = 0
-        endpoint.next_present_us = 0
+        endpoint.auth_message_id = 0
+        endpoint.next_auth_us = 0
         endpoint.avoid_until_us = 0
 
     def record_reply(self, endpoint_id: int, now_us: int) -> None:

@@ -303,7 +303,7 @@ class Event(NamedTuple):
         wall: The wall-clock time of the change, in Unix milliseconds.
         lease: For a put, the key's lease. For a delete, the lease whose expiry or revocation
             caused it. Otherwise 0.
-        previous: The item before the change, if the watch has the option `previous`.
+        previous: The item before the change, if the watch has the option `prev_kv`.
         last: Whether this is the last event of its revision, or of the initial keys. If so, the
             events up to here add up to a state that the store really had.
     """

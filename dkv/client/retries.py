@@ -16,13 +16,13 @@ These rules combine several attempts into one outcome:
   harmless.
 - Writes get new sequence numbers only if they certainly had no effect under the old numbers.
 
-A client authenticates by sending its certificate in a `present` operation, before the first
+A client authenticates by sending its certificate in an `authenticate` operation, before the first
 request on each connection. If a node rejects the certificate, the client reloads its files, in case
 the certificate has been renewed.
 
 A node's error has two hints. `applied` is "no" if the request certainly had no effect. `retry` is
-"never", "same" (on the same node), "other" (on another node) or "later". `Code.LOST` marks the
-errors that the client creates itself when it gets no response.
+"never", "same" (on the same node), "other" (on another node) or "later". `Code.CONNECTION_LOST`
+marks the errors that the client creates itself when it gets no response.
 """
 
 import math
@@ -76,7 +76,7 @@ _MAX_BACKOFF_US = 500 * MS
 # Attempt limits for errors that usually need an operator. If only the leader's disk is full, it
 # soon transfers its leadership. Five attempts take 0.6 s, which is long enough to reach the new
 # leader.
-_MAX_ATTEMPTS = {Code.DISK_LOW: 5, Code.QUOTA: 5, Code.SESSIONS_FULL: 1}
+_MAX_ATTEMPTS = {Code.DISK_LOW: 5, Code.QUOTA_EXCEEDED: 5, Code.TOO_MANY_SESSIONS: 1}
 # How often an active client refreshes the member list and the leader's name.
 _MEMBERS_INTERVAL_US = 5_000 * MS
 _MEMBERS_INTERVAL_WITHOUT_LEADER_US = 300 * MS
@@ -89,7 +89,7 @@ _TIMEOUT_PER_MIB_US = 250 * MS
 # How many times a group is resent without backoff after a session or authentication error.
 _MAX_IMMEDIATE_RETRIES = 4
 # How long to wait before presenting the certificate again to a node that has rejected it.
-_PRESENT_RETRY_US = 1_000 * MS
+_AUTH_RETRY_US = 1_000 * MS
 # A group with more reads than this is split among the nodes.
 _READ_SPLIT_THRESHOLD = 16
 
@@ -239,7 +239,7 @@ class RetryEngine:
                 self._remove_group(group)
             if call.name == "watch" and call.wait_us and group.is_in_flight and group.message_ids:
                 self.start(
-                    ops.Withdraw(group.message_ids[-1]).to_wire(),
+                    ops.WatchCancel(group.message_ids[-1]).to_wire(),
                     _ignore,
                     _ATTEMPT_TIMEOUT_US,
                     group.location,
@@ -260,9 +260,9 @@ class RetryEngine:
             for call in group.pending_calls():
                 if group.is_write and (group.maybe_applied or group.is_in_flight):
                     message = f"{reason} (the write may or may not have been applied)"
-                    error: RequestError = Uncertain(Code.LOST, message, "unknown")
+                    error: RequestError = Uncertain(Code.CONNECTION_LOST, message, "unknown")
                 else:
-                    error = (Rejected if permanent else Unavailable)(Code.LOST, reason)
+                    error = (Rejected if permanent else Unavailable)(Code.CONNECTION_LOST, reason)
                 error.retry = "never" if permanent else "same"
                 self._complete_call(group, call, None, error)
             self._remove_group(group)
@@ -329,9 +329,9 @@ class RetryEngine:
                 message = f"{timed_out} and may or may not have been applied: {cause}"
             error = request_error(Code.TIMEOUT, message, "unknown", self.nodes.leader)
         elif group.rejection is not None:
-            error = self._build_error(group, {**group.rejection, "words": message})
+            error = self._build_error(group, {**group.rejection, "message": message})
         else:
-            error = request_error(Code.LOST, message, "no", self.nodes.leader)
+            error = request_error(Code.CONNECTION_LOST, message, "no", self.nodes.leader)
         self._complete_call(group, call, None, error)
 
     # -- the session -----------------------------------------------------------------------------
@@ -437,7 +437,9 @@ class RetryEngine:
                 continue
             if group.has_pushed:
                 # Resending the request would repeat events. The watch resumes from its cursor.
-                self._fail_group(group, partial(Unavailable, Code.LOST, "watch interrupted"))
+                self._fail_group(
+                    group, partial(Unavailable, Code.CONNECTION_LOST, "watch interrupted")
+                )
                 continue
             if group.needs_session and not self._assign_sequences(group):
                 group.location = QUEUED
@@ -476,8 +478,8 @@ class RetryEngine:
         if endpoint is None:
             self._pause(group, _MAX_BACKOFF_US)
             return
-        if self._certificate and self.nodes.endpoints[endpoint].next_present_us <= self.now_us:
-            self._present_certificate(endpoint)
+        if self._certificate and self.nodes.endpoints[endpoint].next_auth_us <= self.now_us:
+            self._authenticate(endpoint)
         if not group.first_sequence:
             group.drop_completed()
         self._last_message_id += 1
@@ -524,15 +526,15 @@ class RetryEngine:
         group.retry_at_us = self.now_us + pause_us
         self._wake_at(group, min(group.retry_at_us, group.deadline_us))
 
-    def _present_certificate(self, endpoint: int) -> None:
+    def _authenticate(self, endpoint: int) -> None:
         """Send the certificate, which must come before the first request on a connection."""
         self._last_message_id += 1
         node = self.nodes.endpoints[endpoint]
-        node.present_message_id = self._last_message_id
-        node.next_present_us = NEVER_US
+        node.auth_message_id = self._last_message_id
+        node.next_auth_us = NEVER_US
         self._transport.send(
             endpoint,
-            pack_message(self._last_message_id, (ops.Present(self._certificate).to_wire(),)),
+            pack_message(self._last_message_id, (ops.Authenticate(self._certificate).to_wire(),)),
         )
 
     # -- discovery -------------------------------------------------------------------------------
@@ -624,7 +626,7 @@ class RetryEngine:
         self.nodes.forget_if_leader(group.location)
         self.nodes.avoid(group.location, self.now_us)
         if group.is_retry_safe and self.now_us < group.last_deadline_us:
-            self.health.record_retry(group, Code.LOST, self.now_us)
+            self.health.record_retry(group, Code.CONNECTION_LOST, self.now_us)
             self._make_ready(group)
         elif group.is_retry_safe:
             for call in group.pending_calls():
@@ -633,7 +635,9 @@ class RetryEngine:
         else:
             message = "no response from the node; the request may or may not have been applied"
             leader = self.nodes.leader
-            self._fail_group(group, lambda: request_error(Code.LOST, message, "unknown", leader))
+            self._fail_group(
+                group, lambda: request_error(Code.CONNECTION_LOST, message, "unknown", leader)
+            )
 
     def received(self, endpoint: int, frame: bytes) -> None:
         """Handle a frame from an endpoint. Malformed and unexpected replies are ignored."""
@@ -644,8 +648,8 @@ class RetryEngine:
             if rejections is None:
                 continue
             if attempt is None:
-                if reply.id == self.nodes.endpoints[endpoint].present_message_id:
-                    self._handle_present_reply(endpoint, rejections)
+                if reply.id == self.nodes.endpoints[endpoint].auth_message_id:
+                    self._handle_auth_reply(endpoint, rejections)
             elif None in rejections:
                 self._handle_rejection(attempt.group, reply.id, rejections[None])
             else:
@@ -701,7 +705,7 @@ class RetryEngine:
             # The call is resent once the other calls of the message have their results.
             group.rejection = rejection
 
-    def _handle_present_reply(self, endpoint: int, rejections: _Rejections) -> None:
+    def _handle_auth_reply(self, endpoint: int, rejections: _Rejections) -> None:
         node = self.nodes.endpoints[endpoint]
         if not rejections:
             node.denial = None
@@ -710,19 +714,19 @@ class RetryEngine:
         if parse_error(rejection).retry != "never" or self.reload_certificate():
             # Present the certificate again. The calls in flight are rejected individually and then
             # retried.
-            node.next_present_us = 0
+            node.next_auth_us = 0
             return
         node.denial = rejection
-        node.next_present_us = self.now_us + _PRESENT_RETRY_US
-        # Reroute or fail the reads that were sent after the rejected `present`. Earlier reads still
-        # get their responses. Writes are left alone, because they may yet be executed: the node
-        # authenticates keys, and another process with the same key may have presented a valid
+        node.next_auth_us = self.now_us + _AUTH_RETRY_US
+        # Reroute or fail the reads that were sent after the rejected `authenticate`. Earlier reads
+        # still get their responses. Writes are left alone, because they may yet be executed: the
+        # node authenticates keys, and another process with the same key may have presented a valid
         # certificate in the meantime.
         for group in list(self._groups):
             if (
                 group.location == endpoint
                 and not group.is_write
-                and group.message_ids[-1] > node.present_message_id
+                and group.message_ids[-1] > node.auth_message_id
             ):
                 self._handle_denial(group, rejection)
 
@@ -752,8 +756,8 @@ class RetryEngine:
         self._last_id_before_reload = self._last_message_id
         self._session_before_reload = self._session.id
         for endpoint in self.nodes.endpoints.values():
-            endpoint.present_message_id = 0
-            endpoint.next_present_us = 0
+            endpoint.auth_message_id = 0
+            endpoint.next_auth_us = 0
             endpoint.denial = None
         return True
 
@@ -768,14 +772,14 @@ class RetryEngine:
         if self.nodes.record_leader_hint(endpoint, error.leader, self.now_us):
             self._schedule_probe(self.now_us)
         group.maybe_applied |= error.applied != "no"
-        if error.code is Code.CERTIFICATE_NEEDED:
+        if error.code is Code.CERTIFICATE_REQUIRED:
             node = self.nodes.endpoints[endpoint]
             if (denial := node.last_denial()) is not None and not self.reload_certificate():
                 self._handle_denial(group, denial)
                 return
             # Do not present the certificate again if that was already done after this message.
-            if node.present_message_id < message_id:
-                node.next_present_us = 0
+            if node.auth_message_id < message_id:
+                node.next_auth_us = 0
         if self._retry_immediately(group, message_id, error):
             return
         if error.applied == "no":
@@ -801,7 +805,7 @@ class RetryEngine:
         is_session_lost = error.code is Code.SESSION_LOST or (
             error.code is Code.DENIED and uses_old_session
         )
-        is_unauthenticated = error.code is Code.CERTIFICATE_NEEDED and bool(self._certificate)
+        is_unauthenticated = error.code is Code.CERTIFICATE_REQUIRED and bool(self._certificate)
         is_denied = error.code is Code.DENIED and (error.applied == "no" or group.is_retry_safe)
         if is_session_lost and group.session == self._session.id:
             self._session.id = 0
@@ -831,8 +835,7 @@ class RetryEngine:
             group.avoid_endpoint = endpoint
         if error.code is Code.BUSY and group.calls[0].name == "watch":
             self.nodes.spread_watches(self.now_us)
-        # FORMING means that the cluster is still bootstrapping.
-        if error.retry == "other" or error.code in (Code.FORMING, Code.NO_LEADER):
+        if error.retry == "other" or error.code in (Code.BOOTSTRAPPING, Code.NO_LEADER):
             self.nodes.forget_if_leader(endpoint)
         if error.retry == "same" and group.attempt_count < 3:
             self._pause(group, 1 * MS)
@@ -899,7 +902,7 @@ def _parse_rejections(reply: Reply) -> _Rejections | None:
     for fields in reply.errors:
         if type(fields) is not dict:
             return None
-        index = fields.get("place")  # The protocol's name for the operation index.
+        index = fields.get("op_index")
         if index is not None and type(index) is not int:
             return None
         rejections[index] = fields

@@ -29,8 +29,8 @@ from dkv.client.grouping import CallResult, DoneCallback
 from dkv.errors import Code, RequestError, Uncertain
 from dkv.host.polling import POLLIN, WakePipe, create_poll
 
-# These are raised as `Uncertain` with the code LOST: the result cannot be delivered, so it is
-# unknown whether the call was applied.
+# These are raised as `Uncertain` with the code CONNECTION_LOST: the result cannot be delivered, so
+# it is unknown whether the call was applied.
 _NESTED_CALL_MESSAGE = (
     "cannot wait for pipeline results in a signal handler or finaliser while the same client is "
     "in the middle of another request"
@@ -119,7 +119,7 @@ class SharedEngine:
 
     def _run(self, queue: "list[_Waiter]", is_done: Callable[[], object]) -> None:
         if self._is_nested():
-            raise Uncertain(Code.LOST, _NESTED_CALL_MESSAGE, "unknown")
+            raise Uncertain(Code.CONNECTION_LOST, _NESTED_CALL_MESSAGE, "unknown")
         self._wait(queue, is_done)
 
     def close(self) -> None:
@@ -164,7 +164,7 @@ class SharedEngine:
             while True:
                 # Only a fork replaces the queue.
                 if queue is not self._queue and not is_done():
-                    raise Uncertain(Code.LOST, _FORKED_MESSAGE, "unknown")
+                    raise Uncertain(Code.CONNECTION_LOST, _FORKED_MESSAGE, "unknown")
                 is_driver = queue[0] is waiter
                 if is_driver:
                     self._drive(ready)
@@ -220,7 +220,7 @@ class SharedEngine:
         wake_us = self._engine.wake_us()
         # Every pending call has a retry timer. Without one, the awaited result can never arrive.
         if wake_us is None or self._engine.retries.wake_us is None:
-            raise Uncertain(Code.LOST, _RESULT_LOST_MESSAGE, "unknown")
+            raise Uncertain(Code.CONNECTION_LOST, _RESULT_LOST_MESSAGE, "unknown")
         return self._poll.poll(self._engine.time_until(wake_us) // 1_000 + 1)
 
     def _register(self) -> None:

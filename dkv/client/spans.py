@@ -39,7 +39,7 @@ class Spans:
             description = None
             if isinstance(error, RequestError):
                 span.set_attribute("db.response.status_code", error.name)
-                is_lost = error.code is Code.LOST
+                is_lost = error.code is Code.CONNECTION_LOST
                 description = "no response" if is_lost else RULES[error.code].summary
             span.set_attribute("error.type", type(error).__qualname__)
             span.set_status(StatusCode.ERROR, description)

@@ -77,12 +77,12 @@ class SyncMethods(ABC):
         expected: int | None = None,
         lease: HasId | int | None = None,
         ttl: float | None = None,
-        keep_lease: bool = False,
+        ignore_lease: bool = False,
         timeout: float | None = None,
     ) -> Written:
         """Set a key.
 
-        At most one of `lease`, `ttl` and `keep_lease` may be given. Without any of them, the put
+        At most one of `lease`, `ttl` and `ignore_lease` may be given. Without any of them, the put
         detaches the key from its current lease.
 
         Args:
@@ -91,7 +91,7 @@ class SyncMethods(ABC):
             expected: Write only if the key is at this revision, or with 0, if it does not exist.
             lease: A lease or lease id. The key is deleted when the lease expires or is revoked.
             ttl: Delete the key after this many seconds, using a new lease that is not renewed.
-            keep_lease: Keep the key attached to its current lease.
+            ignore_lease: Keep the key attached to its current lease.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
@@ -101,7 +101,9 @@ class SyncMethods(ABC):
             ConditionFailed: The key is not at the revision `expected`.
             Rejected: The lease does not exist, or the cluster is out of space.
         """
-        return self._call(txn.put(key, value, expected, lease, ttl, keep_lease, self._rng), timeout)
+        return self._call(
+            txn.put(key, value, expected, lease, ttl, ignore_lease, self._rng), timeout
+        )
 
     def get(
         self,
@@ -534,7 +536,7 @@ class SyncMethods(ABC):
         return count
 
     # -- leases without automatic renewal --------------------------------------------------------
-    def grant(self, ttl: float, *, timeout: float | None = None) -> int:
+    def lease_grant(self, ttl: float, *, timeout: float | None = None) -> int:
         """Grant a lease. Unlike the client's `lease` method, this does not renew it automatically.
 
         Args:
@@ -547,9 +549,9 @@ class SyncMethods(ABC):
         Raises:
             Invalid: `ttl` is out of range.
         """
-        return self._call(calls.grant(txn.generate_lease_id(self._rng), ttl), timeout)
+        return self._call(calls.lease_grant(txn.generate_lease_id(self._rng), ttl), timeout)
 
-    def renew(self, lease: HasId | int, *, timeout: float | None = None) -> float:
+    def lease_renew(self, lease: HasId | int, *, timeout: float | None = None) -> float:
         """Renew a lease once.
 
         Args:
@@ -559,9 +561,9 @@ class SyncMethods(ABC):
         Returns:
             The lease's TTL in seconds, or 0 if the lease does not exist.
         """
-        return self._call(calls.renew(lease), timeout)
+        return self._call(calls.lease_renew(lease), timeout)
 
-    def revoke(self, lease: HasId | int, *, timeout: float | None = None) -> int:
+    def lease_revoke(self, lease: HasId | int, *, timeout: float | None = None) -> int:
         """Revoke a lease and delete its keys.
 
         Args:
@@ -572,9 +574,9 @@ class SyncMethods(ABC):
             The number of deleted keys.
 
         Raises:
-            Rejected: The lease does not exist (code `NO_SUCH_LEASE`).
+            Rejected: The lease does not exist (code `LEASE_NOT_FOUND`).
         """
-        return self._call(calls.revoke(lease), timeout)
+        return self._call(calls.lease_revoke(lease), timeout)
 
     def leases(self, *, timeout: float | None = None) -> Iterator[LeaseInfo]:
         """List all leases.

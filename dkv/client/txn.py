@@ -253,7 +253,7 @@ class Do:
         value: Key | None,
         *,
         lease: HasId | int = 0,
-        keep_lease: bool = False,
+        ignore_lease: bool = False,
         stamp: bool = False,
     ) -> "Do":
         """Set a key.
@@ -262,7 +262,7 @@ class Do:
             key: The key.
             value: The new value, or None to keep the current value.
             lease: The lease or lease id to attach the key to.
-            keep_lease: Keep the key attached to its current lease.
+            ignore_lease: Keep the key attached to its current lease.
             stamp: Append the revision and the change's index within it to the key. Such keys are
                 unique, and sort in the order of their creation.
 
@@ -273,8 +273,8 @@ class Do:
             key=as_bytes(key),
             value=b"" if value is None else as_bytes(value),
             lease=lease_id(lease),
-            keep_lease=keep_lease or False,
-            keep_value=value is None,
+            ignore_lease=ignore_lease or False,
+            ignore_value=value is None,
             stamp=stamp or False,
         )
         return Do(op)
@@ -344,7 +344,7 @@ class Do:
         return Do(ops.Copy(as_bytes(prefix), as_bytes(to), move))
 
     @staticmethod
-    def grant(lease: int, ttl: float) -> "Do":
+    def lease_grant(lease: int, ttl: float) -> "Do":
         """Grant a lease.
 
         Args:
@@ -357,10 +357,10 @@ class Do:
         Raises:
             Invalid: `ttl` is out of range.
         """
-        return Do(ops.Grant(lease, calls.ttl_ms(ttl)), calls.parse_ttl)
+        return Do(ops.LeaseGrant(lease, calls.ttl_ms(ttl)), calls.parse_ttl)
 
     @staticmethod
-    def revoke(lease: HasId | int) -> "Do":
+    def lease_revoke(lease: HasId | int) -> "Do":
         """Revoke a lease and delete its keys.
 
         Args:
@@ -369,7 +369,7 @@ class Do:
         Returns:
             An operation whose result is the number of deleted keys.
         """
-        return Do(ops.Revoke(lease_id(lease)))
+        return Do(ops.LeaseRevoke(lease_id(lease)))
 
     @staticmethod
     def get(key: Key, *, revision: int | None = None) -> "Do":
@@ -463,7 +463,7 @@ def transact(transaction: Do, consistency: str = calls.LINEARIZABLE) -> CallSpec
         return outcome
 
     if not flags.writes:
-        return CallSpec(encode(ops.Read(body, calls.serializable_flag(consistency))), parse)
+        return CallSpec(encode(ops.ReadTxn(body, calls.serializable_flag(consistency))), parse)
     return CallSpec(encode(ops.Txn(body)), parse, kind=_choose_kind(flags))
 
 
@@ -484,9 +484,9 @@ def execute(op: ops.Operation | TxnBody) -> CallSpec[Response]:
         return CallSpec(encode(ops.Txn(pack_txn(op))), _parse_response, kind=kind)
     if not isinstance(op, ops.Operation):
         raise TypeError(f"`op` must be an operation from dkv.protocol.ops, not {type(op).__name__}")
-    # With `keep_value` (etcd's `ignore_value`), the node copies the key's current value, which may
+    # With `ignore_value`, the node copies the key's current value, which may
     # be large. Nodes therefore accept such a put only in a message of its own.
-    if isinstance(op, ops.Put) and op.keep_value:
+    if isinstance(op, ops.Put) and op.ignore_value:
         return CallSpec(op.to_wire(), _parse_response, kind=UNBATCHED)
     wait_us = op.wait_ms * MS if isinstance(op, ops.Watch) else 0
     return CallSpec(op.to_wire(), _parse_response, wait_us=wait_us)
@@ -507,22 +507,24 @@ def put(
     expected: int | None,
     lease: HasId | int | None,
     ttl: float | None,
-    keep_lease: bool,
+    ignore_lease: bool,
     rng: Random,
 ) -> CallSpec[Written]:
     """Build the call for `Client.put`. With `ttl`, it is a transaction that also grants a lease."""
-    if not lease and ttl is None and not keep_lease:
+    if not lease and ttl is None and not ignore_lease:
         return calls.put(key, value, expected)
     key = as_bytes(key)
     value = as_bytes(value)
-    if bool(lease) + (ttl is not None) + bool(keep_lease) > 1:
-        raise Invalid(Code.BAD_REQUEST, "specify only one of `lease`, `ttl` and `keep_lease`")
+    if bool(lease) + (ttl is not None) + bool(ignore_lease) > 1:
+        raise Invalid(Code.BAD_REQUEST, "specify only one of `lease`, `ttl` and `ignore_lease`")
     if ttl is None:
-        op = ops.Put(key, value, expected, lease_id(lease or 0), keep_lease)
+        op = ops.Put(key, value, expected, lease_id(lease or 0), ignore_lease)
         # The arguments after `last_field` are not sent.
-        return CallSpec(encode(op, last_field="keep_lease"), calls.parse_written)
+        return CallSpec(encode(op, last_field="ignore_lease"), calls.parse_written)
     lease = generate_lease_id(rng)
-    call = transact(Do.txn(then=[Do.grant(lease, ttl), Do(ops.Put(key, value, expected, lease))]))
+    call = transact(
+        Do.txn(then=[Do.lease_grant(lease, ttl), Do(ops.Put(key, value, expected, lease))])
+    )
 
     def parse(response: CallResult) -> Written:
         return Written(response.revision, call.parse(response).revision, response.node)

@@ -55,7 +55,7 @@ class WatchSpec(NamedTuple):
     start: bytes
     end: bytes
     only: str | None  # "puts" or "deletes", to filter the events.
-    previous: bool  # Like etcd's `prev_kv`.
+    prev_kv: bool
     wait_ms: int
 
 
@@ -243,7 +243,7 @@ class AsyncWatch:
         revision: int = 0,
         cursor: bytes = b"",
         initial: bool = False,
-        previous: bool = False,
+        prev_kv: bool = False,
         only: str | None = None,
         progress: bool = False,
         timeout: float | None = None,
@@ -261,7 +261,7 @@ class AsyncWatch:
         start = next(as_bytes(argument) for argument in (key, prefix) if argument is not None)
         end = end_of_prefix(start) if key is None else start + b"\0"
         self._spec = WatchSpec(
-            start, end, only, previous, _PROGRESS_WAIT_MS if progress else _WAIT_MS
+            start, end, only, prev_kv, _PROGRESS_WAIT_MS if progress else _WAIT_MS
         )
         self._kv = kv
         self._polls = polls

@@ -139,14 +139,13 @@ class Admin:
             return
         self.pending = None
         if is_still_leader:
-            # SUCCESSOR_UNFIT is the error code for a transfer target that cannot take over.
             message = f"leader transfer timed out; {raft.name} is still the leader"
-            self._respond(pending.origin, Code.SUCCESSOR_UNFIT, message)
+            self._respond(pending.origin, Code.BAD_LEADER_TRANSFEREE, message)
         elif state.timeout_now_sent and raft.term > pending.term:
             self._respond(pending.origin, Code.OK, {"leader": state.target}, applied="yes")
         else:
             message = "leader transfer failed: the target member did not become the leader"
-            self._respond(pending.origin, Code.SUCCESSOR_UNFIT, message)
+            self._respond(pending.origin, Code.BAD_LEADER_TRANSFEREE, message)
 
     def _respond(
         self,
@@ -227,21 +226,21 @@ class Admin:
         raft = self._raft
         eligible_targets = transfer.eligible_targets(raft, leader)
         if name and raft.config.record(name) is None:
-            raise MembershipError(Code.NO_SUCH_MEMBER, f"{name} is not a cluster member")
+            raise MembershipError(Code.MEMBER_NOT_FOUND, f"{name} is not a cluster member")
         if name and name not in eligible_targets:
             message = (
                 f"cannot transfer leadership to {name}: it is a learner, is down, or has not "
                 "caught up"
             )
-            raise MembershipError(Code.SUCCESSOR_UNFIT, message)
+            raise MembershipError(Code.BAD_LEADER_TRANSFEREE, message)
         if not eligible_targets:
             raise MembershipError(
-                Code.SUCCESSOR_UNFIT,
+                Code.BAD_LEADER_TRANSFEREE,
                 "cannot transfer leadership: no other voting member is available",
             )
         target = name or (transfer.healthy_targets(raft, leader) or eligible_targets)[0]
         if problem := transfer.target_problem(raft, leader, target):
-            raise MembershipError(Code.SUCCESSOR_UNFIT, f"{target} {problem}")
+            raise MembershipError(Code.BAD_LEADER_TRANSFEREE, f"{target} {problem}")
         return target
 
     def _plan_change(
@@ -286,7 +285,7 @@ class Admin:
                 f"{command.level}; upgrade it to dkv {raft.settings.release.version}, which the "
                 "leader runs"
             )
-            raise MembershipError(Code.NEWER_NEEDED, message)
+            raise MembershipError(Code.UPGRADE_REQUIRED, message)
         if command.name != raft.name:
             # The earlier `MemberAdd` request passed this check too. But the check depends on the
             # leader's command-line options, which a restart may have changed since.
@@ -313,7 +312,7 @@ class Admin:
             if not membership.is_learner_ready(raft, progress):
                 lag = raft.commit_index - progress.match_index
                 raise MembershipError(
-                    Code.NOT_CAUGHT_UP,
+                    Code.LEARNER_NOT_READY,
                     f"cannot promote {command.name} until it has caught up: it is {lag:,} "
                     "entries behind the leader",
                 )
@@ -323,7 +322,7 @@ class Admin:
     def _plan_remove(self, leader: Leader, command: MemberRemove) -> MembershipChange:
         # A member leaves the configuration as soon as its removal is appended to the log. If the
         # client retries before the commit, it must learn that a change is pending. Without this
-        # check, it would get NO_SUCH_MEMBER.
+        # check, it would get MEMBER_NOT_FOUND.
         membership.check_ready_for_change(self._raft, leader)
         change = membership.remove(self._raft.config, command.name)
         if not command.force:

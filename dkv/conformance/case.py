@@ -16,7 +16,7 @@ _ERROR_CLASSES = ("rejected", "uncertain")
 _MAX_ERROR_CHARS = 160
 _POLL_INTERVAL_S = 0.05
 # The protocol operations that may implement a driver command, where the names differ.
-_OPERATIONS = {"lease": ("grant", "txn"), "lock": ("txn",)}
+_OPERATIONS = {"lease": ("lease_grant", "txn"), "lock": ("txn",)}
 
 Fields = dict[str, Any]
 
@@ -143,7 +143,7 @@ def _describe_error(outcome: Fields) -> str:
         classes = ", ".join(_ERROR_CLASSES)
         return f"an error with invalid class {error.get('class')!r} (valid classes: {classes})"
     details = f"class={error['class']} code={error.get('code')} applied={error.get('applied')}"
-    message = str(error.get("words"))  # The protocol calls the error message "words".
+    message = str(error.get("message"))
     return f"{details} ({message.strip()[:_MAX_ERROR_CHARS]})"
 
 

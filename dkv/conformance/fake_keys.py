@@ -103,7 +103,7 @@ class FakeKeys:
         """
         self._changes = []
         name = op[0]
-        if name not in ("txn", "read"):  # `read` is a read-only transaction.
+        if name not in ("txn", "read_txn"):
             result = self._apply(op, self.keys)
             self._commit()
             returns_revision = name in ("put", "delete") and result
@@ -140,14 +140,14 @@ class FakeKeys:
                 return self._watch(arguments)
             case "put" | "delete":
                 return self._write(op, arguments)
-            case "grant":
+            case "lease_grant":
                 if arguments["lease"] in self.leases:
                     raise OperationRejectedError("lease_exists")
                 self.leases[arguments["lease"]] = max(arguments["ttl_ms"], MIN_LEASE_TTL_MS)
                 return self.leases[arguments["lease"]]
-            case "renew":
+            case "lease_renew":
                 return self.leases.get(arguments["lease"], 0)
-            case "revoke":
+            case "lease_revoke":
                 return self._revoke(arguments["lease"])
         raise OperationRejectedError("unsupported")
 
@@ -160,7 +160,7 @@ class FakeKeys:
         if arguments["expected"] not in (None, stored.key_revision):
             raise OperationRejectedError("condition_failed", key_revision=stored.key_revision)
         if lease and lease not in self.leases:
-            raise OperationRejectedError("no_such_lease")
+            raise OperationRejectedError("lease_not_found")
         self.executed.append(op)
         if op[0] == "delete" and stored is _ABSENT:
             return 0
@@ -169,7 +169,7 @@ class FakeKeys:
 
     def _revoke(self, lease: int) -> int:
         if self.leases.pop(lease, None) is None:
-            raise OperationRejectedError("no_such_lease")
+            raise OperationRejectedError("lease_not_found")
         keys = sorted(key for key, stored in self.keys.items() if stored.lease == lease)
         for key in keys:
             self._record_change(key, None, lease)
@@ -234,8 +234,7 @@ class FakeKeys:
             except InvalidRequestError as error:
                 raise OperationRejectedError("bad_request") from error
         if position + 1 < self.compacted * MAX_SUB_REVISIONS:
-            # `first` is the oldest revision that can still be watched.
-            raise OperationRejectedError("compacted", first=self.compacted)
+            raise OperationRejectedError("compacted", oldest_revision=self.compacted)
         matches = [
             change
             for change in self.history

@@ -2,7 +2,7 @@
 
 The node performs no I/O: `Harness` owns its socket. Ids such as "C4" name the client rules in
 docs/protocol.md. For example, a client must first authenticate by sending its certificate in a
-`present` operation. It must also number the writes of its session, so that retries can be
+`authenticate` operation. It must also number the writes of its session, so that retries can be
 deduplicated, and may have at most `SEQUENCE_WINDOW` of them in flight.
 """
 
@@ -129,8 +129,8 @@ def build_error(code: str, applied: str = "no", leader: str = "", **extra: Any) 
         code: The error code. For a known code, `RULES` has the default retry hint and text.
         applied: Whether the request took effect: "no", "unknown" or "yes".
         leader: The leader hint.
-        **extra: Wire fields to add or override, such as `retry`, `words` (the error text), or
-            `place` (the index of the failed operation, unless the whole message failed).
+        **extra: Wire fields to add or override, such as `retry`, `message` (the error text), or
+            `op_index` (the index of the failed operation, unless the whole message failed).
     """
     known_code = CODE_BY_NAME.get(code)
     retry = RULES[known_code].retry if known_code is not None else "never"
@@ -139,14 +139,14 @@ def build_error(code: str, applied: str = "no", leader: str = "", **extra: Any) 
         if known_code is not None
         else "simulated error from a newer version of dkv"
     )
-    error = {"code": code, "applied": applied, "retry": retry, "leader": leader, "words": message}
+    error = {"code": code, "applied": applied, "retry": retry, "leader": leader, "message": message}
     return {**error, **extra}
 
 
-def _presents_certificate(present: ReceivedOp, certificate: bytes) -> bool:
+def _presents_certificate(auth: ReceivedOp, certificate: bytes) -> bool:
     """Return whether the request contains exactly this certificate, ignoring PEM comments."""
     try:
-        presented = decode_pem(CERTIFICATE_PEM_LABEL, present.arguments["certificate"], "present")
+        presented = decode_pem(CERTIFICATE_PEM_LABEL, auth.arguments["certificate"], "authenticate")
     except CorruptFileError:
         return False
     return presented == decode_pem(CERTIFICATE_PEM_LABEL, certificate, "the certificate")
@@ -182,7 +182,7 @@ class FakeNode:
         splits_reads: Whether each `get` operation in a message receives a separate reply.
         requests: All operations received so far.
         polls: The watch requests that are waiting for an event.
-        messages: The routing id and message id of every message other than `present`.
+        messages: The routing id and message id of every message other than `authenticate`.
         violations: The rule violations found in individual messages.
         trace: A log of the node's traffic.
         client_keys: The public key of each connection. See `Harness.identify_clients`.
@@ -234,9 +234,10 @@ class FakeNode:
     def on_disconnect(self) -> None:
         """Record that all of the node's connections were closed.
 
-        Rule C4 requires `present` as the first message of each connection. But libzmq reconnects in
-        the background, possibly just after the client has checked for new connections. Even a
-        correct client then sends an ordinary request first, so this is no longer reported.
+        Rule C4 requires `authenticate` as the first message of each connection. But libzmq
+        reconnects in the background, possibly just after the client has checked for new
+        connections. Even a correct client then sends an ordinary request first, so this is no
+        longer reported.
         """
         self._has_disconnected = bool(self._connections)
         self.polls.clear()
@@ -277,8 +278,7 @@ class FakeNode:
             if message.session and not op_kind.is_sequenced:
                 reason = f"operation {op[0]} cannot be sent in a session; set `session` to 0"
                 raise InvalidRequestError(CODE_BY_NAME["bad_request"], reason)
-            # "read" is a read-only transaction.
-            if op[0] in ("txn", "read"):
+            if op[0] in ("txn", "read_txn"):
                 is_alone = classify_txn(decode_txn(op[1], _VALIDATOR)).must_be_alone
                 if is_alone and message.session and len(message.ops) > 1:
                     reason = (
@@ -331,7 +331,7 @@ class FakeNode:
         """Record an invalid message, and reply with the explanation that a real node would give."""
         self._report_violation("C3", error.message)
         self.log(now_s, f"received invalid message {message_id}: {error.message}")
-        rejection = build_error(error.code.name.lower(), words=error.message)
+        rejection = build_error(error.code.name.lower(), message=error.message)
         self.log(now_s, transcript.describe_reply((message_id, 0, (rejection,), 0, ())))
         return OutgoingReply(now_s, client, (message_id, 0, (rejection,), 0, ()))
 
@@ -347,7 +347,7 @@ class FakeNode:
     ) -> list[tuple[ReceivedOp, FakeReply]]:
         head = requests[0]
         client = head.client
-        is_authentication = len(requests) == 1 and head.name == "present"
+        is_authentication = len(requests) == 1 and head.name == "authenticate"
         if not is_authentication:
             self.messages.append((client, head.message.id))
         if self.certificate is not None:
@@ -359,7 +359,7 @@ class FakeNode:
                 is_revoked = self._other_certificate_code == "denied" and self._has_wrong_key(
                     client
                 )
-                code = "denied" if is_revoked else "certificate_needed"
+                code = "denied" if is_revoked else "certificate_required"
                 return [(head, FakeReply(errors=(build_error(code),), op_index=0))]
         if is_authentication:
             return [(head, self._authenticate(head))]
@@ -392,7 +392,7 @@ class FakeNode:
         if is_authentication and size > MAX_UNAUTHENTICATED_MESSAGE_BYTES:
             self._report_violation(
                 "C4",
-                f"the authentication (`present`) request is too large ({size:,} bytes, limit "
+                f"the authentication (`authenticate`) request is too large ({size:,} bytes, limit "
                 f"{MAX_UNAUTHENTICATED_MESSAGE_BYTES:,})",
             )
         self._connections.add(client)
@@ -413,7 +413,7 @@ class FakeNode:
             return FakeReply(({"node": self.name, **self._members()},))
         if request.name == "status":
             return FakeReply(({"node": {"name": self.name}},))
-        if request.name == "withdraw":  # Cancels a long poll.
+        if request.name == "watch_cancel":
             poll = request.client, request.arguments["id"]
             count = len(self.polls)
             self.polls[:] = [
@@ -426,7 +426,7 @@ class FakeNode:
         except MessageRejectedError as rejection:
             return FakeReply(errors=(build_error(rejection.code),), revision=self.store.revision)
         errors = tuple(
-            build_error(result.code, place=op_index, **result.extra)
+            build_error(result.code, op_index=op_index, **result.extra)
             for op_index, result in enumerate(outcomes, request.op_index)
             if isinstance(result, OperationRejectedError)
         )
@@ -456,7 +456,9 @@ class FakeNode:
         if errors and not results and is_partial:
             # The rest of the message may have been executed, so reject only this group.
             results = (None,) * request.group_size
-            errors = tuple({**errors[0], "place": op_index + n} for n in range(request.group_size))
+            errors = tuple(
+                {**errors[0], "op_index": op_index + n} for n in range(request.group_size)
+            )
         fields = (message_id, op_index, errors, reply.revision, results, *reply.extra)
         self.log(request.at_s + reply.delay_s, transcript.describe_reply(fields))
         return OutgoingReply(request.at_s + reply.delay_s, request.client, fields)

@@ -2,30 +2,30 @@
 
 Rule ids are permanent, and the id of a removed rule is never reused.
 
-The descriptions quote names from the wire protocol. `present` is the operation that authenticates a
-connection. `first` is the sequence number of a message's first write, and `lowest` the lowest that
-the client may still retry. `place` is an operation's index in its message.
+The descriptions quote names from the wire protocol. `first_sequence` is the sequence number of a
+message's first write, and `lowest_sequence` the lowest that the client may still retry. `op_index`
+is an operation's index in its message.
 """
 
 RULES: dict[str, str] = {
     # messages: checked in every test case
     "C1": (
         "Each message must be a single ZeroMQ frame that contains the msgpack array "
-        "`[3, id, session, first, lowest, ttl_ms, operations]`."
+        "`[3, id, session, first_sequence, lowest_sequence, ttl_ms, operations]`."
     ),
     "C2": (
         "A message id must not be reused on a connection, except in authentication "
-        "(`present`) requests."
+        "(`authenticate`) requests."
     ),
     "C3": "Every field and argument must have the specified type and stay within its limit.",
     "C4": (
         "The first message on a connection must contain only an authentication "
-        "(`present`) request, and must be smaller than 16 KiB."
+        "(`authenticate`) request, and must be smaller than 16 KiB."
     ),
     "C5": "A sequence number must never be reused for a different operation.",
     "C6": (
-        "A message's `lowest` field must be between 1 and the sequence number of its "
-        "first write. All its sequence numbers must be below `lowest` + 1,024."
+        "A message's `lowest_sequence` field must be between 1 and the sequence number of its "
+        "first write. All its sequence numbers must be below `lowest_sequence` + 1,024."
     ),
     "C7": "A batch of writes in a session must be retried unchanged, never split or merged.",
     # replies
@@ -41,7 +41,7 @@ RULES: dict[str, str] = {
         "id and operation index."
     ),
     "C20": (
-        "An error without an operation index (the `place` field) applies to every "
+        "An error without an operation index (the `op_index` field) applies to every "
         "operation in the message."
     ),
     "C21": (
@@ -49,10 +49,11 @@ RULES: dict[str, str] = {
         "node has been replaced as the leader."
     ),
     "C22": "The client must accept frames that contain replies to several messages.",
-    "C23": "An error with an operation index (the `place` field) applies only to that operation.",
+    "C23": "An error with an operation index (the `op_index` field) applies only "
+    "to that operation.",
     "C24": "A `denied` error for one operation must not affect other operations.",
     # security
-    "C30": "After a `certificate_needed` error, the client must authenticate again and retry.",
+    "C30": "After a `certificate_required` error, the client must authenticate again and retry.",
     "C31": (
         "If a node rejects the client's certificate, the client must fail its pending "
         "calls and wait before authenticating again."
@@ -105,16 +106,16 @@ RULES: dict[str, str] = {
     ),
     "C66": (
         "A write must be reported as uncertain if its reply is lost and its retry "
-        "fails with `session_lost` or `stale`."
+        "fails with `session_lost` or `stale_sequence`."
     ),
     "C67": "A write that may have been applied must never be retried in a different session.",
     "C68": "After a `session_lost` error, the client must open a new session for the next write.",
     "C70": (
-        "The `lowest` field must never exceed the sequence number of a write that is "
+        "The `lowest_sequence` field must never exceed the sequence number of a write that is "
         "still waiting for a reply."
     ),
     "C71": (
-        "The client should increase the `lowest` field as writes complete, so that "
+        "The client should increase the `lowest_sequence` field as writes complete, so that "
         "nodes can discard cached replies (recommended)."
     ),
     "C72": "An idle session must be kept alive, or replaced before its next use.",

@@ -43,7 +43,7 @@ def describe_reply(reply: tuple[Any, ...]) -> str:
         f"{revision}, {_abbreviate(list(results))}"
     )
     for error in errors or ():
-        error_index = error.get("place")  # The index of the failed operation, if any.
+        error_index = error.get("op_index")
         where = "" if error_index is None else f" at {error_index}"
         # "applied" says whether the operation took effect, and "retry" whether to send it again.
         details = f"{error['code']}{where}, applied {error['applied']}, retry {error['retry']}"

@@ -198,7 +198,7 @@ def _describe_entry(entry: EntrySummary) -> list[CommandView]:
     if kind != "commands":
         return [CommandView(_ENTRY_LABELS.get(kind, kind))]
     commands = [parse_record(CommandSummary, fields) for fields in entry["commands"]]
-    return [_describe_command(command) for command in commands if command.op != "renew"]
+    return [_describe_command(command) for command in commands if command.op != "lease_renew"]
 
 
 def _describe_command(command: CommandSummary) -> CommandView:

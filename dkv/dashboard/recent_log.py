@@ -14,7 +14,7 @@ MAX_COMMANDS = 50_000
 MAX_BYTES = 32 * 1024 * 1024  # The total size of the keys and author names.
 _MAX_PENDING_TIMINGS = 4_096
 # These operations change keys even if their command has no key.
-_MULTI_KEY_OPERATIONS = ("revoke", "delete range", "copy")
+_MULTI_KEY_OPERATIONS = ("lease revoke", "delete range", "copy")
 
 
 class CommandView(NamedTuple):

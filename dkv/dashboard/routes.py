@@ -1,7 +1,7 @@
 """The dashboard's HTTP handlers: static files, login, the event stream and the JSON API.
 
 All URLs sent to the browser are relative, so a reverse proxy may serve the dashboard under any
-path. An error response is a JSON object with the message in its field "words".
+path. An error response is a JSON object with the message in its field "message".
 """
 
 import asyncio
@@ -125,7 +125,7 @@ class Routes:
         try:
             response = await self._authorize_and_route(request)(request)
         except HttpError as error:
-            response = web.json_response({"words": str(error)}, status=error.status)
+            response = web.json_response({"message": str(error)}, status=error.status)
         if not response.prepared:  # An event stream has already sent its headers.
             response.headers.update(_SECURITY_HEADERS)
         # An authenticated connection is exempt from the limits on unauthenticated connections.
@@ -314,7 +314,7 @@ class Routes:
         key = _decode_base64(body.get("key"))
         value = _decode_base64(body.get("value"))
         expected = _parse_expected_revision(body)
-        result = await self._kv.put(key, value, expected=expected, keep_lease=expected != 0)
+        result = await self._kv.put(key, value, expected=expected, ignore_lease=expected != 0)
         return {"revision": result.key_revision}
 
     async def _delete_key(self, request: web.BaseRequest) -> JsonObject:
@@ -342,10 +342,10 @@ class Routes:
         lease = None if expected else old_item.lease
         try:
             result = await self._kv.put(
-                key, old_item.value, expected=expected, lease=lease, keep_lease=expected != 0
+                key, old_item.value, expected=expected, lease=lease, ignore_lease=expected != 0
             )
         except Rejected as error:
-            if not lease or error.code not in (Code.DENIED, Code.NO_SUCH_LEASE):
+            if not lease or error.code not in (Code.DENIED, Code.LEASE_NOT_FOUND):
                 raise
             message = f"cannot restore the key with its original lease {format_lease_id(lease)}"
             raise HttpError(f"{message}: {error}", _http_status(error)) from None

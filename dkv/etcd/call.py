@@ -24,7 +24,7 @@ _LEADERLESS_OPERATIONS = (ops.Members, ops.Status)
 # `Call.execute` charges the results of these operations, because handlers keep them while they wait
 # for further responses. A handler may keep only part of a `list` or `watch` result, so it charges
 # those itself.
-_CHARGED_OPERATIONS = (TxnBody, ops.Read, ops.Leases)
+_CHARGED_OPERATIONS = (TxnBody, ops.ReadTxn, ops.Leases)
 
 
 class Call:
@@ -133,6 +133,6 @@ class Call:
 def _classify_request(op: ops.Operation | TxnBody) -> RequestKind:
     if isinstance(op, TxnBody):
         return RequestKind.READ_WRITE if classify_txn(op).reads else RequestKind.WRITE
-    if isinstance(op, ops.Renew):
+    if isinstance(op, ops.LeaseRenew):
         return RequestKind.RENEWAL
     return RequestKind.WRITE if op.kind.is_mutation else RequestKind.READ

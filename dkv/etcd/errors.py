@@ -52,24 +52,25 @@ _ETCD_EQUIVALENTS = {
     Code.COMPACTED: Status(OUT_OF_RANGE, "mvcc: required revision has been compacted"),
     Code.FUTURE_REVISION: Status(OUT_OF_RANGE, "mvcc: required revision is a future revision"),
     Code.TOO_LARGE: Status(INVALID_ARGUMENT, "request is too large"),
-    Code.NO_SUCH_LEASE: Status(NOT_FOUND, "requested lease not found"),
+    Code.LEASE_NOT_FOUND: Status(NOT_FOUND, "requested lease not found"),
     Code.LEASE_EXISTS: Status(FAILED_PRECONDITION, "lease already exists"),
     Code.DENIED: Status(PERMISSION_DENIED, "permission denied"),
     Code.STOPPING: Status(UNAVAILABLE, "server stopped"),
-    **dict.fromkeys((Code.QUOTA, Code.DISK_LOW), _NO_SPACE),
+    **dict.fromkeys((Code.QUOTA_EXCEEDED, Code.DISK_LOW), _NO_SPACE),
     # The client has too many writes in flight (SEQUENCE_WINDOW), or the cluster has too many
-    # clients (SESSIONS_FULL).
-    **dict.fromkeys((Code.BUSY, Code.SEQUENCE_WINDOW, Code.SESSIONS_FULL), _TOO_MANY),
-    # FORMING means that the cluster is still bootstrapping.
-    **dict.fromkeys((Code.NO_LEADER, Code.NOT_LEADER, Code.FORMING, Code.NOT_READY), _NO_LEADER),
+    # clients (TOO_MANY_SESSIONS).
+    **dict.fromkeys((Code.BUSY, Code.SEQUENCE_WINDOW, Code.TOO_MANY_SESSIONS), _TOO_MANY),
+    **dict.fromkeys(
+        (Code.NO_LEADER, Code.NOT_LEADER, Code.BOOTSTRAPPING, Code.NOT_READY), _NO_LEADER
+    ),
     # The connection (LOST) or the session that deduplicates writes (SESSION_LOST) is gone.
-    **dict.fromkeys((Code.TIMEOUT, Code.LOST, Code.SESSION_LOST), _TIMED_OUT),
+    **dict.fromkeys((Code.TIMEOUT, Code.CONNECTION_LOST, Code.SESSION_LOST), _TIMED_OUT),
 }
 # Errors without an etcd equivalent keep dkv's message, and only get a gRPC status code.
 _GRPC_CODES = {
     **dict.fromkeys((Code.INVALID, Code.BAD_REQUEST, Code.TXN_TOO_LARGE), INVALID_ARGUMENT),
     Code.CONDITION_FAILED: FAILED_PRECONDITION,
-    Code.LEASES_FULL: RESOURCE_EXHAUSTED,
+    Code.LEASE_LIMIT_EXCEEDED: RESOURCE_EXHAUSTED,
     Code.UNSUPPORTED: UNIMPLEMENTED,
 }
 

@@ -140,10 +140,10 @@ class Applier:
             ops.OpenSession: self._open_session,
             ops.KeepAlive: self._keep_alive,
             ops.CloseSession: self._close_session,
-            ops.Renew: self._renew,
-            ops.Revoke: self._revoke,
+            ops.LeaseRenew: self._renew,
+            ops.LeaseRevoke: self._revoke,
             TxnBody: self._transact,
-            **dict.fromkeys((ops.Add, ops.Copy, ops.Grant), self._execute_as_txn),
+            **dict.fromkeys((ops.Add, ops.Copy, ops.LeaseGrant), self._execute_as_txn),
             **dict.fromkeys(get_args(_AccessChange), self._change_access),
             ops.AccessTokenKey: self._set_token_key,
         }
@@ -336,7 +336,7 @@ class Applier:
     def _put(self, op: ops.Put) -> int:
         state = self._state
         # Only the evaluator knows these options. A plain `put` bypasses it for speed.
-        if op.lease or op.keep_lease or op.keep_value or op.stamp:
+        if op.lease or op.ignore_lease or op.ignore_value or op.stamp:
             self._execute_as_txn(op)
             return state.revision
         if op.expected is not None:
@@ -402,7 +402,7 @@ class Applier:
         has_priority = self._caller.is_admin
         session_id = state.sessions.open(self._caller.name, state.cluster_time_ms, has_priority)
         if session_id is None:
-            raise OperationRejectedError(Code.SESSIONS_FULL)
+            raise OperationRejectedError(Code.TOO_MANY_SESSIONS)
         return OpenSessionResult(session_id, state.limits.session_ttl_ms)
 
     def _keep_alive(self, op: ops.KeepAlive | ops.CloseSession) -> None:
@@ -416,14 +416,14 @@ class Applier:
         self._keep_alive(op)
         self._state.sessions.close(op.session)
 
-    def _renew(self, op: ops.Renew) -> int:
+    def _renew(self, op: ops.LeaseRenew) -> int:
         record = self._state.leases.by_id.get(op.lease)
         if record is None:
             return 0
         self._state.set_lease(op.lease, record.ttl_ms, record.owner)
         return record.ttl_ms
 
-    def _revoke(self, op: ops.Revoke) -> object:
+    def _revoke(self, op: ops.LeaseRevoke) -> object:
         leased_keys = self._state.leased_keys
         size = ImplicitWrites(leased_keys.count(op.lease), leased_keys.key_bytes(op.lease))
         if size.fits_one_entry or op.lease not in self._state.leases.by_id:

@@ -1,6 +1,6 @@
 """Bounds what one log entry writes beyond the keys and values in its payload.
 
-Such *implicit* writes come from range deletes, the end of a lease, `copy` and `keep_value`. The
+Such *implicit* writes come from range deletes, the end of a lease, `copy` and `ignore_value`. The
 bound limits how long an entry blocks other requests, and how much memory and disk space it needs.
 
 What an operation does never depends on the other operations in its entry. One that exceeds a whole

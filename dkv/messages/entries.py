@@ -222,15 +222,16 @@ class Request(Struct, frozen=True, array_like=True, gc=False):
 _REQUEST_HEADER = pack_array_header(len(Request.__struct_fields__))
 
 
-def pack_request(author: str, session: int, first: int, lowest: int, ops: tuple[Any, ...]) -> bytes:
-    """Pack a `Request` from a caller without credentials, computing its digest.
-
-    `first` and `lowest` are the protocol's names for `first_sequence` and `lowest_sequence`.
-    """
+def pack_request(
+    author: str, session: int, first_sequence: int, lowest_sequence: int, ops: tuple[Any, ...]
+) -> bytes:
+    """Pack a `Request` from a caller without credentials, computing its digest."""
     packed_ops = pack(ops)
     digest = compute_digest(packed_ops) if session else b""
     caller = pack(Caller(author).credentials)
-    return join_request(author, session, first, lowest, digest, packed_ops, caller)
+    return join_request(
+        author, session, first_sequence, lowest_sequence, digest, packed_ops, caller
+    )
 
 
 def compute_digest(packed_ops: bytes) -> bytes:

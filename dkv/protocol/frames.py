@@ -1,10 +1,9 @@
 """Encode and decode the ZeroMQ frames that clients and nodes exchange.
 
-    client → node      [3, id, session, first, lowest, ttl_ms, [operation, …]]
+    client → node      [3, id, session, first_sequence, lowest_sequence, ttl_ms, [operation, …]]
     node → client      [3, [id, op_index, errors, revision, results], …]
 
-docs/protocol.md specifies the fields. In `RequestMessage`, `first` and `lowest` are called
-`first_sequence` and `lowest_sequence`. One special client is the etcd port, the node's child
+docs/protocol.md specifies the fields. One special client is the etcd port, the node's child
 process that serves the etcd API. It acts on behalf of etcd users, so it appends `user`, `serial`
 and `password_id` to its requests.
 
@@ -43,8 +42,8 @@ _ENVELOPE_ARRAYS = 2
 _HEADER_LENGTH = 6  # The number of elements before the list of operations.
 _HEADER_MAXIMUMS = {
     "session": INT_MAX,
-    "first": INT_MAX,
-    "lowest": INT_MAX,
+    "first_sequence": INT_MAX,
+    "lowest_sequence": INT_MAX,
     "ttl_ms": MAX_REQUEST_TTL_MS,
 }
 # The valid numbers of elements after the id: with no user, with a user, and with a password id.
@@ -129,12 +128,14 @@ def pack_message(
     message_id: int,
     ops: tuple[RawOp, ...],
     session: int = 0,
-    first: int = 0,
-    lowest: int = 0,
+    first_sequence: int = 0,
+    lowest_sequence: int = 0,
     ttl_ms: int = DEFAULT_REQUEST_TTL_MS,
 ) -> bytes:
     """Encode a client's frame. See `RequestMessage` for the arguments."""
-    return pack((PROTOCOL_VERSION, message_id, session, first, lowest, ttl_ms, ops))
+    return pack(
+        (PROTOCOL_VERSION, message_id, session, first_sequence, lowest_sequence, ttl_ms, ops)
+    )
 
 
 def read_message(frame: bytes) -> tuple[int, RequestMessage | InvalidRequestError]:
@@ -264,7 +265,10 @@ def _describe_invalid_fields(fields: list[Any]) -> InvalidRequestError:
             return InvalidRequestError(
                 Code.BAD_REQUEST, f"`{name}` must be between 0 and {maximum}"
             )
-    message = "malformed request: expected [3, id, session, first, lowest, ttl_ms, [operation, …]]"
+    message = (
+        "malformed request: expected "
+        "[3, id, session, first_sequence, lowest_sequence, ttl_ms, [operation, …]]"
+    )
     return InvalidRequestError(Code.BAD_REQUEST, message)
 
 
@@ -278,10 +282,9 @@ class Reply(NamedTuple):
 
     Attributes:
         id: The message id.
-        op_index: The index of the first of these operations in the message. docs/protocol.md
-            calls such an index "place".
-        errors: The errors, or None. An error with the key "place" belongs to the operation at that
-            index, and any other error to the whole message.
+        op_index: The index of the first of these operations in the message.
+        errors: The errors, or None. An error with the key "op_index" belongs to the operation at
+            that index, and any other error to the whole message.
         revision: The store's revision when the operations were executed.
         results: One result per operation, which is None if the operation was rejected.
         lag_ms: For serializable reads, the time since the node's last contact with a leader.
@@ -303,7 +306,7 @@ def build_error(code: Code, message: str, applied: Applied, leader: str, **extra
         message: What went wrong, or "". `Rule.describe` adds the code's standard advice.
         applied: Whether the request took effect.
         leader: The leader's name, or "" if no leader is known.
-        **extra: Keys that only some errors have, such as "place".
+        **extra: Keys that only some errors have, such as "op_index".
     """
     # Each error code has a fixed retry policy and a standard piece of advice.
     rule = RULES[code]
@@ -312,8 +315,7 @@ def build_error(code: Code, message: str, applied: Applied, leader: str, **extra
         "applied": applied,
         "retry": rule.retry,
         "leader": leader,
-        # The protocol's key for the human-readable message.
-        "words": rule.describe(message),
+        "message": rule.describe(message),
         **extra,
     }
 

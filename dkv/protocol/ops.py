@@ -112,8 +112,8 @@ class Put(Operation, frozen=True):
         value: The new value.
         expected: Write only if the key was last modified at this revision; 0 if it must be absent.
         lease: The lease to attach the key to, or 0.
-        keep_lease: Keep the key's current lease.
-        keep_value: Keep the key's current value.
+        ignore_lease: Keep the key's current lease.
+        ignore_value: Keep the key's current value.
         stamp: Append a unique, increasing suffix to the key. Permissions are granted on prefixes,
             so a permission for the key also covers the longer key.
     """
@@ -124,8 +124,8 @@ class Put(Operation, frozen=True):
     value: Annotated[bytes, Rules(0, "value_bytes_max", scope=Scope.NOTHING)]
     expected: int | None = None
     lease: Annotated[int, Rules(0, MAX_LEASE_ID, scope=Scope.LEASE)] = 0
-    keep_lease: bool = False
-    keep_value: bool = False
+    ignore_lease: bool = False
+    ignore_value: bool = False
     stamp: bool = False
 
 
@@ -195,7 +195,7 @@ class Copy(Operation, frozen=True):
 
 
 @register
-class Grant(Operation, frozen=True):
+class LeaseGrant(Operation, frozen=True):
     """Create a lease with an id that the client chooses."""
 
     kind = _WRITE
@@ -205,7 +205,7 @@ class Grant(Operation, frozen=True):
 
 
 @register
-class Revoke(Operation, frozen=True):
+class LeaseRevoke(Operation, frozen=True):
     """Revoke a lease and delete its keys."""
 
     kind = replace(_WRITE, weight=15)
@@ -214,7 +214,7 @@ class Revoke(Operation, frozen=True):
 
 
 @register
-class Renew(Operation, frozen=True):
+class LeaseRenew(Operation, frozen=True):
     """Restart the TTL of a lease."""
 
     kind = replace(_WRITE, is_sequenced=False)
@@ -512,7 +512,7 @@ class List(Operation, frozen=True):
 
 
 @register
-class Read(Operation, frozen=True):
+class ReadTxn(Operation, frozen=True):
     """Execute a read-only transaction, without writing to the Raft log."""
 
     kind = replace(_READ, returns=_TXN_RESULT)
@@ -535,7 +535,7 @@ class Watch(Operation, frozen=True):
         wait_ms: How long to wait for the first event.
         limit: The maximum number of events.
         only: If not empty, report only events of this type.
-        previous: Include each key's previous value.
+        prev_kv: Include each key's previous value.
         access: If not 0, the version of the access rules that the client knows. The result then
             includes the current version.
         lazy: Do not make the leader expedite the changes in this range to a follower.
@@ -557,14 +557,14 @@ class Watch(Operation, frozen=True):
     wait_ms: Annotated[int, Rules(0, MAX_WATCH_WAIT_MS)] = 0
     limit: Annotated[int, Rules(1, MAX_WATCH_EVENTS)] = 1_000
     only: Annotated[str, Rules(0, 16)] = ""
-    previous: bool = False
+    prev_kv: bool = False
     access: int = 0
     lazy: bool = False
     credit: Annotated[int, Rules(0, MAX_WATCH_CREDIT_BYTES)] = 0
 
 
 @register
-class Withdraw(Operation, frozen=True):
+class WatchCancel(Operation, frozen=True):
     """Cancel the pending watch that this connection sent in the message `id`."""
 
     kind = replace(_LOCAL, returns="bool")
@@ -803,7 +803,7 @@ class Join(Operation, frozen=True):
 
 
 @register
-class Introduce(Operation, frozen=True):
+class JoinInfo(Operation, frozen=True):
     """Read the cluster settings that a new node needs to create its data directory and join."""
 
     kind = replace(
@@ -819,7 +819,7 @@ class Introduce(Operation, frozen=True):
 
 
 @register
-class Present(Operation, frozen=True):
+class Authenticate(Operation, frozen=True):
     """Authenticate with a certificate. The weight reflects the cost of verifying its signature."""
 
     kind = replace(_LOCAL, returns="{name str, role str, not_after int}", role=Role.NONE, weight=31)

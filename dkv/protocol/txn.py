@@ -46,7 +46,16 @@ RELATIONS = ("=", "!=", "<", ">")
 
 READS = frozenset(("get", "list", "lock_queue"))
 # The operations that a transaction may contain.
-_ALLOWED = READS | {"put", "add", "copy", "delete", "delete_range", "grant", "revoke", "txn"}
+_ALLOWED = READS | {
+    "put",
+    "add",
+    "copy",
+    "delete",
+    "delete_range",
+    "lease_grant",
+    "lease_revoke",
+    "txn",
+}
 # One body may contain this many msgpack arrays for each operation that a branch may have.
 _ARRAYS_PER_OPERATION = 8
 # A key has at most 4 KiB. The end of a single-key range is the key plus a zero byte.
@@ -161,7 +170,7 @@ def classify_txn(txn: TxnBody) -> WriteFlags:
             writes = True
             needs_space |= part.kind.needs_space
             is_heavy |= type(part) is ops.DeleteRange or copies_values(part)
-            revokes |= type(part) is ops.Revoke
+            revokes |= type(part) is ops.LeaseRevoke
             implicit_bytes = max(implicit_bytes, max_implicit_bytes(part))
     return WriteFlags(
         writes, needs_space, reads, is_heavy, revokes, len(parts), txn.is_long(), implicit_bytes
@@ -175,18 +184,18 @@ def estimate_part_count(data: bytes) -> int:
 
 def copies_values(op: Operation) -> bool:
     """Return whether an operation writes values that it reads from the store."""
-    return type(op) is ops.Copy or (type(op) is ops.Put and op.keep_value)
+    return type(op) is ops.Copy or (type(op) is ops.Put and op.ignore_value)
 
 
 def max_implicit_bytes(op: Operation) -> int:
     """Return the most that an operation can store beyond the keys and values that it contains."""
     if copies_values(op):
         return MAX_IMPLICIT_COPY_BYTES
-    return MAX_IMPLICIT_DELETE_BYTES if type(op) in (ops.DeleteRange, ops.Revoke) else 0
+    return MAX_IMPLICIT_DELETE_BYTES if type(op) in (ops.DeleteRange, ops.LeaseRevoke) else 0
 
 
 def pack_txn(txn: TxnBody) -> bytes:
-    """Encode a transaction as the `body` of `ops.Txn`, or of its read-only form `ops.Read`."""
+    """Encode a transaction as the `body` of `ops.Txn`, or of its read-only form `ops.ReadTxn`."""
     compares = [compare.to_wire() for compare in txn.compares]
     return pack((compares, _branch_to_wire(txn.then), _branch_to_wire(txn.otherwise)))
 

@@ -53,8 +53,7 @@ def classify_writes(writes: Sequence[Operation | RawOp], validator: Validator) -
     implicit_bytes = 0
     parts = 0  # The number of compares and operations in all transactions.
     for op in writes:
-        # `keep_value` is etcd's `ignore_value`: the put copies the key's stored value.
-        if type(op) is ops.Put and not op.keep_value:
+        if type(op) is ops.Put and not op.ignore_value:
             needs_space = True
             continue
         try:

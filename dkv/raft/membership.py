@@ -62,13 +62,13 @@ def invite(config: Configuration, record: MemberRecord) -> MembershipChange:
     if not is_valid_name(record.name):
         raise MembershipError(Code.BAD_REQUEST, f"{record.name!r} is not a valid node name")
     if config.record(record.name) is not None:
-        raise MembershipError(Code.ALREADY_MEMBER, f"{record.name} is already a member")
+        raise MembershipError(Code.MEMBER_EXISTS, f"{record.name} is already a member")
     if len(config.records) >= MAX_MEMBERS:
         message = (
             f"cannot add {record.name}: the cluster already has the maximum of {MAX_MEMBERS} "
             "members"
         )
-        raise MembershipError(Code.MEMBERS_FULL, message)
+        raise MembershipError(Code.TOO_MANY_MEMBERS, message)
     return _put_record(config, record._replace(disk_id=UNKNOWN, is_voter=False))
 
 
@@ -94,7 +94,7 @@ def join(
     if record is None:
         message = f"{joiner.name} is not a cluster member"
         raise MembershipError(
-            Code.NOT_INVITED, f"{message}; add it with `dkvctl member add {joiner.name}`"
+            Code.MEMBER_NOT_ADDED, f"{message}; add it with `dkvctl member add {joiner.name}`"
         )
     if config.has_removed(joiner.disk_id):
         message = (
@@ -102,7 +102,7 @@ def join(
             "directory"
         )
         # This error code makes the node try again with a new disk id.
-        raise MembershipError(Code.NO_SUCH_MEMBER, message)
+        raise MembershipError(Code.MEMBER_NOT_FOUND, message)
 
     new_record = _merge_contact_details(record, joiner)._replace(disk_id=joiner.disk_id)
     if record.disk_id in (UNKNOWN, joiner.disk_id):
@@ -113,7 +113,7 @@ def join(
             f"{joiner.name} is already a member, but with a different data directory; if the "
             f"original directory is lost, run `dkvctl member replace {joiner.name}`"
         )
-        raise MembershipError(Code.ANOTHER_DISK, message)
+        raise MembershipError(Code.DISK_ID_MISMATCH, message)
     if is_member_alive:
         message = (
             f"another node named {joiner.name} is still running with a different data directory; "
@@ -158,7 +158,7 @@ def promote(config: Configuration, name: str) -> MembershipChange:
         reason = (
             "is already a voting member" if record.is_voter else "has not joined the cluster yet"
         )
-        raise MembershipError(Code.NOT_A_LEARNER, f"{name} {reason}")
+        raise MembershipError(Code.MEMBER_NOT_LEARNER, f"{name} {reason}")
     return _put_record(config, record._replace(is_voter=True, promote=False))
 
 
@@ -196,7 +196,7 @@ def _require_record(config: Configuration, name: str) -> MemberRecord:
     if record is None:
         names = ", ".join(config.names)
         raise MembershipError(
-            Code.NO_SUCH_MEMBER, f"{name} is not a cluster member; the members are {names}"
+            Code.MEMBER_NOT_FOUND, f"{name} is not a cluster member; the members are {names}"
         )
     return record
 
@@ -247,8 +247,7 @@ def check_ready_for_change(raft: Raft, leader: Leader) -> None:
     """
     config = raft.config
     if not raft.is_bootstrapped:
-        # "Forming" is the client protocol's term for bootstrapping.
-        raise MembershipError(Code.FORMING, "the cluster is still bootstrapping")
+        raise MembershipError(Code.BOOTSTRAPPING, "the cluster is still bootstrapping")
     # A new leader must first commit an entry of its own term. Its predecessor may have left an
     # uncommitted change on other nodes. That configuration and a new one could differ by two
     # members, so their majorities might not overlap. The thesis omits this rule; see Ongaro's post

@@ -56,7 +56,7 @@ def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code |
     backlog, which is the size of the entries that the state machine has not durably applied yet.
     """
     if not raft.is_bootstrapped:
-        return Code.FORMING  # The protocol's term for bootstrapping.
+        return Code.BOOTSTRAPPING
     if leader.transfer.target:
         return Code.NOT_LEADER
     backlog_bytes = raft.log_size.bytes_between(
@@ -70,7 +70,7 @@ def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code |
     if disk_pressure >= (DiskPressure.LOW if needs_space else DiskPressure.CRITICAL):
         return Code.DISK_LOW
     if needs_space and raft.state_machine.quota_reached:
-        return Code.QUOTA
+        return Code.QUOTA_EXCEEDED
     return None
 
 

@@ -220,6 +220,6 @@ class AsyncBackgroundRecipe(ABC):
         if not self.running:
             # LOST is the code for failures that the client detects itself.
             raise self._error or Rejected(
-                Code.LOST,
+                Code.CONNECTION_LOST,
                 f"{self._description} is not running; start it, and keep its client open",
             )

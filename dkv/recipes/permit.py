@@ -83,7 +83,7 @@ class Permit:
         try:
             outcome = await self._kv.txn(when, [put])
         except Rejected as error:
-            if error.code is Code.NO_SUCH_LEASE:
+            if error.code is Code.LEASE_NOT_FOUND:
                 return False
             raise
         if outcome:

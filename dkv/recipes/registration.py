@@ -119,7 +119,7 @@ class AsyncRegistration(AsyncBackgroundRecipe):
 
     def _should_retry(self, error: LeaseLost | RequestError) -> bool:
         # A pause of the process can outlast the lease even during the start.
-        if isinstance(error, LeaseLost) or error.code is Code.NO_SUCH_LEASE:
+        if isinstance(error, LeaseLost) or error.code is Code.LEASE_NOT_FOUND:
             return True
         return self._is_ready and not isinstance(error, Denied | Invalid)
 

@@ -91,7 +91,7 @@ class Contender:
         if self._has_reached_cluster:
             return 0
         raise Unavailable(
-            Code.LOST,
+            Code.CONNECTION_LOST,
             f"the cluster did not respond within the timeout of {self._rule.description}; check "
             "the endpoints and the cluster's health",
         )

@@ -177,7 +177,9 @@ class MemoryCluster:
             self._advance_disconnected_clients(seconds)
             for index, leases in leases_by_listener.items():
                 if leases and index not in self._disconnected:
-                    node.write(*[ops.Renew(lease.id) for lease in leases], user=self._users[index])
+                    node.write(
+                        *[ops.LeaseRenew(lease.id) for lease in leases], user=self._users[index]
+                    )
             # The state machine's clock advances only with a log entry, so append an empty write.
             node.write()
             node.expire()
@@ -271,7 +273,7 @@ class MemoryCluster:
         with Client(self.endpoint, insecure=True) as admin:
             for lease in list(admin.leases()):
                 with suppress(Rejected):  # Its holder may have just revoked it.
-                    admin.revoke(lease.id)
+                    admin.lease_revoke(lease.id)
             admin.delete_prefix("")
             admin.access.require(False)
             for name in admin.access.rules().names:

@@ -157,7 +157,7 @@ class MemoryNode:
 
         Test clients connect in insecure mode and send no certificate, so this sends it for them.
         """
-        frame = pack_message(1, (ops.Present(user.encode()).to_wire(),))
+        frame = pack_message(1, (ops.Authenticate(user.encode()).to_wire(),))
         self.run(FromClient(client=_INTERNAL_CONNECTION, user_id=user, frame=frame))
         while not (
             replies := [reply for reply in self.replies if reply.connection == _INTERNAL_CONNECTION]

@@ -122,8 +122,7 @@ def validate_operations(records: list[Record]) -> Iterator[Any]:
 def _verdict(validator: Validator, op: Any) -> str:
     try:
         validator.parse(op)
-        # "read" is a read-only transaction.
-        if op[0] in ("txn", "read"):
+        if op[0] in ("txn", "read_txn"):
             decode_txn(op[1], validator)
     except InvalidRequestError as error:
         return f"{int(error.code)}: {error.message}"

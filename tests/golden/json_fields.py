@@ -35,7 +35,7 @@ COMMANDS = {
     "move": "b/ c/",
     "txn": "--then 'add n' --then 'get a/b' --then 'list a/' --then 'revoke 2'",
     "history": "old/leased",
-    "watch": "old/leased --revision 3 --previous --limit 1",
+    "watch": "old/leased --revision 3 --prev-kv --limit 1",
     "diff": "old/ 2",
     "revert --dry-run": "old/leased 2",
     "revert": "old/leased 2",
@@ -118,7 +118,7 @@ def _write_history(cluster: Cluster) -> None:
     with cluster.client(timeout=20) as kv:
         kv.txn(
             then=[
-                *(Do.grant(lease, 3_600) for lease in (1, 2, 3)),
+                *(Do.lease_grant(lease, 3_600) for lease in (1, 2, 3)),
                 Do.put("election/1", "n1", lease=1),
             ]
         )

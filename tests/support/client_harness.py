@@ -209,9 +209,8 @@ def pack_replies(*replies: Any) -> bytes:
 
 def build_reply(sent: SentOperation, *results: Any) -> tuple[Any, ...]:
     """Build the wire form of a reply. See `ClientHarness.respond` for `results`."""
-    # "place" is the protocol's name for the index of the failed operation.
     errors = [
-        {"place": op_index, **build_error(result)}
+        {"op_index": op_index, **build_error(result)}
         for op_index, result in enumerate(results, sent.op_index)
         if type(result) is Code
     ]
@@ -227,5 +226,5 @@ def build_error(code: Code, applied: Applied = "no", leader: str = "") -> dict[s
         "applied": applied,
         "retry": RULES[code].retry,
         "leader": leader,
-        "words": "no",  # The error message.
+        "message": "no",
     }

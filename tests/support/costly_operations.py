@@ -20,7 +20,7 @@ def build_setup(prefix: bytes) -> list[RawOp]:
     """Return writes that store a large value, a long history, and a lease with many tiny keys."""
     keys = [b"%bdata/%d" % (prefix, number) for number in range(_KEY_COUNT)]
     return [
-        operation("grant", lease=LEASE, ttl_ms=_HOUR_MS),
+        operation("lease_grant", lease=LEASE, ttl_ms=_HOUR_MS),
         *[operation("put", key=key, value=b"v", lease=LEASE) for key in keys],
         *[operation("add", key=prefix + b"counter")] * 100,
         operation("put", key=prefix + b"data/large", value=bytes(256 * KIB)),
@@ -40,9 +40,9 @@ def build_operation(name: str, prefix: bytes) -> RawOp:
         "txn": {"body": txn(*[("put", key, b"v") for key in keys])[1]},
         "add": {"key": prefix + b"counter"},
         "copy": {"prefix": data, "to": prefix + b"copy/"},
-        "grant": {"lease": LEASE + 1, "ttl_ms": _HOUR_MS},
-        "revoke": {"lease": LEASE},
-        "renew": {"lease": LEASE},
+        "lease_grant": {"lease": LEASE + 1, "ttl_ms": _HOUR_MS},
+        "lease_revoke": {"lease": LEASE},
+        "lease_renew": {"lease": LEASE},
         "open_session": {},
         "keep_alive": {"session": SESSION},
         "close_session": {"session": SESSION},
@@ -68,9 +68,9 @@ def build_operation(name: str, prefix: bytes) -> RawOp:
         "access": {},
         "get": {"key": data + b"large"},
         "list": key_range,
-        "read": {"body": txn(*[("get", key) for key in keys])[1]},
+        "read_txn": {"body": txn(*[("get", key) for key in keys])[1]},
         "watch": {"revision": 1, **key_range},
-        "withdraw": {"id": 7},
+        "watch_cancel": {"id": 7},
         "history": {"key": prefix + b"counter"},
         "leases": {"lease": LEASE},
         "lock_queue": {"name": prefix + b"data"},
@@ -88,8 +88,8 @@ def build_operation(name: str, prefix: bytes) -> RawOp:
         "member_update": {"name": "n9"},
         "leader_transfer": {},
         "join": {"name": "n9", "disk": 1},
-        "introduce": {},
-        "present": {"certificate": b"not:a:certificate"},
+        "join_info": {},
+        "authenticate": {"certificate": b"not:a:certificate"},
     }
     assert name in arguments, f"add an example of the new operation {name}"
     return operation(name, **arguments[name])

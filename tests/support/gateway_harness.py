@@ -154,9 +154,9 @@ class GatewayHarness:
         self.send_frame(pack_message(self._last_request_id, ops, **header), user, client)
         return self._last_request_id
 
-    def present(self, name: str, role: str, user: str) -> None:
+    def authenticate(self, name: str, role: str, user: str) -> None:
         """Authenticate a connection by presenting a certificate."""
-        self.send(("present", f"{name}:{role}:{user}".encode()), user=user)
+        self.send(("authenticate", f"{name}:{role}:{user}".encode()), user=user)
         assert self.responses.pop().outcome.ok
 
     # -- assertions --------------------------------------------------------------------------------

@@ -159,7 +159,7 @@ def measure_turns(
     with measure("a snapshot"):
         follower.receive_snapshot(leader)
     with measure("lease expiry"):
-        leader.write(("grant", 1, 2_000))
+        leader.write(("lease_grant", 1, 2_000))
         keys = [b"l%d" % number for number in range(MAX_IMPLICIT_KEYS)]
         leader.write(*[operation("put", key=key, value=b"", lease=1) for key in keys])
         leader.apply_entry(EntryKind.EXPIRE, b"", cluster_time_ms=2_000)

@@ -43,9 +43,9 @@ class Outcome(NamedTuple):
 
     @property
     def error_message(self) -> str:
-        """The text of the error, whose key on the wire is "words"."""
+        """The text of the error."""
         assert self.error is not None
-        return str(self.error["words"])
+        return str(self.error["message"])
 
     @property
     def applied(self) -> str:
@@ -63,10 +63,10 @@ class Outcome(NamedTuple):
 def parse_outcomes(frame: bytes) -> Iterator[tuple[int, int | None, Outcome]]:
     """Yield (request id, operation index, outcome) for each operation in a reply frame.
 
-    The index, which the protocol calls "place", is None if the whole request was rejected.
+    The index is None if the whole request was rejected.
     """
     for reply in read_replies(frame):
-        errors = {error.get("place"): error for error in reply.errors or ()}
+        errors = {error.get("op_index"): error for error in reply.errors or ()}
         if None in errors:
             yield reply.id, None, Outcome(None, errors[None], reply.revision, reply.lag_ms)
             continue

@@ -16,9 +16,19 @@ from dkv.protocol.txn import RELATIONS, TARGETS
 
 KEYS = (b"a", b"a\0", b"a/1", b"a/2", b"b", b"b/1", b"\xff")
 # The writes that a transaction may contain. Repeated names are chosen more often. "add" increments
-# a counter, and "grant", "revoke" and "renew" act on leases.
-CHANGES = ("put", "put", "add", "delete", "delete_range", "copy", "grant", "revoke", "txn")
-WRITES = (*CHANGES, "put", "txn", "txn", "renew")
+# a counter.
+CHANGES = (
+    "put",
+    "put",
+    "add",
+    "delete",
+    "delete_range",
+    "copy",
+    "lease_grant",
+    "lease_revoke",
+    "txn",
+)
+WRITES = (*CHANGES, "put", "txn", "txn", "lease_renew")
 
 
 class RandomOperations:
@@ -44,9 +54,11 @@ class RandomOperations:
         rng = self.rng
         if not argument.required and rng.random() < (0.85 if depth or name == "put" else 0.5):
             return None
-        # "txn" and "read", which is a read-only transaction, have a body.
+        # "txn" and "read_txn" have a body.
         if argument.name == "body":
-            return self.maybe_corrupt(self._body(() if name == "read" else CHANGES, depth + 1), 0.1)
+            return self.maybe_corrupt(
+                self._body(() if name == "read_txn" else CHANGES, depth + 1), 0.1
+            )
         if argument.name in ("token", "cursor"):
             return self.maybe_corrupt(rng.choice(self.tokens[name][-5:]), 0.4)
         if argument.name == "revision" and rng.random() < 0.9:

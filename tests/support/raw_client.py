@@ -31,7 +31,7 @@ class RawResponse:
         count: The number of operations in the message.
         revision: The store's revision in the last reply.
         results: The results by operation index.
-        errors: The errors by operation index, which is called "place" on the wire.
+        errors: The errors by operation index.
         message_error: The error that rejected the entire message, if any.
         extra: The last reply's optional fields after its results.
     """
@@ -51,10 +51,10 @@ class RawResponse:
         self.revision = revision
         self.extra = extra
         for error in errors or ():
-            if error.get("place") is None:
+            if error.get("op_index") is None:
                 self.message_error = error
             else:
-                self.errors[error["place"]] = error
+                self.errors[error["op_index"]] = error
         if self.message_error:
             assert len(errors) == 1, errors
             assert not results, results
@@ -99,22 +99,33 @@ class RawConnection:
         self._socket.send_multipart(frames)
 
     def send(
-        self, *ops: Any, session: Any = 0, first: Any = 0, lowest: Any = None, **fields: Any
+        self,
+        *ops: Any,
+        session: Any = 0,
+        first_sequence: Any = 0,
+        lowest_sequence: Any = None,
+        **fields: Any,
     ) -> RawResponse:
         """Send a message and wait for all its replies.
 
         Args:
             *ops: The operations in their wire form.
             session: The session id, or 0.
-            first: The sequence number of the first operation.
-            lowest: The lowest sequence number that may still be retried. Defaults to `first`.
+            first_sequence: The sequence number of the first operation.
+            lowest_sequence: The lowest sequence number that may still be retried. Defaults to
+                `first_sequence`.
             **fields: Overrides for the header fields `id` and `ttl_ms`.
 
         Raises:
             TimeoutError: The node did not reply.
         """
         message_id = fields.get("id", next(self._ids))
-        header = (session, first, first if lowest is None else lowest, fields.get("ttl_ms", 5_000))
+        header = (
+            session,
+            first_sequence,
+            first_sequence if lowest_sequence is None else lowest_sequence,
+            fields.get("ttl_ms", 5_000),
+        )
         self.send_frames(msgpack.packb((PROTOCOL_VERSION, message_id, *header, ops)))
         return self.receive(message_id, len(ops) or 1)
 
@@ -174,7 +185,7 @@ class RawClient:
         pair = self.identity.pair if self.identity is not None else None
         with self._open_connection(pair) as connection:
             if self.identity is not None:
-                expect_ok(connection.request("present", certificate=self.identity.text))
+                expect_ok(connection.request("authenticate", certificate=self.identity.text))
             yield connection
 
     def connect_unauthenticated(self) -> AbstractContextManager[RawConnection]:

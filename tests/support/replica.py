@@ -112,15 +112,16 @@ class Replica:
         *ops: RawOp,
         author: str = "anna",
         session: int = 0,
-        first: int = 0,
-        lowest: int = 1,
+        first_sequence: int = 0,
+        lowest_sequence: int = 1,
     ) -> list[OpResponse]:
         """Apply a request, packed as a node packs it for the log.
 
-        `first` is the session's sequence number for the first operation, and `lowest` is the lowest
-        sequence number for which the client still awaits a response.
+        `first_sequence` is the session's sequence number for the first operation, and
+        `lowest_sequence` is the lowest sequence number for which the client still awaits a
+        response.
         """
-        packed = pack_request(author, session, first, lowest, ops)
+        packed = pack_request(author, session, first_sequence, lowest_sequence, ops)
         outcome = self.apply_entry(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (packed,)))
         (response,) = outcome.responses
         return unpack_op_responses(response)

@@ -12,7 +12,7 @@ from tests.support.simulator.world import World
 def txn(
     *then: RawOp, when: Sequence[RawOp] = (), otherwise: Sequence[RawOp] = (), name: str = "txn"
 ) -> RawOp:
-    """Build a transaction. Pass `name="read"` for the read-only variant."""
+    """Build a transaction. Pass `name="read_txn"` for the read-only variant."""
     return name, pack((when, then, otherwise))
 
 
@@ -47,12 +47,12 @@ def pick_follower(world: World) -> str:
     return next(name for name in world.names if name != world.leader())
 
 
-def session_header(session: int, sequence: int = 1, lowest: int = 1) -> dict[str, int]:
+def session_header(session: int, sequence: int = 1, lowest_sequence: int = 1) -> dict[str, int]:
     """Return the header fields that let a session deduplicate a request.
 
     Args:
         session: The session id.
         sequence: The sequence number of the request's first write.
-        lowest: The lowest sequence number that the client may still retry.
+        lowest_sequence: The lowest sequence number that the client may still retry.
     """
-    return {"session": session, "first": sequence, "lowest": lowest}
+    return {"session": session, "first_sequence": sequence, "lowest_sequence": lowest_sequence}

@@ -2,9 +2,9 @@
 
 A message is untrusted until it has passed these checks. ZeroMQ labels it with a User-Id, which is
 the client's public CURVE key. The client authenticates by sending the certificate for that key in
-the `present` operation. From then on, the key stands for the certificate's owner, the principal. A
-key whose certificate is revoked becomes unauthenticated again, and every reply to it reports the
-revocation.
+the `authenticate` operation. From then on, the key stands for the certificate's owner, the
+principal. A key whose certificate is revoked becomes unauthenticated again, and every reply to it
+reports the revocation.
 
 The only sender that may state an identity inside a message is the etcd port, the node's child
 process that serves the etcd API. Such a message has the permissions of the stated user.
@@ -340,7 +340,7 @@ class Admission:
         op = self.validator.parse(raw_op)
         _check_role(principal, op.kind)
         # The state machine validates a read-only transaction, but does not know --txn-ops-max.
-        if type(op) is ops.Read and len(op.body) > _MIN_PART_BYTES * self._limits.txn_ops_max:
+        if type(op) is ops.ReadTxn and len(op.body) > _MIN_PART_BYTES * self._limits.txn_ops_max:
             decode_txn(op.body, self.validator)
         if principal.is_node and isinstance(op, ops.Join) and op.name != principal.name:
             reason = (
@@ -391,13 +391,13 @@ class Admission:
         # so that the audit log can record what it tried to do.
         is_revoked = msg.user_id in self._principals
         op_count, op_name = peek_operations(msg.frame)
-        return op_count == 1 and (op_name == "present" or is_revoked)
+        return op_count == 1 and (op_name == "authenticate" or is_revoked)
 
     def _authenticate(self, user_id: str, message: RequestMessage, now: Instant) -> Principal:
         """Verify the certificate that an unauthenticated client presents; reject anything else."""
         assert self._verify is not None
         match message.ops:
-            case [("present", bytes(certificate))]:
+            case [("authenticate", bytes(certificate))]:
                 principal = self._verify(certificate, user_id, now.wall_ms // 1000)
             case _:
                 raise self._unauthenticated_error(user_id)
@@ -441,7 +441,7 @@ class Admission:
         if principal and (reason := self.revocation_reason(principal)):
             return InvalidRequestError(Code.DENIED, reason)
         reason = "this connection is not authenticated"
-        return InvalidRequestError(Code.CERTIFICATE_NEEDED, reason)
+        return InvalidRequestError(Code.CERTIFICATE_REQUIRED, reason)
 
 
 def _grouping_key(op: Operation) -> str | None:
@@ -456,9 +456,9 @@ def _grouping_key(op: Operation) -> str | None:
         return None
     # These may be deferred to a later entry. Without a session, proposing their request again would
     # repeat the writes that precede them.
-    if type(op) in (ops.DeleteRange, ops.Revoke):
+    if type(op) in (ops.DeleteRange, ops.LeaseRevoke):
         return None
-    return "lease renewal" if type(op) is ops.Renew else "simple write"
+    return "lease renewal" if type(op) is ops.LeaseRenew else "simple write"
 
 
 def _is_flat(raw_op: object) -> bool:
@@ -477,7 +477,7 @@ def _check_role(principal: Principal, kind: OperationKind) -> None:
             raise InvalidRequestError(
                 Code.DENIED, f"permission denied: {kind.name} requires a node or admin certificate"
             )
-    elif principal.is_node and kind.name != "present":
+    elif principal.is_node and kind.name != "authenticate":
         reason = (
             f"permission denied: {principal.name} is a node certificate, which can only be used "
             "to join the cluster; create a client certificate with `dkvctl certs client NAME`"
@@ -518,13 +518,14 @@ def _check_sequence_numbers(message: RequestMessage) -> None:
     if message.first_sequence < 1 or message.lowest_sequence < 1:
         raise InvalidRequestError(
             Code.BAD_REQUEST,
-            "invalid request: the session's sequence numbers (fields `first` and `lowest`) must "
+            "invalid request: the session's sequence numbers (fields "
+            "`first_sequence` and `lowest_sequence`) must "
             "be at least 1",
         )
     if message.lowest_sequence > message.first_sequence:
         # The client has already acknowledged this write's response, which is no longer cached.
         raise InvalidRequestError(
-            Code.STALE,
+            Code.STALE_SEQUENCE,
             f"cannot retry the write with sequence number {message.first_sequence}: the client "
             "has already acknowledged its response (the lowest unacknowledged number is "
             f"{message.lowest_sequence})",

@@ -36,8 +36,7 @@ class Availability:
             return None
         message = f"node {self._node} {self.problem}"
         if not self._context.cluster.is_bootstrapped:
-            # "Forming" is the name for bootstrapping in error codes and log lines.
-            return Rejection(Code.FORMING, message)
+            return Rejection(Code.BOOTSTRAPPING, message)
         if self._context.cluster.waiting_for:
             # Waiting, which is the standard advice for NOT_READY, does not restore a quorum.
             message = RULES[Code.NO_LEADER].describe(message)

@@ -40,7 +40,8 @@ _EXPLANATIONS = {
     Code.CONDITION_FAILED: {
         "txn": (
             "transaction aborted: either a key is not at its expected revision, an `add` "
-            "operation found a non-integer value, or the `keep_lease` or `keep_value` option was "
+            "operation found a non-integer value, or the `ignore_lease` or "
+            "`ignore_value` option was "
             "used on a missing key"
         ),
         "access_token_key": "the user's password was changed during login",
@@ -115,7 +116,7 @@ def explain_write_error(
         access: The access control rules, which tell why the caller was denied.
     """
     code = Code(failure.code)
-    if code is Code.SESSIONS_FULL:
+    if code is Code.TOO_MANY_SESSIONS:
         return f"session limit reached for {caller.name} or for the whole cluster"
     try:
         op = validator.parse(raw_op)
@@ -167,9 +168,9 @@ def _explain_operation(op: Operation, failure: OperationFailure) -> str:
                 f"cannot add to key {quote_key(key)}: its value is not a decimal integer, or the "
                 "result would overflow 64 bits"
             )
-        case Code.NO_SUCH_LEASE, ops.Put(lease=lease) | ops.Revoke(lease=lease) if lease:
+        case Code.LEASE_NOT_FOUND, ops.Put(lease=lease) | ops.LeaseRevoke(lease=lease) if lease:
             return f"lease {lease:x} not found"
-        case Code.LEASE_EXISTS, ops.Grant(lease=lease):
+        case Code.LEASE_EXISTS, ops.LeaseGrant(lease=lease):
             return f"lease {lease:x} already exists"
         case Code.FUTURE_REVISION, ops.Get() | ops.List() | ops.Compact() as read if read.revision:
             return f"revision {read.revision} does not exist yet"
@@ -181,8 +182,8 @@ def _explain_operation(op: Operation, failure: OperationFailure) -> str:
 def _explain_condition(op: ops.Put | ops.Delete, key_revision: int) -> str:
     key = quote_key(op.key)
     if op.expected is None or op.expected == key_revision:
-        if isinstance(op, ops.Put) and (op.keep_lease or op.keep_value) and not key_revision:
-            kept = "lease" if op.keep_lease else "value"
+        if isinstance(op, ops.Put) and (op.ignore_lease or op.ignore_value) and not key_revision:
+            kept = "lease" if op.ignore_lease else "value"
             return f"cannot keep the current {kept} of key {key}: the key does not exist"
         return ""
     if not op.expected:

@@ -82,9 +82,8 @@ from dkv_actors.gateway.watches import ClientWatches, is_watch_poll
 from dkv_actors.gateway.writes import ClientWrites
 from dkv_actors.unsent import UnsentResponses
 
-# Clients need these operations to find another node, and operators to diagnose this node. `present`
-# authenticates a connection with a certificate, and `withdraw` cancels a watch.
-_SERVED_WHILE_CATCHING_UP = frozenset(("present", "members", "status", "withdraw"))
+# Clients need these operations to find another node, and operators to diagnose this node.
+_SERVED_WHILE_CATCHING_UP = frozenset(("authenticate", "members", "status", "watch_cancel"))
 _CATCHING_UP = Rejection(
     Code.NOT_READY, "this node is still catching up and cannot check permissions yet"
 )
@@ -303,10 +302,10 @@ class Gateway:
             self._replies.reject(request, rejection.code, rejection.message)
         elif _needs_barrier(request, has_leader=bool(self._context.cluster.leader)):
             self._reads.add_linearizable(request.create_barrier(self._context.now.us))
-        elif isinstance(request.op, ops.Withdraw):
-            self._watches.withdraw(request, request.op)
+        elif isinstance(request.op, ops.WatchCancel):
+            self._watches.cancel_watch(request, request.op)
         elif request.kind.route == "local":
-            if isinstance(request.op, ops.Present) and self.on_certificate is not None:
+            if isinstance(request.op, ops.Authenticate) and self.on_certificate is not None:
                 self.on_certificate(request.client, request.principal, request.op.certificate)
             self._local_requests.add(request)
         elif request.kind.route == "leader":
@@ -333,7 +332,7 @@ class Gateway:
         reason = limiter.rejection_reason(request.client, request.charged_principal)
         if not reason:
             return None
-        if kind.name == "renew":
+        if kind.name == "lease_renew":
             # A principal's own overload must not make its leases expire, so renewals may use
             # reserve capacity beyond the normal limits.
             is_busy = not limiter.fits_reserve(

@@ -102,7 +102,9 @@ class Intake:
             return
         op_count, first_op_name = peek_operations(msg.frame)
         # An unauthenticated client's renewal must not overtake the certificate sent before it.
-        is_urgent = first_op_name == "renew" and charged_principal != UNAUTHENTICATED_PRINCIPAL
+        is_urgent = (
+            first_op_name == "lease_renew" and charged_principal != UNAUTHENTICATED_PRINCIPAL
+        )
         # A flow is one FIFO within the fair queue. A connection has an urgent and a normal flow.
         flow = Flow(client, is_urgent)
         size = len(msg.frame) + _MESSAGE_OVERHEAD_BYTES

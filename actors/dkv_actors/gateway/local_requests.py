@@ -1,9 +1,9 @@
-"""Serve the operations that need no leader: `members`, `introduce`, `present`, `status` and `tail`.
+"""Serve the operations that need no leader, such as `members`, `status` and `tail`.
 
-`introduce` describes the cluster to a node that wants to join. `present` authenticates a connection
-with a certificate, and returns the client's identity. `tail` is a long poll for newly applied log
-entries. Polls wait here until the state machine reports a new entry. They then query it one at a
-time, because describing entries is expensive.
+`join_info` describes the cluster to a node that wants to join. `authenticate` authenticates a
+connection with a certificate, and returns the client's identity. `tail` is a long poll for newly
+applied log entries. Polls wait here until the state machine reports a new entry. They then query it
+one at a time, because describing entries is expensive.
 """
 
 from collections.abc import Callable
@@ -96,23 +96,23 @@ class LocalRequests:
                 self._status_requests.append(request)
             case ops.Tail():
                 self._add_tail(request, request.op)
-            case ops.Present():
+            case ops.Authenticate():
                 role = principal.role.label
                 result = {"name": principal.name, "role": role, "not_after": principal.not_after}
                 self._replies.reply(request, pack_response(0, (result,)))
-            case ops.Introduce() if not self._context.cluster.is_bootstrapped:
-                # FORMING means "still bootstrapping", and makes the joining node try another
+            case ops.JoinInfo() if not self._context.cluster.is_bootstrapped:
+                # This code makes the joining node try another
                 # member.
-                self._replies.reject(request, Code.FORMING, "cluster is still bootstrapping")
-            case ops.Introduce() if principal.name in self.peer_list.removed:
+                self._replies.reject(request, Code.BOOTSTRAPPING, "cluster is still bootstrapping")
+            case ops.JoinInfo() if principal.name in self.peer_list.removed:
                 name = principal.name
                 message = (
                     f"node {name} was removed; to add it back to the cluster, run `dkvctl "
                     f"member add {name}`"
                 )
-                self._replies.reject(request, Code.NOT_INVITED, message)
-            case ops.Introduce():
-                self._reply_from_cache(request, self._build_introduce_result)
+                self._replies.reject(request, Code.MEMBER_NOT_ADDED, message)
+            case ops.JoinInfo():
+                self._reply_from_cache(request, self._build_join_info)
             case ops.Members():
                 self._reply_from_cache(request, self._build_members_result)
 
@@ -255,7 +255,7 @@ class LocalRequests:
             feature_level=cluster.feature_level,
         )
 
-    def _build_introduce_result(self) -> dict[str, Any]:
+    def _build_join_info(self) -> dict[str, Any]:
         """Return what a new node needs to create its data directory and join."""
         members = self._list_current_members()
         return {

@@ -223,13 +223,13 @@ class PendingRequest:
     def is_retryable(self) -> bool:
         """Whether these writes may be proposed again.
 
-        Writes in a session are deduplicated. `open_session` and `renew` may be applied twice, but
-        that only leaves an unused session or renews a lease once more.
+        Writes in a session are deduplicated. `open_session` and `lease_renew` may be applied twice,
+        but that only leaves an unused session or renews a lease once more.
         """
         return (
             self.dedup_key is not None
             or self.op_names == ["open_session"]
-            or self.op_names[0] == "renew"
+            or self.op_names[0] == "lease_renew"
         )
 
     @property

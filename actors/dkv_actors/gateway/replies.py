@@ -143,8 +143,7 @@ class ReplySender:
             if code is Code.DENIED:
                 self._audit.record_denial(request.principal.name, request.reply_to, raw_op, message)
             details = {
-                # "place" is the protocol's name for the operation's index in the message.
-                "place": request.reply_to.op_index + failure.op_index,
+                "op_index": request.reply_to.op_index + failure.op_index,
                 **_error_details(failure),
             }
             errors.append(build_error(code, message, "no", self._context.cluster.leader, **details))
@@ -249,7 +248,7 @@ class ReplySender:
             self._buffer_errors(reply_to, [error | details], revision, results=())
             return
         indexes = range(reply_to.op_index, reply_to.op_index + op_count)
-        errors = [{**error, "place": index, **details} for index in indexes]
+        errors = [{**error, "op_index": index, **details} for index in indexes]
         self._buffer_errors(reply_to, errors, revision, results=(None,) * op_count)
 
     def _buffer_errors(
@@ -262,25 +261,24 @@ class ReplySender:
 
 def _was_applied(request: PendingRequest, code: Code) -> Applied:
     """Return whether a request took effect although the state machine reports an error."""
-    if code is Code.ANSWER_DROPPED:
+    if code is Code.RESULT_UNAVAILABLE:
         # The transaction was applied, but its results are no longer available.
         return "yes"
     # An earlier attempt may have been applied without this node seeing the response. The retry then
     # normally gets the cached response. It fails instead if the session has ended (SESSION_LOST),
-    # the response was deleted (STALE), or the certificate was revoked (DENIED). After a retry,
-    # these errors therefore do not prove that the request had no effect.
+    # the response was deleted (STALE_SEQUENCE), or the certificate was revoked (DENIED). After a
+    # retry, these errors therefore do not prove that the request had no effect.
     is_retry = request.attempts > 1 and request.kind.is_mutation
-    if is_retry and code in (Code.SESSION_LOST, Code.STALE, Code.DENIED):
+    if is_retry and code in (Code.SESSION_LOST, Code.STALE_SEQUENCE, Code.DENIED):
         return "unknown"
     return "no"
 
 
 def _error_details(failure: OperationFailure) -> dict[str, int]:
     """Return the optional keys of an error map, as specified in docs/protocol.md."""
-    # "at" locates the failure within a transaction.
-    details = {} if failure.txn_index is None else {"at": failure.txn_index}
+    details = {} if failure.txn_index is None else {"txn_index": failure.txn_index}
     if failure.code == Code.CONDITION_FAILED:
         details["key_revision"] = failure.key_revision
     elif failure.code == Code.COMPACTED and failure.key_revision:
-        details["first"] = failure.key_revision  # The oldest revision still available.
+        details["oldest_revision"] = failure.key_revision
     return details

@@ -41,7 +41,7 @@ _NODE_IS_STALE = Rejection(
     "this node has lost contact with the leader or fallen behind; resume the watch on another node",
 )
 _CERTIFICATE_EXPIRED = Rejection(
-    Code.CERTIFICATE_NEEDED, "the certificate expired during the watch"
+    Code.CERTIFICATE_REQUIRED, "the certificate expired during the watch"
 )
 
 
@@ -172,7 +172,7 @@ class ClientWatches:
         else:
             self._replies.reply(request, response)
 
-    def withdraw(self, request: PendingRequest, op: ops.Withdraw) -> None:
+    def cancel_watch(self, request: PendingRequest, op: ops.WatchCancel) -> None:
         """Cancel a poll at the client's request. The poll itself gets no reply."""
         batch = self._batch_numbers.get((request.client, op.id))
         if batch is not None:

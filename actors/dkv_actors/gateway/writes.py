@@ -3,8 +3,8 @@
 1. Admitted writes are proposed as a batch as soon as a leader is known. Under load, a batch lingers
    briefly while others are in flight, so that it can grow.
 2. This node's own state machine delivers the responses (`Applied`), whichever node is the leader.
-3. Writes in a session, `open_session` and `renew` are proposed again, unchanged, after a leader
-   change or with exponential backoff, until their deadline. Other writes are never retried.
+3. Writes in a session, `open_session` and `lease_renew` are proposed again, unchanged, after a
+   leader change or with exponential backoff, until their deadline. Other writes are never retried.
 4. A write that times out is reported as "not applied" only if all its proposals were rejected.
 5. A request that did not fit into its entry's budget (`dkv.kv.entry_budget`) is proposed again as
    the first of a batch. It then has a whole budget, so at least one more operation finishes.
@@ -101,7 +101,7 @@ class ClientWrites:
         """Queue a request to be proposed."""
         self._tracker.open(request)
         self.has_unproposed = True
-        if request.kind.name == "renew":
+        if request.kind.name == "lease_renew":
             self._renewals.append(request)
         elif self._window_usage < self._window and not self._queue.flows:
             self._add_to_batch(request)

@@ -1,6 +1,6 @@
 """Join a running cluster through a member's client port, using the node's own certificate.
 
-Joining takes two requests. `introduce` returns the values from which the cluster's id is derived
+Joining takes two requests. `join_info` returns the values from which the cluster's id is derived
 (`ClusterSeed`), which the node needs to create its data directory. `join` then registers that
 directory's random id, the disk id.
 """
@@ -17,8 +17,7 @@ from dkv_actors.process.joining import JoinPendingError
 from dkv_actors.settings import Settings
 
 _TIMEOUT_S = 5.0
-# NEWER_NEEDED means that this node's release is too old for the cluster.
-_PERMANENT_ERRORS = frozenset((Code.NEWER_NEEDED, Code.BAD_REQUEST, Code.UNSUPPORTED))
+_PERMANENT_ERRORS = frozenset((Code.UPGRADE_REQUIRED, Code.BAD_REQUEST, Code.UNSUPPORTED))
 
 
 class NetworkJoinClient:
@@ -30,7 +29,7 @@ class NetworkJoinClient:
     def discover(self) -> ClusterSeed:
         """Fetch the cluster's identity. See `JoinClient.discover`."""
         self._own_addresses()  # Report a missing --host before any file is written.
-        response = self._request(ops.Introduce())
+        response = self._request(ops.JoinInfo())
         # These two fields identify the restore, if the cluster was restored from a backup.
         salt = response["salt"]
         backup = response["backup"]
@@ -89,7 +88,7 @@ class NetworkJoinClient:
             with NodeClient(endpoints, timeout=_TIMEOUT_S, **security) as client:
                 return client.execute(op).result
         except RequestError as error:
-            if error.code is Code.NO_SUCH_MEMBER:
+            if error.code is Code.MEMBER_NOT_FOUND:
                 # The cluster knows this node's name, but its disk id belongs to a member that was
                 # removed. The node can join only with an empty data directory, which gets a new id.
                 raise EvictedError(ExitCode.REMOVED, str(error)) from error

@@ -70,7 +70,7 @@ class Compactor:
             return ()
         op = operation("compact", revision=target)
         # The request comes from no client, so it has no session or sequence numbers.
-        return (pack_request(author="", session=0, first=0, lowest=0, ops=(op,)),)
+        return (pack_request(author="", session=0, first_sequence=0, lowest_sequence=0, ops=(op,)),)
 
     def pause(self) -> None:
         """Suspend deletions for a while, because a snapshot is being sent to another member.

@@ -167,7 +167,7 @@ std::string error_json(const dkv::Error& error, const char* kind) {
   const auto& failure = error.failure();
   std::ostringstream out;
   out << R"("error":{"class":")" << kind << R"(","code":)" << quoted(failure.code)
-      << R"(,"applied":)" << quoted(failure.applied) << R"(,"words":)" << quoted(failure.message());
+      << R"(,"applied":)" << quoted(failure.applied) << R"(,"message":)" << quoted(failure.message);
   if (failure.key_revision) out << R"(,"key_revision":)" << *failure.key_revision;
   return out.str() + '}';
 }

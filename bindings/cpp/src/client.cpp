@@ -49,13 +49,13 @@ std::optional<CredentialSource> credentials_of(const Options& options) {
 Kind kind_of(const std::string& name) {
   static const std::set<std::string> session_writes{
       "put",           "delete",        "delete_range",   "compact",      "txn",
-      "add",           "copy",          "grant",          "revoke",       "access_grant",
+      "add",           "copy",          "lease_grant",    "lease_revoke", "access_grant",
       "access_remove", "access_forget", "access_require", "access_revoke"};
   // `tail` is not retried like a read, because it is a long poll on one specific node.
   static const std::set<std::string> reads{
-      "get",    "list",        "hash",      "snapshot",     "space",      "members",
-      "status", "member_list", "introduce", "open_session", "keep_alive", "close_session",
-      "read",   "watch",       "history",   "leases",       "renew",      "access"};
+      "get",      "list",        "hash",      "snapshot",     "space",       "members",
+      "status",   "member_list", "join_info", "open_session", "keep_alive",  "close_session",
+      "read_txn", "watch",       "history",   "leases",       "lease_renew", "access"};
   return session_writes.contains(name) ? Kind::session_write
          : reads.contains(name)        ? Kind::read
                                        : Kind::sessionless_write;
@@ -144,7 +144,7 @@ std::future<Response> Client::call_async(std::string name, Arguments arguments,
 std::future<std::int64_t> Client::put_async(std::string key, std::string value,
                                             PutOptions options) {
   auto arguments = with_optional({std::move(key), std::move(value), or_default(options.expected)},
-                                 {if_set(options.lease), if_set(options.keep_lease)});
+                                 {if_set(options.lease), if_set(options.ignore_lease)});
   return start<std::int64_t>("put", std::move(arguments),
                              {options.timeout, kind_of_write(options.session)}, read_revision);
 }
@@ -163,7 +163,7 @@ std::future<std::optional<Item>> Client::get_async(std::string key, ReadOptions 
 
 std::future<TxnResult> Client::txn_async(Txn txn, std::optional<Milliseconds> timeout) {
   const auto operation = Do::txn(std::move(txn));
-  return start<TxnResult>(operation.writes_ ? "txn" : "read", {operation.body_}, {timeout},
+  return start<TxnResult>(operation.writes_ ? "txn" : "read_txn", {operation.body_}, {timeout},
                           [decode = operation.decode_](const Response& response) {
                             using Any = msgpack::object;
                             const auto parts = elements<Any, Any, std::int64_t>(response.result);

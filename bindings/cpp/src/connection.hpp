@@ -46,8 +46,8 @@ class Connection {
   bool enabled = true;           // A disabled connection is closed and does not reconnect.
   std::string name = {};         // The node's name, from its `members` response.
   std::uint64_t members_id = 0;  // The ID of the latest `members` request.
-  // The ID of the latest `present` request, which sends the client certificate.
-  std::uint64_t present_id = 0;
+  // The ID of the latest `authenticate` request, which sends the client certificate.
+  std::uint64_t auth_id = 0;
   TimePoint presented_at = {};               // When that request was sent.
   std::optional<Failure> certificate_error;  // Set if the node rejected the certificate.
   // After a failure, other nodes are preferred until this time.

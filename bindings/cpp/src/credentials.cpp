@@ -149,7 +149,7 @@ auto with_error_context(const std::string& subject, Read read) {
   try {
     return read();
   } catch (const Rejected& error) {
-    reject(subject + ": " + error.failure().message());
+    reject(subject + ": " + error.failure().message);
   } catch (const std::exception&) {
     reject(subject + " is corrupt; replace it with a fresh copy");
   }

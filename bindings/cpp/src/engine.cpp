@@ -55,8 +55,9 @@ void Engine::stop() {
 
 Failure Engine::closed_failure() const {
   return Failure::not_applied(
-      "lost", is_forked() ? "cannot use a client after fork; create a new one in the child process"
-                          : "the client is closed; create a new one");
+      "connection_lost",
+      is_forked() ? "cannot use a client after fork; create a new one in the child process"
+                  : "the client is closed; create a new one");
 }
 
 MessageRef Engine::submit(Message message) {
@@ -97,8 +98,8 @@ bool Engine::schedule(TimePoint time, std::function<void()> action) {
 void Engine::cancel_poll(Message& poll) {
   for (const auto id : poll.attempts)
     if (const auto found = attempts_.find(id); found != attempts_.end())
-      send_untracked(*found->second.node, "withdraw", {static_cast<std::int64_t>(id)});
-  poll.last_failure = Failure::not_applied("lost", "the watch request was cancelled");
+      send_untracked(*found->second.node, "watch_cancel", {static_cast<std::int64_t>(id)});
+  poll.last_failure = Failure::not_applied("connection_lost", "the watch request was cancelled");
   fail(poll);
 }
 
@@ -163,7 +164,7 @@ void Engine::receive() {
     if (change == Connection::Change::handshake_failed) reload_credentials();
     handle_disconnect(node);
     if (change != Connection::Change::up) continue;
-    if (credentials_) present_certificate(node);
+    if (credentials_) authenticate(node);
     request_members(node);
   }
   if (key_before_reload_) switch_credentials();
@@ -232,9 +233,9 @@ void Engine::advance(const MessageRef& shared) {
     if (message.kind == Kind::session_write && !message.session && session_request_)
       message.last_failure = session_request_->last_failure;
     if (message.current_attempt || message.last_failure.code.empty() ||
-        message.last_failure.code == "lost")
+        message.last_failure.code == "connection_lost")
       message.last_failure = Failure::not_applied("timeout", nodes_->describe_failure(), "same");
-    message.last_failure.words.insert(0, message.describe_timeout() + ": ");
+    message.last_failure.message.insert(0, message.describe_timeout() + ": ");
     fail(message);
   } else if (!message.current_attempt && now_ >= message.retry_at) {
     send(shared);
@@ -323,16 +324,16 @@ void Engine::close() {
   for (const auto& message : active_) {
     message->deadline = std::min(message->deadline, now_ + closing_timeout);
     if (message->is_cleanup) continue;
-    message->last_failure =
-        Failure::not_applied("lost", "the client was closed before the response arrived");
+    message->last_failure = Failure::not_applied(
+        "connection_lost", "the client was closed before the response arrived");
     fail(*message);
   }
 }
 
-void Engine::present_certificate(Connection& node) {
+void Engine::authenticate(Connection& node) {
   node.certificate_error.reset();
   node.presented_at = now_;
-  node.present_id = send_untracked(node, "present", {credentials_->current().certificate});
+  node.auth_id = send_untracked(node, "authenticate", {credentials_->current().certificate});
 }
 
 void Engine::request_members(Connection& node) {
@@ -375,7 +376,7 @@ void Engine::reload_credentials() {
 // because it may be another user's, and a session belongs to the user who opened it.
 void Engine::switch_credentials() {
   if (std::exchange(key_before_reload_, std::nullopt) == credentials_->current().public_key) {
-    for (const auto& node : nodes_->all()) present_certificate(*node);
+    for (const auto& node : nodes_->all()) authenticate(*node);
     return;
   }
   for (const auto& node : nodes_->all()) {
@@ -392,7 +393,7 @@ void Engine::switch_credentials() {
 
 void Engine::handle_reply(Connection& node, const Reply& reply) {
   if (reply.id == node.members_id) node.liveness.asked_at.reset();
-  if (reply.id == node.present_id && !reply.errors.empty()) {
+  if (reply.id == node.auth_id && !reply.errors.empty()) {
     if (reply.errors[0].failure.retry == "never") node.certificate_error = reply.errors[0].failure;
   } else if (reply.id == node.members_id && !reply.responses.empty()) {
     const auto& members = reply.responses[0].result;
@@ -419,11 +420,11 @@ void Engine::handle_failure(const Attempt& attempt, std::uint64_t id, Failure fa
   auto& [message, node, sent_at] = attempt;
   attempts_.erase(id);
   nodes_->update_leader(*node, failure, now_);
-  if (failure.code == "certificate_needed" && credentials_ && id > reloaded_after_) {
+  if (failure.code == "certificate_required" && credentials_ && id > reloaded_after_) {
     if (node->certificate_error && now_ < node->presented_at + certificate_retry_interval)
       failure = *node->certificate_error;  // Report why the node rejected the certificate.
     else if (sent_at >= node->presented_at)
-      present_certificate(*node);
+      authenticate(*node);
   }
   if (failure.retry == "other" || failure.code == "no_leader")
     node->avoid_until = now_ + avoid_duration;
@@ -441,7 +442,8 @@ void Engine::handle_disconnect(Connection& connection) {
     if (attempt.node != &connection) continue;
     attempts_.erase(id);
     if (attempt.message->current_attempt == id)
-      abandon_attempt(*attempt.message, "lost", "connection closed before the response arrived");
+      abandon_attempt(*attempt.message, "connection_lost",
+                      "connection closed before the response arrived");
   }
 }
 

@@ -67,7 +67,7 @@ class Engine {
   MessageRef submit_internal(const std::string& name, const Arguments& arguments,
                              TimePoint deadline, Message::Callback callback);
   void close();
-  void present_certificate(Connection& node);
+  void authenticate(Connection& node);
   void request_members(Connection& node);
   std::uint64_t send_untracked(Connection& node, const std::string& name,
                                const Arguments& arguments);

@@ -9,8 +9,9 @@ namespace dkv {
 Lease Client::lease(Milliseconds ttl) {
   // Create the Lease first, so that its destructor revokes a grant whose outcome is unknown.
   Lease lease(std::make_shared<LeaseKeeper>(engine_, timeout_));
-  lease.keeper().begin(
-      *this, [&] { return call("grant", {lease.id(), ttl.count()}).result.as<std::int64_t>(); });
+  lease.keeper().begin(*this, [&] {
+    return call("lease_grant", {lease.id(), ttl.count()}).result.as<std::int64_t>();
+  });
   return lease;
 }
 

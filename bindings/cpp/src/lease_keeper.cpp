@@ -49,7 +49,7 @@ void LeaseKeeper::begin(Client& kv, const std::function<std::int64_t()>& grant) 
   while (uptime() - renewed_at_ > ttl_ / 2) {
     // The request used up over half the TTL, so renew before handing out the lease.
     renewed_at_ = uptime();
-    if (kv.call("renew", {id}).result == msgpack::object(0))
+    if (kv.call("lease_renew", {id}).result == msgpack::object(0))
       throw LeaseLost("the lease expired before the grant response arrived; use a longer TTL");
   }
   if (!engine_->schedule(Clock::now(), [self = shared_from_this()] { self->tick(); }))
@@ -85,20 +85,21 @@ void LeaseKeeper::tick() {
   if (remaining.count() == 0) return mark_lost(loss_reason());
   const auto self = shared_from_this();
   if (should_renew)
-    engine_->submit(
-        {"renew", {id}, Kind::read, Clock::now() + renew_timeout, [self, now](const auto& outcome) {
-           self->handle_renewal(now, outcome);
-         }});
+    engine_->submit({"lease_renew",
+                     {id},
+                     Kind::read,
+                     Clock::now() + renew_timeout,
+                     [self, now](const auto& outcome) { self->handle_renewal(now, outcome); }});
   const auto next = std::min<nanoseconds>(
       {now < due ? due - now : nanoseconds(retry_delay), remaining, tick_interval_max});
   if (!engine_->schedule(Clock::now() + next, [self] { self->tick(); }))
-    mark_lost(engine_->closed_failure().message());
+    mark_lost(engine_->closed_failure().message);
 }
 
 void LeaseKeeper::handle_renewal(nanoseconds sent_at, const Message::Outcome& outcome) {
   const auto* failure = std::get_if<Failure>(&outcome);
   if (failure && failure->code == "denied")
-    return mark_lost("cannot renew the lease: " + failure->message());
+    return mark_lost("cannot renew the lease: " + failure->message);
   const auto ttl = failure ? msgpack::object() : std::get<Response>(outcome).result;
   if (ttl == msgpack::object(0)) return mark_lost("the lease has expired or been revoked");
   const std::lock_guard lock(mutex_);
@@ -135,7 +136,7 @@ void LeaseKeeper::start_revoke(const std::string& reason) {
   const auto on_complete = [self = shared_from_this()](const Message::Outcome& outcome) {
     const auto* failure = std::get_if<Failure>(&outcome);
     const std::lock_guard lock(self->mutex_);
-    if (failure && failure->code != "no_such_lease") self->cleanup_failed_ = true;
+    if (failure && failure->code != "lease_not_found") self->cleanup_failed_ = true;
     --self->pending_cleanups_;
     self->cleanup_done_.notify_all();
   };
@@ -145,7 +146,7 @@ void LeaseKeeper::start_revoke(const std::string& reason) {
     message.is_cleanup = true;
     engine_->submit(std::move(message));
   };
-  release("revoke", id);
+  release("lease_revoke", id);
   if (!key.empty()) release("delete", key);
 }
 

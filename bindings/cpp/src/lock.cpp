@@ -67,7 +67,7 @@ class Client::Contender {
     keeper.key = contender_key(name_, keeper.id);
     TxnResult result;
     keeper.begin(kv_, [&] {
-      const Txn join{.then = {Do::grant(keeper.id, options.ttl),
+      const Txn join{.then = {Do::lease_grant(keeper.id, options.ttl),
                               Do::put(keeper.key, options.value, keeper.id),
                               Do::lock_queue(name_, 0)}};
       result = kv_.txn(join);

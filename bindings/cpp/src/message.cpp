@@ -13,12 +13,13 @@ constexpr int immediate_retries = 3;
 constexpr std::int64_t backoff_ms_min = 20;
 constexpr std::int64_t backoff_ms_max = 500;
 constexpr std::size_t wait_ms_index = 4;
-constexpr std::size_t keep_value_index = 5;
+constexpr std::size_t ignore_value_index = 5;
 
 // Returns whether a node may reject this operation in a batch. All transactions count, because
 // their bodies are not inspected here.
 bool needs_own_message(const std::string& name, const Arguments& arguments) {
-  return name == "txn" || name == "copy" || (name == "put" && arguments.size() > keep_value_index);
+  return name == "txn" || name == "copy" ||
+         (name == "put" && arguments.size() > ignore_value_index);
 }
 
 Milliseconds poll_wait_of(const std::string& name, const Arguments& arguments) {
@@ -48,7 +49,7 @@ Message::Message(std::string name_, Arguments arguments, Kind kind_, TimePoint d
 
 bool Message::try_merge(Message& next) {
   const bool compatible = name == next.name && kind == next.kind && is_cleanup == next.is_cleanup &&
-                          (kind == Kind::session_write || name == "get" || name == "renew") &&
+                          (kind == Kind::session_write || name == "get" || name == "lease_renew") &&
                           next.deadline >= deadline &&
                           next.deadline <= deadline + batch_deadline_spread;
   if (!compatible || must_send_alone || next.must_send_alone || calls.size() == batch_size_max ||
@@ -118,7 +119,7 @@ Failure Message::final_failure() const {
     failure.applied = "no";
   } else if (failure.applied == "no") {
     failure.applied = "unknown";
-    failure.words += "; the write may or may not have been applied";
+    failure.message += "; the write may or may not have been applied";
   }
   return failure;
 }

@@ -31,11 +31,11 @@ Event read_event(const msgpack::object& change) {
 }  // namespace
 
 Poller::Poller(std::shared_ptr<Engine> engine, Range range, std::optional<std::int64_t> after,
-               bool previous)
+               bool prev_kv)
     : engine_(std::move(engine)),
       range_(std::move(range)),
       after_(after),
-      include_previous_(previous) {}
+      include_previous_(prev_kv) {}
 
 Arguments Poller::arguments() const {
   const auto wait = cursor_.empty() || !partial_.empty() ? short_wait : random_wait();

@@ -14,7 +14,7 @@ class Poller : public std::enable_shared_from_this<Poller> {
   using Callback = std::function<void(FetchResult)>;
 
   Poller(std::shared_ptr<Engine> engine, Range range, std::optional<std::int64_t> after,
-         bool previous = false);
+         bool prev_kv = false);
 
   // Returns the arguments for the next `watch` request.
   Arguments arguments() const;

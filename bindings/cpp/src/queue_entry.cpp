@@ -51,7 +51,7 @@ void QueueEntry::fetch_events(Milliseconds delay) {
 void QueueEntry::handle_events(const Poller::FetchResult& fetched) {
   if (const auto* failure = std::get_if<Failure>(&fetched)) {
     if (failure->code == "compacted") return read_queue();
-    return keeper_->start_revoke("cannot watch the lock's key: " + failure->message());
+    return keeper_->start_revoke("cannot watch the lock's key: " + failure->message);
   }
   for (const auto& event : std::get<std::vector<Event>>(fetched)) {
     // Revoke the lease, so that a later put cannot reattach the key and return it to the queue.
@@ -69,7 +69,7 @@ void QueueEntry::read_queue() {
                     .then = {Do::get(keeper_->key), Do::lock_queue(name_, token)}};
   const auto body = Do::txn(confirm).body_;
   engine_->submit(
-      {"read",
+      {"read_txn",
        {body},
        Kind::read,
        Clock::now() + read_timeout,
@@ -79,7 +79,7 @@ void QueueEntry::read_queue() {
 void QueueEntry::handle_queue(const Message::Outcome& outcome) {
   if (const auto* failure = std::get_if<Failure>(&outcome)) {
     if (!failure->is_outage())
-      return keeper_->start_revoke("cannot read the lock's key: " + failure->message());
+      return keeper_->start_revoke("cannot read the lock's key: " + failure->message);
     engine_->schedule(Clock::now() + monitor_delay,
                       [self = shared_from_this()] { self->read_queue(); });
     return;
@@ -97,7 +97,7 @@ void QueueEntry::handle_queue(const Message::Outcome& outcome) {
     if (predecessor) return keeper_->start_revoke(not_first);
     start_monitoring(revision);
   } catch (const msgpack::type_error&) {
-    keeper_->start_revoke("cannot read the lock's key: " + bad_reply(Kind::read).message());
+    keeper_->start_revoke("cannot read the lock's key: " + bad_reply(Kind::read).message);
   }
 }
 

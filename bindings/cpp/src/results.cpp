@@ -43,7 +43,7 @@ Listing read_page(const msgpack::object& result, std::int64_t revision) {
 Failure bad_reply(Kind kind) {
   return {.code = "bad_reply",
           .applied = kind == Kind::read ? "no" : "yes",
-          .words = "cannot decode the node's response: unexpected result format"};
+          .message = "cannot decode the node's response: unexpected result format"};
 }
 
 std::exception_ptr to_exception(const Failure& failure) {

@@ -44,8 +44,8 @@ Do Do::erase(Range range) { return Do(pack({Text{"delete_range"}, range.start, r
 
 Do Do::add(std::string key, std::int64_t by) { return Do(pack({Text{"add"}, std::move(key), by})); }
 
-Do Do::grant(std::int64_t lease, Milliseconds ttl) {
-  return Do(pack({Text{"grant"}, lease, ttl.count()}));
+Do Do::lease_grant(std::int64_t lease, Milliseconds ttl) {
+  return Do(pack({Text{"lease_grant"}, lease, ttl.count()}));
 }
 
 Do Do::lock_queue(std::string name, std::optional<std::int64_t> before) {

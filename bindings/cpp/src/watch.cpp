@@ -31,7 +31,7 @@ Watch Client::watch(Range range, WatchOptions options) {
         "bad_request",
         "`after` must be a revision from 0 to 2^63-2, not " + std::to_string(*options.after)));
   for (;;) {
-    const auto poller = std::make_shared<Poller>(engine_, range, options.after, options.previous);
+    const auto poller = std::make_shared<Poller>(engine_, range, options.after, options.prev_kv);
     auto events = start<std::vector<Event>>("watch", poller->arguments(), {},
                                             [poller](const Response& response) {
                                               return poller->consume(response.result);

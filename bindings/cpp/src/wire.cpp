@@ -23,9 +23,9 @@ struct PackArgument {
 Failure read_failure(const msgpack::object& error) {
   const auto text = [&](const char* key) { return field<std::string>(error, key).value_or(""); };
   Failure failure{text("code"),   text("applied"), text("retry"),
-                  text("leader"), text("words"),   field<std::int64_t>(error, "key_revision")};
-  failure.at = field<std::int64_t>(error, "at");
-  failure.first = field<std::int64_t>(error, "first");
+                  text("leader"), text("message"), field<std::int64_t>(error, "key_revision")};
+  failure.txn_index = field<std::int64_t>(error, "txn_index");
+  failure.oldest_revision = field<std::int64_t>(error, "oldest_revision");
   if (failure.applied != "no" && failure.applied != "yes") failure.applied = "unknown";
   return failure;
 }
@@ -40,7 +40,7 @@ Reply read_reply(const msgpack::object& packed, const std::shared_ptr<const void
     lag_ms = fields.ptr[5].as<std::int64_t>();
   Reply reply{id, index, {}, {}};
   for (const auto& error : errors.value_or(Objects()))
-    reply.errors.push_back({field<std::size_t>(error, "place"), read_failure(error)});
+    reply.errors.push_back({field<std::size_t>(error, "op_index"), read_failure(error)});
   for (const auto& result : results) reply.responses.push_back({result, revision, lag_ms, memory});
   return reply;
 }

@@ -68,7 +68,7 @@ void test_transactions(dkv::Client& kv) {
     kv.txn({.then = {Do::erase("t/a"), Do::put("t/b", "", 12345)}});
     check(false, "a put with an unknown lease is rejected");
   } catch (const dkv::Rejected& error) {
-    check(error.failure().at == 1 && kv.get("t/a"),
+    check(error.failure().txn_index == 1 && kv.get("t/a"),
           "the error has the operation's index, and nothing is applied");
   }
   check(kv.txn({.then = {Do::erase(dkv::prefix("t/"))}}).results[0].number() == 2,
@@ -79,7 +79,7 @@ void test_leases(dkv::Client& kv) {
   {
     auto lease = kv.lease(long_ttl);
     kv.put("l/a", "1", {.lease = lease.id()});
-    kv.put("l/a", "2", {.keep_lease = true});
+    kv.put("l/a", "2", {.ignore_lease = true});
     check(kv.get("l/a")->lease == lease.id(), "a key has its lease");
     check(lease.left() > 50min && lease.left() <= 54min, "90 % of the TTL are trusted");
     auto moved = std::move(lease);
@@ -102,7 +102,7 @@ void test_leases(dkv::Client& kv) {
     called.set_value(already_lost ? "bad_request"
                                   : error_code_of<dkv::Rejected>([&] { kv.get("k"); }));
   });
-  kv.call("revoke", {lease.id()});
+  kv.call("lease_revoke", {lease.id()});
   lease.lost().wait();
   check(error_code_of<dkv::LeaseLost>([&] { lease.check(); }) == "lease_lost",
         "a revoked lease is lost");
@@ -112,7 +112,7 @@ void test_leases(dkv::Client& kv) {
 void test_watches(dkv::Client& kv) {
   const auto first = kv.put("w/a", "1");
   kv.put("w/b", "1");
-  auto now = kv.watch(dkv::prefix("w/"), {.previous = true});
+  auto now = kv.watch(dkv::prefix("w/"), {.prev_kv = true});
   auto after = kv.watch(dkv::prefix("w/"), {.after = first});
   auto all = kv.watch(dkv::prefix("w/"), {.initial = true});
   auto one = kv.watch(dkv::key("w/a"), {.initial = true});
@@ -204,13 +204,13 @@ void test_modified_lock_keys(dkv::Client& kv) {
   const auto lock = kv.lock("b", {.ttl = long_ttl});
   const auto lock_item = kv.holder("b").value();
   const auto fence_holds = [&] { return kv.txn({.when = {lock.fence()}}).succeeded; };
-  kv.put(lock_item.key, "1", {.keep_lease = true});
+  kv.put(lock_item.key, "1", {.ignore_lease = true});
   compact(kv);  // This usually happens before the holder starts watching its key.
   check(fence_holds(), "a put that keeps the lease keeps the lock");
 
   const auto other = kv.lock("c", {.ttl = long_ttl});
   const auto key = kv.holder("c").value().key;
-  for (const char* value : {"1", "2", "3"}) kv.put(key, value, {.keep_lease = true});
+  for (const char* value : {"1", "2", "3"}) kv.put(key, value, {.ignore_lease = true});
   // Wait until the holder has observed the puts.
   while (!kv.txn({.when = {other.fence()}}).succeeded) other.check();
 
@@ -234,7 +234,7 @@ void test_handles_outliving_the_client(dkv::Client& kv) {
   client.reset();
   check(!lock.held() && lock.lost().get().find("closed") != std::string::npos,
         "a lock is lost with its client");
-  check(!lock.release() && reader.get() == "lost",
+  check(!lock.release() && reader.get() == "connection_lost",
         "release and watch fail after the client closes");
   check(keys(kv, "o/").size() == 1, "a release arrives before its client closes");
 }
@@ -280,7 +280,7 @@ int main() {
   dkv::Client kv(options());
   // While the other tests run, a newer lease with the same TTL expires because it is not renewed.
   const auto renewed = kv.lease(12s);
-  kv.call("grant", {7, 12'000});
+  kv.call("lease_grant", {7, 12'000});
   kv.put("renewed", "", {.lease = renewed.id()});
   kv.put("expires", "", {.lease = 7});
 

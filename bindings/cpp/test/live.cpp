@@ -159,7 +159,7 @@ void test_fork() {
   } else {
     const auto code = error_code_of<dkv::Rejected>([&] { kv->get("k"); });
     kv.reset();
-    _exit(code == "lost" ? 0 : 1);
+    _exit(code == "connection_lost" ? 0 : 1);
   }
 }
 

@@ -59,7 +59,7 @@ void malformed_replies_are_skipped() {
   const auto& response = replies[0].responses.at(0);
   check(response.revision == 300 && response.lag_ms == 9 && response.result.as<int>() == 7,
         "the response has its revision, lag and result");
-  // [3, [1, 0, [{code: "busy", retry: "later", place: 1}], 0, [nil, nil]]]
+  // [3, [1, 0, [{code: "busy", retry: "later", op_index: 1}], 0, [nil, nil]]]
   const auto rejected = dkv::read_replies(
       from_hex("92039501009183a4636f6465a462757379a57265747279a56c61746572a5706c616365010092c0c0"));
   check(rejected.at(0).errors.at(0).index == 1U && rejected[0].errors[0].failure.code == "busy" &&

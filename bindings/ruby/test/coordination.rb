@@ -39,7 +39,7 @@ class TransactionTest < ClusterCase
     error = assert_raises(Dkv::ConditionFailed) do
       @kv.transaction { |t| t.then.put(key("a"), "1").add(key("text")) }
     end
-    assert_equal 1, error.failure.at
+    assert_equal 1, error.failure.txn_index
     outcome = @kv.transaction { |t| t.then.transaction { |it| it.then.delete Dkv.prefix(key) } }
     assert_equal [Dkv::Outcome.new(true, [1], outcome.revision)], outcome.results
   end
@@ -49,7 +49,7 @@ class LeaseTest < ClusterCase
   def test_keys_are_deleted_when_the_block_exits
     value = @kv.lease(ttl: LONG_TTL) do |lease|
       @kv.put(key, "1", lease: lease)
-      @kv.put(key, "2", keep_lease: true)
+      @kv.put(key, "2", ignore_lease: true)
       assert_equal lease.id, @kv.get(key).lease
       assert_operator lease.left, :<=, 0.9 * LONG_TTL
       :done
@@ -61,10 +61,10 @@ class LeaseTest < ClusterCase
     lease = @kv.lease(ttl: 6)
     lost = Thread::Queue.new
     lease.on_lost { lost << :notified }
-    @kv.transaction { |t| t.then.grant(77, ttl: 7).put(key, "", lease: 77) }
+    @kv.transaction { |t| t.then.lease_grant(77, ttl: 7).put(key, "", lease: 77) }
     await_no_keys
     assert_predicate lease, :held?
-    @kv.call("revoke", lease.id)
+    @kv.call("lease_revoke", lease.id)
     assert_equal :notified, lost.pop
     assert_match(/expired or been revoked/, assert_raises(Dkv::LeaseLost) { lease.check! }.message)
   end
@@ -75,7 +75,7 @@ class LeaseTest < ClusterCase
     other.put(key, "", lease: lease)
     other.close
     assert_equal [false, 1], [lease.held?, stored_keys.size]
-    assert_equal "lost", assert_raises(Dkv::Rejected) { other.lease }.code
+    assert_equal "connection_lost", assert_raises(Dkv::Rejected) { other.lease }.code
   end
 
   def test_revoke_bypasses_the_outstanding_call_limit
@@ -109,7 +109,7 @@ class WatchTest < ClusterCase
   end
 
   def test_break_and_timeouts_lose_no_event
-    watch = @kv.watch(key, previous: true)
+    watch = @kv.watch(key, prev_kv: true)
     assert_nil watch.pop(timeout: 0.01)
     assert_raises(Timeout::Error) { Timeout.timeout(0.01) { watch.pop } }
     %w[1 2 3].each { |it| @kv.put(key, it) }
@@ -142,7 +142,7 @@ class WatchTest < ClusterCase
     watches.first.close
     assert_empty readers.first.value
     @kv.close
-    assert_equal "lost", assert_raises(Dkv::Rejected) { readers.last.value }.code
+    assert_equal "connection_lost", assert_raises(Dkv::Rejected) { readers.last.value }.code
   end
 
   # Counts the long polls on all three nodes. `status` goes to a random node, so it is repeated.
@@ -232,7 +232,7 @@ class LockTest < ClusterCase
     lock do |held|
       lock_item = @kv.holder(name)
       3.times do
-        @kv.put(lock_item.key, "", keep_lease: true)
+        @kv.put(lock_item.key, "", ignore_lease: true)
         nil until fenced?(held)
       end
       assert_predicate held, :held?
@@ -250,7 +250,7 @@ class LockTest < ClusterCase
       @kv.put(lock_item.key, "")
       # This fails if the holder has already revoked the lease.
       @kv.put_async(lock_item.key, "", lease: lock_item.lease).wait
-      refute @kv.call("read", fenced.body).first
+      refute @kv.call("read_txn", fenced.body).first
     end
   end
 
@@ -317,7 +317,7 @@ class LockTest < ClusterCase
     lock do
       waiter, = start_contender { lock(other) { flunk } }
       other.close
-      assert_equal "lost", assert_raises(Dkv::Rejected) { waiter.value }.code
+      assert_equal "connection_lost", assert_raises(Dkv::Rejected) { waiter.value }.code
     end
     await_no_keys
   end

@@ -68,8 +68,8 @@ class LiveTest < Minitest::Test
     Array.new(20) { @kv.call_async("txn", body) }.each(&:value)
     Array.new(20) { @kv.call_async("put", "sum".b, "".b, nil, nil, nil, true) }.each(&:value)
     assert_equal(-41, @kv.call("add", "sum".b, -1))
-    refused = MessagePack.pack([[], [["add", "sum".b], ["revoke", 7]], []])
-    assert_equal 1, assert_raises(Dkv::Rejected) { @kv.call("txn", refused) }.failure.at
+    refused = MessagePack.pack([[], [["add", "sum".b], ["lease_revoke", 7]], []])
+    assert_equal 1, assert_raises(Dkv::Rejected) { @kv.call("txn", refused) }.failure.txn_index
   end
 
   def test_long_poll_outlasts_the_attempt_and_call_timeouts
@@ -129,7 +129,7 @@ class LiveTest < Minitest::Test
 
   def test_closed_client_rejects_calls
     @kv.close
-    assert_equal "lost", assert_raises(Dkv::Rejected) { @kv.get("k") }.code
+    assert_equal "connection_lost", assert_raises(Dkv::Rejected) { @kv.get("k") }.code
   end
 
   def test_forked_child_rejects_calls_and_can_close
@@ -140,7 +140,7 @@ class LiveTest < Minitest::Test
         e.code
       end
       @kv.close
-      exit!(code == "lost")
+      exit!(code == "connection_lost")
     end
     assert_predicate Process.wait2(child).last, :success?
     assert_operator @kv.put("k", "v"), :>, 0

@@ -50,11 +50,12 @@ class WireTest < Minitest::Test
   end
 
   def test_multiple_replies_are_decoded_and_unknown_fields_ignored
-    error = { "place" => 4, "code" => "invalid", "applied" => "no", "novel" => 1 }
+    error = { "op_index" => 4, "code" => "invalid", "applied" => "no", "novel" => 1 }
     frame = MessagePack.pack([3, [7, 3, [error], 9, [1, nil], 5, "novel"], [8, 0, nil, 0, []]])
     one, two, *rest = Dkv::Wire.replies(frame)
     assert_equal [7, 3, 9, [1, nil], 5], [one.id, one.index, one.revision, one.results, one.lag_ms]
-    assert_equal [[4, "invalid", "no"]], one.failures.map { |it| [it.index, it.code, it.applied] }
+    assert_equal [[4, "invalid", "no"]],
+                 one.failures.map { |it| [it.op_index, it.code, it.applied] }
     assert_equal [8, [], []], [two.id, two.failures, rest]
   end
 
@@ -80,7 +81,7 @@ class MessageTest < Minitest::Test
   end
 
   def failure(code, applied, retry_hint, index = nil)
-    Dkv::Failure.of(code, "Message.", applied: applied, retry: retry_hint, place: index)
+    Dkv::Failure.of(code, "Message.", applied: applied, retry: retry_hint, op_index: index)
   end
 
   # Sends a message `attempts` times and fails the last attempt. Returns whether the failure is
@@ -107,14 +108,14 @@ class MessageTest < Minitest::Test
   def test_a_late_refusal_leaves_the_newer_attempt_alone
     message = build_message(:write)
     2.times { |id| message.record_attempt(id, nil, 0) }
-    refute message.record_failure(0, failure("stale", "no", "never"), 0)
+    refute message.record_failure(0, failure("stale_sequence", "no", "never"), 0)
     assert_equal 1, message.current_attempt
   end
 
   def test_per_write_results_are_final_across_attempts
     message = build_message(:write, 3)
     2.times { |id| message.record_attempt(id, nil, 0) }
-    refusal = failure("quota", "no", "later", 1)
+    refusal = failure("quota_exceeded", "no", "later", 1)
     assert_nil message.apply_reply(Dkv::Reply.new(1, 0, [refusal], 9, [8, nil, 9]), nil)
     assert_predicate message, :settled?
     assert_equal [8, nil, 9], @responses.map(&:result)

@@ -175,7 +175,7 @@ fn error_json(error: &Error) -> Value {
         _ => ("uncertain", "unknown"),
     };
     json!({
-        "class": class, "code": failure.code, "applied": applied, "words": failure.message(),
+        "class": class, "code": failure.code, "applied": applied, "message": failure.message,
         "key_revision": failure.key_revision,
     })
 }

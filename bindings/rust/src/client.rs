@@ -150,7 +150,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// `no_such_lease` if the lease has expired or was revoked.
+    /// `lease_not_found` if the lease has expired or was revoked.
     pub fn put_with_lease(
         &self,
         key: impl AsRef<[u8]>,
@@ -197,7 +197,7 @@ impl Client {
     /// Executes a transaction atomically. A read-only transaction needs no Raft log entry.
     pub fn txn(&self, txn: Txn) -> Call<'_, Outcome> {
         let (body, branches) = txn.into_parts();
-        let name = if branches.writes() { "txn" } else { "read" };
+        let name = if branches.writes() { "txn" } else { "read_txn" };
         self.typed(name, move |it| branches.outcome(it.result)).with(body)
     }
 
@@ -255,7 +255,7 @@ impl Client {
     pub(crate) fn submit(&self, message: Message) {
         if self.is_forked() {
             let reason = "cannot use a client after fork; create a new one in the child process";
-            return message.fail(Some(Failure::new("lost", Retry::Never, reason)));
+            return message.fail(Some(Failure::new("connection_lost", Retry::Never, reason)));
         }
         if let Some(calls) = &self.engine_handle.calls {
             // If the thread has exited, dropping the message fails the call.

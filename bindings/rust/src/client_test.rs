@@ -22,7 +22,8 @@ fn a_forked_child_rejects_calls_and_exits() {
         if child == 0 {
             let outcome = kv.get("k").wait();
             drop(kv);
-            let is_lost = matches!(outcome, Err(Error::Rejected(it)) if it.code == "lost");
+            let is_lost =
+                matches!(outcome, Err(Error::Rejected(it)) if it.code == "connection_lost");
             _exit(i32::from(!is_lost));
         }
         let mut status = -1;
@@ -75,7 +76,7 @@ fn dropping_a_watch_cancels_its_poll() {
     assert_eq!(watch.next_timeout(Duration::ZERO), Ok(None));
     let (poll, _) = expect_request(&node, "watch", None);
     drop(watch);
-    assert_eq!(expect_request(&node, "withdraw", None).1[1], poll);
+    assert_eq!(expect_request(&node, "watch_cancel", None).1[1], poll);
 }
 
 /// Unlike a plain revision, a cursor lets the watch detect that the cluster was recreated.

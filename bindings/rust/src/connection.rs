@@ -81,7 +81,7 @@ pub(crate) struct Connection {
     pub configured: bool,
     /// The node's name, from its `members` response.
     pub name: String,
-    /// The ID and send time of the latest `present` request, which carries the client certificate.
+    /// The ID and send time of the latest `authenticate` request.
     pub certificate_request: Option<(u64, Instant)>,
     /// Set if the node rejected the certificate.
     pub certificate_error: Option<Failure>,

@@ -165,7 +165,7 @@ impl Engine {
                 message.deadline = message.deadline.min(self.now + CLEAN_UP_TIMEOUT);
             } else {
                 let reason = "the client was closed before the response arrived";
-                self.fail(message_id, Some(Failure::new("lost", Retry::Never, reason)));
+                self.fail(message_id, Some(Failure::new("connection_lost", Retry::Never, reason)));
             }
         }
     }
@@ -251,7 +251,11 @@ impl Engine {
         let failure = if self.now >= message.deadline + DEADLINE_GRACE {
             return self.expire(message_id);
         } else if !self.nodes.is_up_since(in_flight.node, in_flight.sent) {
-            Failure::new("lost", Retry::Same, "connection closed before the response arrived")
+            Failure::new(
+                "connection_lost",
+                Retry::Same,
+                "connection closed before the response arrived",
+            )
         } else if message.repeat != Repeat::AfterRefusal
             && self.now >= in_flight.sent + message.wait + ATTEMPT_TIMEOUT
         {
@@ -276,7 +280,7 @@ impl Engine {
         if let Some(poll) =
             self.remove_message(message_id).filter(Message::is_poll).and_then(|it| it.in_flight)
         {
-            self.send_untracked(poll.node, vec!["withdraw".into(), poll.id.into()]);
+            self.send_untracked(poll.node, vec!["watch_cancel".into(), poll.id.into()]);
         }
     }
 
@@ -289,10 +293,10 @@ impl Engine {
         let known_cause = message
             .last_failure
             .clone()
-            .filter(|it| message.in_flight.is_none() && it.code != "lost");
+            .filter(|it| message.in_flight.is_none() && it.code != "connection_lost");
         let timeout = || Failure::new("timeout", Retry::Same, self.nodes.describe_failure());
         let mut failure = reason.or(known_cause).unwrap_or_else(timeout);
-        failure.words = format!("{}: {}", message.describe_timeout(), failure.words);
+        failure.message = format!("{}: {}", message.describe_timeout(), failure.message);
         self.fail(message_id, Some(failure));
     }
 

@@ -34,8 +34,8 @@ pub enum Retry {
 /// map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// An error code from `docs/protocol.md`, or one of the client's own: `timeout`, `lost`,
-    /// `lease_lost`, `bad_reply` and `credentials`.
+    /// An error code from `docs/protocol.md`, or one of the client's own: `timeout`,
+    /// `connection_lost`, `lease_lost`, `bad_reply` and `credentials`.
     pub code: String,
     /// Whether the request was applied despite the failure.
     pub applied: Applied,
@@ -43,22 +43,17 @@ pub struct Failure {
     pub retry: Retry,
     /// The leader's name, or empty.
     pub leader: String,
-    /// The error message; see [`message`](Self::message).
-    pub words: String,
+    /// The error message. Match on `code` instead of parsing it.
+    pub message: String,
     /// For `condition_failed`, the key's actual revision, or 0 if it does not exist.
     pub key_revision: Option<u64>,
     /// The index of the failed operation in its transaction branch.
-    pub at: Option<u16>,
+    pub txn_index: Option<u16>,
     /// With `compacted`: the first revision that can be watched.
-    pub first: Option<u64>,
+    pub oldest_revision: Option<u64>,
 }
 
 impl Failure {
-    /// Returns the human-readable error message. Match on `code` instead of parsing it.
-    pub fn message(&self) -> &str {
-        &self.words
-    }
-
     /// Creates a failure for a request that was not applied.
     pub(crate) fn new(code: &str, retry: Retry, message: impl Into<String>) -> Self {
         Failure {
@@ -66,10 +61,10 @@ impl Failure {
             applied: Applied::No,
             retry,
             leader: String::new(),
-            words: message.into(),
+            message: message.into(),
             key_revision: None,
-            at: None,
-            first: None,
+            txn_index: None,
+            oldest_revision: None,
         }
     }
 }
@@ -95,7 +90,7 @@ impl Error {
 
     pub(crate) fn cannot_start(reason: impl fmt::Display) -> Self {
         Self::rejected(
-            "lost",
+            "connection_lost",
             format!(
                 "cannot allocate a system resource: {reason}; check the process's resource limits"
             ),
@@ -154,7 +149,7 @@ impl From<Failure> for Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.code(), self.failure().message())
+        write!(f, "{}: {}", self.code(), self.failure().message)
     }
 }
 

@@ -125,7 +125,7 @@ impl Lease {
         let lost_latch = Latch::default();
         let state = Arc::new(LeaseState { client, id, key, validity, lost_latch });
         let mut lease = Lease { state, ttl, threads: Vec::new(), may_exist: true };
-        let outcome = lease.begin(extend_txn(Txn::new().then(Op::grant(id, ttl)), id))?;
+        let outcome = lease.begin(extend_txn(Txn::new().then(Op::lease_grant(id, ttl)), id))?;
         Ok((lease, outcome))
     }
 
@@ -178,7 +178,7 @@ impl Lease {
         for mut call in calls {
             let left = timeout.saturating_sub(started_at.elapsed());
             match block_for(left, |context| Pin::new(&mut call).poll(context)) {
-                Some(Err(error)) if error.code() != "no_such_lease" => result = Err(error),
+                Some(Err(error)) if error.code() != "lease_not_found" => result = Err(error),
                 Some(_) => {}
                 None => {
                     result = Err(Error::timed_out(timeout, "the lease will expire after its TTL"))
@@ -259,7 +259,7 @@ impl LeaseState {
     /// requests may execute in any order, so an attached key is left to the revocation. Otherwise
     /// the lock could become free while the lease's other keys still exist.
     pub fn revoke(&self) -> Vec<Pending<Response>> {
-        let revoke = self.client.call("revoke").with(self.id);
+        let revoke = self.client.call("lease_revoke").with(self.id);
         let delete = self.key.as_deref().map(|key| {
             let if_detached = Txn::new().when(Compare::lease(key).differs_from(self.id));
             self.client.call("txn").with(if_detached.then(Op::delete(key)).into_parts().0)
@@ -268,7 +268,11 @@ impl LeaseState {
     }
 
     fn renew(&self, timeout: Duration) -> Pending<u64> {
-        self.client.typed("renew", |it| it.result.as_u64()).with(self.id).timeout(timeout).send()
+        self.client
+            .typed("lease_renew", |it| it.result.as_u64())
+            .with(self.id)
+            .timeout(timeout)
+            .send()
     }
 
     /// Renews the lease until it is lost or revoked. `renewed_at` starts as the grant's send time.

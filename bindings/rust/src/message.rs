@@ -21,9 +21,9 @@ const IMMEDIATE_RETRIES: u32 = 3;
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 const WAIT_MS_MAX: u64 = 60_000;
-/// The positions of `wait_ms` in a `watch` operation and of `keep_value` in a `put`.
+/// The positions of `wait_ms` in a `watch` operation and of `ignore_value` in a `put`.
 const WAIT_MS_INDEX: usize = 5;
-const KEEP_VALUE_INDEX: usize = 6;
+const IGNORE_VALUE_INDEX: usize = 6;
 
 /// The retry policy of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,10 +42,12 @@ impl Repeat {
     pub(crate) fn for_operation(name: &str) -> Self {
         match name {
             "put" | "delete" | "delete_range" | "compact" => Repeat::InSession,
-            "txn" | "add" | "copy" | "grant" | "revoke" => Repeat::InSession,
+            "txn" | "add" | "copy" | "lease_grant" | "lease_revoke" => Repeat::InSession,
             "access_grant" | "access_remove" | "access_forget" => Repeat::InSession,
             "access_require" | "access_revoke" => Repeat::InSession,
-            "read" | "watch" | "history" | "leases" | "renew" | "access" => Repeat::Freely,
+            "read_txn" | "watch" | "history" | "leases" | "lease_renew" | "access" => {
+                Repeat::Freely
+            }
             "get" | "list" | "hash" | "snapshot" | "space" | "members" | "status"
             | "member_list" | "open_session" | "keep_alive" | "close_session" => Repeat::Freely,
             _ => Repeat::AfterRefusal,
@@ -100,8 +102,8 @@ impl Message {
         let wait_ms =
             operation.get(WAIT_MS_INDEX).filter(|_| name == "watch").and_then(Value::as_u64);
         let wait = Duration::from_millis(wait_ms.unwrap_or(0).min(WAIT_MS_MAX));
-        let must_send_alone = matches!(name.as_str(), "txn" | "read" | "copy" | "watch")
-            || (name == "put" && operation.len() > KEEP_VALUE_INDEX);
+        let must_send_alone = matches!(name.as_str(), "txn" | "read_txn" | "copy" | "watch")
+            || (name == "put" && operation.len() > IGNORE_VALUE_INDEX);
         Message {
             name,
             repeat,
@@ -246,7 +248,7 @@ impl Message {
         let is_write = self.repeat != Repeat::Freely;
         if is_write && self.uncertain_attempts > 0 && failure.applied == Applied::No {
             failure.applied = Applied::Unknown;
-            failure.words += "; the write may or may not have been applied";
+            failure.message += "; the write may or may not have been applied";
         }
         let outcome: Result<Response> = Err(self.to_error(failure));
         for call in self.calls.into_iter().flatten() {

@@ -42,8 +42,8 @@ fn a_write_is_rejected_if_no_attempt_was_applied() {
 fn a_failed_read_is_not_described_as_possibly_applied() {
     let (mut message, pending) = message("get", Repeat::Freely, Instant::now());
     attempt(&mut message, 1);
-    message.fail(Some(Failure::new("lost", Retry::Same, "closed")));
-    assert!(matches!(pending.wait(), Err(Error::Rejected(it)) if it.message() == "closed"));
+    message.fail(Some(Failure::new("connection_lost", Retry::Same, "closed")));
+    assert!(matches!(pending.wait(), Err(Error::Rejected(it)) if it.message == "closed"));
 }
 
 #[test]

@@ -102,7 +102,7 @@ impl Drop for Promise {
         let mut slot = lock(&self.0);
         slot.outcome.get_or_insert_with(|| {
             let failure = Failure::new(
-                "lost",
+                "connection_lost",
                 Retry::Never,
                 "the client stopped before the request completed; create a new client",
             );

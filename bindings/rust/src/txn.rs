@@ -32,7 +32,7 @@ use crate::wire::{elements, pack};
 ///
 /// A transaction fails with `invalid` if it modifies a key twice, and with `txn_too_large` beyond
 /// 128 comparisons, 128 operations per branch or 4,096 changes. If an operation fails, nothing is
-/// applied and [`Failure::at`](crate::Failure::at) is its index.
+/// applied and [`Failure::txn_index`](crate::Failure::txn_index) is its index.
 #[derive(Clone, Debug, Default)]
 #[must_use = "a transaction does nothing until you pass it to `Client::txn`"]
 pub struct Txn {
@@ -288,10 +288,10 @@ impl Op {
         Self::new(Kind::LockPredecessor, "lock_queue", [name.into(), before.into()])
     }
 
-    pub(crate) fn grant(lease: u64, ttl: Duration) -> Self {
+    pub(crate) fn lease_grant(lease: u64, ttl: Duration) -> Self {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         // The granted TTL is an integer, so it is decoded like the result of `add`.
-        Self::new(Kind::Add, "grant", [lease.into(), ttl_ms.into()])
+        Self::new(Kind::Add, "lease_grant", [lease.into(), ttl_ms.into()])
     }
 }
 

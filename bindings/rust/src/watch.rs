@@ -38,7 +38,7 @@ pub struct Event {
     pub revision: u64,
     /// The key after a put; `None` after a deletion.
     pub item: Option<Item>,
-    /// The item before the change, if it existed and [`WatchBuilder::previous`] is set.
+    /// The item before the change, if it existed and [`WatchBuilder::prev_kv`] is set.
     pub previous: Option<Item>,
     /// Marks the last event of a revision or of the initial keys. A local cache is consistent here.
     pub is_last: bool,
@@ -90,7 +90,7 @@ pub struct WatchBuilder {
     client: Client,
     keys: Keys,
     start_position: StartPosition,
-    previous: bool,
+    prev_kv: bool,
 }
 
 impl WatchBuilder {
@@ -99,7 +99,7 @@ impl WatchBuilder {
             client: client.clone(),
             keys,
             start_position: StartPosition::Now,
-            previous: false,
+            prev_kv: false,
         }
     }
 
@@ -115,8 +115,8 @@ impl WatchBuilder {
     }
 
     /// Includes the [replaced item](Event::previous) in each event.
-    pub fn previous(self) -> Self {
-        WatchBuilder { previous: true, ..self }
+    pub fn prev_kv(self) -> Self {
+        WatchBuilder { prev_kv: true, ..self }
     }
 
     /// Starts the watch. It sees every write that is sent after this method returns.
@@ -282,7 +282,7 @@ impl Watch {
             .with(wait_ms)
             .with(Value::Nil) // limit
             .with(Value::Nil) // only
-            .with(self.config.previous);
+            .with(self.config.prev_kv);
         poll.send()
     }
 

@@ -79,7 +79,7 @@ fn reply(value: Value) -> Option<Reply> {
     let mut reply = Reply { id, revision, refusal: None, outcomes: BTreeMap::new() };
     reply.outcomes.extend((index..).zip(results.map(Ok)));
     for error in elements(errors).into_iter().flatten() {
-        match error["place"].as_u64() {
+        match error["op_index"].as_u64() {
             Some(index) => drop(reply.outcomes.insert(index as usize, Err(failure(&error)))),
             None => reply.refusal = Some(failure(&error)),
         }
@@ -121,10 +121,10 @@ fn failure(error: &Value) -> Failure {
             _ => Retry::Never,
         },
         leader: text(&error["leader"]),
-        words: text(&error["words"]),
+        message: text(&error["message"]),
         key_revision: error["key_revision"].as_u64(),
-        at: error["at"].as_u64().and_then(|at| at.try_into().ok()),
-        first: error["first"].as_u64(),
+        txn_index: error["txn_index"].as_u64().and_then(|it| it.try_into().ok()),
+        oldest_revision: error["oldest_revision"].as_u64(),
     }
 }
 

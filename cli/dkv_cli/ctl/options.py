@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from dkv.client.contexts import Context
     from dkv.client.target import TargetOptions
 
-_READ_LEVELS = ("linearizable", "serializable")
+_CONSISTENCIES = ("linearizable", "serializable")
 _DEFAULT_TIMEOUT_S = 5.0
 
 
@@ -48,7 +48,7 @@ class GlobalOptions:
     insecure: bool | None = None
     context: str | None = None
     timeout: float | None = None
-    read_level: str | None = None
+    consistency: str | None = None
     pin: bool | None = None  # Whether to use only the given endpoints, and no other members.
     output: str | None = None
 
@@ -107,7 +107,7 @@ class GlobalOptions:
             "endpoints": list(target.endpoints),
             **self._credentials(target),
             "timeout": self.timeout or _DEFAULT_TIMEOUT_S,
-            "consistency": self.read_level or _READ_LEVELS[0],
+            "consistency": self.consistency or _CONSISTENCIES[0],
             "pin": bool(self.pin),
         }
 
@@ -240,11 +240,11 @@ def _request_options() -> list[click.Option]:
             f"{_DEFAULT_TIMEOUT_S:g}s]",
         ),
         _make_option(
-            "--read-level",
-            type=click.Choice(_READ_LEVELS),
+            "--consistency",
+            type=click.Choice(_CONSISTENCIES),
             help="Read consistency. Linearizable reads see every acknowledged write. "
             "Serializable reads are faster but may return stale data.  [default: "
-            f"{_READ_LEVELS[0]}]",
+            f"{_CONSISTENCIES[0]}]",
         ),
         _make_option(
             "--pin",

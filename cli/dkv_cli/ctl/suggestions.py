@@ -30,13 +30,11 @@ EQUIVALENTS = {
         ("del --prefix, rm -r, kv delete -recurse", "dkvctl delete PREFIX --prefix"),
         ("setnx", "dkvctl put KEY VALUE --if-absent"),
         ("setex", "dkvctl put KEY VALUE --ttl DURATION"),
-        ("put --ignore-lease", "dkvctl put KEY VALUE --keep-lease"),
         ("incr, incrby, decr, decrby", "dkvctl add KEY NUMBER"),
         ("cp", "dkvctl copy PREFIX TO"),
         ("mv", "dkvctl move PREFIX TO"),
         ("kv export", "dkvctl export FILE"),
         ("kv import", "dkvctl import FILE"),
-        ("watch --prev-kv", "dkvctl watch KEY --previous"),
         ("monitor", "dkvctl tail"),
         ("lease timetolive", "dkvctl lease show ID"),
         ("elect --listen", "dkvctl elect ELECTION --observe"),
@@ -61,7 +59,6 @@ EQUIVALENTS = {
         ("--endpoints", "--endpoint HOST:PORT"),
         ("--rev", "--revision N"),
         ("--write-out, -w", "--output json"),
-        ("--consistency", "--read-level serializable"),
         ("--command-timeout, --dial-timeout", "--timeout DURATION"),
     )
     for pattern in patterns.split(", ")

@@ -45,12 +45,11 @@ _ETCDCTL_ALIASES = {
     "m": "revision",
     "mod": "revision",
     "del": "delete",
-    "--ignore-lease": "--keep-lease",
 }
 # Among dkv's additions to etcdctl's syntax, `put --stamp` appends the transaction's revision to the
 # key, and `add` increments a key's integer value.
 _USAGES = {
-    "put": "KEY VALUE [--lease=ID] [--keep-lease] [--stamp]",
+    "put": "KEY VALUE [--lease=ID] [--ignore-lease] [--stamp]",
     "get": "KEY [--prefix]",
     "list": "PREFIX",
     "delete": "KEY [--prefix]",
@@ -126,7 +125,7 @@ def _build_operation(name: str, tokens: list[bytes], options: dict[str, int]) ->
     operation = None
     match name, tokens:
         case "put", [key, value]:
-            flags = {"keep_lease": "--keep-lease" in options, "stamp": "--stamp" in options}
+            flags = {"ignore_lease": "--ignore-lease" in options, "stamp": "--stamp" in options}
             operation = Do.put(key, value, lease=options.get("--lease", 0), **flags)
         case "get", [key] if not options:
             operation = Do.get(key)
@@ -140,7 +139,7 @@ def _build_operation(name: str, tokens: list[bytes], options: dict[str, int]) ->
         case "copy" | "move", [prefix, to]:
             operation = Do.copy(prefix, to, move=name == "move")
         case "revoke", [lease]:
-            operation = Do.revoke(_parse_lease_id(lease))
+            operation = Do.lease_revoke(_parse_lease_id(lease))
     return operation
 
 

@@ -37,7 +37,7 @@ from dkv_cli.parameter_types import DIRECTORY, FILE
 )
 @click.option("--save", "file", type=FILE, help="Save the recovered data to this backup file.")
 @click.option(
-    "--make",
+    "--new-data-dir",
     "new_directory",
     type=DIRECTORY,
     help="Create a data directory at this path for the first node of the new cluster. Requires "
@@ -59,21 +59,23 @@ def recover(
 
     --save FILE writes a backup of one directory, including all entries in its log. If FILE is -,
     writes to standard output. Use `dkv restore FILE` to create a new cluster from the backup.
-    --make NEWDIR creates the data directory of that cluster's first node directly.
+    --new-data-dir NEWDIR creates the data directory of that cluster's first node directly.
     """
     if new_directory and not (params["name"] and params["initial_cluster"]):
-        raise Misconfigured("--make requires --name and --initial-cluster")
+        raise Misconfigured("--new-data-dir requires --name and --initial-cluster")
     # The seed holds the values from which the new cluster's id is derived. Its random salt
     # distinguishes the new cluster from the lost one.
     seed = parse_restore_options(params).seed(generate_salt()) if new_directory else None
     if seed and len(seed.names) > 1 and file is None:
         raise Misconfigured(
-            "--make requires --save FILE when --initial-cluster lists several members, because "
+            "--new-data-dir requires --save FILE when --initial-cluster lists "
+            "several members, because "
             "the other members must be restored from that backup"
         )
     if new_directory and file and is_stdout(file):
         raise Misconfigured(
-            "--make cannot be used when saving to standard output; pass a file name to --save"
+            "--new-data-dir cannot be used when saving to standard output; pass "
+            "a file name to --save"
         )
     click.get_current_context().with_resource(reserve_stdout_for(file))
     _check_outputs(file, new_directory)

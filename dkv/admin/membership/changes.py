@@ -20,8 +20,7 @@ from dkv.protocol import ops
 from dkv.protocol.status import MemberList, MemberReport
 from dkv.tool_errors import PreconditionError, UnreachableError
 
-# `FORMING` means that the cluster is still bootstrapping.
-NO_LEADER_CODES = (Code.NO_LEADER, Code.NOT_LEADER, Code.TIMEOUT, Code.FORMING)
+NO_LEADER_CODES = (Code.NO_LEADER, Code.NOT_LEADER, Code.TIMEOUT, Code.BOOTSTRAPPING)
 
 _POLL_INTERVAL_S = 0.3
 _TRANSFER_POLL_INTERVAL_S = 0.05

@@ -106,9 +106,8 @@ def one_batched_call_is_denied(harness: Harness) -> None:
         reply = harness.process(request)
         # The reply covers `group_size` adjacent `get` operations of the message.
         indexes = range(request.op_index, request.op_index + request.group_size)
-        # On the wire, "place" is the index of the operation that an error belongs to.
         errors = tuple(
-            build_error("denied", place=index)
+            build_error("denied", op_index=index)
             for index in indexes
             if named_arguments(request.message.ops[index])["key"] == b"theirs"
         )

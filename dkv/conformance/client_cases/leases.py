@@ -28,8 +28,8 @@ def _grant(harness: Harness, ttl_s: int) -> float:
     """Make the client hold a lease, and return the time at which its request reached a node."""
     expect_ok(harness, harness.call("lease", ttl_ms=ttl_s * 1_000), "a lease grant")
     expect(harness.store.leases, "the client was asked to create a lease, but no lease was granted")
-    # A client may send the `grant` operation by itself or inside a transaction.
-    return harness.received("grant", "txn")[0].at_s
+    # A client may send the `lease_grant` operation by itself or inside a transaction.
+    return harness.received("lease_grant", "txn")[0].at_s
 
 
 @client_case("C100", node_count=2, needs="lease")
@@ -37,11 +37,13 @@ def renewal_fails_over(harness: Harness) -> None:
     """Check that the client renews through another node if the first does not reply."""
     ttl_s = 9
     harness.handler = on_every(
-        "renew",
-        lambda request: NO_REPLY if request.node == harness.received("renew")[0].node else None,
+        "lease_renew",
+        lambda request: (
+            NO_REPLY if request.node == harness.received("lease_renew")[0].node else None
+        ),
     )
     harness.run_until(_grant(harness, ttl_s) + VALID_TTL_FRACTION * ttl_s)
-    nodes = {request.node for request in harness.received("renew")}
+    nodes = {request.node for request in harness.received("lease_renew")}
     expect(nodes, f"the client did not renew its lease in time (TTL {ttl_s}s)")
     expect(len(nodes) == 2, "the client did not try another node after a lease renewal timed out")
     expect(
@@ -53,13 +55,13 @@ def renewal_fails_over(harness: Harness) -> None:
 @client_case("C101", needs="lease")
 def expiry_after_slow_grant(harness: Harness) -> None:
     """Check that a delayed reply to the grant does not extend the lease."""
-    _expect_expiry_from_send_time(harness, "grant", "txn")
+    _expect_expiry_from_send_time(harness, "lease_grant", "txn")
 
 
 @client_case("C101", needs="lease")
 def expiry_after_slow_renewal(harness: Harness) -> None:
     """Check that a delayed reply to a renewal does not extend the lease."""
-    _expect_expiry_from_send_time(harness, "renew")
+    _expect_expiry_from_send_time(harness, "lease_renew")
 
 
 @client_case("C101", needs="lease")
@@ -68,7 +70,7 @@ def expiry_after_retried_grant(harness: Harness) -> None:
 
     The node recognizes the retry as a duplicate, so it does not restart the TTL.
     """
-    _expect_expiry_from_send_time(harness, "grant", "txn", send_reply=False)
+    _expect_expiry_from_send_time(harness, "lease_grant", "txn", send_reply=False)
 
 
 def _expect_expiry_from_send_time(harness: Harness, *names: str, send_reply: bool = True) -> None:
@@ -87,13 +89,13 @@ def _expect_expiry_from_send_time(harness: Harness, *names: str, send_reply: boo
             if not send_reply:
                 return drop_reply(harness, request)
             return [harness.process(request)._replace(delay_s=_SLOW_REPLY_S)]
-        return NO_REPLY if request.name == "renew" else None
+        return NO_REPLY if request.name == "lease_renew" else None
 
     harness.handler = handler
     if "ok" not in harness.wait_for_outcome(harness.call("lease", ttl_ms=ttl_s * 1_000)):
         return  # Failing is safe, because the client does not claim to hold the lease.
     harness.wait_for(lambda: bool(harness.received(*names)), ttl_s)
-    attempts = harness.received(*names) or harness.received("grant", "txn")
+    attempts = harness.received(*names) or harness.received("lease_grant", "txn")
     expect(attempts, "the client was asked to create a lease, but no lease was granted")
     # The client may have started over with a new lease id, so consider only its latest lease.
     attempts = [request for request in attempts if request.op == attempts[-1].op]
@@ -110,24 +112,24 @@ def revoked_lease_is_lost(harness: Harness) -> None:
     """Check that the client notices a revoked lease, and stops renewing it."""
     ttl_s = 6
     _grant(harness, ttl_s)
-    harness.store.execute("revoke", *harness.store.leases)
-    before = len(harness.received("renew"))
-    is_renewed = harness.wait_for(lambda: len(harness.received("renew")) > before, ttl_s)
+    harness.store.execute("lease_revoke", *harness.store.leases)
+    before = len(harness.received("lease_renew"))
+    is_renewed = harness.wait_for(lambda: len(harness.received("lease_renew")) > before, ttl_s)
     expect(is_renewed, "the client did not renew its lease before the TTL expired")
     expect(
         is_lost_within(harness, ttl_s / 3),
         "the client still reports the lease as held after a renewal returned a TTL of 0 (expired)",
     )
     harness.run_for(_SLOW_REPLY_S)  # Let any renewal that is still in flight arrive.
-    before = len(harness.received("renew"))
-    is_renewed = harness.wait_for(lambda: len(harness.received("renew")) > before, ttl_s / 3)
+    before = len(harness.received("lease_renew"))
+    is_renewed = harness.wait_for(lambda: len(harness.received("lease_renew")) > before, ttl_s / 3)
     expect(not is_renewed, "the client kept renewing a lease that it had lost")
 
 
 @client_case("C103", needs="lease")
 def lease_is_revoked_on_exit(harness: Harness) -> None:
-    """Reject the first `revoke`, to catch a client that exits without waiting for the reply."""
+    """Reject the first `lease_revoke`, to catch a client that exits before the reply."""
     _grant(harness, 60)
-    harness.handler = on_first("revoke", 1, lambda _request: reject("not_leader"))
+    harness.handler = on_first("lease_revoke", 1, lambda _request: reject("not_leader"))
     harness.stop_driver()
     expect(not harness.store.leases, "the client exited without revoking its lease")

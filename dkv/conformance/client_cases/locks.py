@@ -44,7 +44,7 @@ def _key(lease: int) -> bytes:
 def _enqueue(harness: Harness, *leases: int) -> None:
     """Add a contender for each lease id."""
     for lease in leases:
-        harness.store.execute("grant", lease, _LONG_TIMEOUT_MS)
+        harness.store.execute("lease_grant", lease, _LONG_TIMEOUT_MS)
         # A put takes the key, the value, the expected mod revision (None for any) and the lease.
         harness.store.execute("put", _key(lease), b"", None, lease)
 
@@ -144,7 +144,7 @@ def waits_for_holder(harness: Harness) -> None:
     _enqueue(harness, _HOLDER)
     call_id = _start_lock(harness)
     _expect_waiting(harness, call_id, "the client did not wait for the current lock holder")
-    harness.store.execute("revoke", _HOLDER)
+    harness.store.execute("lease_revoke", _HOLDER)
     _expect_acquired(harness, call_id)
 
 
@@ -156,14 +156,14 @@ def earlier_waiter_gives_up(harness: Harness) -> None:
     _expect_waiting(
         harness, call_id, "the client did not wait for the lock holder and an earlier waiter"
     )
-    harness.store.execute("revoke", _WAITER)
+    harness.store.execute("lease_revoke", _WAITER)
     _expect_waiting(
         harness,
         call_id,
         "the client stopped waiting when an earlier waiter gave up, "
         "although the lock is still held",
     )
-    harness.store.execute("revoke", _HOLDER)
+    harness.store.execute("lease_revoke", _HOLDER)
     _expect_acquired(harness, call_id)
 
 
@@ -185,7 +185,7 @@ def _expect_requeue_with_new_lease(harness: Harness, dequeue: Dequeue) -> None:
     _expect_waiting(harness, call_id, "the client did not wait for the current lock holder")
     old = _find_client_key(harness)
     dequeue(harness, old)
-    harness.store.execute("revoke", _HOLDER)
+    harness.store.execute("lease_revoke", _HOLDER)
     message = "the client reused its old lease after losing its place in the lock queue"
     expect(_expect_acquired(harness, call_id).lease != old.lease, message)
 
@@ -262,8 +262,7 @@ def enqueue_with_unknown_outcome(harness: Harness) -> None:
             harness.process(request)
             queued.append(_find_client_key(harness))
             return reject("timeout", "unknown")
-        # `stale` means that the node no longer has the result of the first attempt.
-        return reject("stale") if request.op == harness.received("txn")[0].op else None
+        return reject("stale_sequence") if request.op == harness.received("txn")[0].op else None
 
     harness.handler = on_every("txn", handler)
     harness.wait_for_outcome(_start_lock(harness, _SHORT_TIMEOUT_MS))
@@ -275,7 +274,7 @@ def enqueue_with_unknown_outcome(harness: Harness) -> None:
 def holder_renewals_time_out(harness: Harness) -> None:
     """Check that the lock is lost when its lease cannot be renewed."""
     ttl_s = 3
-    harness.handler = on_every("renew", lambda _request: NO_REPLY)
+    harness.handler = on_every("lease_renew", lambda _request: NO_REPLY)
     harness.wait_for_outcome(_start_lock(harness, _SHORT_TIMEOUT_MS, ttl_s * 1_000))
     # Without a renewal, a client may rely on its lease for only this fraction of the TTL.
     harness.run_for(VALID_TTL_FRACTION * ttl_s + TIMER_SLACK_S)
@@ -312,11 +311,11 @@ def previous_holder_restored_from_backup(harness: Harness) -> None:
     call_id = _start_lock(harness)
     _expect_waiting(harness, call_id, "the client did not wait for the current lock holder")
     predecessor = store.keys[_key(_HOLDER)]
-    store.execute("revoke", _HOLDER)
+    store.execute("lease_revoke", _HOLDER)
     _expect_acquired(harness, call_id)
 
     # Simulate the restore: the old key is back, the revision jumps, and the history is gone.
-    store.execute("grant", _HOLDER, _LONG_TIMEOUT_MS)
+    store.execute("lease_grant", _HOLDER, _LONG_TIMEOUT_MS)
     store.keys[_key(_HOLDER)] = predecessor
     store.revision += 1_000
     store.compacted = store.revision

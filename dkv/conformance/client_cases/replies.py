@@ -404,7 +404,7 @@ def entire_message_rejected(harness: Harness) -> None:
     """Reject a batch with one retryable error. A client that never batches passes trivially."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put request")
     harness.store.executed.clear()
-    # The node rejects the next message of two or more operations with `certificate_needed`.
+    # The node rejects the next message of two or more operations with `certificate_required`.
     harness.nodes["n1"].forget_certificate_min_ops = 2
     _expect_puts_applied(harness, _put_many(harness, _SHORT_TIMEOUT_MS))
 

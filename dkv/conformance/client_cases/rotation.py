@@ -113,8 +113,7 @@ def key_rotation_during_watch(harness: Harness) -> None:
         rotation.write(harness.credentials.replaced)
         rotation.require_certificate(harness.credentials.replaced, "denied")
         harness.store.execute("put", b"w/a", b"")
-        # On the wire, "place" is the index of the operation that an error belongs to.
-        return [FakeReply((None,), (build_error("denied", place=request.op_index),))]
+        return [FakeReply((None,), (build_error("denied", op_index=request.op_index),))]
 
     harness.handler = on_first("watch", 1, revoke)
     call_id = harness.call("watch", prefix=b"w/", after=1, count=1)
@@ -139,7 +138,7 @@ def key_rotation_while_holding_lock(harness: Harness) -> None:
     harness.handler = lambda request: accepted.append(request.name)
     rotation.write(harness.credentials.replaced)
     rotation.require_certificate(harness.credentials.replaced, "certificate_expired")
-    is_renewed = harness.wait_for(lambda: "renew" in accepted, _TTL_MS / 1_000)
+    is_renewed = harness.wait_for(lambda: "lease_renew" in accepted, _TTL_MS / 1_000)
     expect(is_renewed, "the lock's lease was not renewed with the new credentials")
     expect(is_held(harness), "the client lost its lock during a certificate rotation")
 

@@ -3,7 +3,7 @@
 The rules are specified in docs/protocol.md.
 
 A client verifies the server against its trust file, which holds the CA and the server certificates.
-It then authenticates by sending its certificate in a `present` operation. It reads these
+It then authenticates by sending its certificate in an `authenticate` operation. It reads these
 credentials from separate files, or from a bundle: a single file that also lists endpoints.
 
 The client under test runs inside a driver program, which gets its credentials and endpoints at
@@ -27,7 +27,7 @@ _HTTP_RESPONSE = b"HTTP/1.1 400 Bad Request\r\n\r\n"
 
 @client_case("C30")
 def reauthenticates_on_demand(harness: Harness) -> None:
-    """Check that the client presents its certificate again after `certificate_needed`."""
+    """Check that the client presents its certificate again after `certificate_required`."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put request")
     # The fake node forgets the client's certificate at the next message that has at least this many
     # operations.
@@ -35,11 +35,11 @@ def reauthenticates_on_demand(harness: Harness) -> None:
     expect_ok(
         harness,
         harness.call("put", key=b"k", value=b"2"),
-        "a put request that received a `certificate_needed` error",
+        "a put request that received a `certificate_required` error",
     )
     expect(
-        len(harness.received("present")) >= 2,
-        "the client did not present its certificate again after a `certificate_needed` error",
+        len(harness.received("authenticate")) >= 2,
+        "the client did not present its certificate again after a `certificate_required` error",
     )
 
 
@@ -71,9 +71,9 @@ def key_revoked(harness: Harness) -> None:
 def _expect_authentication_failure(harness: Harness, code: str) -> None:
     harness.nodes["n1"].certificate_error = code
     call_id = harness.call("put", key=b"k", value=b"v", timeout_ms=_LONG_TIMEOUT_MS)
-    harness.wait_for(lambda: bool(harness.received("present")), _LONG_TIMEOUT_MS / 1_000)
+    harness.wait_for(lambda: bool(harness.received("authenticate")), _LONG_TIMEOUT_MS / 1_000)
     harness.wait_for(lambda: call_id in harness.outcomes, _FAIL_FAST_S)
-    count = len(harness.received("present"))
+    count = len(harness.received("authenticate"))
     expect(
         count <= 20,
         f"the client presented a rejected certificate {count} times in "
@@ -85,10 +85,10 @@ def _expect_authentication_failure(harness: Harness, code: str) -> None:
         "rejected the client's certificate",
     )
     error = expect_rejected(harness, call_id, "a put request")
-    codes = (code, "certificate_needed")
+    codes = (code, "certificate_required")
     expect(
         error.get("code") in codes,
-        f"expected error code {code} or certificate_needed, got {error.get('code')}",
+        f"expected error code {code} or certificate_required, got {error.get('code')}",
     )
 
 
@@ -216,7 +216,7 @@ def _get_error_message(harness: Harness, address: str) -> str:
     error = expect_rejected(
         harness, harness.call("get", key=b"k", timeout_ms=2_000), f"a get request sent to {address}"
     )
-    message = str(error.get("words"))  # The protocol calls the error message "words".
+    message = str(error.get("message"))
     return re.sub(r"\d+", "", message)
 
 
@@ -245,7 +245,7 @@ def secret_key_is_never_sent(harness: Harness) -> None:
     call_id = harness.call("get", key=b"k")
     harness.wait_for_outcome(call_id)
     presented = b"".join(
-        request.arguments["certificate"] for request in harness.received("present")
+        request.arguments["certificate"] for request in harness.received("authenticate")
     )
     expect(
         b"SECRET KEY-----" not in presented,

@@ -3,12 +3,12 @@
 Each case names the rule of docs/protocol.md that it checks, from C60 to C73.
 
 Nodes deduplicate writes by client session and sequence number (Raft thesis, section 6.3). In each
-message, `first` is the sequence number of the first write, and `lowest` is the lowest sequence
-number that the client may still retry.
+message, `first_sequence` is the sequence number of the first write, and `lowest_sequence` is the
+lowest sequence number that the client may still retry.
 
 A node caches each write's result, and returns it again for a retry. If it has already discarded the
-result, it responds with the error `stale`. Every error has an `applied` field, which states whether
-that attempt took effect.
+result, it responds with the error `stale_sequence`. Every error has an `applied` field, which
+states whether that attempt took effect.
 
 A typical case sets `harness.handler` to override how the fake nodes reply, for example to the first
 n `put` requests with `on_first("put", n, ...)`. It then starts a call in the client under test with
@@ -117,8 +117,8 @@ def session_lost_on_retry(harness: Harness) -> None:
 
 @client_case("C66", node_count=2)
 def stale_sequence_on_retry(harness: Harness) -> None:
-    """Check that `stale` on a retry leaves the outcome unknown."""
-    _expect_uncertain_after_rejected_retry(harness, "stale")
+    """Check that `stale_sequence` on a retry leaves the outcome unknown."""
+    _expect_uncertain_after_rejected_retry(harness, "stale_sequence")
 
 
 @client_case("C64", node_count=2)
@@ -194,7 +194,7 @@ def error_for_applied_write(harness: Harness) -> None:
 # `outstanding` is the number of concurrent calls that the client must support.
 @client_case("C70", outstanding=2)
 def lowest_sequence_waits_for_replies(harness: Harness) -> None:
-    """Delay the first of three puts, and check that `lowest` does not advance past it."""
+    """Delay the first of three puts, and check that `lowest_sequence` does not advance past it."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put request")
 
     def handler(request: ReceivedOp) -> list[FakeReply] | None:
@@ -218,7 +218,7 @@ def lowest_sequence_waits_for_replies(harness: Harness) -> None:
     ]
     expect(
         not premature,
-        "the client advanced the `lowest` field past sequence number "
+        "the client advanced the `lowest_sequence` field past sequence number "
         f"{pending_sequence}, although that write is still in flight",
     )
     expect_ok(harness, slow, "a slow put request")
@@ -226,12 +226,12 @@ def lowest_sequence_waits_for_replies(harness: Harness) -> None:
 
 @client_case("C71")
 def lowest_sequence_advances(harness: Harness) -> None:
-    """Check that `lowest` advances, so that nodes can discard cached results."""
+    """Check that `lowest_sequence` advances, so that nodes can discard cached results."""
     for index in range(5):
         expect_ok(harness, harness.call("put", key=b"k", value=b"%d" % index), "a put request")
     last = harness.received("put")[-1].message
     message = (
-        f"the client sent lowest={last.lowest_sequence}, expected {last.first_sequence} "
+        f"the client sent lowest_sequence={last.lowest_sequence}, expected {last.first_sequence} "
         "because all earlier writes have completed"
     )
     expect(last.lowest_sequence == last.first_sequence, message)

@@ -40,7 +40,7 @@ async function request (url, options = {}) {
     throw new Error('Cannot reach the dashboard server.')
   })
   if (!response.ok) {
-    const { words: message } = await response.json().catch(() => ({})) // A proxy's error pages are not JSON.
+    const { message } = await response.json().catch(() => ({})) // A proxy's error pages are not JSON.
     const error = new Error(message ? formatErrorMessage(message) : `Request failed with HTTP status ${response.status}.`)
     throw Object.assign(error, { status: response.status })
   }

@@ -56,7 +56,7 @@ async def grant(call: Call, request: pb.LeaseGrantRequest) -> pb.LeaseGrantRespo
     while True:
         lease = request.ID or call.node.singleton(LeaseIdGenerator).generate()
         try:
-            granted_ms, revision = await call.execute(ops.Grant(lease=lease, ttl_ms=ttl_ms))
+            granted_ms, revision = await call.execute(ops.LeaseGrant(lease=lease, ttl_ms=ttl_ms))
             return pb.LeaseGrantResponse(
                 header=call.header(revision), ID=lease, TTL=granted_ms // 1_000
             )
@@ -75,7 +75,7 @@ async def grant(call: Call, request: pb.LeaseGrantRequest) -> pb.LeaseGrantRespo
 async def revoke(call: Call, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
     """Revoke a lease, and delete its keys."""
     check_lease(request.ID)
-    reply = await call.execute(ops.Revoke(lease=request.ID))
+    reply = await call.execute(ops.LeaseRevoke(lease=request.ID))
     return pb.LeaseRevokeResponse(header=call.header(reply.revision))
 
 
@@ -184,7 +184,7 @@ async def list_leases(call: Call, _request: pb.LeaseLeasesRequest) -> pb.LeaseLe
 async def _renew(call: Call, lease: int) -> pb.LeaseKeepAliveResponse:
     if lease <= 0:
         return pb.LeaseKeepAliveResponse(header=await _read_header(call), ID=lease, TTL=0)
-    ttl_ms, revision = await call.execute(ops.Renew(lease=lease))
+    ttl_ms, revision = await call.execute(ops.LeaseRenew(lease=lease))
     return pb.LeaseKeepAliveResponse(header=call.header(revision), ID=lease, TTL=ttl_ms // 1_000)
 
 

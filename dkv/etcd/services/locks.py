@@ -120,7 +120,7 @@ async def proclaim(call: Call, request: pb.ProclaimRequest) -> pb.ProclaimRespon
     key = request.leader.key
     lease = request.leader.lease
     check_put(pb.PutRequest(key=key, value=request.value, lease=lease), call.node)
-    put = ops.Put(key=key, value=request.value, lease=lease, keep_lease=not lease)
+    put = ops.Put(key=key, value=request.value, lease=lease, ignore_lease=not lease)
     result = await _write_if_created_at(call, request.leader.rev, put)
     if not result.succeeded:
         raise EtcdError(UNKNOWN, "election: not leader")
@@ -285,7 +285,7 @@ async def _enqueue(call: Call, key: bytes, lease: int, value: bytes | None) -> _
     # The earlier call may still be running, possibly on another node. Rewriting the key changes
     # its mod revision, which stops that call's cleanup from deleting it.
     if value != item.value or item.created not in call.node.singleton(RecentHolders):
-        put = ops.Put(key=key, value=value or b"", keep_lease=True)
+        put = ops.Put(key=key, value=value or b"", ignore_lease=True)
         mod_revision = (await _write_if_created_at(call, item.created, put)).revision
     return _Contender(item.created, mod_revision, is_new=False)
 
@@ -314,7 +314,7 @@ async def _dequeue(
 
 
 async def _look_up_queue(
-    execute: Callable[[ops.Read], Awaitable[Response]],
+    execute: Callable[[ops.ReadTxn], Awaitable[Response]],
     prefix: bytes,
     *reads: ops.List,
     before: int = 0,
@@ -333,7 +333,7 @@ async def _look_up_queue(
     """
     look_up = ops.LockQueue(prefix.removesuffix(b"/"), before)
     count = ops.List(start=prefix, end=end_of_prefix(prefix), count_only=True)
-    reply = await execute(ops.Read(pack_txn(TxnBody(then=(look_up, count, *reads)))))
+    reply = await execute(ops.ReadTxn(pack_txn(TxnBody(then=(look_up, count, *reads)))))
     result = TxnResult(*reply.result)
     raw_queue, raw_count, *other_results = result.results
     queue = parse_record(QueueSummary, raw_queue)

@@ -46,7 +46,7 @@ async def remove(call: Call, request: pb.MemberRemoveRequest) -> pb.MemberRemove
     """Remove a member, unless the cluster would lose its quorum."""
     cluster = await _fetch_cluster(call)
     errors = {
-        Code.NO_SUCH_MEMBER: _NOT_FOUND,
+        Code.MEMBER_NOT_FOUND: _NOT_FOUND,
         Code.QUORUM_AT_RISK: _UNHEALTHY if len(_voters(cluster)) > 1 else _TOO_FEW_MEMBERS,
     }
     result = await _execute(call, ops.MemberRemove(_find_name(call, cluster, request.ID)), errors)
@@ -58,10 +58,10 @@ async def promote(call: Call, request: pb.MemberPromoteRequest) -> pb.MemberProm
     cluster = await _fetch_cluster(call)
     name = _find_name(call, cluster, request.ID)
     errors = {
-        Code.NO_SUCH_MEMBER: _NOT_FOUND,
+        Code.MEMBER_NOT_FOUND: _NOT_FOUND,
         # To etcd's clients, a member that has not joined yet is a learner too.
-        Code.NOT_A_LEARNER: _NOT_A_LEARNER if name in _voters(cluster) else _NOT_IN_SYNC,
-        Code.NOT_CAUGHT_UP: _NOT_IN_SYNC,
+        Code.MEMBER_NOT_LEARNER: _NOT_A_LEARNER if name in _voters(cluster) else _NOT_IN_SYNC,
+        Code.LEARNER_NOT_READY: _NOT_IN_SYNC,
         Code.QUORUM_AT_RISK: _TOO_FEW_MEMBERS,
     }
     result = await _execute(call, ops.MemberPromote(name), errors)
@@ -74,10 +74,10 @@ async def update(call: Call, request: pb.MemberUpdateRequest) -> pb.MemberUpdate
     cluster = await _fetch_cluster(call)
     name = _find_name(call, cluster, request.ID)
     taken = [member.peer_address for member in cluster.members if member.name != name]
-    errors = {Code.NO_SUCH_MEMBER: _NOT_FOUND}
+    errors = {Code.MEMBER_NOT_FOUND: _NOT_FOUND}
     if name != _NO_MEMBER and address in taken:
         name = _NO_MEMBER
-        errors = {Code.NO_SUCH_MEMBER: _URL_EXISTS}
+        errors = {Code.MEMBER_NOT_FOUND: _URL_EXISTS}
     result = await _execute(call, ops.MemberUpdate(name, peer_address=address), errors)
     return pb.MemberUpdateResponse(header=call.header(revision=0), members=_members(call, result))
 
@@ -86,10 +86,10 @@ async def move_leader(call: Call, request: pb.MoveLeaderRequest) -> pb.MoveLeade
     """Transfer this node's leadership to another voter, and wait until that voter leads."""
     cluster = await _fetch_cluster(call)
     name = _find_name(call, cluster, request.targetID)
-    errors = {Code.NO_SUCH_MEMBER: _BAD_TRANSFEREE, Code.SUCCESSOR_UNFIT: _BAD_TRANSFEREE}
+    errors = {Code.MEMBER_NOT_FOUND: _BAD_TRANSFEREE, Code.BAD_LEADER_TRANSFEREE: _BAD_TRANSFEREE}
     if cluster.leader != call.node.settings.node:
         name = _NO_MEMBER
-        errors = {Code.NO_SUCH_MEMBER: _NOT_LEADER}
+        errors = {Code.MEMBER_NOT_FOUND: _NOT_LEADER}
     await _execute(call, ops.LeaderTransfer(name), errors)
     # The node responds as soon as it has stepped down. This request waits for the election.
     if (await _fetch_cluster(call)).leader != name:

@@ -69,8 +69,8 @@ def translate_put(request: pb.PutRequest, expected_revision: int | None = None) 
         value=request.value,
         expected=expected_revision,
         lease=request.lease,
-        keep_lease=request.ignore_lease,
-        keep_value=request.ignore_value,
+        ignore_lease=request.ignore_lease,
+        ignore_value=request.ignore_value,
     )
 
 
@@ -110,7 +110,7 @@ async def commit_txn(call: Call, request: pb.TxnRequest) -> TxnResult:
         else:
             # A read-only transaction bypasses the Raft log.
             reply = await call.execute(
-                ops.Read(pack_txn(body), serializable=_is_serializable(request))
+                ops.ReadTxn(pack_txn(body), serializable=_is_serializable(request))
             )
     except Rejected as error:
         if error.code == Code.TXN_TOO_LARGE:

@@ -463,7 +463,7 @@ class _Stream:
         except Denied:
             self._cancel(watch, reason=_DENIED)
         except Compacted as error:
-            self._cancel(watch, compact_revision=max(error.first, 1))
+            self._cancel(watch, compact_revision=max(error.oldest_revision, 1))
         except RevisionTooLargeError:
             # Report the oversized revision as compacted, so that the client lists the keys again.
             # That revision is at position + 1, so the first readable one is at position + 2.
@@ -503,14 +503,14 @@ class _Stream:
         )
         min_bytes = 2 * limits.fragment_bytes if watch.fragment else 0
         try:
-            return await read(min_bytes=min_bytes, previous=watch.prev_kv)
+            return await read(min_bytes=min_bytes, prev_kv=watch.prev_kv)
         except Compacted as error:
             if not watch.prev_kv:
                 raise
             # The values from before the compact revision are gone. So when previous values are
             # requested, the node reports the revision after it as the first readable one.
-            error.first -= 1
-            compact_revision = error.first
+            error.oldest_revision -= 1
+            compact_revision = error.oldest_revision
             if compact_revision != after.revision + 1:
                 raise
         # The compact revision itself still has its events, but not their previous values.

@@ -240,7 +240,7 @@ class Feed:
                 send,
                 self.position,
                 self.limits.revision_bytes,
-                previous=True,  # Include each key's previous value, like etcd's `prev_kv`.
+                prev_kv=True,
                 wait_ms=_LONG_POLL_MS,
                 lazy=True,  # Only the ranges that `_announcer` names are urgent.
             )

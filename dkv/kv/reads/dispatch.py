@@ -72,8 +72,7 @@ def execute_read(state: State, op: Operation | TxnBody | Fill, caller: Caller) -
     try:
         if isinstance(op, Fill):
             return (yield from fill_applied_txn(state, op, caller))
-        # `ops.Read` is a read-only transaction.
-        if isinstance(op, ops.Read):
+        if isinstance(op, ops.ReadTxn):
             op = parse_txn(state, op.body)
         if denial := state.check_access(caller, op):
             raise InvalidRequestError(Code.DENIED, denial.message())

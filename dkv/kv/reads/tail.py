@@ -189,9 +189,9 @@ class AppliedEntries:
         if info.name.startswith("access_"):
             # An access change affects no key, so a prefix filter must never match it.
             return _OperationInfo(info.name, b"" if prefix else self._describe_access(raw_op))
-        # "txn" and its read-only variant "read" take the encoded transaction as their first
+        # "txn" and its read-only variant "read_txn" take the encoded transaction as their first
         # argument. `_inspect_raw` has returned that argument as the key.
-        if info.name in ("txn", "read"):
+        if info.name in ("txn", "read_txn"):
             return self._describe_txn(info.name, body=info.key, prefix=prefix)
         return info if len(info.key) <= self._max_key_bytes else info._replace(key=b"")
 

@@ -95,7 +95,7 @@ def fill_applied_txn(state: State, fill: Fill, caller: Caller) -> Steps[bytes]:
             f"transaction was applied (`{branch}` branch), but its reads failed: {error.message}"
         )
         # This code tells the client that the transaction was applied, but its results are lost.
-        raise InvalidRequestError(Code.ANSWER_DROPPED, message) from error
+        raise InvalidRequestError(Code.RESULT_UNAVAILABLE, message) from error
 
 
 def execute_read_only_txn(state: State, txn: TxnBody) -> Steps[bytes]:
@@ -109,7 +109,7 @@ def execute_read_only_txn(state: State, txn: TxnBody) -> Steps[bytes]:
         raise InvalidRequestError(
             Code.BAD_REQUEST,
             "a read-only transaction cannot contain writes; send it as a `txn` request instead "
-            "of a `read` request",
+            "of a `read_txn` request",
         )
     # The caller only matters for writes, so the node's own identity (TRUSTED_CALLER) will do.
     # `value_prefix` reads the first bytes of a stored value, for value compares.

@@ -100,9 +100,9 @@ class WatchPoll:
         """Return the first revision that this poll can watch, given where the history starts.
 
         The oldest revision's own versions are available, but not the versions that they replaced.
-        A poll with `previous` (etcd's `prev_kv`) needs those, so it must start one revision later.
+        A poll with `prev_kv` needs those, so it must start one revision later.
         """
-        return max(oldest_revision + 1 if self.op.previous else oldest_revision, 1)
+        return max(oldest_revision + 1 if self.op.prev_kv else oldest_revision, 1)
 
     def is_compacted(self, state: State, version_id: int) -> bool:
         """Return whether compaction may delete data that the event for this version needs."""
@@ -177,7 +177,7 @@ class WatchPoll:
             if len(events) >= self.op.limit or size >= WATCH_RESPONSE_BYTES:
                 through_id = version_id - 1
                 break
-            event = cache.get(state, version_id, self.op.previous)
+            event = cache.get(state, version_id, self.op.prev_kv)
             size += event.size
             if self.op.only in ("", "deletes" if event.is_deletion else "puts"):
                 events.append(event.packed)

@@ -217,7 +217,7 @@ class AsyncJob(BaseJob):
         if delay:
             # The delay is a claim that nobody renews, so it does not depend on any client's clock.
             lease = self._kv.lease(delay).id
-            operations += [Do.grant(lease, delay), Do.put(new.claim, _DELAYED, lease=lease)]
+            operations += [Do.lease_grant(lease, delay), Do.put(new.claim, _DELAYED, lease=lease)]
         return operations
 
     async def _ack_with_retries(self, operations: Sequence[Do]) -> bool:
@@ -249,7 +249,7 @@ class AsyncJob(BaseJob):
             *operations,
             Do.delete(keys.job),
             Do.delete(keys.attempts),
-            Do.put(keys.claim, _ACKNOWLEDGED, keep_lease=True),
+            Do.put(keys.claim, _ACKNOWLEDGED, ignore_lease=True),
         ]
         try:
             return bool(await self._kv.txn([self.held], then))

@@ -283,7 +283,7 @@ def _time_left(deadline: float) -> float | None:
 
 def _is_expiry(error: BaseException) -> bool:
     return isinstance(error, LeaseLost) or (
-        isinstance(error, Rejected) and error.code is Code.NO_SUCH_LEASE
+        isinstance(error, Rejected) and error.code is Code.LEASE_NOT_FOUND
     )
 
 

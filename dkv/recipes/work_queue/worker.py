@@ -10,7 +10,7 @@ from dkv.recipes.base import AsyncBackgroundRecipe, describe_error, invoke, logg
 from dkv.recipes.work_queue.job import AsyncJob, check_seconds
 
 # A worker outlasts these errors, because an operator can fix them without restarting it.
-_CAPACITY_CODES = (Code.QUOTA, Code.DISK_LOW, Code.LEASES_FULL)
+_CAPACITY_CODES = (Code.QUOTA_EXCEEDED, Code.DISK_LOW, Code.LEASE_LIMIT_EXCEEDED)
 _CAPACITY_RETRY_S = 5.0
 
 

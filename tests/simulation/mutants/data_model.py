@@ -63,7 +63,7 @@ DATA_MODEL = (
         "deferred_request_lacks_session",
         "Writes without a session share a request with a deferred one, and execute twice.",
         check_deferred_writes_execute_once,
-        (Edit(admission, "_grouping_key", "(ops.DeleteRange, ops.Revoke)", "()"),),
+        (Edit(admission, "_grouping_key", "(ops.DeleteRange, ops.LeaseRevoke)", "()"),),
     ),
     Mutant(
         "restart_forgets_orphans",

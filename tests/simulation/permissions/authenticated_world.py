@@ -30,7 +30,7 @@ class AuthenticatedWorld(SeedWorld):
         connection = identity, node, self.nodes[node].incarnation
         if connection not in self._authenticated:
             self._authenticated.add(connection)
-            self.send_as(identity, node, ("present", identity.certificate))
+            self.send_as(identity, node, ("authenticate", identity.certificate))
         self._last_request_id += 1
         frame = pack_message(self._last_request_id, ops, **header)
         # The certificate also serves as the connection's routing id and public key.

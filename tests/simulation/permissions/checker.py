@@ -27,8 +27,7 @@ from tests.support.outcome import Outcome
 from tests.support.simulator.randomized.checks.transactions import CallRecord
 from tests.support.simulator.randomized.checks.watches import check_poll
 
-# "forming" means that the cluster has not finished bootstrapping.
-_UNAVAILABLE_CODES = ("busy", "forming", "no_leader", "not_leader", "not_ready", "timeout")
+_UNAVAILABLE_CODES = ("busy", "bootstrapping", "no_leader", "not_leader", "not_ready", "timeout")
 # The number of entries by which a node's gateway, which serves clients, may lag its state machine.
 _MAX_GATEWAY_LAG = 4
 
@@ -78,8 +77,14 @@ class PermissionChecker:
         self._identities[
             Caller(identity.name, identity.role == "admin", identity.serial, identity.key)
         ] = identity
-        # "lowest" is the lowest sequence number that may be retried. It never advances here.
-        header = {"session": session, "first": first, "lowest": min(first, 1), "ttl_ms": 1_500}
+        # "lowest_sequence" is the lowest sequence number that may be retried. It never advances
+        # here.
+        header = {
+            "session": session,
+            "first_sequence": first,
+            "lowest_sequence": min(first, 1),
+            "ttl_ms": 1_500,
+        }
         request_id = world.send_as(identity, node, *ops, **header)
         applied_index = world.nodes[node].state.applied_index
         check = partial(self._check_response, message, self._states[-1], applied_index, callback)
@@ -144,7 +149,7 @@ class PermissionChecker:
         for op_index, (op, outcome) in enumerate(zip(message.ops, outcomes, strict=True)):
             if outcome.code in _UNAVAILABLE_CODES:
                 continue
-            if (op[0], outcome.code) == ("renew", "certificate_needed"):
+            if (op[0], outcome.code) == ("lease_renew", "certificate_required"):
                 # Lease renewals bypass the node's request queue, so they may overtake the earlier
                 # request in which the client presents its certificate.
                 continue
@@ -165,8 +170,7 @@ class PermissionChecker:
                 f"In the log: {self._executions[message]}. "
                 f"Sent at entry {state_at_send.entry_index}; now {self._states[-1]}"
             )
-            # "answer_dropped" means that a write was applied, but its read results are unavailable.
-            if outcome.code in ("ok", "denied", "answer_dropped"):
+            if outcome.code in ("ok", "denied", "result_unavailable"):
                 self.counts[f"{op[0]} {outcome.code}"] += 1
         callback(outcomes)
 
@@ -250,7 +254,7 @@ class PermissionChecker:
             if result.code == CONFLICT:
                 return not outcome.ok and (outcome.code != "denied" or b"copy" in op[1])
             return result.code == outcome.code
-        if outcome.code == "answer_dropped":
+        if outcome.code == "result_unavailable":
             return any(
                 state.compacted or not state.rules.allows(identity, op) for state in later_states
             )
@@ -277,7 +281,7 @@ def _executed_reads(op: RawOp, result: Any) -> Iterator[RawOp]:
 
 def _decode_op(op: RawOp) -> Any:
     """Return the operation with its transaction bodies decoded, for failure messages."""
-    if op[0] not in ("txn", "read"):
+    if op[0] not in ("txn", "read_txn"):
         return op
     compares, *branches = msgpack.unpackb(op[1], use_list=False)
     return op[0], compares, *([*map(_decode_op, branch)] for branch in branches)

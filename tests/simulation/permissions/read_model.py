@@ -1,6 +1,6 @@
 """Checks the result of a read against the model's state at one log index.
 
-The operation "read" is a read-only transaction, "space" reports disk usage by key prefix, and
+The operation "space" reports disk usage by key prefix, and
 "access" lists the access rules.
 
 `model.snapshots` holds all keys as of each revision. A `token` continues a paginated read.
@@ -81,7 +81,7 @@ class ReadModel:
     def _get(self, actual: Any, **fields: Any) -> bool:
         return results_match(self._execute("get", **fields), actual)
 
-    def _read(self, actual: Any, body: bytes, **_ignored: bool) -> bool:
+    def _read_txn(self, actual: Any, body: bytes, **_ignored: bool) -> bool:
         return results_match((*self._execute("txn", body=body), self._state.revision, 0), actual)
 
     def _list(self, actual: Any, token: bytes, **fields: Any) -> bool:

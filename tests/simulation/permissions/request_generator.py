@@ -3,7 +3,7 @@
 Most parts of a request are permitted, so that a single part determines whether it is denied.
 Clients also reuse and tamper with each other's page tokens and watch cursors.
 
-The operation "read" is a read-only transaction, "space" reports disk usage by key prefix, and
+The operation "space" reports disk usage by key prefix, and
 "access" lists the access rules.
 
 `ROOT` is the common prefix of all test keys. `_maybe(value, p)` returns the value with probability
@@ -32,9 +32,9 @@ FAR_FUTURE_S = 2**33  # A certificate expiry time that no simulation reaches.
 _STEMS = [prefix[:-1] for prefix in PREFIXES]
 _GRANT_PREFIXES = [b"", ROOT, *_STEMS * 2, *PREFIXES * 3, *KEYS[::3], KEYS[0] + b"/", b"\xff"]
 _RANGE_BOUNDS = [b"", ROOT, *_STEMS, *PREFIXES, *map(end_of_prefix, PREFIXES), *KEYS[::3], b"\xff"]
-_READS = (*["get", "list", "read", "watch"] * 3, *["history", "leases"] * 2, "space", "access")
-_BATCHABLE_WRITES = ("add", "add", "delete", "delete_range", "grant", "revoke")
-_SINGLE_WRITES = (*["put"] * 6, "copy", "copy", "copy", "renew")
+_READS = (*["get", "list", "read_txn", "watch"] * 3, *["history", "leases"] * 2, "space", "access")
+_BATCHABLE_WRITES = ("add", "add", "delete", "delete_range", "lease_grant", "lease_revoke")
+_SINGLE_WRITES = (*["put"] * 6, "copy", "copy", "copy", "lease_renew")
 _PRIVILEGED_OPS = (("hash",), ("snapshot",), ("compact", None, 0), ("access_require", False))
 
 
@@ -112,7 +112,7 @@ class RequestGenerator(TxnGenerator):
         match name:
             case "get":
                 return {"key": self._item().key, "revision": revision}
-            case "read":
+            case "read_txn":
                 return {"body": self.body(writes=False, depth=rng.choice((1, 2, 3)))}
             case "leases":
                 return {"lease": self._maybe(self._lease(exists=True), 0.5)}
@@ -131,7 +131,7 @@ class RequestGenerator(TxnGenerator):
             case _:
                 fields = {"start": start, "end": end, "limit": limit, "wait_ms": 900}
                 fields |= {"revision": max(self._store.revision + rng.randint(-6, 8), 0)}
-                fields |= {"previous": rng.random() < 0.5}
+                fields |= {"prev_kv": rng.random() < 0.5}
         return self._maybe_add_token(name, fields) if name in self._tokens else fields
 
     def _maybe_add_token(self, name: str, fields: dict[str, Any]) -> dict[str, Any]:

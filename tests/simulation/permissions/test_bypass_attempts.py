@@ -3,7 +3,7 @@
 `web` may write `web/` and read `config/`. `bank` may write `secret/` and `web/shared/`. `anybody`
 has no grants, and is therefore not restricted to any prefix.
 
-The operation "read" is a read-only transaction, "space" reports disk usage by key prefix, and
+The operation "space" reports disk usage by key prefix, and
 "access" lists the access rules. `world` is a simulated cluster that runs in virtual time. Its
 `execute_all` runs operations that must succeed, by default as the admin `ROOT`.
 """
@@ -48,11 +48,13 @@ def populate(world: AuthenticatedWorld) -> AuthenticatedWorld:
     world.execute_all(
         *[("access_grant", "bank", prefix, True) for prefix in (b"secret/", b"web/shared/")]
     )
-    world.execute_all(("grant", BANK_LEASE, 600_000), ("put", SECRET_KEY, b"old"), identity=BANK)
+    world.execute_all(
+        ("lease_grant", BANK_LEASE, 600_000), ("put", SECRET_KEY, b"old"), identity=BANK
+    )
     world.execute_all(
         operation("put", key=SECRET_KEY, value=SECRET_VALUE, lease=BANK_LEASE), identity=BANK
     )
-    world.execute_all(("grant", WEB_LEASE, 600_000), identity=WEB)
+    world.execute_all(("lease_grant", WEB_LEASE, 600_000), identity=WEB)
     world.execute_all(*[("put", key, b"v") for key in (b"web/a", b"web/a", b"web/b")], identity=WEB)
     return world
 
@@ -104,16 +106,20 @@ def test_lease_info_hides_keys_from_non_owners(
 def test_only_owner_can_revoke_or_renew_lease(
     world: AuthenticatedWorld, identity: Identity
 ) -> None:
-    for op in (("revoke", BANK_LEASE), txn(("revoke", BANK_LEASE)), ("renew", BANK_LEASE)):
+    for op in (
+        ("lease_revoke", BANK_LEASE),
+        txn(("lease_revoke", BANK_LEASE)),
+        ("lease_renew", BANK_LEASE),
+    ):
         assert_rejected(world, op, identity)
-    assert world.call_as(BANK, ("revoke", BANK_LEASE)).result == 1
+    assert world.call_as(BANK, ("lease_revoke", BANK_LEASE)).result == 1
 
 
 def test_inaccessible_attached_key_does_not_block_lease_owner(world: AuthenticatedWorld) -> None:
     assert_rejected(world, leased_put(b"web/a", BANK_LEASE))
     world.execute_all(leased_put(b"web/a", BANK_LEASE))
-    assert world.call_as(BANK, ("renew", BANK_LEASE)).result == 600_000
-    assert world.call_as(BANK, ("revoke", BANK_LEASE)).result == 2
+    assert world.call_as(BANK, ("lease_renew", BANK_LEASE)).result == 600_000
+    assert world.call_as(BANK, ("lease_revoke", BANK_LEASE)).result == 2
 
 
 @pytest.mark.parametrize(
@@ -129,7 +135,7 @@ def test_transaction_cannot_leak_unreadable_value(world: AuthenticatedWorld) -> 
     guess = ("value", "=", SECRET_VALUE, SECRET_KEY)
     assert_rejected(world, txn(("get", SECRET_KEY), put))
     assert_rejected(world, txn(put, when=[guess]))
-    assert_rejected(world, txn(when=[guess], name="read"))
+    assert_rejected(world, txn(when=[guess], name="read_txn"))
     assert_rejected(world, txn(("add", SECRET_KEY, 0)))
 
 
@@ -153,7 +159,7 @@ def test_revocation_applies_to_every_operation_on_every_node() -> None:
     ops: list[RawOp] = [("get", b"web/a"), ("get", b"web/a", True), ("put", b"web/a", b"v")]
     ops += [
         operation("list", **WEB_RANGE),
-        ("renew", WEB_LEASE),
+        ("lease_renew", WEB_LEASE),
         ("open_session",),
         ("leases",),
         ("access",),
@@ -199,7 +205,7 @@ def test_historical_reads_use_current_grants(world: AuthenticatedWorld) -> None:
         operation("list", **WEB_RANGE, revision=3),
     ):
         assert_rejected(world, op)
-        assert_rejected(world, txn(op, name="read"))
+        assert_rejected(world, txn(op, name="read_txn"))
 
 
 def test_space_counts_only_permitted_prefix(world: AuthenticatedWorld) -> None:
@@ -255,9 +261,7 @@ def test_forged_cursor_cannot_escape_range(world: AuthenticatedWorld) -> None:
     # A cursor is the position from which a watch resumes. Rewind it to just before revision 1.
     cursor = parse_watch(world.call_as(BANK, ("watch", b"secret/", b"secret0"))).cursor
     forged_token = read_cursor(cursor)._replace(version_id=MAX_SUB_REVISIONS - 1).pack()
-    outcome = world.call_as(
-        WEB, operation("watch", **WEB_RANGE, cursor=forged_token, previous=True)
-    )
+    outcome = world.call_as(WEB, operation("watch", **WEB_RANGE, cursor=forged_token, prev_kv=True))
     assert event_keys(outcome) == [b"web/a", b"web/a", b"web/b"]
     assert_rejected(
         world, operation("watch", start=b"secret/", end=b"secret0", cursor=forged_token)
@@ -294,7 +298,7 @@ def test_stamped_put_is_authorized_by_key_without_suffix(world: AuthenticatedWor
     assert parse_list(world.call_as(WEB, operation("list", **WEB_RANGE))).key_count == 3
 
 
-@pytest.mark.parametrize("name", ["txn", "read"])
+@pytest.mark.parametrize("name", ["txn", "read_txn"])
 def test_count_comparison_requires_permission_on_entire_range(
     world: AuthenticatedWorld, name: str
 ) -> None:
@@ -328,8 +332,7 @@ def test_retry_does_not_read_what_its_sender_may_no_longer_read(world: Authentic
     header = execute_in_session(world, op)
     world.execute_all(("access_remove", "web"))
     outcome = world.call_as(WEB, op, **header)
-    # "answer_dropped" means that a write was applied, but its read results are unavailable.
-    assert (outcome.code, outcome.applied, outcome.result) == ("answer_dropped", "yes", None)
+    assert (outcome.code, outcome.applied, outcome.result) == ("result_unavailable", "yes", None)
 
 
 def test_cached_response_is_denied_to_another_principal(world: AuthenticatedWorld) -> None:

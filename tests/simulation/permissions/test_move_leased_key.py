@@ -16,7 +16,7 @@ def check_move_of_leased_key(seed: int) -> None:
     replica = Replica()
     # This entry completes the cluster's bootstrap, and enables all features of this release.
     replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
-    replica.request(ops.Grant(lease, ttl_ms=60_000).to_wire(), author="owner")
+    replica.request(ops.LeaseGrant(lease, ttl_ms=60_000).to_wire(), author="owner")
     replica.request(ops.Put(b"old/key", b"value", lease=lease).to_wire(), author="owner")
     move = ops.Copy(prefix=b"old/", to=b"new/", move=True).to_wire()
 

@@ -89,10 +89,10 @@ def check_no_leak(seed: int) -> None:
         assert first.frames == second.frames, f"seed {seed}: {ops} returned {outcomes}"
 
     # ROOT is the administrator. "access_grant" gives access to a prefix, with a flag for write
-    # access, whereas "grant" creates a lease.
+    # access, whereas "lease_grant" creates a lease.
     execute(ROOT, ("access_grant", SPY.name, PREFIXES[0], True))
     execute(ROOT, ("access_grant", SPY.name, PREFIXES[1], rng.random() < 0.5))
-    execute(ROOT, ("grant", _HIDDEN_LEASE, 2_000))
+    execute(ROOT, ("lease_grant", _HIDDEN_LEASE, 2_000))
     for _ in range(_STEPS):
         roll = rng.random()
         key_index = rng.randrange(6)
@@ -109,7 +109,11 @@ def check_no_leak(seed: int) -> None:
             execute(
                 ROOT,
                 rng.choice(
-                    (("compact", None, 6), ("grant", 1, 2_000), ("grant", _HIDDEN_LEASE, 2_000))
+                    (
+                        ("compact", None, 6),
+                        ("lease_grant", 1, 2_000),
+                        ("lease_grant", _HIDDEN_LEASE, 2_000),
+                    )
                 ),
             )
         elif roll < 0.55:

@@ -54,8 +54,8 @@ class Workload:
             for name in rng.sample(_NAMES, 3)
             for prefix, write in zip(rng.sample(PREFIXES, 2), (True, False), strict=True)
         ]
-        # "grant" creates lease 6, whereas `grants` give permissions. ROOT is an admin.
-        self._send(Message(ROOT, (("grant", 6, 60_000), *puts, *grants)))
+        # "lease_grant" creates lease 6, whereas `grants` give permissions. ROOT is an admin.
+        self._send(Message(ROOT, (("lease_grant", 6, 60_000), *puts, *grants)))
         fault_steps = rng.sample(range(_MESSAGE_COUNT), 2)
         for number in range(_MESSAGE_COUNT):
             if number in fault_steps:
@@ -132,7 +132,7 @@ class Workload:
             )
         else:
             ops = generator.generate_writes(identity, in_session=bool(session))
-            if session and ops[0][0] != "renew":
+            if session and ops[0][0] != "lease_renew":
                 self._session_messages.append(Message(identity, ops, session, self._sequence))
                 self._sequence += len(ops)
                 self._send(self._session_messages[-1])

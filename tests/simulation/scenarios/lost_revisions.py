@@ -64,12 +64,9 @@ def check_refused(world: World, node: str, lost_revision: int) -> None:
         )
 
 
-def watched_revisions(world: World, node: str, start: int, previous: bool = False) -> list[int]:
-    """Return the revisions of the first events of a watch, which must be accepted.
-
-    `previous` corresponds to etcd's `prev_kv`.
-    """
-    outcome = world.wait_for_outcome(poll(world, node, revision=start, previous=previous))
+def watched_revisions(world: World, node: str, start: int, prev_kv: bool = False) -> list[int]:
+    """Return the revisions of the first events of a watch, which must be accepted."""
+    outcome = world.wait_for_outcome(poll(world, node, revision=start, prev_kv=prev_kv))
     assert outcome.ok, f"a watch from revision {start} is refused: {outcome.error}"
     return [event.revision for event in parse_watch(outcome).events]
 

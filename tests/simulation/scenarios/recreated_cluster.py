@@ -46,7 +46,7 @@ def create_world(seed: int, *releases: Release) -> World:
 def fill(world: World) -> None:
     """Write enough data that every paginated read has a second page."""
     leases = range(1, MAX_IMPLICIT_KEYS // 8 + 2)
-    execute_writes(world, "n1", [("grant", lease, _LONG_TTL_MS) for lease in leases])
+    execute_writes(world, "n1", [("lease_grant", lease, _LONG_TTL_MS) for lease in leases])
     execute_writes(world, "n1", [leased_put(b"%04096d" % n, 1 + n % 2) for n in range(260)])
     execute_writes(world, "n1", [("put", b"g%d/k" % n, b"") for n in range(MAX_SPACE_PREFIXES)])
     for value in (b"1", b"2"):

@@ -88,7 +88,7 @@ class SecuredWorld(World):
 
     def authenticate(self, certificate: str, node: str) -> Outcome:
         """Authenticate a connection by presenting its certificate."""
-        return self.call_as(certificate, node, "present", certificate=certificate.encode())
+        return self.call_as(certificate, node, "authenticate", certificate=certificate.encode())
 
     def change_access(self, op: str, /, **values: Any) -> None:
         """Change the access rules as ROOT, and check that the change took effect."""

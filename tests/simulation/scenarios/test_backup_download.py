@@ -278,7 +278,9 @@ def test_changes_include_only_used_leases_and_changed_access_rules() -> None:
     world = single_node()
     kv = connect(world)
     head = fetch_head(kv)
-    world.call_many("n1", ("grant", 1, 9_000), ("grant", 2, 8_000), ("put", b"k", b"", None, 2))
+    world.call_many(
+        "n1", ("lease_grant", 1, 9_000), ("lease_grant", 2, 8_000), ("put", b"k", b"", None, 2)
+    )
     changes = fetch_changes(kv, 0, cluster=head.cluster, access_tag=head.access_tag)
     assert [(record.lease, record.ttl_ms) for record in changes.leases] == [(2, 8_000)]
     assert changes.head.access is None

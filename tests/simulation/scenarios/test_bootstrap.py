@@ -2,7 +2,7 @@
 
 A disk id is the random id of a member's data directory. Bootstrap commits the initial members with
 their disk ids (INITIAL_CONFIG), and completes once all members have that entry. Until then, the
-error code is "forming".
+error code is "bootstrapping".
 
 `world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
 its `peer_filter` returns False.
@@ -36,7 +36,7 @@ def test_bootstrap_waits_for_all_initial_members() -> None:
     # `invariants.leaders` records the leader of every term so far.
     assert world.invariants.leaders == {}
     reply = world.put("n1", b"k", b"v")
-    assert (reply.code, reply.applied) == ("forming", "no")
+    assert (reply.code, reply.applied) == ("bootstrapping", "no")
     assert "is waiting for n3" in reply.error_message
     world.start("n3")
     world.run_until(world.is_serving)
@@ -116,8 +116,7 @@ def test_isolated_wiped_members_do_not_bootstrap_and_can_rejoin(seed: int) -> No
     for name in wiped:
         world.create_joining_node(name)
         world.start(name)
-        # ANOTHER_DISK means that the member is registered with a different data directory.
-        assert world.request_join(name, survivor) is Code.ANOTHER_DISK
+        assert world.request_join(name, survivor) is Code.DISK_ID_MISMATCH
         world.call_admin(survivor, "member_replace", name=name)
         world.request_join(name, survivor)
         world.run_until(partial(world.is_serving, name))
@@ -194,7 +193,7 @@ def test_bootstrap_completes_only_when_third_node_has_initial_config() -> None:
     assert raft.commit_index > raft.config.initial_config_index > 0
     assert raft.config.bootstrapped_index == 0
     reply = world.put(second, b"k", b"v")
-    assert (reply.code, reply.applied) == ("forming", "no")
+    assert (reply.code, reply.applied) == ("bootstrapping", "no")
     assert f"is waiting for {third}" in reply.error_message
     world.heal()
     world.run_until(world.is_serving)

@@ -40,7 +40,7 @@ LOCAL_REQUESTS = (
     (EVE, "member_list", {}),
     # "access" lists the access rules.
     (ETCD_SERVER, "access", {"serializable": True}),
-    (JOINING_NODE, "introduce", {}),  # Reads the settings that a new node needs.
+    (JOINING_NODE, "join_info", {}),
 )
 
 

@@ -39,7 +39,7 @@ async def _revoke(kv: Any) -> None:
     try:
         await kv.txn(then=[])
     finally:
-        await kv.revoke(7)
+        await kv.lease_revoke(7)
 
 
 async def _close(kv: Any) -> None:
@@ -72,7 +72,7 @@ def test_cancellation_at_any_point_leaks_no_lease(
         (bens_lease,) = _list_lease_ids(ben)
         for after_us in range(100, SECOND, 700):
             if action is _revoke:
-                ben.run(ben.kv.execute(ops.Grant(7, 600_000)))
+                ben.run(ben.kv.execute(ops.LeaseGrant(7, 600_000)))
             with ClientProcess(world, f"anna {after_us}") as anna:
                 # A client's first write also opens a session for deduplicating retries. Do that
                 # now, so that the cancellation hits the action itself.

@@ -183,7 +183,7 @@ def test_puts_over_quota_are_rejected_until_space_is_freed(endpoint: str, seed: 
     while (reply := put_large_value(world, node, put_count)).ok and put_count < 10:
         put_count += 1
         world.run_until(lambda: raft.state_machine.durable_index >= raft.commit_index)
-    assert (reply.code, reply.applied) == ("quota", "no")
+    assert (reply.code, reply.applied) == ("quota_exceeded", "no")
     assert put_count == 8  # The eighth value crosses the quota.
     status = NodeStatus.from_wire(world.call(leader, "status").result).state_machine
     assert status.quota_reached is True

@@ -28,8 +28,7 @@ def start_with_data(seed: int) -> tuple[World, str, str]:
     session = world.open_session(leader)
     for number in range(12):
         # The session header numbers the write, so that the cluster can deduplicate retries.
-        # `lowest` is the lowest sequence number that the client may still retry.
-        header = session_header(session, sequence=number + 1, lowest=number + 1)
+        header = session_header(session, sequence=number + 1, lowest_sequence=number + 1)
         assert world.put(leader, b"%d" % (number % 5), b"of %d" % number, **header).ok
     world.run(5 * SECOND)  # Wait for the commit to state.db, even if fsync is slow.
     victim, other = (name for name in world.names if name != leader)

@@ -41,8 +41,8 @@ SINGLE_OPS: tuple[RawOp, ...] = (
     ("compact",),
     ("add", b"n", -(2**40)),
     ("copy", b"k", b"c"),
-    ("grant", 1, 60_000),
-    ("revoke", 1),
+    ("lease_grant", 1, 60_000),
+    ("lease_revoke", 1),
     txn(PUT),
     txn(("add", b"m", -5)),
     txn(("add", b"o", 2**40)),
@@ -56,7 +56,7 @@ SINGLE_OPS: tuple[RawOp, ...] = (
 MULTI_OP_REQUESTS: tuple[tuple[RawOp, ...], ...] = (
     (PUT, PUT),
     (("add", b"n"), txn(PUT)),
-    (("revoke", 9), PUT),
+    (("lease_revoke", 9), PUT),
     (PUT, ("secret", b"k")),
     ((7,), PUT),
     (("put",), ("txn", b"junk")),
@@ -98,8 +98,7 @@ def test_digest_collision_neither_crashes_node_nor_changes_state() -> None:
     tail.read()
     codes = set()
     for number, original_ops in enumerate([(op,) for op in SINGLE_OPS] + [*MULTI_OP_REQUESTS]):
-        # `lowest` is the lowest sequence number for which the client still awaits a response.
-        header = session_header(session, sequence=2 * number + 1, lowest=2 * number + 1)
+        header = session_header(session, sequence=2 * number + 1, lowest_sequence=2 * number + 1)
         world.call_many("n1", *original_ops, **header)
         before = state.revision, state.state_hash
         for colliding_ops in [(op,) for op in SINGLE_OPS] + [*MULTI_OP_REQUESTS]:
@@ -129,9 +128,10 @@ def test_tail_shows_revision_of_retried_add_rather_than_its_result() -> None:
 def test_session_distinguishes_requests_whose_digests_share_56_bits() -> None:
     replica = Replica()
     session = replica.session()
-    # `first` is the sequence number of the request's first operation.
-    assert replica.request(*COLLIDING_REQUEST_A, session=session, first=1)[0].code is Code.OK
     assert (
-        replica.request(*COLLIDING_REQUEST_B, session=session, first=1)[0].code
+        replica.request(*COLLIDING_REQUEST_A, session=session, first_sequence=1)[0].code is Code.OK
+    )
+    assert (
+        replica.request(*COLLIDING_REQUEST_B, session=session, first_sequence=1)[0].code
         is Code.SEQUENCE_REUSED
     )

@@ -26,7 +26,7 @@ def filled_world() -> tuple[World, str]:
         puts = [
             ("put", b"%d/%04000d" % (lease, n), b"", None, lease) for n in range(KEYS_PER_LEASE)
         ]
-        assert execute_op(world, leader, txn(("grant", lease, TTL_MS), *puts)).ok
+        assert execute_op(world, leader, txn(("lease_grant", lease, TTL_MS), *puts)).ok
     world.run(SECOND)
     return world, leader
 
@@ -42,14 +42,14 @@ def request_for(way: str, lease: int) -> RawOp:
     return {
         "range": delete_range,
         "range in txn": txn(delete_range),
-        "revoke": ("revoke", lease),
-        "revoke in txn": txn(("revoke", lease)),
+        "lease_revoke": ("lease_revoke", lease),
+        "revoke in txn": txn(("lease_revoke", lease)),
         "copy": ("copy", b"%d/" % lease, b"to/%d/" % lease),
     }[way]
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("way", ["range", "range in txn", "revoke", "revoke in txn", "copy"])
+@pytest.mark.parametrize("way", ["range", "range in txn", "lease_revoke", "revoke in txn", "copy"])
 def test_concurrent_writes_through_all_nodes_and_expiry_fit_on_disk(way: str) -> None:
     world, leader = filled_world()
     leave_available(world, AVAILABLE_BYTES)
@@ -62,7 +62,7 @@ def test_concurrent_writes_through_all_nodes_and_expiry_fit_on_disk(way: str) ->
         assert 0 <= node.disk.available_bytes < AVAILABLE_BYTES - MIB
     rejection = execute_op(world, leader, request_for(way, LEASES[-1]))
     assert (rejection.code, rejection.applied) == ("disk_low", "no")
-    assert world.call(leader, "renew", lease=LEASES[-1]).ok
+    assert world.call(leader, "lease_renew", lease=LEASES[-1]).ok
     assert world.call(leader, "compact").ok
 
     leave_available(world, 100 * MIB)
@@ -73,7 +73,7 @@ def test_renewal_is_not_rejected_with_concurrent_range_delete() -> None:
     world = World(seed=1)
     leader = world.serve()
     leave_available(world, MIB)
-    outcomes = world.call_many(leader, ("delete_range",), ("renew", 1))
+    outcomes = world.call_many(leader, ("delete_range",), ("lease_renew", 1))
     assert [outcome.code for outcome in outcomes] == ["disk_low", "ok"]
 
 
@@ -82,7 +82,7 @@ def test_follower_with_less_space_than_leader_waits_for_space() -> None:
     name = pick_follower(world)
     leave_available(world, MIB, name)
     for lease in LEASES:
-        assert world.call(leader, "revoke", lease=lease).ok
+        assert world.call(leader, "lease_revoke", lease=lease).ok
     world.run(3 * SECOND)
     assert world.nodes[name].exit_error is None
     assert world.put(leader, b"k", b"v").ok

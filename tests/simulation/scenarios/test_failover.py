@@ -85,7 +85,7 @@ def test_forwarded_and_held_requests_continue_with_new_leader() -> None:
     world, leader, followers = start_cluster(seed=1)
     session = world.open_session(leader)
     world.kill(leader)
-    header = {"session": session, "first": 1, "lowest": 1}
+    header = {"session": session, "first_sequence": 1, "lowest_sequence": 1}
     requests = [world.submit(followers[0], "put", header, key=b"forwarded", value=b"")]
     requests += [world.submit(name, "list") for name in followers]
     world.run_until(lambda: all(world.nodes[name].raft.failover for name in followers))

@@ -105,7 +105,6 @@ def test_old_node_is_rejected_once_level_is_raised(seed: int) -> None:
     follower = next(name for name in world.names if name != leader)
     world.run(SECOND)
     world.reinstall(follower, CURRENT_RELEASE)
-    # NEWER_NEEDED means that the node's release is too old for the cluster.
     assert get_exit_code(world, follower) is ExitCode.UPGRADE_REQUIRED
     assert "install the version that the other members run" in str(world.nodes[follower].exit_error)
     # The failed start must have left the data directory usable.
@@ -137,7 +136,7 @@ def test_joining_node_with_old_release_is_rejected() -> None:
     world.create_joining_node("n4")
     world.install("n4", CURRENT_RELEASE)
     world.start("n4")
-    assert world.request_join("n4", leader) is Code.NEWER_NEEDED
+    assert world.request_join("n4", leader) is Code.UPGRADE_REQUIRED
     # No data directory has been registered for the member.
     assert world.nodes[leader].raft.config.record("n4").disk_id == 0
     world.reinstall("n4")

@@ -120,8 +120,7 @@ def no_check_relies_on_an_unhealthy_voter(seed: int, fault: str = "low disk") ->
         )
         assert response.code == Code.QUORUM_AT_RISK
         assert unhealthy.encode() in response.result
-    # SUCCESSOR_UNFIT means that the target of the transfer cannot take over.
-    assert world.call_admin(leader, "leader_transfer", name=unhealthy) == Code.SUCCESSOR_UNFIT
+    assert world.call_admin(leader, "leader_transfer", name=unhealthy) == Code.BAD_LEADER_TRANSFEREE
     assert world.call_admin(leader, "leader_transfer") == {"leader": other}
     assert check_may_stop(member_list, {unhealthy}).problems == []
     assert world.call_admin(other, "member_remove", name=unhealthy).removed == [unhealthy]

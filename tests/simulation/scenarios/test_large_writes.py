@@ -19,7 +19,7 @@ def _grant_leases_that_fill_an_entry(world: World, node: str, count: int) -> Non
     for lease in range(1, count + 1):
         keys = [(b"%d/%d" % (lease, number)).ljust(4_096) for number in range(130)]
         puts = [leased_put(key, lease) for key in keys]
-        execute_writes(world, node, [("grant", lease, 600_000), *puts])
+        execute_writes(world, node, [("lease_grant", lease, 600_000), *puts])
 
 
 def check_deferred_writes_execute_once(seed: int) -> None:
@@ -29,12 +29,21 @@ def check_deferred_writes_execute_once(seed: int) -> None:
     _grant_leases_that_fill_an_entry(world, node, 5)
     session, _ttl_ms = world.call(node, "open_session").result
     add = "add", b"counter"
-    ops = add, ("revoke", 9), ("revoke", 1), add, ("revoke", 2), add, ("revoke", 3), add
+    ops = (
+        add,
+        ("lease_revoke", 9),
+        ("lease_revoke", 1),
+        add,
+        ("lease_revoke", 2),
+        add,
+        ("lease_revoke", 3),
+        add,
+    )
     for _attempt in range(2):
         outcomes = world.call_many(node, *ops, **session_header(session))
         assert [outcome.result for outcome in outcomes] == [1, None, 130, 2, 130, 3, 130, 4]
         assert [outcome.ok for outcome in outcomes] == [True, False, *[True] * 6]
-    outcomes = world.call_many(node, add, ("revoke", 4), ("delete_range", b"5", b"6"))
+    outcomes = world.call_many(node, add, ("lease_revoke", 4), ("delete_range", b"5", b"6"))
     assert [outcome.result for outcome in outcomes[:2]] == [5, 130]
     assert list(world.nodes[node].state.keys.live) == [b"counter"]
 
@@ -50,7 +59,7 @@ def test_unfinished_request_continues_on_another_node() -> None:
     follower = pick_follower(world)
     _grant_leases_that_fill_an_entry(world, leader.name, 3)
     header = session_header(world.call(follower, "open_session").result[0])
-    ops = [("revoke", lease) for lease in (1, 2, 3)]
+    ops = [("lease_revoke", lease) for lease in (1, 2, 3)]
     world.send(leader.name, *ops, **header)
     world.run_until(lambda: len(leader.state.leases.by_id) == 2)
     world.restart(leader.name)
@@ -94,7 +103,7 @@ def test_backup_keeps_large_lease_with_63_bit_id_and_roles() -> None:
         ("access_role_grant", "app", b"k/", b"k0", True),
         ("access_assign", "bob", "app"),
     )
-    original.call_many("n1", ("grant", lease, 60_000))
+    original.call_many("n1", ("lease_grant", lease, 60_000))
     with patch("dkv.kv.txn.MAX_IMPLICIT_KEYS", len(keys)):  # etcd and dkv 0.5 have no limit.
         for start in range(0, len(keys), 500):
             original.call_many("n1", *[leased_put(key, lease) for key in keys[start : start + 500]])
@@ -106,8 +115,8 @@ def test_backup_keeps_large_lease_with_63_bit_id_and_roles() -> None:
     state = world.nodes[world.serve()].state
     assert (state.access.roles, state.access.user_roles) == (access.roles, access.user_roles)
     assert state.leased_keys.keys(lease) == keys
-    assert world.call("n1", "renew", lease=lease).result == 60_000
-    assert world.call("n1", "revoke", lease=lease).result == len(keys)
-    assert world.call("n1", "renew", lease=lease).result == 0
+    assert world.call("n1", "lease_renew", lease=lease).result == 60_000
+    assert world.call("n1", "lease_revoke", lease=lease).result == len(keys)
+    assert world.call("n1", "lease_renew", lease=lease).result == 0
     world.run_until(lambda: not state.leased_keys.count(lease))
     assert not list(state.keys.live)

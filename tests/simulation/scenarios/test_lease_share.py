@@ -23,19 +23,26 @@ def check_lease_fair_share(seed: int) -> None:
     replica = create_bootstrapped_replica()
     # These leases never expire. The loop below uses only the ids 1 to 20.
     permanent_count = MAX_LEASES // 2 - 4
-    replica.request(*[("grant", 100 + n, 10**9) for n in range(permanent_count)], author="greedy")
+    replica.request(
+        *[("lease_grant", 100 + n, 10**9) for n in range(permanent_count)], author="greedy"
+    )
     covered_cases = set()
     for step in range(300):
         author = rng.choice(("greedy", "greedy", "anna"))
         lease = rng.randint(1, 20)
         leases = replica.state.leases.by_id
         if lease in leases:
-            replica.request((rng.choice(("renew", "revoke")), lease), author=author)
+            replica.request((rng.choice(("lease_renew", "lease_revoke")), lease), author=author)
         else:
             owners = [leases[n].owner for n in range(1, 21) if n in leases]
             owned_count = owners.count(author) + (permanent_count if author == "greedy" else 0)
-            expected_code = Code.OK if owned_count < MAX_LEASES - len(leases) else Code.LEASES_FULL
-            assert replica.request(("grant", lease, 5_000), author=author)[0].code == expected_code
+            expected_code = (
+                Code.OK if owned_count < MAX_LEASES - len(leases) else Code.LEASE_LIMIT_EXCEEDED
+            )
+            assert (
+                replica.request(("lease_grant", lease, 5_000), author=author)[0].code
+                == expected_code
+            )
             covered_cases.add((author, expected_code))
         # Advance the timestamp of the log entries, and expire the leases that are then due.
         replica.cluster_time_ms += rng.randrange(300)
@@ -44,7 +51,11 @@ def check_lease_fair_share(seed: int) -> None:
             replica.state.commit()
             replica.state.store.poll_commit(wait=True)
             replica = replica.restart()
-    assert covered_cases == {("greedy", Code.OK), ("greedy", Code.LEASES_FULL), ("anna", Code.OK)}
+    assert covered_cases == {
+        ("greedy", Code.OK),
+        ("greedy", Code.LEASE_LIMIT_EXCEEDED),
+        ("anna", Code.OK),
+    }
 
 
 @pytest.mark.parametrize("seed", seeds(2))

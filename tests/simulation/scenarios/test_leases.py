@@ -35,7 +35,7 @@ from tests.support.simulator.world import World, accept_all
 def start_with_leased_key(world: World, ttl_s: int) -> str:
     """Start the cluster, attach the key "k" to lease 7, and return the leader."""
     leader = world.serve()
-    assert execute_op(world, leader, txn(("grant", 7, ttl_s * 1_000), leased_put(b"k", 7))).ok
+    assert execute_op(world, leader, txn(("lease_grant", 7, ttl_s * 1_000), leased_put(b"k", 7))).ok
     return leader
 
 
@@ -63,7 +63,7 @@ def test_lease_expires_on_time_despite_later_session_expiry() -> None:
     world = World(1)
     # A client session also expires through an EXPIRE entry, but much later than the lease.
     world.open_session(world.serve())
-    assert execute_op(world, "n1", txn(("grant", 7, 5_000), leased_put(b"k", 7))).ok
+    assert execute_op(world, "n1", txn(("lease_grant", 7, 5_000), leased_put(b"k", 7))).ok
     assert 4.98 < wait_for_expiry(world) < 5.2
 
 
@@ -106,7 +106,7 @@ def test_stale_leader_does_not_expire_renewed_lease() -> None:
     world.run_until(lambda: world.leader() not in (None, leader))
     world.peer_filter = accept_all
     sent_us = world.now_us
-    assert execute_op(world, world.leader(), ("renew", 7)).result == 8_000
+    assert execute_op(world, world.leader(), ("lease_renew", 7)).result == 8_000
     restore_leadership(world, leader)
     wait_for_expiry(world)
     assert world.now_us - sent_us > 8 * SECOND
@@ -117,7 +117,7 @@ def test_leases_get_grace_period_after_rejected_renewals() -> None:
     start_with_leased_key(world, 8)
     world.nodes["n1"].disk.pressure = DiskPressure.CRITICAL
     world.run(15 * SECOND)
-    assert execute_op(world, "n1", ("renew", 7)).code == "disk_low"
+    assert execute_op(world, "n1", ("lease_renew", 7)).code == "disk_low"
     world.nodes["n1"].disk.pressure = DiskPressure.NONE
     assert 2.8 < wait_for_expiry(world) < 5
 
@@ -127,7 +127,7 @@ def test_overloaded_gateway_accepts_renewals() -> None:
     while not harness.responses:
         harness.send(*[("put", b"k", b"v")] * 1_000)
     assert harness.codes() == ["busy"]
-    harness.send(("renew", 7), ("renew", 8))
+    harness.send(("lease_renew", 7), ("lease_renew", 8))
     assert harness.codes() == []
 
 
@@ -137,7 +137,7 @@ def test_renewals_are_batched_into_four_entries_per_second() -> None:
     before = world.nodes["n1"].raft.commit_index
     request_ids = []
     for _ in range(100):
-        request_ids.append(world.send("n1", ("renew", 7)))
+        request_ids.append(world.send("n1", ("lease_renew", 7)))
         world.run(10 * MS)
     assert {world.wait_for_outcome(request_id).result for request_id in request_ids} == {10_000}
     assert world.nodes["n1"].raft.commit_index - before == 5
@@ -147,8 +147,10 @@ def test_renewals_are_batched_into_four_entries_per_second() -> None:
 def test_mass_expiry_is_split_across_entries() -> None:
     world = World(6, ["n1"])
     world.serve()
-    execute_writes(world, "n1", [("grant", lease, 0) for lease in range(1, MAX_LEASES + 1)])
-    assert execute_op(world, "n1", ("grant", MAX_LEASES + 1, 0)).code == "leases_full"
+    execute_writes(world, "n1", [("lease_grant", lease, 0) for lease in range(1, MAX_LEASES + 1)])
+    assert (
+        execute_op(world, "n1", ("lease_grant", MAX_LEASES + 1, 0)).code == "lease_limit_exceeded"
+    )
     node = world.nodes["n1"]
     world.run_until(lambda: not node.state.leases.by_id, 4 * SECOND)
     assert [entry.kind for entry in node.disk.entries.values()].count(EntryKind.EXPIRE) == 13
@@ -169,12 +171,12 @@ def test_lease_keys_are_deleted_in_order_in_one_revision() -> None:
 
 def test_plain_put_detaches_key_from_lease_even_after_restart() -> None:
     replica = create_bootstrapped_replica()
-    replica.request(("grant", 7, 2_000), *[leased_put(key, 7) for key in (b"a", b"b", b"c")])
+    replica.request(("lease_grant", 7, 2_000), *[leased_put(key, 7) for key in (b"a", b"b", b"c")])
     replica.put(b"a", b"plain")
     replica.state.commit()
     replica = replica.restart()
     replica.put(b"b", b"plain")
-    replica.execute("put", key=b"c", value=b"kept", keep_lease=True)
+    replica.execute("put", key=b"c", value=b"kept", ignore_lease=True)
     # Advance the timestamp of the log entries, and expire the leases that are then due.
     replica.cluster_time_ms = 2_000
     replica.apply_entry(EntryKind.EXPIRE)
@@ -209,5 +211,5 @@ def test_restored_lease_does_not_expire_before_cluster_serves() -> None:
     world.run(20 * SECOND)
     world.start("n3")
     world.run_until(world.is_serving)
-    assert execute_op(world, "n1", ("renew", 8)).ok
+    assert execute_op(world, "n1", ("lease_renew", 8)).ok
     assert 9.8 < wait_for_expiry(world) < 10.2

@@ -59,7 +59,7 @@ def test_waiter_with_lost_lease_does_not_get_lock(scenario: Scenario, lease_fate
     ben.loop.block(5 * SECOND)
     anna.run(annas_lock.release())  # Ben is blocked, so he sees the release only later.
     if lease_fate == "revoked":
-        carl.run(carl.kv.revoke(lease.id))
+        carl.run(carl.kv.lease_revoke(lease.id))
     token = carl.run(carls_lock.acquire())
     world.run(6 * SECOND)
     assert not acquire_task.done()

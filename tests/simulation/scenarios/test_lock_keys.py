@@ -103,7 +103,7 @@ def test_lock_survives_proclaims_and_puts_that_keep_lease(scenario: Scenario) ->
             *[scenario.annas_election.proclaim(f"{number}") for number in range(5)]
         )
 
-    scenario.execute(*[Do.put(scenario.annas_item.key, "corrected", keep_lease=True)] * 5)
+    scenario.execute(*[Do.put(scenario.annas_item.key, "corrected", ignore_lease=True)] * 5)
     scenario.anna.run(proclaim())
     assert scenario.is_fence_valid(scenario.annas_fence)
     scenario.world.run(SECOND)
@@ -209,7 +209,7 @@ def test_restore_takes_back_a_later_semaphore_permit(scenario: Scenario) -> None
 
 def test_unrelated_keys_under_lock_prefix_are_ignored(scenario: Scenario) -> None:
     others = [Do.put(key, key, lease=7) for key in ("job/07", "job/8", "job/inner/7", "job/x")]
-    scenario.execute(Do.grant(7, 600), *others, Do.put("job/0", "job/0"))
+    scenario.execute(Do.lease_grant(7, 600), *others, Do.put("job/0", "job/0"))
     scenario.anna.run(scenario.annas_election.resign())
     scenario.ben.run(scenario.bens_campaign)
     scenario.ben.run(scenario.bens_election.resign())

@@ -27,7 +27,7 @@ async def enqueue(kv: AsyncClient, count: int) -> None:
     """Add contenders for the lock "job", as other clients would."""
     await asyncio.gather(
         *[
-            kv.txn(then=[Do.grant(lease, 600), Do.put(f"job/{lease:x}", "", lease=lease)])
+            kv.txn(then=[Do.lease_grant(lease, 600), Do.put(f"job/{lease:x}", "", lease=lease)])
             for lease in range(1, count + 1)
         ]
     )

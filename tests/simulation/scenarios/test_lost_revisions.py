@@ -115,7 +115,7 @@ def test_snapshot_includes_revision_gaps() -> None:
 def test_watch_resumes_after_restore_of_fully_compacted_backup(world: World) -> None:
     assert world.call("n1", "compact").ok
     restore_cluster(world, back_up(world))
-    assert write(world, 1) == watched_revisions(world, "n1", 6, previous=True)
+    assert write(world, 1) == watched_revisions(world, "n1", 6, prev_kv=True)
 
 
 def test_compaction_does_not_count_lost_revisions(world: World) -> None:

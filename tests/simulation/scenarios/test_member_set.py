@@ -77,7 +77,7 @@ class MemberSetHarness:
         response = world.admin_responses.get(request_id)
         if response is None:
             # LOST means that the connection closed, so the outcome is unknown.
-            raise request_error(Code.LOST, "no response", "unknown")
+            raise request_error(Code.CONNECTION_LOST, "no response", "unknown")
         if response.code != Code.OK:
             raise request_error(Code(response.code), msgpack.unpackb(response.result), "no")
         return Response(msgpack.unpackb(response.result), revision=0)

@@ -85,13 +85,12 @@ def test_join_is_rejected_for_uninvited_node_or_unknown_disk() -> None:
     world, leader = start_cluster(2)
     world.create_joining_node("n4")
     world.start("n4")
-    assert world.request_join("n4", leader) is Code.NOT_INVITED
+    assert world.request_join("n4", leader) is Code.MEMBER_NOT_ADDED
     follower = next(name for name in world.names if name != leader)
     response = world.wait_for_admin_response(
         world.submit_admin(leader, "join", name=follower, **join_fields(follower, disk=99))
     )
-    # ANOTHER_DISK means that the member is registered with a different data directory.
-    assert response.code == Code.ANOTHER_DISK
+    assert response.code == Code.DISK_ID_MISMATCH
     assert f"dkvctl member replace {follower}`".encode() in response.result
 
 
@@ -200,7 +199,7 @@ def test_working_disk_stays_member_after_mistaken_replace(is_down: bool) -> None
     response = world.wait_for_admin_response(
         world.submit_admin(leader, "join", name=name, **join_fields(name, disk=99))
     )
-    assert response.code == Code.ANOTHER_DISK, "the member is still replaceable"
+    assert response.code == Code.DISK_ID_MISMATCH, "the member is still replaceable"
 
 
 def test_new_disk_cannot_replace_working_disk() -> None:
@@ -222,7 +221,7 @@ def test_new_disk_cannot_replace_working_disk() -> None:
 
 def test_replace_of_unknown_member_is_rejected() -> None:
     world, leader = start_cluster(5)
-    assert world.call_admin(leader, "member_replace", name="n4") is Code.NO_SUCH_MEMBER
+    assert world.call_admin(leader, "member_replace", name="n4") is Code.MEMBER_NOT_FOUND
 
 
 def test_learner_rejoins_with_new_disk() -> None:
@@ -392,7 +391,7 @@ def test_wiped_node_returns_under_its_name_after_it_was_replaced(seed: int) -> N
     world.wipe(wiped_node)
     world.create_joining_node(wiped_node)
     world.start(wiped_node)
-    assert world.request_join(wiped_node, leader) is Code.ANOTHER_DISK
+    assert world.request_join(wiped_node, leader) is Code.DISK_ID_MISMATCH
     assert not isinstance(world.call_admin(leader, "member_remove", name=wiped_node), Code)
     world.crash(wiped_node)
     assert not isinstance(world.join(wiped_node, leader), Code)
@@ -481,11 +480,10 @@ def test_transfer_to_unreachable_or_unknown_member_is_rejected() -> None:
     down, up = (name for name in world.names if name != leader)
     world.crash(down)
     world.run(SECOND)
-    # SUCCESSOR_UNFIT means that the target of the transfer cannot take over.
-    assert world.call_admin(leader, "leader_transfer", name=down) is Code.SUCCESSOR_UNFIT
-    assert world.call_admin(leader, "leader_transfer", name="n9") is Code.NO_SUCH_MEMBER
+    assert world.call_admin(leader, "leader_transfer", name=down) is Code.BAD_LEADER_TRANSFEREE
+    assert world.call_admin(leader, "leader_transfer", name="n9") is Code.MEMBER_NOT_FOUND
     world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, TimeoutNow)
-    assert world.call_admin(leader, "leader_transfer", name=up) is Code.SUCCESSOR_UNFIT
+    assert world.call_admin(leader, "leader_transfer", name=up) is Code.BAD_LEADER_TRANSFEREE
     assert world.leader() == leader
     assert world.put(leader, b"k", b"v").ok
 

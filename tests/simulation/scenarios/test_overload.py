@@ -141,7 +141,7 @@ def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
     endpoint = pick_follower(world)
     slow_node = world.nodes[leader if at_leader else (set(world.names) - {leader, endpoint}).pop()]
     term = slow_node.raft.term
-    assert execute_op(world, endpoint, txn(("grant", 7, 2_000), leased_put(b"held", 7))).ok
+    assert execute_op(world, endpoint, txn(("lease_grant", 7, 2_000), leased_put(b"held", 7))).ok
     slow_node.runners[Local.STATE_MACHINE].slow_us = rng.randint(500, 3_000) * MS
     codes = []
     for step in range(mib + 40):
@@ -151,7 +151,7 @@ def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
             codes.append(execute_op(world, endpoint, put).code)
         world.run(10 * MS if step < mib else 100 * MS)
         if step % 8 == 0:
-            assert execute_op(world, endpoint, ("renew", 7)).result == 2_000, (
+            assert execute_op(world, endpoint, ("lease_renew", 7)).result == 2_000, (
                 "the lease was not renewed"
             )
         memory_bytes = entries_in_memory(slow_node)
@@ -166,7 +166,7 @@ def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
             assert backlog <= MAX_BACKLOG_BYTES + _SLACK_BYTES, "the leader accepted too many puts"
     slow_node.runners[Local.STATE_MACHINE].slow_us = 0
     while not have_applied_all(world):
-        assert execute_op(world, endpoint, ("renew", 7)).result == 2_000, (
+        assert execute_op(world, endpoint, ("lease_renew", 7)).result == 2_000, (
             "the lease was not renewed"
         )
         world.run(300 * MS)
@@ -236,7 +236,7 @@ def lease_survives_request_flood(seed: int) -> None:
     world = World(seed, traced=False)
     leader = world.serve()
     endpoint = rng.choice((leader, pick_follower(world)))
-    assert execute_op(world, endpoint, txn(("grant", 7, 2_000), leased_put(b"held", 7))).ok
+    assert execute_op(world, endpoint, txn(("lease_grant", 7, 2_000), leased_put(b"held", 7))).ok
     gateway = world.nodes[endpoint].runners[Local.GATEWAY]
     gateway.slow_us = rng.randint(50, 150) * MS
     clients = [b"client", *[b"%d" % number for number in range(rng.randint(1, 40))]]
@@ -247,7 +247,7 @@ def lease_survives_request_flood(seed: int) -> None:
             msg = FromClient(client, "insecure", pack_message(2**40, ops, ttl_ms=60_000))
             for _ in range(3_000 if client == b"client" else 10):
                 world.deliver(endpoint, Local.GATEWAY, msg)
-        assert execute_op(world, endpoint, ("renew", 7)).result == 2_000, (
+        assert execute_op(world, endpoint, ("lease_renew", 7)).result == 2_000, (
             "the lease was not renewed"
         )
         world.run(500 * MS)
@@ -266,9 +266,9 @@ def renewals_respect_principal_limit(seed: int) -> None:
     """One user sends batches of renewals of any size, each on a new connection."""
     rng = Random(seed)
     harness = GatewayHarness(secure=True)
-    harness.present("anna", "writer", "a")
+    harness.authenticate("anna", "writer", "a")
     for number in range(100):
-        harness.send(*[("renew", 7)] * rng.randint(1, 1_024), user="a", client=b"%d" % number)
+        harness.send(*[("lease_renew", 7)] * rng.randint(1, 1_024), user="a", client=b"%d" % number)
     in_flight = harness.gateway.status().in_flight
     # Renewals may use a reserve of half the principal's normal limit.
     assert in_flight <= 1.5 * MAX_REQUESTS_PER_PRINCIPAL, (

@@ -93,7 +93,9 @@ class ReadWorkload(RandomOperations):
             self._read(self.op((name,)))
         leased_puts = [leased_put(key, lease) for key in rng.sample(KEYS, 3)]
         writes = (
-            [("grant", lease, 2_000), *leased_puts] if rng.random() < 0.3 else [self.op(WRITES)]
+            [("lease_grant", lease, 2_000), *leased_puts]
+            if rng.random() < 0.3
+            else [self.op(WRITES)]
         )
         for op in writes:
             execute_op(self.world, self.reader, op)
@@ -162,9 +164,9 @@ def read_at_one_replica(seed: int) -> set[str]:
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(1))
 def test_reads_change_nothing(seed: int) -> None:
-    # `present` authenticates a client. It needs a real certificate, and never reads the state.
+    # `authenticate` authenticates a client. It needs a real certificate, and never reads the state.
     expected = {*READS, *[f"{name} continued" for name in PAGINATED_READS]}
-    assert expected - read_at_one_replica(seed) <= {"present"}
+    assert expected - read_at_one_replica(seed) <= {"authenticate"}
 
 
 def is_mutable(hint: Any) -> bool:

@@ -60,7 +60,7 @@ def test_restored_keys_whose_lease_is_not_in_backup_are_deleted() -> None:
     original = World(1, ["n1"])
     original.serve()
     for lease, key in ((7, b"orphan"), (8, b"leased")):
-        original.call_many("n1", ("grant", lease, 60_000), leased_put(key, lease))
+        original.call_many("n1", ("lease_grant", lease, 60_000), leased_put(key, lease))
     original.nodes["n1"].state.leases.remove(7)
     world = World(2, ["n1"])
     assert restore_node(world, "n1", take_backup(original, lambda _: "n1")).orphans == (b"orphan",)
@@ -133,8 +133,7 @@ def test_restored_cluster_waits_for_all_members() -> None:
     world.run(10 * SECOND)
     # `invariants.leaders` records the leader of every term so far.
     assert world.invariants.leaders == {}
-    # "forming" means that the cluster has not finished bootstrapping.
-    assert world.get("n1", b"1").code == "forming"
+    assert world.get("n1", b"1").code == "bootstrapping"
     world.start("n3")
     world.run_until(world.is_serving)
 

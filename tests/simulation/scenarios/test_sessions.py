@@ -43,7 +43,7 @@ def test_retry_in_evicted_session_is_rejected_and_not_executed(seed: int) -> Non
     assert retry.code == "session_lost"
     assert world.get(leader, b"k").item.version == 1
     rejection = world.call(leader, "open_session")  # All three are in use.
-    assert rejection.code == "sessions_full"
+    assert rejection.code == "too_many_sessions"
     assert "session limit reached for" in rejection.error_message
     assert all(
         world.put(leader, b"k", b"more", **session_header(session)).ok

@@ -63,8 +63,8 @@ def test_limit_applies_to_read_only_transactions() -> None:
     world = start_world(STRICT)
     restart_with(world, LENIENT, "n1")
     body = pack(((), [("list",)] * len(KEYS), ()))
-    assert world.call("n1", "read", body=body).ok
-    assert world.call("n2", "read", body=body).code == "txn_too_large"
+    assert world.call("n1", "read_txn", body=body).ok
+    assert world.call("n2", "read_txn", body=body).code == "txn_too_large"
 
 
 def test_oversized_calls_do_not_fail_concurrent_calls() -> None:
@@ -114,7 +114,7 @@ def test_value_above_lowered_limit_stays_usable() -> None:
     with ClientProcess(world, "app") as process:
 
         async def delete_and_watch() -> bytes:
-            async with process.kv.watch("k", previous=True) as watch:
+            async with process.kv.watch("k", prev_kv=True) as watch:
                 await process.kv.delete("k")
                 return bytes((await anext(watch)).previous.value)
 

@@ -95,9 +95,9 @@ class StateMachineHarness:
         )
         self._handle(Apply((entry,)))
 
-    def execute(self, *ops: RawOp, session: int = 0, first: int = 0) -> None:
-        """Apply a request. A session caches its response under the sequence number `first`."""
-        request = pack_request("anna", session, first, max(first, 1), ops)
+    def execute(self, *ops: RawOp, session: int = 0, first_sequence: int = 0) -> None:
+        """Apply a request. A session caches its response under `first_sequence`."""
+        request = pack_request("anna", session, first_sequence, max(first_sequence, 1), ops)
         self.apply_entry(EntryKind.COMMANDS, pack_batch("n2", 1, 1, (request,)))
 
     def run_until_idle(self) -> None:
@@ -162,7 +162,7 @@ def space_follows_live_data(seed: int) -> None:
     with TemporaryDirectory() as directory:
         harness = StateMachineHarness(Path(directory))
         try:
-            harness.execute(operation("grant", lease=1, ttl_ms=3_600_000))
+            harness.execute(operation("lease_grant", lease=1, ttl_ms=3_600_000))
             keys = [b"k/%d" % number for number in range(count)]
             write(harness, keys, deletes=0, leases=rng.choice((0, 0.5)))
             for deletes in (0.3, 1.0):
@@ -263,7 +263,7 @@ def test_dropping_cached_session_responses_frees_pages(tmp_path: Path) -> None:
     failing_delete = operation("delete", key=b"k", expected=1)
     for first, count in ((1, 400), (401, 1)):
         for session in sessions:
-            harness.execute(*[failing_delete] * count, session=session, first=first)
+            harness.execute(*[failing_delete] * count, session=session, first_sequence=first)
         harness.run_until_idle()
         assert count == 1 or harness.store.sizes()["live_bytes"] > 150 * KIB
     harness.check_space(0)

@@ -23,7 +23,7 @@ def test_joining_node_sends_watches_elsewhere() -> None:
     world.serve()
     world.create_joining_node("n4")
     world.start("n4")
-    assert get_read_codes(world, "n4") == {"forming"}
+    assert get_read_codes(world, "n4") == {"bootstrapping"}
 
 
 def test_node_that_missed_upgrade_responds_not_ready_to_new_operations() -> None:

@@ -44,9 +44,14 @@ def test_new_operations_are_rejected_until_all_members_support_them() -> None:
 def test_replicated_results_contain_no_error_text() -> None:
     """Rewording an error must not change the state hash. Golden tests cover the results."""
     replica = create_bootstrapped_replica()
-    invalid_ops = ("txn", b"junk"), txn(PUT, PUT), txn(("fly",)), ("revoke", 9), txn(*[PUT] * 4_097)
-    # `first` is the session's sequence number for the first operation.
-    responses = replica.request(*invalid_ops, session=replica.session(), first=1)
+    invalid_ops = (
+        ("txn", b"junk"),
+        txn(PUT, PUT),
+        txn(("fly",)),
+        ("lease_revoke", 9),
+        txn(*[PUT] * 4_097),
+    )
+    responses = replica.request(*invalid_ops, session=replica.session(), first_sequence=1)
     assert len({response.code for response in responses} - {Code.OK}) == len(invalid_ops)
     assert {response.message for response in responses} == {""}
 
@@ -87,8 +92,8 @@ def test_txn_cannot_write_a_key_twice(ops: tuple[RawOp, ...]) -> None:
 
 def test_txn_cannot_attach_key_to_lease_that_it_revokes() -> None:
     replica = create_bootstrapped_replica()
-    revoke = ("revoke", 7)
-    replica.request(("grant", 7, 9_000), leased_put(b"a/k", 7))
+    revoke = ("lease_revoke", 7)
+    replica.request(("lease_grant", 7, 9_000), leased_put(b"a/k", 7))
     move = operation("copy", prefix=b"a/", to=b"b/", move=True)
     put = leased_put(b"k", 7)
     responses = replica.request(txn(put, revoke), txn(revoke, put), txn(move, revoke))
@@ -120,8 +125,7 @@ def test_retried_txn_repeats_its_reads_unless_compacted() -> None:
     assert execute_op(world, "n2", op, **header) == first
     assert world.call("n2", "compact").ok
     late_retry = execute_op(world, "n3", op, **header)
-    # "answer_dropped" means that a write was applied, but its read results are unavailable.
-    assert (late_retry.code, late_retry.applied) == ("answer_dropped", "yes")
+    assert (late_retry.code, late_retry.applied) == ("result_unavailable", "yes")
     assert world.get("n3", b"n").item.value == b"2"
 
 
@@ -136,8 +140,9 @@ def test_reads_of_txn_share_one_size_limit() -> None:
     # The page token refers to the revision before the transaction's put.
     _items, _count, token = pages[-1]
     assert parse_list(world.call("n1", "list", token=token)).key_count == 8
-    # "read" is a read-only transaction.
-    assert execute_op(world, "n1", txn(*[("get", b"1")] * 12, name="read")).code == "txn_too_large"
+    assert (
+        execute_op(world, "n1", txn(*[("get", b"1")] * 12, name="read_txn")).code == "txn_too_large"
+    )
 
 
 @pytest.mark.parametrize(
@@ -155,16 +160,16 @@ def test_potentially_large_write_must_be_alone_in_session_request(op: RawOp) -> 
 def test_low_disk_allows_deleting_txn_and_lease_renewal() -> None:
     world = World(5, ["n1"])
     world.serve()
-    assert execute_op(world, "n1", ("grant", 7, 60_000)).ok
+    assert execute_op(world, "n1", ("lease_grant", 7, 60_000)).ok
     world.nodes["n1"].disk.pressure = DiskPressure.LOW
     world.run(5 * SECOND)
-    outcomes = world.call_many("n1", txn(txn(PUT)), txn(("delete", b"k")), ("renew", 7))
+    outcomes = world.call_many("n1", txn(txn(PUT)), txn(("delete", b"k")), ("lease_renew", 7))
     assert [outcome.code for outcome in outcomes] == ["disk_low", "ok", "ok"]
 
 
 def test_read_only_txn_rejects_nested_write() -> None:
     _name, body = txn(txn(PUT))
-    assert create_bootstrapped_replica().read("read", body=body).code is Code.BAD_REQUEST
+    assert create_bootstrapped_replica().read("read_txn", body=body).code is Code.BAD_REQUEST
 
 
 def test_tail_shows_no_value_of_transaction() -> None:

@@ -61,9 +61,10 @@ class NewFeatureClient:
             self._sequence += 4
             first = self._sequence
             ops = ("put", b"old", b"v"), PUT_NEW, DELETE_BEFORE, ("delete", b"new")
-            # The session numbers these writes from `first` on, to deduplicate retries. `lowest` is
-            # the lowest number that the client may still retry.
-            request_id = world.send(node, *ops, session=self._session, first=first, lowest=first)
+            # The session numbers these writes from `first_sequence` on, to deduplicate retries.
+            request_id = world.send(
+                node, *ops, session=self._session, first_sequence=first, lowest_sequence=first
+            )
             world.on_outcomes(request_id, 4, self._on_session_response)
         world.after(self._rng.randint(5, 50) * MS, self._send_next)
 
@@ -187,7 +188,6 @@ def test_downgraded_node_exits_without_applying_new_entries(
     last = max(disk.entries)
     world.reinstall(follower, CURRENT_RELEASE)
     world.run_until(lambda: world.nodes[follower].exit_error is not None)
-    # NEWER_NEEDED means that the node's release is too old for the cluster.
     assert world.exits == [(follower, ExitCode.UPGRADE_REQUIRED.name.lower())]
     assert (disk.meta.applied_index, max(disk.entries)) == (applied_index, last)
     world.reinstall(follower)

@@ -127,18 +127,18 @@ def test_scenario(scenario: Callable[[int], None]) -> None:
     scenario(1)
 
 
-@pytest.mark.parametrize("cause", ["delete_range", "txn", "revoke", "expiry"])
+@pytest.mark.parametrize("cause", ["delete_range", "txn", "lease_revoke", "expiry"])
 def test_every_kind_of_change_is_prompt(cause: str) -> None:
     world = WatchedWorld(2)
-    assert world.call(world.writer, "grant", ttl_ms=2_000, lease=7).ok
+    assert world.call(world.writer, "lease_grant", ttl_ms=2_000, lease=7).ok
     assert world.call(world.writer, "put", key=KEY, value=b"", lease=7).ok
     poll = world.start_poll()
     if cause == "delete_range":
         world.submit(world.writer, "delete_range", start=b"a", end=b"z")
     elif cause == "txn":
         world.send(world.writer, ("txn", pack(((), (("put", b"a", b""), ("delete", KEY)), ()))))
-    elif cause == "revoke":
-        world.submit(world.writer, "revoke", lease=7)
+    elif cause == "lease_revoke":
+        world.submit(world.writer, "lease_revoke", lease=7)
     world.check_event_is_prompt(poll)
 
 

@@ -148,7 +148,7 @@ def test_etcd_port_has_a_bounded_reserve_on_a_full_node() -> None:
     harness = GatewayHarness(secure=True)
     harness.handle(LeaderAlive(1))
     for name, accepted in (("web", 4), ("etcd port", 1)):
-        harness.present(name, "admin", user=name)
+        harness.authenticate(name, "admin", user=name)
         for _ in range(accepted + 1):
             harness.send(operation("watch", revision=1), user=name)
         assert harness.codes() == ["busy"]
@@ -157,13 +157,13 @@ def test_etcd_port_has_a_bounded_reserve_on_a_full_node() -> None:
 def test_expired_certificate_gets_no_more_pushes() -> None:
     harness = GatewayHarness(secure=True)
     harness.handle(LeaderAlive(1))
-    for op in (("present", b"web:reader:key"), operation("watch", revision=1, credit=KIB)):
+    for op in (("authenticate", b"web:reader:key"), operation("watch", revision=1, credit=KIB)):
         harness.handle(FromClient(b"c1", "key", pack_message(1, (op,))))
     push = WatchPush(harness.actor_messages[-1].batch, pack_response(1, (None,)))
     harness.handle(push)
     harness.wall_ms = INT_MAX
     harness.handle(push, push)
-    assert harness.codes() == ["ok", "ok", "certificate_needed"]
+    assert harness.codes() == ["ok", "ok", "certificate_required"]
 
 
 def test_revocation_ends_only_the_revoked_clients_stream() -> None:

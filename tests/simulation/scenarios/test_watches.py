@@ -157,9 +157,8 @@ def test_deletion_at_compacted_revision_is_delivered() -> None:
     # Wait until the compacted versions have been deleted from disk.
     world.run_until(lambda: is_purged(world))
     assert event_keys(world.call("n1", "watch", revision=2)) == [b"k"]
-    # "first" is the oldest revision that can still be watched.
-    assert world.call("n1", "watch", revision=1).error["first"] == 2
-    assert world.call("n1", "watch", revision=2, previous=True).error["first"] == 3
+    assert world.call("n1", "watch", revision=1).error["oldest_revision"] == 2
+    assert world.call("n1", "watch", revision=2, prev_kv=True).error["oldest_revision"] == 3
     # Only the tombstone remains, so the value's space has been freed.
     assert world.nodes["n1"].state.store.sizes()["live_bytes"] == 1
 
@@ -198,7 +197,7 @@ def test_response_with_large_values_splits_a_revision() -> None:
     pages = []
     world.call("n1", "delete_range")
     for _ in range(3):
-        page = parse_watch(world.call("n1", "watch", cursor=cursor, previous=True))
+        page = parse_watch(world.call("n1", "watch", cursor=cursor, prev_kv=True))
         cursor = page.cursor
         (event,) = page.events
         previous_size = len(Item(*event.previous).value)
@@ -246,17 +245,16 @@ def test_polls_are_limited_and_dropped_with_their_connection() -> None:
 
 def test_withdrawn_poll_is_removed_without_response() -> None:
     world = start_single_node(13)
-    withdrawn_poll = poll(world, "n1", revision=1)
+    cancelled_poll = poll(world, "n1", revision=1)
     active_poll = poll(world, "n1", revision=1)
     world.run(SECOND)
-    # "withdraw" cancels a waiting poll.
-    assert world.call("n1", "withdraw", id=withdrawn_poll).result is True
+    assert world.call("n1", "watch_cancel", id=cancelled_poll).result is True
     world.run(MS)
     assert len(world.nodes["n1"].actors.state_machine._watches) == 1
     world.put("n1", b"k", b"")
     assert event_keys(world.wait_for_outcome(active_poll)) == [b"k"]
-    assert world.call("n1", "withdraw", id=active_poll).result is False
-    assert world.get_outcome(withdrawn_poll) is None
+    assert world.call("n1", "watch_cancel", id=active_poll).result is False
+    assert world.get_outcome(cancelled_poll) is None
 
 
 @pytest.mark.ci

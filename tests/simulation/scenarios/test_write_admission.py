@@ -62,8 +62,7 @@ def test_only_writers_can_cause_log_entries(seed: int) -> None:
             world.run(100 * MS)
             codes |= {outcome.code for frame in replies for *_ids, outcome in parse_outcomes(frame)}
             assert last_index(world) == before, (certificate, node)
-    # "not_invited" rejects a join by a node that no admin has added as a member.
-    assert codes >= {"ok", "denied", "unsupported", "certificate_needed", "not_invited"}
+    assert codes >= {"ok", "denied", "unsupported", "certificate_required", "member_not_added"}
     send_unauthorized_requests(world, leader, "anna:writer", rng, 150)
     world.run_until(lambda: last_index(world) > before)
     assert world.put(leader, b"k", b"v").ok
@@ -75,15 +74,14 @@ def conditional_delete(size: int) -> RawOp:
     return txn(DELETE, when=(("value", "=", bytes(size), b"k"),))
 
 
-@pytest.mark.parametrize("code", ["quota", "disk_low"])
+@pytest.mark.parametrize("code", ["quota_exceeded", "disk_low"])
 def test_full_cluster_accepts_deletes_but_no_large_payloads(code: str) -> None:
     world = World(seed=1)
     leader = world.serve()
     node = pick_follower(world)
-    # `first` and `lowest` are sequence numbers, by which a session deduplicates retries.
-    header = {"session": world.open_session(node), "lowest": 1}
+    header = {"session": world.open_session(node), "lowest_sequence": 1}
     for name in world.names:
-        if code == "quota":
+        if code == "quota_exceeded":
             world.deliver(name, Local.CONSENSUS, Durable(0, is_full=True))
         else:
             world.nodes[name].disk.pressure = DiskPressure.LOW
@@ -99,14 +97,16 @@ def test_full_cluster_accepts_deletes_but_no_large_payloads(code: str) -> None:
         (conditional_delete(MAX_CONDITION_BYTES // 2),) * 2,
         (txn(*[("get", bytes(4 * KIB))] * 40),),
     ):
-        assert world.call_many(node, *ops, first=1, **header)[0].code == code
+        assert world.call_many(node, *ops, first_sequence=1, **header)[0].code == code
     assert execute_op(world, leader, conditional_delete(len(LARGE_PAYLOAD))).code == code
-    assert world.call_many(node, *UNKNOWN_OPS, first=1, **header)[0].code == "unsupported"
+    assert world.call_many(node, *UNKNOWN_OPS, first_sequence=1, **header)[0].code == "unsupported"
     assert last_index(world) == before
     deletes = [("delete", b"%d" % number * KIB) for number in range(50)]
     assert execute_op(world, node, txn(*deletes)).ok
     assert execute_op(world, node, conditional_delete(MAX_CONDITION_BYTES - 100)).ok
-    assert all(outcome.ok for outcome in world.call_many(node, *deletes, first=1, **header))
+    assert all(
+        outcome.ok for outcome in world.call_many(node, *deletes, first_sequence=1, **header)
+    )
 
 
 @pytest.mark.parametrize(("count", "size"), [(256, 150), (2, MAX_GROUP_BYTES - 100)])

@@ -33,7 +33,7 @@ BASELINES_PER_MODE = 8
 EXPECTED_EXIT_CODES = {
     "STORAGE_FAULT",
     "WRONG_DIRECTORY",
-    "NEWER_NEEDED",  # A corrupt format version can look like that of a newer release.
+    "UPGRADE_REQUIRED",  # A corrupt format version can look like that of a newer release.
     "DISK_UNWRITABLE",
     "MISCONFIGURED",
 }

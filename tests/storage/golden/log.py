@@ -6,7 +6,7 @@ current code, so that the results can be compared. In a record, "about" describe
 
 The feature level is dkv's equivalent of etcd's cluster version. A session deduplicates retried
 writes by their sequence numbers and a digest of their operations. A grant gives a principal access
-to a key prefix, whereas the operation "grant" creates a lease.
+to a key prefix.
 """
 
 from collections.abc import Iterator
@@ -348,15 +348,16 @@ def _apply_internal_entries(log: _LogBuilder) -> None:
 
 def _check_lease_ownership(log: _LogBuilder) -> None:
     leased_put = operation("put", key=b"w/l", value=b"1", lease=70)
-    lease_ops = leased_put, ("renew", 70), ("copy", b"w/", b"o/", True), ("revoke", 70)
+    lease_ops = leased_put, ("lease_renew", 70), ("copy", b"w/", b"o/", True), ("lease_revoke", 70)
     log.write(
-        "a lease has an owner", _request_from(WEB, ("grant", 70, 9_000), leased_put, ("renew", 70))
+        "a lease has an owner",
+        _request_from(WEB, ("lease_grant", 70, 9_000), leased_put, ("lease_renew", 70)),
     )
     log.write("another principal cannot use the lease", _request_from(OTHER, *lease_ops))
-    keep_lease_put = operation("put", key=b"w/l", value=b"2", keep_lease=True)
+    ignore_lease_put = operation("put", key=b"w/l", value=b"2", ignore_lease=True)
     log.write(
         "another principal can keep the lease on a key",
-        _request_from(OTHER, keep_lease_put, ("add", b"w/l")),
+        _request_from(OTHER, ignore_lease_put, ("add", b"w/l")),
     )
     log.write("an admin can use the lease", _request_from(ADMIN, *lease_ops))
 
@@ -390,7 +391,7 @@ def _use_grants(log: _LogBuilder) -> None:
         request,
     )
     attempts = (
-        _request_from(WEB, _put(b"w/a"), ("grant", 71, 9_000)),
+        _request_from(WEB, _put(b"w/a"), ("lease_grant", 71, 9_000)),
         _request_from(OTHER, _put(b"w/a")),
     )
     for description, change in {
@@ -457,13 +458,13 @@ def _add_users(log: _LogBuilder) -> None:
 def _queue_for_lock(log: _LogBuilder) -> None:
     for lease in 0x93, 0x91, 0x92:
         put = ("put", b"lock/%x" % lease, b"", None, lease)
-        body = pack(((), (("grant", lease, 9_000), put, ("lock_queue", b"lock")), ()))
+        body = pack(((), (("lease_grant", lease, 9_000), put, ("lock_queue", b"lock")), ()))
         log.write("a contender finds its predecessor", _request_from(ADMIN, ("txn", body)))
 
 
 def _exceed_entry_budget(log: _LogBuilder) -> None:
     lease = 2**63 - 1
-    log.write("a lease id of 63 bits", _request_from(ADMIN, ("grant", lease, 9_000)))
+    log.write("a lease id of 63 bits", _request_from(ADMIN, ("lease_grant", lease, 9_000)))
     puts = [("put", b"seed/%d" % number, b"", None, lease) for number in range(65)]
     log.write("keys to copy", _request_from(ADMIN, *puts))
     copies = [

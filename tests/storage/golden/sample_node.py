@@ -91,8 +91,8 @@ def _write_leases_and_txns(cluster: Cluster) -> list[dict[str, Any]]:
     with connect(cluster) as connection:
         for lease, keys in (*LEASES.items(), (3, [b"revoked"])):
             puts = [("put", key, b"v", None, lease) for key in keys]
-            expect_ok(connection.send(txn(("grant", lease, LEASE_TTL_MS), *puts)))
-        expect_ok(connection.send(("revoke", 3)))
+            expect_ok(connection.send(txn(("lease_grant", lease, LEASE_TTL_MS), *puts)))
+        expect_ok(connection.send(("lease_revoke", 3)))
         _versions, token, *_ = expect_ok(connection.request("history", key=b"key/3", limit=1))
         session_txn = txn(("add", b"sum", -2), ("list", b"key/", b"", 7), ("delete", b"key/7"))
         first = exchange(connection, session_txn, open_session(connection))
@@ -107,7 +107,7 @@ def _write_leases_and_txns(cluster: Cluster) -> list[dict[str, Any]]:
         reads = (
             operation("list", start=b"key/", token=list_token, limit=1),
             operation("watch", end=b"l", revision=COMPACTED_REVISION),
-            operation("watch", start=b"le", cursor=cursor, previous=True),
+            operation("watch", start=b"le", cursor=cursor, prev_kv=True),
             operation("history", key=b"key/3", token=token),
         )
         return [first, *(exchange(connection, op, 0) for op in reads)]
@@ -144,8 +144,7 @@ def read_access(cluster: Cluster) -> dict[str, Any]:
 
 def exchange(connection: RawConnection, op: Any, session: int) -> dict[str, Any]:
     """Send an operation and return it together with its result as JSON."""
-    # `first` is the sequence number within the session, or 0 without a session.
-    result = expect_ok(connection.send(op, session=session, first=min(session, 1)))
+    result = expect_ok(connection.send(op, session=session, first_sequence=min(session, 1)))
     return {"op": to_json(op), "session": session, "result": to_json(result)}
 
 
@@ -171,7 +170,7 @@ def _open_session(cluster: Cluster) -> dict[str, Any]:
 def send_session_write(cluster: Cluster, session: int) -> Any:
     """Send the first write of a session, and return its result."""
     with connect(cluster) as connection:
-        return connection.send(RETRIED_WRITE, session=session, first=1).results[0]
+        return connection.send(RETRIED_WRITE, session=session, first_sequence=1).results[0]
 
 
 def read_contents(kv: Client) -> dict[str, Any]:

@@ -64,7 +64,7 @@ def _write_gap(kv: Client) -> None:
 
 
 def _write_lease_and_rules(kv: Client) -> None:
-    kv.execute(ops.Grant(lease=_LEASE, ttl_ms=sample_node.LEASE_TTL_MS))
+    kv.execute(ops.LeaseGrant(lease=_LEASE, ttl_ms=sample_node.LEASE_TTL_MS))
     kv.execute(ops.Put(key=b"leased", value=b"1", lease=_LEASE))
     kv.put("b", "2")
     kv.execute(ops.AccessGrant(name="web", prefix=b"a"))

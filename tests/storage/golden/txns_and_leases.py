@@ -36,20 +36,20 @@ _PUTS_TO_FILL_LEASE = [
 
 # One example of each write operation that was introduced together with transactions.
 ONE_OF_EACH = (
-    ("grant", 1, 0),
+    ("lease_grant", 1, 0),
     _put(b"o", lease=1),
-    ("renew", 1),
+    ("lease_renew", 1),
     ("add", b"o/n"),
     ("copy", b"o", b"p"),
     txn(_put(b"q")),
-    ("revoke", 1),
+    ("lease_revoke", 1),
 )
 
 STEPS: dict[str, list[RawOp] | int] = {
     "leases are granted once": [
-        ("grant", 1, 30_000),
-        ("grant", 1, 9),
-        ("grant", INT_MAX - 1, 1),
+        ("lease_grant", 1, 30_000),
+        ("lease_grant", 1, 9),
+        ("lease_grant", INT_MAX - 1, 1),
     ],
     "writes in a transaction share a revision, with reads in between": [
         txn(_GET, _put(b"t/2", b"2"), _put(b"t/1", b"1", lease=1), ("list",), ("delete", b"q"))
@@ -65,19 +65,19 @@ STEPS: dict[str, list[RawOp] | int] = {
         txn(("delete", b"p"), ("delete_range", b"p", b"q"), ("delete", b"p"))
     ],
     "options of put": [
-        _put(b"t/1", b"5", keep_lease=True),
-        _put(b"t/2", lease=1, keep_value=True),
+        _put(b"t/1", b"5", ignore_lease=True),
+        _put(b"t/2", lease=1, ignore_value=True),
         _put(b"t/2", b"detached"),
         # `stamp` appends a unique, increasing suffix to the key.
         _put(b"q/", stamp=True),
         txn(*[_put(b"q/", stamp=True)] * 11),
     ],
     "options of put that are refused": [
-        _put(b"no", keep_lease=True),
-        _put(b"no", keep_value=True),
+        _put(b"no", ignore_lease=True),
+        _put(b"no", ignore_value=True),
         _put(b"no", lease=99),
-        _put(b"q", b"v", keep_value=True),
-        _put(b"q", lease=1, keep_lease=True),
+        _put(b"q", b"v", ignore_value=True),
+        _put(b"q", lease=1, ignore_lease=True),
         _put(b"too long", stamp=True),
         _put(b"q", expected=0, lease=1),
     ],
@@ -101,15 +101,15 @@ STEPS: dict[str, list[RawOp] | int] = {
             ("delete", b"u/3"),
             ("delete_range", b"u", b"v"),
             ("copy", b"u", b"w"),
-            ("revoke", 1),
+            ("lease_revoke", 1),
         )
     ],
     "a refused operation changes nothing": [
-        txn(("grant", 2, 0), _put(b"no"), rejected_op)
+        txn(("lease_grant", 2, 0), _put(b"no"), rejected_op)
         for rejected_op in (
             txn(("delete", b"q", 1)),
-            ("grant", 2, 0),
-            ("revoke", 99),
+            ("lease_grant", 2, 0),
+            ("lease_revoke", 99),
             (*_GET, None, 1),
             (*_GET, None, INT_MAX),
         )
@@ -118,7 +118,7 @@ STEPS: dict[str, list[RawOp] | int] = {
         *[("txn", body) for body in (b"", b"\x90", b"\x93\x90\x90\x80", b"\x93\x90\x90\x90\0")],
         *map(txn, (("compact",), ("fly",), ("list", b"b", b"a"), ("delete_range", b"a", b"b", 1))),
         *[txn(when=[c]) for c in ((), ("age", "=", 1, b"k"), ("count", "=", -1, b"k"))],
-        txn(_GET, name="read"),
+        txn(_GET, name="read_txn"),
     ],
     "bodies at their limits and beyond": [
         txn(txn(txn(txn()))),
@@ -126,20 +126,20 @@ STEPS: dict[str, list[RawOp] | int] = {
         txn(*[("list",)] * (MAX_TXN_LIST_LENGTH + 1)),
         *[txn(*[("list",)] * 127, last, otherwise=[("list",)] * 128) for last in (_GET, txn(_GET))],
     ],
-    "a lease is revoked once": [("revoke", 1), ("revoke", 1), ("renew", 1)],
-    "a lease lasts for one transaction": [txn(("grant", 2, 0), ("revoke", 2))],
+    "a lease is revoked once": [("lease_revoke", 1), ("lease_revoke", 1), ("lease_renew", 1)],
+    "a lease lasts for one transaction": [txn(("lease_grant", 2, 0), ("lease_revoke", 2))],
     "leases that will expire": [
-        txn(("grant", n, 2_000), _put(b"y%d" % n, lease=n), _put(b"x%d" % n, lease=n))
+        txn(("lease_grant", n, 2_000), _put(b"y%d" % n, lease=n), _put(b"x%d" % n, lease=n))
         for n in (5, 4, 3)
     ],
     "no lease expires yet": 1_999,
-    "one lease is renewed": [("renew", 3)],
+    "one lease is renewed": [("lease_renew", 3)],
     "the others expire, in the order of their ids": 1,
     "compaction at the revision of an expiry": [("compact",)],
-    "a key of that revision is created again": [_put(b"x5"), ("renew", 5)],
+    "a key of that revision is created again": [_put(b"x5"), ("lease_renew", 5)],
     "the renewed lease expires": 1_999,
     "a lease reaches its key limit": [
-        ("grant", 8, 0),
+        ("lease_grant", 8, 0),
         *[
             txn(*_PUTS_TO_FILL_LEASE[offset : offset + MAX_TXN_LIST_LENGTH])
             for offset in range(0, len(_PUTS_TO_FILL_LEASE), MAX_TXN_LIST_LENGTH)
@@ -150,8 +150,8 @@ STEPS: dict[str, list[RawOp] | int] = {
         _PUTS_TO_FILL_LEASE[0],
         txn(when=[("count", "=", MAX_IMPLICIT_KEYS, b"m", b"n")]),
         txn(when=[("count", ">", 0, b"m", b"n\0")]),
-        txn(("revoke", 8), _put(b"z")),
-        txn(("grant", 9, 0), _put(b"z", lease=9)),
+        txn(("lease_revoke", 8), _put(b"z")),
+        txn(("lease_grant", 9, 0), _put(b"z", lease=9)),
     ],
     "the full lease expires alone": 2_000,
     "the next lease expires in the next entry": 0,

@@ -28,9 +28,9 @@ _STANDALONE_WRITES = (
     "delete",
     "delete",
     "copy",
-    "grant",
-    "grant",
-    "revoke",
+    "lease_grant",
+    "lease_grant",
+    "lease_revoke",
 )
 _LEASES = (1, 2, 3)
 
@@ -42,7 +42,7 @@ class TxnGenerator:
 
     def single(self) -> RawOp:
         """Return a standalone write operation."""
-        return self._operation(self._rng.choice((*_STANDALONE_WRITES, "renew")))
+        return self._operation(self._rng.choice((*_STANDALONE_WRITES, "lease_renew")))
 
     def body(self, *, writes: bool = True, tag: bytes = b"", depth: int = 1) -> bytes:
         """Return a packed transaction. `tag` makes it unique without changing its effect."""
@@ -87,9 +87,9 @@ class TxnGenerator:
             case "copy":
                 prefix, destination = self._copy_prefixes()
                 return name, prefix, self._maybe(ROOT) or destination, rng.random() < 0.5
-            case "grant":
+            case "lease_grant":
                 return name, self._lease(exists=False), rng.choice((1, 2_500, 3_000))
-            case "revoke" | "renew":
+            case "lease_revoke" | "lease_renew":
                 return name, self._lease(exists=True)
             case "get":
                 return operation(name, key=item.key, revision=self._revision())
@@ -102,9 +102,11 @@ class TxnGenerator:
     def _put_options(self) -> dict[str, Any]:
         rng = self._rng
         # `stamp` appends the revision to the key, like a ZooKeeper sequential node.
-        options = {flag: self._maybe(True, 0.05) for flag in ("keep_lease", "keep_value", "stamp")}
+        options = {
+            flag: self._maybe(True, 0.05) for flag in ("ignore_lease", "ignore_value", "stamp")
+        }
         options["lease"] = self._maybe(self._lease(exists=True), 0.3)
-        is_empty = options["keep_value"] and rng.random() < 0.9
+        is_empty = options["ignore_value"] and rng.random() < 0.9
         return options | {"value": b"" if is_empty else rng.choice(_VALUES)}
 
     def _maybe(self, value: Any, chance: float = 0.1) -> Any:

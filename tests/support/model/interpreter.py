@@ -133,18 +133,18 @@ class Interpreter:
     def _put(
         self, key: bytes, value: bytes, expected: int | None, lease: int, **flags: bool
     ) -> int:
-        keep_lease = flags["keep_lease"]
-        keep_value = flags["keep_value"]
-        reject_if((keep_lease and lease) or (keep_value and value), "invalid")
+        ignore_lease = flags["ignore_lease"]
+        ignore_value = flags["ignore_value"]
+        reject_if((ignore_lease and lease) or (ignore_value and value), "invalid")
         # `stamp` makes the key unique by appending the revision and the index within it.
         if flags["stamp"]:
             key += f"{self._revision:016x}-{len(self.changes):03x}".encode()
         old = self._get_for_write(key)
         reject_if(lease in self._revoked, CONFLICT)
         self._check_revision(key, expected)
-        reject_if((keep_lease or keep_value) and not old.version, "condition_failed")
-        reject_if(lease and lease not in self.ttls, "no_such_lease")
-        self._set(old, old.value if keep_value else value, old.lease if keep_lease else lease)
+        reject_if((ignore_lease or ignore_value) and not old.version, "condition_failed")
+        reject_if(lease and lease not in self.ttls, "lease_not_found")
+        self._set(old, old.value if ignore_value else value, old.lease if ignore_lease else lease)
         return 1
 
     def _add(self, key: bytes, by: int) -> int:
@@ -174,13 +174,13 @@ class Interpreter:
             self._remove([item] if move else [])
         return len(items)
 
-    def _grant(self, lease: int, ttl_ms: int) -> int:
+    def _lease_grant(self, lease: int, ttl_ms: int) -> int:
         reject_if(lease in self.ttls or lease in self._revoked, "lease_exists")
         self.ttls[lease] = max(ttl_ms, 2_000)
         return self.ttls[lease]
 
-    def _revoke(self, lease: int) -> int:
-        reject_if(lease not in self.ttls, "no_such_lease")
+    def _lease_revoke(self, lease: int) -> int:
+        reject_if(lease not in self.ttls, "lease_not_found")
         del self.ttls[lease]
         self._revoked.append(lease)
         for item in (*self._before.values(), *self.keys.values()):

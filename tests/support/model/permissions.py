@@ -2,8 +2,7 @@
 
 The permissions of each operation are spelled out here, independently of dkv's declarations.
 
-A grant gives a principal access to a key prefix, whereas the operations "grant" and "revoke" act on
-leases. "read" is a read-only transaction, and "space" reports the disk usage under a prefix.
+A grant gives a principal access to a key prefix. "space" reports the disk usage under a prefix.
 """
 
 from collections.abc import Iterator
@@ -20,12 +19,12 @@ from tests.support.simulator.admin import fake_key
 
 _ROLES = ("reader", "writer", "admin")
 _READER_OPS = (
-    *("get", "list", "read", "watch", "history", "lock_queue"),
+    *("get", "list", "read_txn", "watch", "history", "lock_queue"),
     *("leases", "space", "hash", "access"),
 )
 _WRITER_OPS = (
     *("put", "add", "delete", "delete_range", "copy", "txn"),
-    *("grant", "renew", "revoke", "open_session"),
+    *("lease_grant", "lease_renew", "lease_revoke", "open_session"),
 )
 
 
@@ -140,11 +139,11 @@ class Rules(NamedTuple):
             case "copy":
                 yield self.can_access_prefix(caller, fields["prefix"], fields["move"])
                 yield self.can_access_prefix(caller, fields["to"], True)
-            case "grant" | "renew" | "revoke":
+            case "lease_grant" | "lease_renew" | "lease_revoke":
                 has_write_grant = any(write for _prefix, write in self.grants.get(caller.name, ()))
                 yield has_write_grant or not self.is_restricted(caller)
                 yield self.owns(caller, fields["lease"])
-            case "txn" | "read":
+            case "txn" | "read_txn":
                 compares, then, otherwise = msgpack.unpackb(fields["body"], use_list=False)
                 for _target, _relation, _operand, *keys in compares:
                     yield (

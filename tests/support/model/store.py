@@ -36,11 +36,10 @@ class ModelStore:
             reject_if(op[0] not in OPERATIONS, "unsupported")
             if op[0] == "compact":
                 return self._compact(**named_arguments(op))
-            if op[0] == "renew":
+            if op[0] == "lease_renew":
                 return self._renew(named_arguments(op)["lease"], entry.cluster_time_ms)
             return self._transact(op, author, entry)
         except RejectedError as error:
-            # `txn_index` is the position of the failed operation within its transaction.
             error.txn_index = error.txn_index or 0
             return error.with_traceback(None)
 
@@ -62,7 +61,7 @@ class ModelStore:
             if deadline <= entry.cluster_time_ms
         )
         for _deadline, lease in due:
-            self._transact(("revoke", lease), "", entry)
+            self._transact(("lease_revoke", lease), "", entry)
         return [lease for _deadline, lease in due]
 
     def _compact(self, revision: int | None, keep: int | None) -> tuple[int]:

@@ -138,7 +138,7 @@ class ProtocolClient(Dealer):
         self._ids = itertools.count(1)
         self._replies: deque[Reply] = deque()
         if principal:
-            assert reply_code(self.present(read_certificate_file(cluster, principal))) == "ok"
+            assert reply_code(self.authenticate(read_certificate_file(cluster, principal))) == "ok"
 
     def __enter__(self) -> "ProtocolClient":
         return self
@@ -176,9 +176,9 @@ class ProtocolClient(Dealer):
         assert reply.id == message_id
         return reply
 
-    def present(self, certificate: bytes) -> Reply:
+    def authenticate(self, certificate: bytes) -> Reply:
         """Authenticate by presenting the certificate for this connection's key."""
-        return self.request("present", certificate=certificate)
+        return self.request("authenticate", certificate=certificate)
 
 
 def reply_code(reply: Reply) -> str:

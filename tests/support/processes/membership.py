@@ -14,15 +14,15 @@ from tests.support.waiting import wait_until
 _RETRY_TIMEOUT_S = 30.0
 _TRANSIENT_ERRORS = (
     Code.TIMEOUT,
-    Code.LOST,  # The connection closed before the response arrived.
+    Code.CONNECTION_LOST,  # The connection closed before the response arrived.
     Code.NO_LEADER,
     Code.NOT_LEADER,
     Code.CHANGE_PENDING,
     Code.STOPPING,
-    Code.SUCCESSOR_UNFIT,  # The target of a leadership transfer is down or lagging.
+    Code.BAD_LEADER_TRANSFEREE,
 )
 # For each operation, the error that a retry gets if an earlier attempt has succeeded.
-_ALREADY_APPLIED_ERRORS = {"member_add": Code.ALREADY_MEMBER, "member_remove": Code.NO_SUCH_MEMBER}
+_ALREADY_APPLIED_ERRORS = {"member_add": Code.MEMBER_EXISTS, "member_remove": Code.MEMBER_NOT_FOUND}
 
 
 class Operator:

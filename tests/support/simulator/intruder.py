@@ -23,8 +23,7 @@ from tests.support.simulator.forgery import ATTACKER
 UNAUTHENTICATED = ""  # This client presents no certificate.
 INTRUDERS = (f"{ATTACKER}:reader", f"{ATTACKER}:node", UNAUTHENTICATED)
 _WRITES = [name for name, kind in OPERATIONS.items() if kind.route == "write"]
-# The operation "present" authenticates a connection with a certificate.
-_NON_WRITES = [name for name in OPERATIONS if name not in _WRITES and name != "present"]
+_NON_WRITES = [name for name in OPERATIONS if name not in _WRITES and name != "authenticate"]
 _JUNK_VALUES = (
     None,
     True,
@@ -62,7 +61,7 @@ def send_unauthorized_requests(
     client = f"intruder {certificate}"
     replies = list[bytes]()
     world.connections[client.encode()] = replies.append
-    frames = [pack_message(0, (("present", certificate.encode()),))] if certificate else []
+    frames = [pack_message(0, (("authenticate", certificate.encode()),))] if certificate else []
     name = certificate.partition(":")[0] or ATTACKER
     for frame in frames + [
         _generate_message(rng, request_id, name) for request_id in range(1, count + 1)

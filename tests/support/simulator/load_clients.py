@@ -90,10 +90,14 @@ class LoadClient:
     def _session_header(self) -> dict[str, int]:
         """Return the header fields by which the cluster deduplicates the current write.
 
-        "first" numbers this write, and "lowest" the oldest write that may still be retried. They
-        are equal, because only one write is in flight.
+        "first_sequence" numbers this write, and "lowest_sequence" the oldest write that may still
+        be retried. They are equal, because only one write is in flight.
         """
-        return {"session": self.session, "first": self.sequence, "lowest": self.sequence}
+        return {
+            "session": self.session,
+            "first_sequence": self.sequence,
+            "lowest_sequence": self.sequence,
+        }
 
     def _put(self) -> None:
         if not self._is_retry:

@@ -261,7 +261,7 @@ class Workload:
         # Large values spread a revision over several rows of state.db.
         value = rng.randbytes(rng.choice(_VALUE_SIZES))
         puts = [("put", put_key, value, None, lease) for put_key in (key, key + b"0")]
-        grant = txn(("grant", lease, ttl_ms), *puts)
+        grant = txn(("lease_grant", lease, ttl_ms), *puts)
         conditional_txn = txn(
             ("add", b"sum"), ("delete", key), when=[("count", "=", 1, key)], otherwise=puts
         )
@@ -272,8 +272,8 @@ class Workload:
             conditional_txn,
             move,
             puts[0],
-            ("renew", lease),
-            ("revoke", lease),
+            ("lease_renew", lease),
+            ("lease_revoke", lease),
         )
         return rng.choice(ops)
 

@@ -164,8 +164,8 @@ def test_key_of_removed_member_is_rejected(cluster: Cluster) -> None:
         pytest.raises(RequestError) as exc_info,
     ):
         # A joining node requests the cluster's settings with this operation.
-        kv.execute(ops.Introduce())
-    assert exc_info.value.code is Code.NOT_INVITED
+        kv.execute(ops.JoinInfo())
+    assert exc_info.value.code is Code.MEMBER_NOT_ADDED
 
 
 def test_address_reported_by_one_peer_is_not_persisted(cluster: Cluster) -> None:

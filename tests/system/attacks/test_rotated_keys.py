@@ -45,7 +45,7 @@ def test_old_key_cannot_change_member_address(cluster: Cluster) -> None:
     forged_addresses = {"peer_address": "127.0.0.1:1", "client_address": "127.0.0.1:2"}
     with ProtocolClient(cluster, cluster.leader(), pair=stolen_pair) as attacker:
         # A client authenticates by presenting its certificate.
-        assert reply_code(attacker.present(stolen_certificate)) == "ok"
+        assert reply_code(attacker.authenticate(stolen_certificate)) == "ok"
 
         # The old key works until the member has reported its new key to the leader. Polling with
         # the real addresses keeps those early requests harmless.

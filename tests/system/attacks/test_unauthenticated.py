@@ -138,7 +138,7 @@ def test_reply_is_not_delivered_to_another_key(node: Cluster) -> None:
         admin.send(operation("tail", wait_ms=8_000), ttl_ms=10_000)
         assert reply_code(admin.request("members")) == "ok"
     with ProtocolClient(node, "n1", options=same_routing_id) as attacker, node.client() as kv:
-        assert reply_code(attacker.request("members")) == "certificate_needed"
+        assert reply_code(attacker.request("members")) == "certificate_required"
         kv.put(b"secret", b"v")
         assert not attacker.socket.poll(1_000)
 
@@ -163,7 +163,7 @@ def test_claiming_next_routing_id_does_not_affect_other_clients(node: Cluster) -
             attacker = stack.enter_context(
                 ProtocolClient(node, "n1", options=[(zmq.ROUTING_ID, routing_id)])
             )
-            assert reply_code(attacker.request("members")) == "certificate_needed"
+            assert reply_code(attacker.request("members")) == "certificate_required"
         for _ in range(12 + _MAX_ROUTER_SOCKETS):
             with node.client() as kv:
                 assert kv.count() == 0

@@ -114,7 +114,7 @@ def test_bucket_is_readable_only_after_decryption_with_the_age_tool(
 
 def test_idle_cluster_causes_no_uploads(repository: EncryptedRepository, cluster: Cluster) -> None:
     with cluster.client() as kv:
-        lease = kv.grant(3_600)
+        lease = kv.lease_grant(3_600)
         kv.put(b"key", b"value", lease=lease)
         with AgentProcess(repository, cluster, INTERVAL, "--snapshot-interval=1s") as agent:
             agent.wait_until_caught_up()
@@ -125,7 +125,7 @@ def test_idle_cluster_causes_no_uploads(repository: EncryptedRepository, cluster
             cluster.stop(cluster.leader())
             agent.start()
             for _ in range(6):
-                kv.renew(lease)
+                kv.lease_renew(lease)
                 agent.wait_until_caught_up()
             assert agent.read_metric("uploaded_bytes_total") == 0
     assert repository.download() == objects

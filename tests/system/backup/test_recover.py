@@ -36,9 +36,16 @@ def test_one_surviving_data_directory_recovers_all_data(cluster: Cluster, tmp_pa
     file = tmp_path / "recovered.dkv"
     shutil.move(cluster.data_dir("n3"), old_dir)
     flags = [f for f in cluster.flags("n1") if f.startswith(("--initial-cluster=", "--certs"))]
-    # `--save` writes a backup for the other members, and `--make` creates n1's new data directory.
+    # `--save` writes a backup for the other members.
     result = run_dkv(
-        "recover", old_dir, "--save", file, "--make", cluster.data_dir("n1"), "--name=n1", *flags
+        "recover",
+        old_dir,
+        "--save",
+        file,
+        "--new-data-dir",
+        cluster.data_dir("n1"),
+        "--name=n1",
+        *flags,
     )
     assert result.returncode == 0, result.stderr
     assert str(old_dir) in result.stdout

@@ -72,12 +72,12 @@ class Workload:
 
     def _write_until(self, stop: threading.Event, principal: str, rng: Random) -> None:
         with self._cluster.client(principal=principal) as kv:
-            lease = kv.grant(LONG_TTL_S)
+            lease = kv.lease_grant(LONG_TTL_S)
             while not stop.wait(_PAUSE_S):
                 if rng.random() < 0.05:
                     self.write(kv, EndLease(lease), author=principal)
                     self._ended_leases.add(lease)
-                    lease = kv.grant(LONG_TTL_S)
+                    lease = kv.lease_grant(LONG_TTL_S)
                 else:
                     self.write(kv, *_random_changes(rng, lease), author=principal)
 
@@ -120,4 +120,4 @@ def _to_operation(change: Change) -> Any:
         case DeletePrefix(prefix):
             return Do.delete_prefix(prefix)
         case EndLease(lease):
-            return Do.revoke(lease)
+            return Do.lease_revoke(lease)

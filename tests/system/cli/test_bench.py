@@ -65,7 +65,7 @@ def test_each_put_is_one_revision_and_no_key_is_left_behind(
 def test_get_workloads_read_preloaded_keys(node: Cluster, tmp_path: Path) -> None:
     ctl = Ctl(node, tmp_path)
     options = ("--seconds=1.5", "--keys=300", "--keep")
-    report = run_bench(ctl, "get", "--value-size=1000", "--read-level=serializable", *options)
+    report = run_bench(ctl, "get", "--value-size=1000", "--consistency=serializable", *options)
     assert report["errors"] == {}
     assert report["gets"]["count"] > 0
     assert count_new_revisions(report) == report["puts"]["count"] == 0
@@ -97,7 +97,7 @@ def test_bench_counts_lost_requests_and_follows_a_new_leader(
     assert process.returncode == Exit.INTERRUPTED, err
     report = parse_report(out)
     assert report["interrupted"]
-    assert report["errors"]["lost"] > 0
+    assert report["errors"]["connection_lost"] > 0
     assert report["nodes"][leader] is None
     assert (
         report["all"]["puts"]

@@ -154,7 +154,7 @@ def test_no_descendant_survives(start: Start, kv: Client, victim: str) -> None:
     }
     wait_until(lambda: os.getsid(pids["guard"]) == pids["guard"], "the guard has its own session")
     if victim == "lease":
-        kv.revoke(next(kv.leases()))
+        kv.lease_revoke(next(kv.leases()))
     else:
         os.kill(pids[victim], SIGKILL)
     holder.finish(Exit.OUTCOME_UNKNOWN if victim in ("lease", "guard") else -SIGKILL)
@@ -211,7 +211,7 @@ def test_observer_sees_each_leader(start: Start, kv: Client) -> None:
         assert queue.next(WAIT_TIMEOUT_S)
     leader = kv.election("web").leader()
     assert leader
-    kv.revoke(leader.lease)
+    kv.lease_revoke(leader.lease)
     assert '"web"' in first.finish(Exit.OUTCOME_UNKNOWN)
     second.finish(Exit.DONE)
     leaders = [json.loads(line)["value"] for line in observer.finish(Exit.DONE).splitlines()]
@@ -219,7 +219,7 @@ def test_observer_sees_each_leader(start: Start, kv: Client) -> None:
 
 
 def test_interrupted_keep_alive_does_not_revoke_the_lease(start: Start, kv: Client) -> None:
-    lease = kv.grant(600)
+    lease = kv.lease_grant(600)
     keep_alive = start(f"lease keep-alive {lease:x}")
     assert keep_alive.read_line() == f"{lease:x}  ttl 600 s"
     keep_alive.finish(Exit.INTERRUPTED, SIGINT)
@@ -227,8 +227,8 @@ def test_interrupted_keep_alive_does_not_revoke_the_lease(start: Start, kv: Clie
 
 
 def test_keep_alive_runs_until_the_lease_is_lost(start: Start, kv: Client) -> None:
-    lease = kv.grant(2)
+    lease = kv.lease_grant(2)
     keep_alive = start(f"lease keep-alive {lease:x}")
     assert keep_alive.read_line()
-    kv.revoke(lease)
+    kv.lease_revoke(lease)
     assert f"{lease:x}" in keep_alive.finish(Exit.OUTCOME_UNKNOWN)

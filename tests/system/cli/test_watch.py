@@ -62,7 +62,7 @@ def test_command_runs_for_each_event_even_if_it_fails(start: Start, kv: Client) 
 
 
 def test_command_receives_event_metadata_in_its_environment(start: Start, kv: Client) -> None:
-    lease = kv.grant(600)
+    lease = kv.lease_grant(600)
     kv.put("a", "1")
     kv.txn(then=[Do.put("a", "2"), Do.put("b", "1", lease=lease)])
     script = "echo $DKV_KEY $DKV_LAST $DKV_CREATED $DKV_KEY_VERSION $DKV_LEASE"
@@ -78,7 +78,7 @@ def test_batch_groups_initial_keys_and_coalesces_later_changes(
         kv.put(f"k/{index:02}", "first")
     # Each run of the command blocks until the test writes to this FIFO.
     os.mkfifo(tmp_path / "go")
-    watch = start("watch --prefix k/ --initial --previous --batch", "cat; echo end; cat go")
+    watch = start("watch --prefix k/ --initial --prev-kv --batch", "cat; echo end; cat go")
 
     def next_run() -> list[tuple[str, str | None, str | None]]:
         """Return the key, previous value and value of each event passed to the next run."""

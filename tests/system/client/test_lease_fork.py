@@ -28,7 +28,7 @@ with client() as kv, kv.lease(60) as lease, kv.watch("forked") as watch:
             print(watch.next().value)
             gc.collect()
             sys.exit()
-        print(os.wait()[1], lock.token == token, bool(kv.txn([lock.held])), kv.renew(lease))
+        print(os.wait()[1], lock.token == token, bool(kv.txn([lock.held])), kv.lease_renew(lease))
         print(watch.next().value)
     print(kv.count("parent/"))
 """)
@@ -57,7 +57,7 @@ async def main():
     async with kv, lease, watch, lock as token:
         await watch.next(0.01)
         in_child(lambda: asyncio.run(child()))
-        print(lock.token == token, bool(await kv.txn([lock.held])), await kv.renew(lease))
+        print(lock.token == token, bool(await kv.txn([lock.held])), await kv.lease_renew(lease))
         print((await watch.next()).value)
 
 asyncio.run(main())

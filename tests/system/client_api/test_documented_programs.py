@@ -98,7 +98,7 @@ def test_leader_election(examples: ExampleRunner) -> None:
     candidates = examples.kv.watch(prefix="scheduler/")
     second = examples.start("leader.py", "b")
     next(candidates)
-    examples.kv.revoke(examples.kv.election("scheduler").leader().lease)
+    examples.kv.lease_revoke(examples.kv.election("scheduler").leader().lease)
     assert (read_line(first), int(read_line(second).split()[-1]) > token) == (
         "lost the leadership",
         True,
@@ -156,7 +156,7 @@ def test_service_registry(examples: ExampleRunner) -> None:
     service.kill()
     # Revoke the lease instead of waiting for it to expire.
     (instance,) = examples.kv.list("services/web/", full=True)
-    examples.kv.revoke(instance.lease)
+    examples.kv.lease_revoke(instance.lease)
     assert read_line(caller) == "instances:"
 
 

@@ -24,7 +24,7 @@ def test_every_documented_rpc_has_a_test() -> None:
 
 
 def test_range(kv: Client) -> None:
-    lease = kv.grant(600)
+    lease = kv.lease_grant(600)
     first = kv.put("r/a", "1", lease=lease).key_revision
     kv.put("r/b", "2")
     kv.put("r/a", "3")
@@ -36,14 +36,14 @@ def test_range(kv: Client) -> None:
 
 
 def test_put(kv: Client) -> None:
-    lease = kv.grant(600)
+    lease = kv.lease_grant(600)
     kv.put("k", "1")
     before, _put = kv.txn(then=[Do.get("k"), Do.put("k", None, lease=lease)]).results
     assert (before.version, before.lease, kv.get("k").value) == (1, 0, b"1")
-    kv.put("k", "2", keep_lease=True)
+    kv.put("k", "2", ignore_lease=True)
     assert kv.get("k").lease == lease
     kv.put("k", "3")
-    assert (kv.revoke(lease), kv.get("k").lease) == (0, 0)
+    assert (kv.lease_revoke(lease), kv.get("k").lease) == (0, 0)
 
 
 def test_delete_range(kv: Client) -> None:
@@ -84,13 +84,12 @@ def test_compact(kv: Client) -> None:
     # Unlike the get, a watch is not linearizable. A follower that has not yet applied the
     # compaction still has the history, and accepts the watch.
     error = wait_until(watch_error, "the watch is rejected as compacted")
-    # `first` is the oldest revision that is still available.
-    assert kv.watch("k", revision=error.first).next(WAIT_TIMEOUT_S).kind == "delete"
+    assert kv.watch("k", revision=error.oldest_revision).next(WAIT_TIMEOUT_S).kind == "delete"
 
 
 def test_watch(kv: Client) -> None:
     start_revision = kv.put("w/a", "0").revision
-    with kv.watch(prefix="w/", previous=True) as watch:
+    with kv.watch(prefix="w/", prev_kv=True) as watch:
         kv.txn(then=[Do.put("w/b", "1"), Do.put("x", "1"), Do.delete("w/a")])
         put = next(watch)
         delete = next(watch)
@@ -104,13 +103,16 @@ def test_watch(kv: Client) -> None:
 
 
 def test_lease_grant(kv: Client) -> None:
-    lease = kv.grant(600)
+    lease = kv.lease_grant(600)
     # `lease ^ 1` is an unused id. The TTL is raised to the minimum of 2 seconds.
-    assert kv.txn(then=[Do.grant(lease ^ 1, 0.5)]).results == (2.0,)
+    assert kv.txn(then=[Do.lease_grant(lease ^ 1, 0.5)]).results == (2.0,)
     with pytest.raises(Rejected) as exc_info:
-        kv.txn(then=[Do.put("k", "v"), Do.grant(lease, 5)])
-    # `at` is the index of the operation that failed.
-    assert (exc_info.value.code, exc_info.value.at, kv.get("k")) == (Code.LEASE_EXISTS, 1, None)
+        kv.txn(then=[Do.put("k", "v"), Do.lease_grant(lease, 5)])
+    assert (exc_info.value.code, exc_info.value.txn_index, kv.get("k")) == (
+        Code.LEASE_EXISTS,
+        1,
+        None,
+    )
 
 
 def test_lease_revoke(kv: Client) -> None:
@@ -122,21 +124,21 @@ def test_lease_revoke(kv: Client) -> None:
     assert events == [(b"a", last + 1, lease.id), (b"b", last + 1, lease.id)]
     assert (lease.remaining, lease.lost.is_set()) == (0, False)
     with pytest.raises(Rejected) as caught:
-        kv.revoke(lease)
-    assert caught.value.code is Code.NO_SUCH_LEASE
+        kv.lease_revoke(lease)
+    assert caught.value.code is Code.LEASE_NOT_FOUND
 
 
 def test_lease_keep_alive(kv: Client) -> None:
-    with kv.lease(existing=kv.grant(60)) as lease:
-        assert lease.ttl == kv.renew(lease) == 60
-    assert kv.renew(lease) == 0
+    with kv.lease(existing=kv.lease_grant(60)) as lease:
+        assert lease.ttl == kv.lease_renew(lease) == 60
+    assert kv.lease_renew(lease) == 0
     with pytest.raises(LeaseLost):
         kv.lease(existing=lease.id)
 
 
 def test_lease_time_to_live(kv: Client) -> None:
     # These keys are too large for one page of the response.
-    lease = kv.grant(600)
+    lease = kv.lease_grant(600)
     keys = [b"%4000d" % number for number in range(300)]
     for offset in range(0, 300, 100):
         kv.txn(then=[Do.put(key, "", lease=lease) for key in keys[offset : offset + 100]])
@@ -149,7 +151,7 @@ def test_lease_time_to_live(kv: Client) -> None:
 
 def test_lease_leases(kv: Client) -> None:
     for first in range(1, 601, 100):  # Enough leases to fill two pages.
-        kv.txn(then=[Do.grant(lease, 600) for lease in range(first, first + 100)])
+        kv.txn(then=[Do.lease_grant(lease, 600) for lease in range(first, first + 100)])
     assert [info.id for info in kv.leases()][:600] == [*range(1, 601)]
 
 

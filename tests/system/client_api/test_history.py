@@ -49,7 +49,7 @@ def test_update_retries_and_keeps_the_lease(kv: Client) -> None:
 
     def change(value: bytes) -> bytes:
         if value != b"b":
-            kv.put("k", "b", keep_lease=True)
+            kv.put("k", "b", ignore_lease=True)
         return value + b"!"
 
     assert kv.update("k", change).key_revision == kv.get("k").key_revision

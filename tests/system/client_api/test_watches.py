@@ -4,7 +4,7 @@ The `memory` fixture is an in-process cluster. A cursor is an opaque position fr
 resumes. `initial=True` first delivers the existing keys, and a "reset" event tells the application
 to discard its copy of them. `event.last` marks the last event of a revision.
 
-`Do` builds the operations of a transaction. `previous=True` is etcd's `prev_kv`.
+`Do` builds the operations of a transaction.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ def test_progress_is_never_behind_a_delivered_event(kv: Client) -> None:
 def test_revision_split_across_responses_has_one_last_event(kv: Client) -> None:
     for key in "abcd":
         kv.put(key, key * 300_000)
-    watch = kv.watch(prefix="", previous=True)
+    watch = kv.watch(prefix="", prev_kv=True)
     kv.delete_prefix("")
     events = [(event.previous.value[:1], event.last) for event in islice(watch, 4)]
     assert events == [(b"a", False), (b"b", False), (b"c", False), (b"d", True)]
@@ -148,7 +148,7 @@ def test_closing_the_last_watch_cancels_the_poll(memory: MemoryCluster) -> None:
 def test_batch_contains_complete_revisions(kv: Client) -> None:
     for key in "abcd":
         kv.put(key, key * 300_000)
-    with kv.watch(prefix="", previous=True) as watch:
+    with kv.watch(prefix="", prev_kv=True) as watch:
         kv.delete_prefix("")
         assert [event.key for event in watch.batch()] == [b"a", b"b", b"c", b"d"]
         assert watch.batch(0.01) == []

@@ -5,7 +5,7 @@
 The driver translates the JSON commands of docs/protocol.md into calls of `AsyncClient`. It adds no
 retries or ordering of its own, so that the kit tests only the library.
 
-In that JSON, "n" is the id of a command, "words" is an error message, "guard" makes a transaction
+In that JSON, "n" is the id of a command, "guard" makes a transaction
 conditional on holding the lock, and "outstanding" is the supported number of concurrent commands.
 """
 
@@ -45,7 +45,7 @@ def to_json(value: Any) -> Any:
 def error_to_json(error: DkvError) -> JsonObject:
     is_uncertain = isinstance(error, RequestError) and not isinstance(error, Rejected)
     error_class = "uncertain" if is_uncertain else "rejected"
-    fields: JsonObject = {"class": error_class, "applied": "no", "words": str(error)}
+    fields: JsonObject = {"class": error_class, "applied": "no", "message": str(error)}
     if isinstance(error, RequestError):
         fields |= {"code": error.name, "applied": error.applied, "leader": error.leader}
     if isinstance(error, ConditionFailed):

@@ -56,8 +56,7 @@ def watch(prefix: bytes, revision: int, count: int) -> Recipe[list[Any]]:
         except OperationError as failure:
             if failure.error["code"] != "compacted" or not has_fault("skips_compacted_events"):
                 raise
-            # "first" is the oldest revision that is still available.
-            revision = failure.error["first"]
+            revision = failure.error["oldest_revision"]
             cursor = b""
             continue
         events += [event[:3] for event in batch]
@@ -94,7 +93,7 @@ class Lease:
                 continue
             due_at = now + fraction * self.ttl_ms / 1_000
             with suppress(OperationError):
-                if not (yield "renew", self.id) and not has_fault("ignores_zero_ttl"):
+                if not (yield "lease_renew", self.id) and not has_fault("ignores_zero_ttl"):
                     self.is_lost = True
                 elif self.is_held:
                     self.sent_at = (
@@ -105,7 +104,7 @@ class Lease:
         self.is_lost = True
         if not has_fault("never_revokes"):
             with suppress(OperationError):
-                yield "revoke", self.id
+                yield "lease_revoke", self.id
 
 
 class Contender(Lease):
@@ -139,7 +138,7 @@ class Contender(Lease):
     def enqueue(self) -> Recipe[tuple[Any, int]]:
         """Join the queue, and return its summary and the revision."""
         then = [
-            ("grant", self.id, self.ttl_ms),
+            ("lease_grant", self.id, self.ttl_ms),
             ("put", self.key, b"", None, self.id),
             self._queue_op(),
         ]
@@ -157,7 +156,10 @@ class Contender(Lease):
             if has_fault("skips_queue_recheck"):
                 break
             fence = [] if has_fault("reads_queue_without_a_fence") else self.fence
-            is_queued, results, revision, *_ = yield "read", txn(fence, [self._queue_op()], [])[1]
+            is_queued, results, revision, *_ = yield (
+                "read_txn",
+                txn(fence, [self._queue_op()], [])[1],
+            )
             if not is_queued:
                 return False
             _length, _holder, predecessor = results[0]
@@ -210,7 +212,7 @@ class Recipes:
                 return {"events": events}
             case "lease":
                 lease = Lease(command["ttl_ms"])
-                yield "grant", lease.id, lease.ttl_ms
+                yield "lease_grant", lease.id, lease.ttl_ms
                 if has_fault("starts_ttl_at_grant_reply"):
                     lease.sent_at = time.monotonic()
                 self.lease = lease

@@ -5,8 +5,6 @@
 The program reads the kit's JSON commands from stdin. Each FAULT enables a deliberate bug that the
 kit must detect. This module must not import `dkv.client`, or the two could share a bug unnoticed.
 
-In errors on the wire, "words" is the error text, and "place" is the index of the failed operation.
-
 A session deduplicates writes by their sequence numbers. Each message carries the lowest number that
 is still pending, so that the node can discard older responses. A recipe is a multi-step command,
 such as acquiring a lock.
@@ -59,7 +57,7 @@ MAX_BATCH_CALLS = 64
 MAX_BATCH_BYTES = 128 * 1024
 SEQUENCE_WINDOW = 1024
 SIGNATURE_BYTES = 64
-WRITES = ("put", "delete", "txn", "grant", "revoke")
+WRITES = ("put", "delete", "txn", "lease_grant", "lease_revoke")
 MONITORED_EVENTS = (
     zmq.EVENT_HANDSHAKE_SUCCEEDED
     | zmq.EVENT_DISCONNECTED
@@ -338,7 +336,7 @@ class Client:
     def submit(self, call: Call) -> Call:
         self.calls.append(call)
         if self.is_locked_out:
-            self._fail(call, {"code": "denied", "words": "an earlier call was denied"}, "no")
+            self._fail(call, {"code": "denied", "message": "an earlier call was denied"}, "no")
         return call
 
     # -- from calls to messages --------------------------------------------------------------------
@@ -498,9 +496,9 @@ class Client:
         if self.credentials is not None:
             message_id = next(self.ids)
             self.authentication_ids.add(message_id)
-            # The `present` operation sends the client's certificate to the node.
-            present = ("present", self.credentials.certificate)
-            self._send(connection, [3, message_id, 0, 0, 0, 5_000, [present]])
+            # The `authenticate` operation sends the client's certificate to the node.
+            auth = ("authenticate", self.credentials.certificate)
+            self._send(connection, [3, message_id, 0, 0, 0, 5_000, [auth]])
 
     # -- receiving ---------------------------------------------------------------------------------
     def handle_socket_event(self, connection: Connection) -> None:
@@ -524,7 +522,7 @@ class Client:
         connection.is_up = False
         for message in list(self.messages):
             if message.connection is connection:
-                self._handle_lost_attempt(message, "lost")
+                self._handle_lost_attempt(message, "connection_lost")
 
     def read(self, connection: Connection) -> None:
         frames = connection.socket.recv_multipart()
@@ -563,7 +561,7 @@ class Client:
                 self._reload()
                 if message_id < self.reload_message_id:
                     error["retry"] = "same"
-        message_errors = [error for error in errors or () if error.get("place") is None]
+        message_errors = [error for error in errors or () if error.get("op_index") is None]
         if message_id in self.authentication_ids:
             if message_errors and message_id > self.reload_message_id:
                 self._handle_certificate_error(connection, message_errors[0])
@@ -578,7 +576,7 @@ class Client:
             if not is_late and not (has_fault("ignores_batch_errors") and len(message.calls) > 1):
                 self._handle_error(connection, message, message.pending_calls, message_errors[0])
             return
-        errors_by_index = {error["place"]: error for error in errors or ()}
+        errors_by_index = {error["op_index"]: error for error in errors or ()}
         for index, result in enumerate(
             results, 0 if has_fault("ignores_reply_index") else first_index
         ):
@@ -656,7 +654,7 @@ class Client:
         # The kit makes up error codes that begin with "novel", which no client can know.
         if has_fault("never_retries_unknown_codes") and code.startswith("novel"):
             retry = "never"
-        if code == "certificate_needed" and not has_fault("never_reauthenticates"):
+        if code == "certificate_required" and not has_fault("never_reauthenticates"):
             self._authenticate(connection)
         if code == "denied" and has_fault("treats_denied_as_revoked"):
             self.is_locked_out = True
@@ -668,7 +666,7 @@ class Client:
                 return
         message.outcome_unknown |= applied == "unknown"
         # A session caches each operation's error, so that error holds for all earlier attempts too.
-        is_definite = bool(message.session) and error.get("place") is not None
+        is_definite = bool(message.session) and error.get("op_index") is not None
         may_be_applied = (
             message.outcome_unknown
             and message.is_write
@@ -680,7 +678,7 @@ class Client:
         if has_fault("retries_permanent_errors") and retry == "never":
             is_definite = False
             may_retry = True
-        if (may_retry and not is_definite) or code == "certificate_needed":
+        if (may_retry and not is_definite) or code == "certificate_required":
             for call in calls:
                 call.last_error = error
             avoid = connection if retry == "other" and not has_fault("retries_same_node") else None
@@ -736,9 +734,9 @@ class Client:
                 call.message = None
         elif message.may_retry and not has_fault("retries_nothing"):
             self._schedule_retry(message, message.pending_calls, 0.0, message.connection)
-        elif code == "lost":
+        elif code == "connection_lost":
             for call in message.pending_calls:
-                self._fail(call, {"code": code, "words": "connection lost"}, "unknown")
+                self._fail(call, {"code": code, "message": "connection lost"}, "unknown")
 
     def _fail(self, call: Call, error: Error, applied: str) -> None:
         kind = "rejected" if applied == "no" else "uncertain"
@@ -779,12 +777,12 @@ class Client:
             and outcome_unknown
             and not has_fault("considers_only_last_attempt")
         ):
-            self._fail(call, {"code": "timeout", "words": "timed out"}, "unknown")
+            self._fail(call, {"code": "timeout", "message": "timed out"}, "unknown")
             return
         reason = "; ".join(sorted({connection.down_reason for connection in self.connections}))
         reason = "request failed" if has_fault("generic_error_message") else reason
         applied = "unknown" if has_fault("reports_rejection_as_unknown") else "no"
-        self._fail(call, call.last_error or {"code": "lost", "words": reason}, applied)
+        self._fail(call, call.last_error or {"code": "connection_lost", "message": reason}, applied)
 
     def poll_once(self, poller: zmq.Poller) -> dict[Any, int]:
         self.flush()
@@ -896,7 +894,7 @@ class Task:
 
 def reject_all_commands(reason: str) -> None:
     for text in sys.stdin:
-        error = {"class": "rejected", "code": "unusable", "applied": "no", "words": reason}
+        error = {"class": "rejected", "code": "unusable", "applied": "no", "message": reason}
         print(json.dumps({"n": json.loads(text)["n"], "error": error}), flush=True)
 
 

@@ -41,7 +41,6 @@ FAULTS = (
     Fault("ignores_batch_limits", "C3"),
     Fault("never_authenticates", "C4", "C10"),
     Fault("reuses_sequences", "C5", "C10"),
-    # "lowest" is the lowest sequence number of a session that still awaits its response.
     Fault("sends_lowest_zero", "C6", "C10"),
     Fault("ignores_sequence_window", "C6"),
     Fault("splits_messages", "C7", "C20"),

@@ -1,9 +1,7 @@
 """Tests a real node's handling of raw frames: ids, types, limits and errors (docs/protocol.md).
 
-A session deduplicates writes: `first` is the sequence number of a message's first write, and
-`lowest` is the lowest number that still awaits its response. In an error, "words" is the message,
-and "at" is the index of the failed operation in a transaction. The operation "present" sends a
-client's certificate.
+A session deduplicates writes: `first_sequence` is the sequence number of a message's first write,
+and `lowest_sequence` is the lowest number that still awaits its response.
 """
 
 from typing import Any
@@ -134,7 +132,7 @@ def test_errors_have_all_fields_and_correct_retry_hint(connection: RawConnection
             code = CODE_BY_NAME[error["code"]]
             # `RULES` defines, for each error code, how a client may retry.
             assert error.get("retry") == RULES[code].retry, f"{code.name}: {error.get('retry')!r}"
-            for name in ("applied", "leader", "words"):
+            for name in ("applied", "leader", "message"):
                 assert type(error.get(name)) is str, f"{code.name}: {name} is {error.get(name)!r}"
 
 
@@ -145,9 +143,11 @@ def test_invalid_message_has_no_effect(connection: RawConnection) -> None:
     for fields in ({"ttl_ms": -1}, {"ttl_ms": MAX_REQUEST_TTL_MS + 1}, {"session": b"1"}):
         expect_rejected(connection.send(put, **fields), "bad_request")
     expect_rejected(connection.send(), "bad_request")
-    expect_rejected(connection.send(put, ("get", key), session=session, first=1), "bad_request")
     expect_rejected(
-        connection.send(put, ("put", key, [b"v"]), session=session, first=1), "bad_request"
+        connection.send(put, ("get", key), session=session, first_sequence=1), "bad_request"
+    )
+    expect_rejected(
+        connection.send(put, ("put", key, [b"v"]), session=session, first_sequence=1), "bad_request"
     )
     half = _put(key, bytes(MAX_MESSAGE_BYTES // 2))
     expect_rejected(connection.send(half, half), "too_large")
@@ -170,13 +170,13 @@ def test_batched_writes_fail_independently_and_are_deduplicated(
         ("delete", key),
         _put(key, b"3", expected=0),
     )
-    response = connection.send(*ops, session=session, first=1)
+    response = connection.send(*ops, session=session, first_sequence=1)
     expect_rejected(response, "condition_failed", index=1)
     expect_rejected(response, "unsupported", index=2)
     expect_rejected(response, "bad_request", index=3)
     assert response.results[0] < response.results[4] < response.results[5]
     expect_ok(connection.send(_put(key, b"meanwhile")))
-    repeated = connection.send(*ops, session=session, first=1)
+    repeated = connection.send(*ops, session=session, first_sequence=1)
     assert (repeated.results, repeated.errors) == (response.results, response.errors)
     assert expect_ok(connection.request("get", key=key))[0] == b"meanwhile"
 
@@ -200,8 +200,7 @@ def test_invalid_or_oversized_transaction_is_rejected(connection: RawConnection)
         expect_ok(connection.send(valid))
     for large in (txn(deepest), txn(*[get] * (MAX_TXN_LIST_LENGTH + 1))):
         expect_rejected(connection.send(large), "txn_too_large")
-    # The operation "read" is a read-only transaction.
-    for bad in (("txn", b"\xc1"), txn(otherwise=[("members",)]), txn(txn(put), name="read")):
+    for bad in (("txn", b"\xc1"), txn(otherwise=[("members",)]), txn(txn(put), name="read_txn")):
         expect_rejected(connection.send(bad), "bad_request")
     expect_rejected(connection.send(txn(when=[("novel", "=", 0, b"any")])), "unsupported")
 
@@ -212,10 +211,10 @@ def test_transaction_with_reads_is_deduplicated_but_cannot_be_batched(
     session = open_session(connection)
     key = b"repeated"
     op = txn(("add", key), ("get", key))
-    before = expect_ok(connection.send(op, session=session, first=1))
+    before = expect_ok(connection.send(op, session=session, first_sequence=1))
     expect_ok(connection.send(("put", key, b"7")))
-    assert expect_ok(connection.send(op, session=session, first=1)) == before
-    expect_rejected(connection.send(op, op, session=session, first=2), "bad_request")
+    assert expect_ok(connection.send(op, session=session, first_sequence=1)) == before
+    expect_rejected(connection.send(op, op, session=session, first_sequence=2), "bad_request")
     assert expect_ok(connection.request("get", key=key))[0] == b"7"
 
 
@@ -226,7 +225,7 @@ def test_rejected_transaction_rolls_back_and_reports_failing_operation(
     put = ("put", key, b"v")
     failing = ("delete", key + b"2", INT_MAX)
     error = expect_rejected(connection.send(txn(put, failing)), "condition_failed", index=0)
-    assert error.get("at") == 1
+    assert error.get("txn_index") == 1
     for conflict in (put, ("delete", key), ("delete_range", key, key + b"z")):
         expect_rejected(connection.send(txn(put, conflict)), "invalid", index=0)
     assert expect_ok(connection.request("get", key=key)) is None
@@ -240,10 +239,10 @@ def test_certificate_for_another_key_is_rejected(
     with client.connect_unauthenticated() as unauthenticated:
         for text in (client.identity.text, b"no certificate"):
             expect_rejected(
-                unauthenticated.request("present", certificate=text), "certificate_refused"
+                unauthenticated.request("authenticate", certificate=text), "certificate_refused"
             )
-        expect_rejected(unauthenticated.request("get", key=b"any"), "certificate_needed")
-    repeated = expect_ok(connection.request("present", certificate=client.identity.text))
+        expect_rejected(unauthenticated.request("get", key=b"any"), "certificate_required")
+    repeated = expect_ok(connection.request("authenticate", certificate=client.identity.text))
     name = client.identity.certificate.name
     assert repeated.get("name") == name
 
@@ -252,7 +251,9 @@ def test_one_denied_write_rejects_entire_session_message(connection: RawConnecti
     """The client has the writer role, which does not permit compaction."""
     compact = operation("compact", keep=INT_MAX)
     expect_rejected(
-        connection.send(_put(b"denied"), compact, session=open_session(connection), first=1),
+        connection.send(
+            _put(b"denied"), compact, session=open_session(connection), first_sequence=1
+        ),
         "denied",
     )
     assert expect_ok(connection.request("get", key=b"denied")) is None

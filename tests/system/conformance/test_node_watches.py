@@ -107,18 +107,22 @@ def test_progress_revision_advances_without_events(connection: RawConnection) ->
 def test_watch_filters_events_and_includes_previous_version(connection: RawConnection) -> None:
     key = b"previous"
     first, second, last = _write_versions(connection, key)
-    event = _next_events(connection, key, revision=first, only="deletes", previous=True)[0][0]
+    event = _next_events(connection, key, revision=first, only="deletes", prev_kv=True)[0][0]
     assert event[:5] == [key, None, last, 0, 0]
     assert (event[9] and event[9][:5]) == [key, b"2", second, first, 2]
     assert expect_ok(connection.send(_poll(key, revision=last, only="puts")))[0] == []
 
 
 def test_compacted_error_reports_first_available_revision(connection: RawConnection) -> None:
-    first = expect_rejected(connection.send(_poll(b"any", revision=1)), "compacted").get("first", 0)
-    assert first > 1, f"`first` is {first}"
+    first = expect_rejected(connection.send(_poll(b"any", revision=1)), "compacted").get(
+        "oldest_revision", 0
+    )
+    assert first > 1, f"`oldest_revision` is {first}"
     expect_rejected(connection.send(_poll(b"any", revision=first - 1)), "compacted")
     error = connection.send(_poll(b"any", revision=first, limit=1)).message_error
-    assert not error or error.get("first", 0) > first, f"a watch from `first`: {error}"
+    assert not error or error.get("oldest_revision", 0) > first, (
+        f"a watch from `oldest_revision`: {error}"
+    )
 
 
 def test_history_has_all_versions_and_get_reads_each_by_its_revision(
@@ -149,10 +153,9 @@ def test_poll_can_only_be_cancelled_by_its_connection(
             msgpack.packb((PROTOCOL_VERSION, message_id, 0, 0, 0, MAX_REQUEST_TTL_MS, (poll,)))
         )
         expect_ok(watcher.send(("get", key)))  # This round trip ensures that the poll has arrived.
-        # "withdraw" cancels a poll, and returns whether the poll was found.
-        assert expect_ok(connection.send(("withdraw", message_id))) is False
-        assert expect_ok(watcher.send(("withdraw", message_id))) is True
-        assert expect_ok(watcher.send(("withdraw", message_id))) is False
+        assert expect_ok(connection.send(("watch_cancel", message_id))) is False
+        assert expect_ok(watcher.send(("watch_cancel", message_id))) is True
+        assert expect_ok(watcher.send(("watch_cancel", message_id))) is False
         expect_ok(connection.send(("put", key, b"v")))
         expect_ok(watcher.send(("get", key)))  # This fails if a reply to the poll arrives first.
 
@@ -160,17 +163,17 @@ def test_poll_can_only_be_cancelled_by_its_connection(
 def test_a_lease_from_grant_to_revoke(connection: RawConnection) -> None:
     lease = 7
     key = b"leased"
-    grant = ("grant", lease, _TTL_MS)
+    grant = ("lease_grant", lease, _TTL_MS)
     put = ("put", key, b"v", None, lease)
     assert expect_ok(connection.send(grant)) == _TTL_MS
     expect_rejected(connection.send(grant), "lease_exists", index=0)
     expect_ok(connection.send(put))
-    assert expect_ok(connection.send(("renew", lease))) == _TTL_MS
+    assert expect_ok(connection.send(("lease_renew", lease))) == _TTL_MS
     # Select the id, TTL, key count and keys of each lease.
     rows = [row[:2] + row[4:6] for row in expect_ok(connection.send(("leases", lease)))[0]]
     assert rows == [[lease, _TTL_MS, 1, [key]]]
-    assert expect_ok(connection.send(("revoke", lease))) == 1
-    assert expect_ok(connection.send(("renew", lease))) == 0
-    for op in (put, ("revoke", lease)):
-        expect_rejected(connection.send(op), "no_such_lease", index=0)
+    assert expect_ok(connection.send(("lease_revoke", lease))) == 1
+    assert expect_ok(connection.send(("lease_renew", lease))) == 0
+    for op in (put, ("lease_revoke", lease)):
+        expect_rejected(connection.send(op), "lease_not_found", index=0)
     assert expect_ok(connection.request("get", key=key)) is None

@@ -7,9 +7,7 @@ operation, write the missing vectors to a new file, NAME.json:
 
 While a file is unreleased, delete it and run this command to record it again.
 
-A vector stores its decoded frame under "means". In an error, `place` is the index of the failed
-operation in its message, `at` is its index in a transaction, and `first` is the oldest available
-revision.
+A vector stores its decoded frame under "means".
 """
 
 import json
@@ -76,7 +74,7 @@ _SAMPLE_RESULTS: dict[str, Any] = {
 }
 _ITEMS = [(b"config/a", b"1", 5, 5, 1), (b"config/b", None, 2**40, 6, 2**32)]
 _PUTS = (("put", b"a", b"1"), ("put", b"b", b"2", 0), ("delete", b"c"))
-_CONDITION_ERROR = build_error(Code.CONDITION_FAILED, "", "no", "n1", place=1, key_revision=6)
+_CONDITION_ERROR = build_error(Code.CONDITION_FAILED, "", "no", "n1", op_index=1, key_revision=6)
 
 
 def sample_messages() -> Iterator[tuple[str, Any]]:
@@ -149,12 +147,14 @@ def _txn_lease_and_watch_replies() -> Iterator[tuple[str, Any]]:
     }.items():
         yield name, (PROTOCOL_VERSION, (1, 0, None, 9, (result,)))
     for name, error in {
-        "a transaction is refused": build_error(Code.NO_SUCH_LEASE, "", "no", "n1", place=0, at=2),
-        "a watch is compacted": build_error(Code.COMPACTED, "", "no", "n1", first=7),
+        "a transaction is refused": build_error(
+            Code.LEASE_NOT_FOUND, "", "no", "n1", op_index=0, txn_index=2
+        ),
+        "a watch is compacted": build_error(Code.COMPACTED, "", "no", "n1", oldest_revision=7),
         # The transaction was applied, but the results of its reads are unavailable.
-        "an answer is dropped": build_error(Code.ANSWER_DROPPED, "", "yes", "n1"),
+        "an answer is dropped": build_error(Code.RESULT_UNAVAILABLE, "", "yes", "n1"),
     }.items():
-        yield name, (PROTOCOL_VERSION, (1, 0, (error,), 9, (None,) if "place" in error else ()))
+        yield name, (PROTOCOL_VERSION, (1, 0, (error,), 9, (None,) if "op_index" in error else ()))
 
 
 # -- files -----------------------------------------------------------------------------------------

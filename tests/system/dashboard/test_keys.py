@@ -234,7 +234,7 @@ def test_edit_preserves_unchanged_bytes_and_lease(
     page: Page, kv: Client, before: bytes, input_text: str | None, after: bytes
 ) -> None:
     key = f"bytes/{before.hex()}"
-    lease = kv.grant(600)
+    lease = kv.lease_grant(600)
     kv.put(key, before, lease=lease)
     show_view(page, f"#keys?key={key}")
     expect(page.locator("#key-details")).to_contain_text(f"{lease:x} (owner admin, TTL 10 min)")
@@ -377,7 +377,7 @@ def test_every_view_is_accessible_in_both_themes_and_fits_a_phone(
 ) -> None:
     long_key = "seen/" + "long" * 100
     first_revision = kv.put(long_key, '{"a": 1, "b": "x"}', ttl=600).key_revision
-    kv.put(long_key, '{"a": 2, "b": "x"}', keep_lease=True)
+    kv.put(long_key, '{"a": 2, "b": "x"}', ignore_lease=True)
     kv.put("seen/folder/k", bytes(100))
     kv.access.grant("app", write=[long_key])
     kv.access.user("app", "writer")

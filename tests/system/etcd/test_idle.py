@@ -24,7 +24,7 @@ ACTORS = ("consensus", "log", "state_machine", "gateway")
 # Requests per second in the whole cluster, by operation. No other operation may recur. A slow
 # machine makes fewer requests, so it cannot exceed these.
 MAX_RATES = {
-    "present": NODES,  # authentication of new connections
+    "authenticate": NODES,  # authentication of new connections
     "members": 8 * NODES,  # the etcd ports and the dashboard track the leader
     "status": 2 * NODES,  # the dashboard's summary of each node
     "tail": 3 * NODES,  # the dashboard's log view: long polls that each lock renewal wakes
@@ -32,7 +32,7 @@ MAX_RATES = {
     "leases": 2,
     "list": 2,
     "access": 2,  # reads of the users and their permissions
-    "renew": 2,  # the lock
+    "lease_renew": 2,  # the lock
     "watch": 2,  # long polls that time out
 }
 

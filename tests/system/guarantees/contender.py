@@ -31,14 +31,14 @@ class ReportingClient(AsyncClient):
         sent_at = time.monotonic()
         outcome = await super().txn(*args, **kwargs)
         for step in kwargs.get("then", ()):
-            if isinstance(step._op, ops.Grant):
+            if isinstance(step._op, ops.LeaseGrant):
                 self.last_lease = step._op.lease
                 report("on_renewal", step._op.lease, sent_at)
         return outcome
 
-    async def renew(self, lease: Any, **kwargs: Any) -> float:
+    async def lease_renew(self, lease: Any, **kwargs: Any) -> float:
         sent_at = time.monotonic()
-        if ttl := await super().renew(lease, **kwargs):
+        if ttl := await super().lease_renew(lease, **kwargs):
             report("on_renewal", lease, sent_at)
         return ttl
 

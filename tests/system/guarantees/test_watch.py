@@ -21,7 +21,7 @@ from tests.system.guarantees.client_pool import WAIT_TIMEOUT_S, ClientPool
 LAGGING = "left behind"
 PINNED = "at n1 only"
 WATCHERS: dict[str, dict[str, Any]] = {
-    "with previous": {"prefix": "", "previous": True},
+    "with previous": {"prefix": "", "prev_kv": True},
     "deletes of a prefix": {"prefix": "a/", "only": "deletes"},
     "one key": {"key": "a/4/0"},
     PINNED: {"prefix": ""},

@@ -1,8 +1,7 @@
 """A client process that watches keys, and fails on the first unexpected event.
 
 The test's writes are deterministic, so `generate_changes` can compute those of any revision.
-`report` calls the named method in the parent test process. The watch option "previous" is etcd's
-`prev_kv`.
+`report` calls the named method in the parent test process.
 """
 
 from typing import Any
@@ -16,7 +15,7 @@ from tests.system.guarantees.client_pool import read_arguments, report
 def expected_changes(revision: int, watch_options: dict[str, Any]) -> list[Change]:
     """Return the changes in `revision` that a watch with these options must deliver."""
     return [
-        change if watch_options.get("previous") else change._replace(previous=None)
+        change if watch_options.get("prev_kv") else change._replace(previous=None)
         for change in generate_changes(revision)
         if change.key.startswith(watch_options.get("prefix", "").encode())
         and watch_options.get("key") in (None, change.key.decode())
@@ -55,9 +54,8 @@ def main() -> None:
                             verified_revision = revision
                             report("on_progress", name, verified_revision, len(changes))
             except Compacted as error:
-                # `error.first` is the oldest revision that is still available.
-                report("on_compacted", name, verified_revision + 1, error.first)
-                verified_revision = error.first - 1
+                report("on_compacted", name, verified_revision + 1, error.oldest_revision)
+                verified_revision = error.oldest_revision - 1
 
 
 if __name__ == "__main__":

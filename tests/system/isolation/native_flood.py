@@ -84,16 +84,16 @@ def _connect(
     ]
     if not attacker.reads:  # otherwise libzmq and the kernel would read on the attacker's behalf
         options += [(zmq.RCVHWM, 1), (zmq.RCVBUF, 4 * KIB)]
-    # `present` sends a certificate. An unauthenticated connection gives it an invalid TTL, so that
-    # the node does not count its rejection together with those of the flood.
-    op = ("present", read_certificate_file(node, ATTACKER))
-    present = pack_message(1, (op,), ttl_ms=_TTL_MS if attacker.authenticated else -1)
+    # `authenticate` sends a certificate. An unauthenticated connection gives it an invalid TTL, so
+    # that the node does not count its rejection together with those of the flood.
+    op = ("authenticate", read_certificate_file(node, ATTACKER))
+    auth = pack_message(1, (op,), ttl_ms=_TTL_MS if attacker.authenticated else -1)
     sockets = [context.socket(zmq.DEALER) for _ in range(attacker.connections)]
     for socket in sockets:
         for option, value in options:
             socket.set(option, value)
         socket.connect(f"tcp://{node.endpoints()[0]}")
-        socket.send(present)
+        socket.send(auth)
         assert socket.poll(int(TIMEOUT_S * 1_000)), "the attacker could not connect"
         socket.recv()
     return sockets
@@ -119,7 +119,7 @@ def unacknowledged_writes(sessions: list[int]) -> Iterator[bytes]:
     for sequence in cycle(range(1, SEQUENCE_WINDOW + 1)):
         for session in sessions:
             # The lowest pending sequence number stays at 1, so no response is ever acknowledged.
-            yield pack_message(1, (put,), session, first=sequence, lowest=1)
+            yield pack_message(1, (put,), session, first_sequence=sequence, lowest_sequence=1)
 
 
 @contextmanager

@@ -74,7 +74,7 @@ def _create_admin_and_data(node: Cluster) -> None:
         kv.access.user(ADMIN, "admin", hash_password("sesame"))
     node.etcd.certify(ADMIN)
     with node.client(principal=ATTACKER) as kv:
-        kv.execute(ops.Grant(lease=ATTACKER_LEASE, ttl_ms=10**8))
+        kv.execute(ops.LeaseGrant(lease=ATTACKER_LEASE, ttl_ms=10**8))
         for number in range(_LARGE_KEYS):
             kv.put(LARGE_PREFIX + b"value%d" % number, bytes(1_000_000))
 

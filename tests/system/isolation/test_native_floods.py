@@ -32,8 +32,8 @@ pytestmark = pytest.mark.alone
 
 _OPERATIONS_BY_RESOURCE = {
     "writes": ["put", "txn", "add"],
-    "renewals": ["renew"],
-    "scans": ["list", "space", "history", "leases", "read"],
+    "renewals": ["lease_renew"],
+    "scans": ["list", "space", "history", "leases", "read_txn"],
     "watches": ["watch"],
 }
 
@@ -80,7 +80,7 @@ def test_flood_of_unread_responses(node: Cluster) -> None:
 def test_flood_of_logins(node: Cluster) -> None:
     """The certificate is genuine, but belongs to another key."""
     attackers = [Attacker(authenticated=False, reads=True, connections=1_000)]
-    message = pack_message(1, (("present", read_certificate_file(node, VICTIM)),))
+    message = pack_message(1, (("authenticate", read_certificate_file(node, VICTIM)),))
     assert_isolated(node, flood(node, repeat(message), attackers), ["refused_certificate_refused"])
 
 

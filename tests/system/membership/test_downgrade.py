@@ -136,13 +136,13 @@ class Scenario:
     def use_leases_and_locks(self, tag: str) -> None:
         """Exercise leases, locks and compaction, leaving a leased key "kept/`tag`" behind."""
         kv = self.kv
-        kv.put(f"kept/{tag}", "v", lease=kv.grant(TTL_S))
-        revoked_lease = kv.grant(TTL_S)
+        kv.put(f"kept/{tag}", "v", lease=kv.lease_grant(TTL_S))
+        revoked_lease = kv.lease_grant(TTL_S)
         kv.put("revoked", "v", lease=revoked_lease)
-        assert kv.revoke(revoked_lease) == 1
+        assert kv.lease_revoke(revoked_lease) == 1
         with kv.watch("expiring") as watch:
             lease = int.from_bytes(tag.encode()[:6])
-            kv.txn([], [Do.grant(lease, 1), Do.put("expiring", "v", lease=lease)])
+            kv.txn([], [Do.lease_grant(lease, 1), Do.put("expiring", "v", lease=lease)])
             events = [watch.next(kv.timeout) for _ in range(2)]
             assert [event and event.kind for event in events] == ["put", "delete"]
         assert not kv.lock("load").acquire(0.2)

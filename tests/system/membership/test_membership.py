@@ -132,11 +132,15 @@ def error_code(request: Callable[[], object]) -> Code:
 
 def test_invalid_membership_requests_return_specific_codes(shared_node: Cluster) -> None:
     with shared_node.client() as kv:
-        assert error_code(lambda: kv.execute(ops.MemberRemove(name="n9"))) is Code.NO_SUCH_MEMBER
-        assert error_code(lambda: kv.execute(ops.MemberAdd(name="n1"))) is Code.ALREADY_MEMBER
+        assert error_code(lambda: kv.execute(ops.MemberRemove(name="n9"))) is Code.MEMBER_NOT_FOUND
+        assert error_code(lambda: kv.execute(ops.MemberAdd(name="n1"))) is Code.MEMBER_EXISTS
         assert error_code(lambda: kv.execute(ops.MemberAdd(name="../x"))) is Code.BAD_REQUEST
-        assert error_code(lambda: kv.execute(ops.MemberPromote(name="n1"))) is Code.NOT_A_LEARNER
-        assert error_code(lambda: kv.execute(ops.LeaderTransfer(name="n9"))) is Code.NO_SUCH_MEMBER
+        assert (
+            error_code(lambda: kv.execute(ops.MemberPromote(name="n1"))) is Code.MEMBER_NOT_LEARNER
+        )
+        assert (
+            error_code(lambda: kv.execute(ops.LeaderTransfer(name="n9"))) is Code.MEMBER_NOT_FOUND
+        )
         garbage = b"no certificate"
         fields = {"name": "n1", "certificate": garbage}
         assert (

@@ -90,7 +90,7 @@ HARMLESS = {
     "renewed certificate": {CLIENT_CERTIFICATE: f"{DAY_S}x38 {365 * DAY_S}x21"},
     "application errors": {
         f'dkv_gateway_requests_total{{op="put",outcome="{code.name.lower()}"}}': "0+1000x60"
-        for code in (Code.CONDITION_FAILED, Code.NO_SUCH_LEASE, Code.COMPACTED, Code.DENIED)
+        for code in (Code.CONDITION_FAILED, Code.LEASE_NOT_FOUND, Code.COMPACTED, Code.DENIED)
     },
     "slow membership changes": {
         'dkv_gateway_request_seconds_bucket{kind="leader",le="1.048576"}': "0x60",

@@ -45,7 +45,7 @@ def test_largest_value_works_after_rolling_restart(tmp_path: Path) -> None:
             cluster.kill(name)
             cluster.start(name, value_bytes_max="16MiB")
             cluster.wait_serving()
-        with cluster.client() as kv, kv.watch("k", previous=True) as watch:
+        with cluster.client() as kv, kv.watch("k", prev_kv=True) as watch:
             for _ in range(2):
                 kv.put("k", LARGEST_VALUE)
                 event = watch.next(kv.timeout)

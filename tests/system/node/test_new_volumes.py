@@ -52,13 +52,13 @@ def test_every_command_treats_a_new_volume_as_an_empty_directory(tmp_path: Path)
             restore_dir,
             *node_flags,
         )
-        # `recover` reads a surviving node's data, and `--make` names the directory to create from
-        # it.
+        # `recover` reads a surviving node's data, and `--new-data-dir` names the directory to
+        # create from it.
         recover_args = (
             "dkv_cli.node.main",
             "recover",
             cluster.data_dir("n1"),
-            "--make",
+            "--new-data-dir",
             recover_dir,
             *node_flags,
         )

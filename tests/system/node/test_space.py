@@ -61,7 +61,7 @@ def test_quota_rejects_puts_until_space_is_freed(tmp_path: Path) -> None:
                     quota_error = error
                     break
             assert quota_error is not None
-            assert (quota_error.code, quota_error.applied) == (Code.QUOTA, "no")
+            assert (quota_error.code, quota_error.applied) == (Code.QUOTA_EXCEEDED, "no")
             assert kv.status().state_machine.quota_reached
             assert kv.get(b"k0") is not None
             assert kv.delete_prefix(b"k") == number

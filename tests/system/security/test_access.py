@@ -3,7 +3,7 @@
 All tests share one node, so each test uses its own principal and key prefix. In command lines, NAME
 stands for that principal and DIR for the directory of the certificate authority.
 
-`access_grant` adds a permission, whereas `grant` creates a lease. A bundle is a single file with a
+A bundle is a single file with a
 client's credentials.
 """
 
@@ -118,11 +118,11 @@ def test_denied_renewal_loses_lease(admin: Client, app: Client, name: str) -> No
 def test_renewing_lease_of_other_principal_does_not_fail_rest_of_batch(
     cluster: Cluster, admin: Client, app: Client, name: str
 ) -> None:
-    leases = app.grant(60), admin.grant(60), app.grant(70)
+    leases = app.lease_grant(60), admin.lease_grant(60), app.lease_grant(70)
 
     async def renew() -> list[Any]:
         async with cluster.async_client(principal=name) as kv:
-            return await asyncio.gather(*map(kv.renew, leases), return_exceptions=True)
+            return await asyncio.gather(*map(kv.lease_renew, leases), return_exceptions=True)
 
     first, foreign, last = asyncio.run(renew())
     assert (first, type(foreign), last) == (60, Denied, 70)
@@ -372,18 +372,18 @@ def test_a_revocation_needs_no_session(admin: Client, name: str) -> None:
 
 
 def test_revoked_node_needs_new_key(ctl: InProcessCtl, cluster: Cluster, name: str) -> None:
-    # A joining node requests the cluster's settings with the operation "introduce".
-    def introduce() -> Any:
+    # A joining node requests the cluster's settings with the operation "join_info".
+    def join_info() -> Any:
         files: dict[str, Any] = cluster.client_options(f"{name}-node")
         with NodeClient(cluster.endpoints(), timeout=WAIT_TIMEOUT_S, **files) as kv:
-            return kv.execute(ops.Introduce()).result
+            return kv.execute(ops.JoinInfo()).result
 
     ctl.run("certs node NAME-node --dir DIR")
     assert "renew --new-key NAME-node" in ctl.output("certs revoke NAME-node --dir DIR")
     with pytest.raises(Denied, match="revoked"):
-        introduce()
+        join_info()
     ctl.run("certs renew --new-key NAME-node --dir DIR")
-    assert introduce()["members"]
+    assert join_info()["members"]
 
 
 def test_a_refused_revocation_changes_nothing(ctl: InProcessCtl, admin: Client, name: str) -> None:

@@ -1,8 +1,8 @@
 """Which keys and certificates the client port and the peer port accept.
 
 Any CURVE key completes the handshake at the client port. The client then authenticates by sending
-its certificate in a `present` request. The "trust" file holds the certificates of the certificate
-authority (CA) and of the server.
+its certificate in an `authenticate` request. The "trust" file holds the certificates of the
+certificate authority (CA) and of the server.
 
 All nodes share the "server" key and certificate for the client port, and have their own for the
 peer port.
@@ -179,12 +179,11 @@ def test_an_expired_certificate_has_its_own_error(cluster: Cluster, tmp_path: Pa
         Client(endpoint, **credentials)
     assert dkvctl_exit_code(endpoint, credentials, tmp_path) == Exit.DENIED
     with ProtocolClient(cluster, "n1", pair=pair) as client:
-        reply = client.present(certificate.text)
+        reply = client.authenticate(certificate.text)
         assert reply_code(reply) == "certificate_expired"
         assert reply.errors is not None
-        # "words" is the protocol's field for the error message.
-        assert "expired on" in reply.errors[0]["words"]
-        assert reply_code(client.request("get", key=b"k")) == "certificate_needed"
+        assert "expired on" in reply.errors[0]["message"]
+        assert reply_code(client.request("get", key=b"k")) == "certificate_required"
 
 
 def issue_expired_certificate(cluster: Cluster) -> tuple[CurvePair, Certificate]:
@@ -240,48 +239,48 @@ def test_unauthenticated_client_may_only_present_certificate(cluster: Cluster) -
     for op in OPERATIONS:
         with ProtocolClient(cluster, "n1") as anonymous_client:
             codes[op] = reply_code(anonymous_client.request(op))
-    assert codes.pop("present") != "ok"
-    assert set(codes.values()) == {"certificate_needed"}
+    assert codes.pop("authenticate") != "ok"
+    assert set(codes.values()) == {"certificate_required"}
 
 
 @pytest.mark.parametrize("principal", ["admin", "n1", "server"])
 def test_certificate_for_another_key_is_refused(cluster: Cluster, principal: str) -> None:
     with ProtocolClient(cluster, "n1") as anonymous_client:
         assert (
-            reply_code(anonymous_client.present(read_certificate_file(cluster, principal)))
+            reply_code(anonymous_client.authenticate(read_certificate_file(cluster, principal)))
             == "certificate_refused"
         )
-        assert reply_code(anonymous_client.request("get", key=b"k")) == "certificate_needed"
+        assert reply_code(anonymous_client.request("get", key=b"k")) == "certificate_required"
 
 
 def test_a_server_certificate_is_refused_for_a_client(cluster: Cluster) -> None:
     with ProtocolClient(cluster, "n1", pair=read_key_pair(cluster, "server")) as client:
         assert (
-            reply_code(client.present(read_certificate_file(cluster, "server")))
+            reply_code(client.authenticate(read_certificate_file(cluster, "server")))
             == "certificate_refused"
         )
-        assert reply_code(client.request("get", key=b"k")) == "certificate_needed"
+        assert reply_code(client.request("get", key=b"k")) == "certificate_required"
 
 
 def test_a_node_certificate_only_allows_its_node_to_join(cluster: Cluster) -> None:
     with ProtocolClient(cluster, "n1", pair=read_key_pair(cluster, "n2")) as client:
-        assert reply_code(client.present(read_certificate_file(cluster, "n2"))) == "ok"
+        assert reply_code(client.authenticate(read_certificate_file(cluster, "n2"))) == "ok"
         # A joining node requests the cluster's settings with this operation.
-        assert reply_code(client.request("introduce")) == "ok"
+        assert reply_code(client.request("join_info")) == "ok"
         assert reply_code(client.request("get", key=b"k")) == "denied"
         assert reply_code(client.request("put", key=b"k", value=b"v")) == "denied"
-        # `disk` is the id of the node's data directory. "another_disk" means that the member is
+        # `disk` is the id of the node's data directory. "disk_id_mismatch" means that the member is
         # registered with a different id. `level` is the newest cluster version that it supports.
         assert reply_code(client.request("join", name="n3", disk=5)) == "denied"
         assert (
             reply_code(client.request("join", name="n2", disk=5, level=CURRENT_RELEASE.level))
-            == "another_disk"
+            == "disk_id_mismatch"
         )
 
 
 def test_a_certificate_is_remembered_only_for_its_key(cluster: Cluster) -> None:
     with ProtocolClient(cluster, "n1", "admin"), ProtocolClient(cluster, "n1") as anonymous_client:
-        assert reply_code(anonymous_client.request("get", key=b"k")) == "certificate_needed"
+        assert reply_code(anonymous_client.request("get", key=b"k")) == "certificate_required"
     with ProtocolClient(cluster, "n1", pair=read_key_pair(cluster, "admin")) as new_connection:
         assert reply_code(new_connection.request("get", key=b"k")) == "ok"
 
@@ -297,7 +296,7 @@ def test_a_routing_id_gives_no_access_and_steals_no_reply(cluster: Cluster) -> N
         for _ in range(20):
             assert reply_code(admin.request("get", key=b"k")) == "ok"
         while spoofer.has_reply():
-            assert reply_code(spoofer.receive()) == "certificate_needed"
+            assert reply_code(spoofer.receive()) == "certificate_required"
 
 
 # -- the peer port ---------------------------------------------------------------------------------

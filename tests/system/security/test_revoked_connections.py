@@ -1,6 +1,6 @@
 """A node closes the connections of a revoked key, and clients report that or switch keys.
 
-The operation "present" authenticates a connection with a certificate. The `node` fixture is a
+The `node` fixture is a
 running single-node cluster.
 """
 
@@ -49,7 +49,7 @@ def test_revocation_denies_pending_watch_and_closes_connection(node: Cluster) ->
         socket.curve_serverkey = z85.encode(identity.trust.servers(int(time.time()))[0].curve_key)
         with socket.get_monitor_socket(zmq.EVENT_DISCONNECTED) as monitor:
             socket.connect(f"tcp://{node.endpoints()[0]}")
-            socket.send(pack_message(1, (("present", identity.text),)))
+            socket.send(pack_message(1, (("authenticate", identity.text),)))
             socket.send(pack_message(2, (("watch", b"a", b"b", 1, b"", 30_000),), ttl_ms=40_000))
             socket.recv()
             revoke(node, "reader")

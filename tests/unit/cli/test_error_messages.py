@@ -41,7 +41,7 @@ def test_specific_advice_replaces_the_standard_advice() -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "applied"), [(Code.CONDITION_FAILED, "no"), (Code.ANSWER_DROPPED, "yes")]
+    ("code", "applied"), [(Code.CONDITION_FAILED, "no"), (Code.RESULT_UNAVAILABLE, "yes")]
 )
 def test_error_with_a_known_outcome_is_printed_unchanged(code: Code, applied: Applied) -> None:
     error = request_error(code, RULES[code].message, applied)

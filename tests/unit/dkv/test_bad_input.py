@@ -1,7 +1,7 @@
 """Invalid input from clients and peers is rejected, or dropped and counted.
 
 It never raises an exception or reaches the Raft log. The gateway is the actor that serves clients.
-A client authenticates by sending its certificate in a `present` operation.
+A client authenticates by sending its certificate in an `authenticate` operation.
 
 A peer's frame has an envelope that identifies the cluster, the sender and the recipient. A disk id
 identifies a member's data directory, and a boot id one run of its process. The genesis and
@@ -509,10 +509,10 @@ def test_unauthenticated_client_must_present_valid_certificate() -> None:
     gateway = GatewayHarness(secure=True)
     for op in (GET, ("put", b"k", bytes(17 * KIB)), ("nothing",)):
         gateway.send(op, user="key")
-        assert gateway.error() == ("certificate_needed", "no")
+        assert gateway.error() == ("certificate_required", "no")
     # A fake certificate has the form name:role:public key, and `user` is the connection's public
     # key. This certificate was issued for a different key.
-    gateway.send(("present", b"anna:writer:other"), user="key")
+    gateway.send(("authenticate", b"anna:writer:other"), user="key")
     assert gateway.error() == ("certificate_refused", "no")
 
 
@@ -521,7 +521,7 @@ def test_unauthenticated_client_must_present_valid_certificate() -> None:
 )
 def test_put_requires_writer_or_admin_role(role: str, is_allowed: bool) -> None:
     gateway = GatewayHarness(secure=True)
-    gateway.present("anna", role, "key")
+    gateway.authenticate("anna", role, "key")
     gateway.send(("put", b"k", b"v"), user="key")
     if is_allowed:
         assert gateway.take_actor_message()

@@ -67,7 +67,7 @@ struct PutOptions {
   std::optional<std::int64_t> expected = {};
   std::int64_t lease = 0;  ///< Attach the key to this lease. 0 detaches it from its lease.
   /// Keep the key's current lease. Throws ConditionFailed if the key does not exist.
-  bool keep_lease = false;
+  bool ignore_lease = false;
   bool session = true;  ///< If false, send the put as `Kind::sessionless_write`.
   std::optional<Milliseconds> timeout = {};
 };

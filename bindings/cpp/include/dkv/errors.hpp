@@ -22,20 +22,19 @@ struct Failure {
   std::string applied = "no";
   std::string retry = "never";
   std::string leader = {};  ///< The leader's name, if known.
-  std::string words = {};   ///< The error message; see `message()`.
+  std::string message = {};  ///< For people. Match on `code` instead of parsing it.
   /// For `condition_failed`, the key's actual revision.
   std::optional<std::int64_t> key_revision = {};
-  std::optional<std::int64_t> at = {};  ///< The index of the failed operation in a transaction.
+  /// The index of the failed operation in a transaction.
+  std::optional<std::int64_t> txn_index = {};
   /// For `compacted`, the oldest revision that can be watched.
-  std::optional<std::int64_t> first = {};
+  std::optional<std::int64_t> oldest_revision = {};
 
   /// Creates a failure for a request that was not applied.
   static Failure not_applied(std::string code, std::string message, std::string retry = "never") {
     return {std::move(code), "no", std::move(retry), {}, std::move(message)};
   }
 
-  /// Returns the human-readable error message. Match on `code` instead of parsing it.
-  const std::string& message() const noexcept { return words; }
   /// Returns whether the failure is transient.
   bool is_outage() const noexcept {
     return retry == "same" || retry == "later" || retry == "other";
@@ -46,7 +45,7 @@ struct Failure {
 class Error : public std::runtime_error {
  public:
   explicit Error(Failure failure)
-      : std::runtime_error(failure.code + ": " + failure.message()), failure_(std::move(failure)) {}
+      : std::runtime_error(failure.code + ": " + failure.message), failure_(std::move(failure)) {}
 
   const Failure& failure() const noexcept { return failure_; }
   const std::string& code() const noexcept { return failure_.code; }
@@ -72,7 +71,7 @@ class ConditionFailed : public Rejected {
 };
 
 /// The revision has been compacted, or the cluster has been recreated. Read the current state
-/// again. `failure().first` is the oldest revision that can be watched.
+/// again. `failure().oldest_revision` is the oldest revision that can be watched.
 class Compacted : public Rejected {
  public:
   using Rejected::Rejected;

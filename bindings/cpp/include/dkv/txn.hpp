@@ -6,8 +6,8 @@
 //     if (!done.succeeded) std::cout << done.results[0].item()->value;
 //
 /// `when`, `then` and `otherwise` each hold at most 128 elements, and a branch may modify a key
-/// only once. If an operation fails, nothing is applied and the error's `failure().at` is its
-/// index.
+/// only once. If an operation fails, nothing is applied and the error's `failure().txn_index` is
+/// its index.
 #pragma once
 
 #include <chrono>
@@ -115,9 +115,10 @@ class Do {
   friend class QueueEntry;
   using Decoder = std::function<Result(const msgpack::object&, std::int64_t revision)>;
 
-  static Do grant(std::int64_t lease, Milliseconds ttl);
+  static Do lease_grant(std::int64_t lease, Milliseconds ttl);
   /// Reads a lock's queue. `Result::number()` is the lease of the last contender created before the
-  /// revision `before` (0 for any), or of the holder if `before` is empty. It is 0 if there is none.
+  /// revision `before` (0 for any), or of the holder if `before` is empty. It is 0 if there is
+  /// none.
   static Do lock_queue(std::string name, std::optional<std::int64_t> before);
   explicit Do(std::string packed);
   Do(std::string packed, bool writes, Decoder decode);

@@ -15,14 +15,14 @@ struct Event : Item {
   bool deleted = false;
   /// Marks the last event of a revision or of the initial keys. A local cache is consistent here.
   bool last = true;
-  std::optional<Item> previous = {};  ///< The replaced item, if `WatchOptions::previous` is set.
+  std::optional<Item> previous = {};  ///< The replaced item, if `WatchOptions::prev_kv` is set.
 };
 
 struct WatchOptions {
   std::optional<std::int64_t> after = {};  ///< Start after this revision. Default: the current one.
   /// Start with a put event for each existing key. Cannot be combined with `after`.
   bool initial = false;
-  bool previous = false;      ///< Include the replaced item in each event.
+  bool prev_kv = false;       ///< Include the replaced item in each event.
   std::stop_token stop = {};  ///< A stop request calls `Watch::stop`.
 };
 

@@ -18,10 +18,11 @@ module Dkv
   class Client
     ADDRESS = /\A[^\s@]+:\d+\z/
     KINDS = Hash.new(:once).merge!(
-      %w[put delete delete_range compact txn add copy grant revoke].to_h { |it| [it, :write] },
+      %w[put delete delete_range compact txn add copy].to_h { |it| [it, :write] },
+      %w[lease_grant lease_revoke].to_h { |it| [it, :write] },
       %w[grant remove forget require revoke].to_h { |it| ["access_#{it}", :write] },
       %w[get list hash snapshot space members status tail member_list].to_h { |it| [it, :read] },
-      %w[read watch history leases renew access].to_h { |it| [it, :read] }
+      %w[read_txn watch history leases lease_renew access].to_h { |it| [it, :read] }
     ).freeze
 
     # @return [Numeric] the default timeout of calls, in seconds
@@ -89,7 +90,7 @@ module Dkv
     # @option options [Integer] :expected write only if the key is at this revision (0: does not
     #   exist)
     # @option options [Lease, Integer] :lease the lease to attach the key to
-    # @option options [Boolean] :keep_lease keep the key's current lease instead of detaching it
+    # @option options [Boolean] :ignore_lease keep the key's current lease instead of detaching it
     # @return [Integer] the key's new revision
     # @raise [ConditionFailed] if the key is not at the expected revision
     def put(key, value, **options) = put_async(key, value, **options).value
@@ -112,7 +113,8 @@ module Dkv
     # Builds a transaction and executes it atomically. Accepts the options of {#call_async}.
     # @yieldparam transaction [Transaction] the transaction to fill in
     # @return [Outcome]
-    # @raise [Rejected] if an operation fails; `failure.at` is its index, and nothing is applied
+    # @raise [Rejected] if an operation fails; `failure.txn_index` is its index, and nothing
+    #   is applied
     def transaction(...) = transaction_async(...).value
 
     # Starts any protocol operation without waiting. Concurrent calls may execute in any order.
@@ -131,8 +133,8 @@ module Dkv
     end
 
     # Like {#put}, but returns a {Future}.
-    def put_async(key, value, expected: nil, lease: nil, keep_lease: nil, **options)
-      lease_arguments = [lease&.to_int, keep_lease] if lease || keep_lease
+    def put_async(key, value, expected: nil, lease: nil, ignore_lease: nil, **options)
+      lease_arguments = [lease&.to_int, ignore_lease] if lease || ignore_lease
       call_async("put", key.b, value.b, expected, *lease_arguments, **options)
     end
 
@@ -151,7 +153,7 @@ module Dkv
     # Like {#transaction}, but returns a {Future}.
     def transaction_async(**options, &build)
       built = Transaction.new(&build)
-      call_async(built.writes? ? "txn" : "read", built.body, **options) do |response|
+      call_async(built.writes? ? "txn" : "read_txn", built.body, **options) do |response|
         built.outcome(response.result)
       end
     end

@@ -24,10 +24,10 @@ module Dkv
     AVOID_DURATION = 5.0
     MEMBERS_INTERVAL = 3.0 # The member list is refreshed only while requests are pending.
     MEMBERS_TIMEOUT = 2.0
-    # The request ID reserved for `present`, which sends the client certificate.
-    PRESENT_ID = 0
-    PRESENT_TTL_MS = 5000
-    WITHDRAW_TTL_MS = 5000
+    # The request ID reserved for `authenticate`, which sends the client certificate.
+    AUTH_ID = 0
+    AUTH_TTL_MS = 5000
+    WATCH_CANCEL_TTL_MS = 5000
     CERTIFICATE_RETRY_INTERVAL = 1.0 # The minimum delay before resending a rejected certificate.
     CLOSING_TIMEOUT = 0.5
     RETRY_DELAY = 0.1 # How long leases, watches and locks wait after a transient error.
@@ -36,7 +36,7 @@ module Dkv
 
     def initialize(endpoints, credentials)
       @credentials = credentials
-      @reloaded_after = PRESENT_ID # attempts up to this id were sent with earlier credentials
+      @reloaded_after = AUTH_ID # attempts up to this id were sent with earlier credentials
       @poller = ZMQ::Poller.new
       @nodes = Nodes.new(endpoints, credentials, @poller)
       @probe = LeaderProbe.new(@nodes)
@@ -49,7 +49,7 @@ module Dkv
       @poller.register_readable(@wake_reader)
       @messages = []
       @sent = {} # id => message
-      @last_id = PRESENT_ID
+      @last_id = AUTH_ID
       @refresh_members_at = Engine.now + MEMBERS_INTERVAL
       @owner_pid = Process.pid
       @thread = Interrupts.thread("dkv") { run }
@@ -99,10 +99,10 @@ module Dkv
 
     def admission_failure(essential)
       if forked?
-        return Failure.of("lost", "cannot use a client after fork; " \
+        return Failure.of("connection_lost", "cannot use a client after fork; " \
                                   "create a new one in the child process")
       end
-      return Failure.of("lost", "the client is closed; create a new one") if @stopping
+      return Failure.of("connection_lost", "the client is closed; create a new one") if @stopping
       return if essential || @outstanding < OUTSTANDING_MAX
 
       reason = "too many requests in flight (limit #{OUTSTANDING_MAX}); wait for some to complete"
@@ -134,7 +134,7 @@ module Dkv
 
     def fail_all
       accept_submitted
-      closed = Failure.of("lost", "the client was closed before the response arrived")
+      closed = Failure.of("connection_lost", "the client was closed before the response arrived")
       @messages.each { |it| give_up(it, closed) }
     end
 
@@ -187,14 +187,16 @@ module Dkv
       reload_credentials
       return unless @sent[reply.id] && reply.id <= @reloaded_after
 
-      auth_errors.each { |it| it.retry = "same" unless it.index && @sent[reply.id].kind == :write }
+      auth_errors.each do |it|
+        it.retry = "same" unless it.op_index && @sent[reply.id].kind == :write
+      end
     end
 
     # A socket cannot change its key, so a new key needs new connections. It also gets a new
     # session, because it may be another user's, and a session belongs to the user who opened it.
     def switch_credentials(before)
       same_key = @credentials.current.public_key == before.public_key
-      return @nodes.all.each { |it| present_certificate(it) } if same_key
+      return @nodes.all.each { |it| authenticate(it) } if same_key
 
       @nodes.all.each do |connection|
         connection.close
@@ -214,15 +216,15 @@ module Dkv
       cancelled.each { |future| abort_poll(@messages.find { |it| it.for?(future) }) }
     end
 
-    # The `withdraw` request is best effort: at worst the poll keeps its slot until it times out.
+    # Cancelling is best effort: at worst the poll keeps its slot until it times out.
     def abort_poll(message)
       return unless message
 
       message.attempts.each do |id, connection|
-        header = [@last_id += 1, 0, 0, 0, WITHDRAW_TTL_MS]
-        connection.send(Wire.frame(header, [Wire.operation("withdraw", id)])) if @sent[id]
+        header = [@last_id += 1, 0, 0, 0, WATCH_CANCEL_TTL_MS]
+        connection.send(Wire.frame(header, [Wire.operation("watch_cancel", id)])) if @sent[id]
       end
-      give_up(message, Failure.of("lost", "the watch request was cancelled"))
+      give_up(message, Failure.of("connection_lost", "the watch request was cancelled"))
     end
 
     # Queues a request that the engine itself needs. The block receives the Response.
@@ -261,10 +263,10 @@ module Dkv
 
     def expire(message)
       failure = message.last_failure
-      cause_known = !message.current_attempt && failure && failure.code != "lost"
+      cause_known = !message.current_attempt && failure && failure.code != "connection_lost"
       failure = Failure.of("timeout", @nodes.describe_failure, retry: "same") unless cause_known
       failure = failure.dup
-      failure.words = "#{message.describe_timeout}: #{failure.message}"
+      failure.message = "#{message.describe_timeout}: #{failure.message}"
       give_up(message, failure)
     end
 
@@ -316,15 +318,15 @@ module Dkv
 
     # Authenticates a new connection and requests the member list.
     def handle_connect(connection)
-      present_certificate(connection) if @credentials
+      authenticate(connection) if @credentials
       request_members(connection)
     end
 
-    def present_certificate(node)
+    def authenticate(node)
       node.presented_at = @now
       node.certificate_error = nil
-      operation = Wire.operation("present", @credentials.current.certificate)
-      node.send(Wire.frame([PRESENT_ID, 0, 0, 0, PRESENT_TTL_MS], [operation]))
+      operation = Wire.operation("authenticate", @credentials.current.certificate)
+      node.send(Wire.frame([AUTH_ID, 0, 0, 0, AUTH_TTL_MS], [operation]))
     end
 
     def request_members(to = nil)
@@ -348,7 +350,7 @@ module Dkv
 
     def handle_reply(node, reply)
       check_credentials(reply)
-      if reply.id == PRESENT_ID
+      if reply.id == AUTH_ID
         return node.certificate_error = reply.failures.find { |it| it.retry == "never" }
       end
 
@@ -364,7 +366,7 @@ module Dkv
     def handle_failure(node, message, id, failure)
       @sent.delete(id)
       @nodes.update_leader(node, failure, @now)
-      if failure.code == "certificate_needed" && id > @reloaded_after
+      if failure.code == "certificate_required" && id > @reloaded_after
         failure = handle_certificate_needed(node, message, failure)
       end
       unhealthy = failure.retry == "other" || failure.code == "no_leader"
@@ -379,7 +381,7 @@ module Dkv
       recent = @now < node.presented_at + CERTIFICATE_RETRY_INTERVAL
       return node.certificate_error if node.certificate_error && recent
 
-      present_certificate(node) if @credentials && message.sent_at >= node.presented_at
+      authenticate(node) if @credentials && message.sent_at >= node.presented_at
       failure
     end
 
@@ -388,7 +390,7 @@ module Dkv
       @messages.each do |it|
         next unless it.connection.equal?(connection)
 
-        abandon_attempt(it, "lost", "connection closed before the response arrived")
+        abandon_attempt(it, "connection_lost", "connection closed before the response arrived")
       end
     end
 

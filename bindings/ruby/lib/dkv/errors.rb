@@ -16,18 +16,14 @@ module Dkv
   #
   # - `applied` is "no", "yes" or "unknown".
   # - `retry` is "never", "same", "later" or "other".
-  # - `words`, also available as `message`, is the human-readable error message.
-  # - `place`, also available as `index`, is the operation's index in its request.
-  # - `at` is the operation's index in its transaction.
-  # - `first` is the oldest revision that can be watched, after a compaction.
-  Failure = Struct.new(:code, :applied, :retry, :leader, :words, :key_revision, :place,
-                       :at, :first, keyword_init: true) do
-    alias_method :message, :words
-    alias_method :index, :place
-
+  # - `op_index` is the operation's index in its request.
+  # - `txn_index` is the operation's index in its transaction.
+  # - `oldest_revision` is the oldest revision that can be watched, after a compaction.
+  Failure = Struct.new(:code, :applied, :retry, :leader, :message, :key_revision, :op_index,
+                       :txn_index, :oldest_revision, keyword_init: true) do
     # Creates a failure that is by default permanent and not applied.
     def self.of(code, message, **rest)
-      new(code: code, words: message, applied: "no", retry: "never", **rest)
+      new(code: code, message: message, applied: "no", retry: "never", **rest)
     end
   end
 

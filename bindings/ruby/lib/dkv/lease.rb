@@ -97,7 +97,7 @@ module Dkv
       Interrupts.deferred do
         @leases.add(self)
         @grant = @client.transaction_async do |t|
-          t.then.grant(id, ttl: ttl)
+          t.then.lease_grant(id, ttl: ttl)
           yield t.then if block_given?
         end
       end
@@ -138,7 +138,7 @@ module Dkv
       @ttl = ttl
       while now - sent_at > ttl / 2 && !@loss_reason
         sent_at = now
-        mark_lost("it has expired") if @client.call("renew", id).zero?
+        mark_lost("it has expired") if @client.call("lease_renew", id).zero?
       end
       @renewed_at = sent_at
       check!
@@ -158,7 +158,7 @@ module Dkv
 
     def renew
       sent_at = now
-      renewal = @engine.start("renew", [id], :read, RENEW_TIMEOUT, essential: true)
+      renewal = @engine.start("lease_renew", [id], :read, RENEW_TIMEOUT, essential: true)
       renewal.wait([left, WAIT_MAX].min) while held? && !renewal.settled?
       return unless renewal.settled?
       return mark_lost("it has expired or been revoked") if renewal.value.zero?
@@ -189,7 +189,7 @@ module Dkv
     def send_revoke
       return if @grant.error.is_a?(Rejected)
 
-      calls = [["revoke", [id]], (["delete", [@key]] if @key)].compact
+      calls = [["lease_revoke", [id]], (["delete", [@key]] if @key)].compact
       timeout = [ttl, RENEW_TIMEOUT].max
       until calls.empty?
         started = calls.map { |call| [call, @engine.start(*call, :write, timeout, essential: true)] }
@@ -210,7 +210,7 @@ module Dkv
 
     def add(lease)
       @mutex.synchronize { @held&.add(lease) } ||
-        raise(Rejected, Failure.of("lost", "the client is closed; create a new one"))
+        raise(Rejected, Failure.of("connection_lost", "the client is closed; create a new one"))
     end
 
     def delete(lease) = @mutex.synchronize { @held&.delete(lease) }

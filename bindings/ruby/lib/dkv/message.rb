@@ -22,11 +22,11 @@ module Dkv
     def self.of(name, arguments, kind, timeout, to = nil, &callback)
       raise ArgumentError, "`timeout:` must be a number of seconds, not NaN" if timeout.to_f.nan?
 
-      batchable = kind != :once && %w[put delete get renew].include?(name)
-      batchable &&= !arguments[5] # A put with `keep_value` cannot be batched.
+      batchable = kind != :once && %w[put delete get lease_renew].include?(name)
+      batchable &&= !arguments[5] # A put with `ignore_value` cannot be batched.
       wait_ms = arguments[4] if %w[watch tail].include?(name.to_s)
       wait = wait_ms.is_a?(Integer) ? wait_ms.clamp(0, 60_000) / 1000.0 : 0
-      group = batchable ? [kind, timeout, name == "renew"] : Object.new
+      group = batchable ? [kind, timeout, name == "lease_renew"] : Object.new
       operation = Wire.operation(name, *arguments)
       new(operation, kind, Engine.now + timeout + wait, group, to, callback, wait, nil, timeout)
     end
@@ -147,7 +147,7 @@ module Dkv
     # Settles the calls that a reply covers, and returns the failure of the whole attempt, if any. A
     # per-operation error is final for a session write, across all attempts.
     def apply_reply(reply, from)
-      failures = reply.failures.to_h { |it| [it.index, it] }
+      failures = reply.failures.to_h { |it| [it.op_index, it] }
       reply.results.each.with_index(reply.index) do |result, index|
         failure = failures[index]
         if failure && kind != :write && failure.retry != "never"
@@ -186,7 +186,7 @@ module Dkv
         failure.applied = "no"
       elsif failure.applied == "no"
         failure.applied = "unknown"
-        failure.words = "#{failure.message}; the write may or may not have been applied"
+        failure.message = "#{failure.message}; the write may or may not have been applied"
       end
       @calls.each_index { |index| settle(index, Response.new(failure: failure)) }
     end

@@ -88,9 +88,9 @@ module Dkv
         @writes = false
       end
 
-      # Writes a key; the result is 1. See {Client#put} for `lease` and `keep_lease`.
-      def put(key, value, lease: nil, keep_lease: nil)
-        write("put", key.b, value.b, nil, lease&.to_int, keep_lease)
+      # Writes a key; the result is 1. See {Client#put} for `lease` and `ignore_lease`.
+      def put(key, value, lease: nil, ignore_lease: nil)
+        write("put", key.b, value.b, nil, lease&.to_int, ignore_lease)
       end
 
       # Deletes a key or a Range of keys; the result is the number of deleted keys.
@@ -103,7 +103,9 @@ module Dkv
 
       # Grants a lease without automatic renewal; the result is its TTL in seconds. Use a random
       # `id`.
-      def grant(id, ttl:) = write("grant", id, (ttl * 1000).ceil) { |ttl_ms| ttl_ms / 1000.0 }
+      def lease_grant(id, ttl:)
+        write("lease_grant", id, (ttl * 1000).ceil) { |ttl_ms| ttl_ms / 1000.0 }
+      end
 
       # Reads a key, after the operations before this one; the result is an Item or nil.
       def get(key)

@@ -25,7 +25,7 @@ module Dkv
     WAIT_MS_PARTIAL = 10 # Used to fetch the rest of a revision, which may be empty.
     private_constant :WAIT_MS, :WAIT_MS_PARTIAL
 
-    def initialize(client, engine, keys, after: nil, initial: false, previous: false)
+    def initialize(client, engine, keys, after: nil, initial: false, prev_kv: false)
       raise ArgumentError, "`after:` cannot be combined with `initial:`" if after && initial
       if after&.negative?
         raise ArgumentError, "`after:` must be a non-negative revision, not #{after}"
@@ -34,7 +34,7 @@ module Dkv
       @client = client
       @engine = engine
       @keys = keys
-      @previous = previous
+      @prev_kv = prev_kv
       @mutex = Mutex.new
       @closed = Latch.new
       @events = []
@@ -125,7 +125,7 @@ module Dkv
     def send_poll(wait_ms)
       range = @keys.is_a?(Range) ? Wire.range(@keys) : [@keys, "#{@keys}\0".b]
       from = @cursor ? [nil, @cursor] : [@revision, nil]
-      @client.call_async("watch", *range, *from, wait_ms, nil, nil, @previous)
+      @client.call_async("watch", *range, *from, wait_ms, nil, nil, @prev_kv)
     end
 
     # Consumes a poll's response, unless another thread already has. Returns false during an outage.

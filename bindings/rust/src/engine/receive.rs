@@ -26,7 +26,7 @@ impl Engine {
                 }
             }
             if self.nodes.update(node, self.now) {
-                self.present_certificate(node);
+                self.authenticate(node);
                 self.request_members(node);
             }
             if self.nodes.get(node).is_some_and(|it| mem::take(&mut it.handshake_failed)) {
@@ -90,22 +90,22 @@ impl Engine {
         self.nodes.get(node)?.send(&frame).then_some(id)
     }
 
-    pub(super) fn present_certificate(&mut self, node: u64) {
+    pub(super) fn authenticate(&mut self, node: u64) {
         let Some(credentials) = &self.nodes.credentials else {
             return;
         };
-        let request_id = vec!["present".into(), credentials.certificate.as_slice().into()];
+        let request_id = vec!["authenticate".into(), credentials.certificate.as_slice().into()];
         let id = self.send_untracked(node, request_id);
         if let Some(connection) = self.nodes.get(node) {
             connection.certificate_request = id.map(|it| (it, self.now));
         }
     }
 
-    /// Handles `certificate_needed` by resending the certificate, unless it was already sent after
-    /// the failed request. If the node has rejected the certificate, returns that error instead,
-    /// and resends at most once per second.
+    /// Handles `certificate_required` by resending the certificate, unless it was already sent
+    /// after the failed request. If the node has rejected the certificate, returns that error
+    /// instead, and resends at most once per second.
     fn handle_certificate_error(&mut self, node: u64, id: u64, failure: Failure) -> Failure {
-        let is_needed = failure.code == "certificate_needed" && id > self.reloaded_after;
+        let is_needed = failure.code == "certificate_required" && id > self.reloaded_after;
         let connection = self.nodes.get(node).filter(|_| is_needed);
         let Some(connection) = connection else {
             return failure;
@@ -116,7 +116,7 @@ impl Engine {
                 && (refusal.is_none() || self.now > sent_at + CERTIFICATE_RETRY_INTERVAL)
         });
         if is_due {
-            self.present_certificate(node);
+            self.authenticate(node);
         }
         refusal.unwrap_or(failure)
     }

@@ -58,7 +58,7 @@ impl Engine {
             if is_new_key {
                 connection.replace(self.now);
             } else {
-                self.present_certificate(node);
+                self.authenticate(node);
             }
         }
         if is_new_key {

@@ -25,7 +25,7 @@ fn a_lease_is_renewed_until_somebody_revokes_it() {
         before = lease.left();
         assert!(!lease.wait_lost(Duration::from_millis(50)), "it was never renewed");
     }
-    kv.call("revoke").with(lease.id()).wait().unwrap();
+    kv.call("lease_revoke").with(lease.id()).wait().unwrap();
     assert!(lease.wait_lost(TIMEOUT));
     let error = lease.check().unwrap_err();
     assert!(error.code() == "lease_lost" && error.to_string().contains("revoked"), "{error}");

@@ -11,7 +11,7 @@ fn a_conflict_names_the_key_and_both_revisions() {
     let new = kv.put("conflict", "2").wait().unwrap();
     let error = kv.put("conflict", "3").expected(old).wait().unwrap_err();
     let expected = format!("key \"conflict\" is at revision {new}, expected {old}");
-    assert_eq!(error.failure().message(), expected);
+    assert_eq!(error.failure().message, expected);
 }
 
 #[test]
@@ -68,6 +68,6 @@ fn a_failed_operation_aborts_the_transaction() {
     let (_guard, kv) = exclusive_cluster();
     let txn = Txn::new().then(Op::put("r/a", "1")).then(Op::update("r/absent", "1"));
     let refused = kv.txn(txn).wait();
-    assert!(matches!(&refused, Err(Error::Rejected(it)) if it.at == Some(1)), "{refused:?}");
+    assert!(matches!(&refused, Err(Error::Rejected(it)) if it.txn_index == Some(1)), "{refused:?}");
     assert_eq!(count(&kv, "r/"), 0);
 }

@@ -12,7 +12,7 @@ fn a_watch_honours_each_start_position() {
     let (_guard, kv) = exclusive_cluster();
     let b = kv.put("w/b", "1").wait().unwrap();
     let a = kv.put("w/a", "2").wait().unwrap();
-    let mut now = kv.watch("w/b").previous().start().unwrap();
+    let mut now = kv.watch("w/b").prev_kv().start().unwrap();
     let mut after = kv.watch_prefix("w/").after(b).start().unwrap();
     let mut initial = kv.watch_prefix("w/").initial().start().unwrap();
     let mut one = kv.watch("w/b").initial().start().unwrap();

@@ -122,8 +122,7 @@ def bench(
         measurement = benchmark.run()
     finally:
         benchmark.clean_up(keep)
-    # "read_level" is the JSON report's name for the read consistency.
-    report = report_to_json(plan._asdict() | {"read_level": options["consistency"]}, measurement)
+    report = report_to_json(plan._asdict() | {"consistency": options["consistency"]}, measurement)
     print_result(
         global_options.output_format, report, format_report(report, measurement, stages=stages)
     )

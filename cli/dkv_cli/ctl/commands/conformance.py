@@ -2,7 +2,7 @@
 
 The report has one verdict per test. Its outcome is `BROKEN` if the client violates a rule, and
 `ADVICE` if it only ignores a recommendation. JSON output includes each rule's description: as
-"says" in a verdict, and as "words" in the output of --list.
+"says" in a verdict, and as "description" in the output of --list.
 """
 
 import os
@@ -70,9 +70,9 @@ def client(
     if only_list:
         print_rows(
             global_options.output_format,
-            ({"rule": rule, "words": text} for rule, text in RULES.items()),
+            ({"rule": rule, "description": text} for rule, text in RULES.items()),
             ("rule", "description"),
-            lambda row: {"rule": row["rule"], "description": row["words"]},
+            lambda row: {"rule": row["rule"], "description": row["description"]},
         )
         return
     require_posix("`dkvctl conformance client`")

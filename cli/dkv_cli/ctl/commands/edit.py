@@ -98,7 +98,7 @@ def _compare_and_swap(client: Client, key: bytes, value: bytes, original: Item |
     expected = original.key_revision if original else 0
     lease = original.lease if original else 0
     try:
-        return client.put(key, value, expected=expected, keep_lease=bool(lease)).key_revision
+        return client.put(key, value, expected=expected, ignore_lease=bool(lease)).key_revision
     except ConditionFailed as error:
         current_revision = error.key_revision
         if not current_revision:
@@ -112,7 +112,7 @@ def _compare_and_swap(client: Client, key: bytes, value: bytes, original: Item |
             "written"
         )
         condition = f"--if-revision {current_revision}" if current_revision else "--if-absent"
-        condition += " --keep-lease" if current_revision and lease else ""
+        condition += " --ignore-lease" if current_revision and lease else ""
         hint = f"To write them anyway, run `dkvctl put KEY --file FILE {condition}`"
         raise CommandError(join_sentences(message, hint), Exit.FAILED) from None
     except KeyboardInterrupt:

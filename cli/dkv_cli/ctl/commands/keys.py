@@ -56,7 +56,7 @@ _if_revision_option = click.option(
     help="Attach the key to this lease. The key is deleted when the lease expires or is revoked.",
 )
 @click.option(
-    "--keep-lease",
+    "--ignore-lease",
     is_flag=True,
     help="Keep the key attached to its current lease. The key must already exist.",
 )
@@ -76,8 +76,8 @@ def put(
     If VALUE is -, it is read verbatim from standard input. If VALUE starts with a dash and is not a
     number, put -- before it: dkvctl put KEY -- -x
 
-    Without --ttl, --lease or --keep-lease, the key never expires. If it had a lease, it is detached
-    from the lease and a warning is printed.
+    Without --ttl, --lease or --ignore-lease, the key never expires. If it had a lease, it is
+    detached from the lease and a warning is printed.
 
     \b
     Examples:
@@ -86,7 +86,7 @@ def put(
       dkvctl put maintenance on --ttl 10m
     """
     if sum(map(bool, lease_options.values())) > 1:
-        raise click.UsageError("specify only one of --ttl, --lease and --keep-lease")
+        raise click.UsageError("specify only one of --ttl, --lease and --ignore-lease")
     if if_absent and if_revision is not None:
         raise click.UsageError("--if-absent cannot be used with --if-revision")
     # The revision that the key must have. A key that does not exist has revision 0.
@@ -123,7 +123,7 @@ def _warn_if_lease_detached(client: Client, key: bytes, previous_revision: int) 
             message = (
                 f'key "{escape(key)}" was detached from lease {format_lease_id(lease)}, {effect}'
             )
-            print_note(f"warning: {message}; use --keep-lease to avoid this")
+            print_note(f"warning: {message}; use --ignore-lease to avoid this")
 
 
 def _read_value(value: bytes | None, path: Path | None) -> bytes:

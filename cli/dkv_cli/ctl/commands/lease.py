@@ -35,7 +35,7 @@ def grant(global_options: GlobalOptions, ttl: float) -> None:
     In a script: id=$(dkvctl lease grant 30s -o raw)
     """
     with global_options.client() as client:
-        _print_ttl(global_options.output_format, client.grant(ttl), ttl)
+        _print_ttl(global_options.output_format, client.lease_grant(ttl), ttl)
 
 
 @lease.command(name="keep-alive")
@@ -49,7 +49,7 @@ def keep_alive(global_options: GlobalOptions, lease_id: int, once: bool) -> None
     code 6 if it is later lost or cannot be renewed in time.
     """
     with global_options.client() as client:
-        ttl = client.renew(lease_id)
+        ttl = client.lease_renew(lease_id)
         if not ttl:
             raise _make_not_found_error(lease_id)
         renewing_lease = None if once else client.lease(existing=lease_id)
@@ -65,7 +65,7 @@ def keep_alive(global_options: GlobalOptions, lease_id: int, once: bool) -> None
 def revoke(global_options: GlobalOptions, lease_id: int) -> None:
     """Revoke a lease, and delete its keys."""
     with global_options.client() as client:
-        count = client.revoke(lease_id)
+        count = client.lease_revoke(lease_id)
     hex_id = format_lease_id(lease_id)
     print_result(
         global_options.output_format,

@@ -58,7 +58,7 @@ def save(
     complete and has passed the same checks as in `inspect`. It contains every key and value, so a
     bucket requires --recipient or --no-encryption.
 
-    If the cluster has lost quorum, add --read-level serializable --pin to back up the single node
+    If the cluster has lost quorum, add --consistency serializable --pin to back up the single node
     given by --endpoint.
     """
     _check_destination(file)

@@ -1,7 +1,7 @@
 """`dkvctl tail`: print the writes and cluster events that `dkv.monitoring.log_tail` reports.
 
 In the JSON output, "wall" is the time of the proposal in Unix milliseconds, "origin" is the node
-that received the write from its client, and "words" is the message of an event.
+that received the write from its client.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from dkv_cli.output import Table, print_note
 from dkv_cli.parameter_types import BYTES, IDENTIFIER
 
 # The table hides these operations, because they occur every second while leases exist.
-_HIDDEN_OPS = ("noop", "renew")
+_HIDDEN_OPS = ("noop", "lease_renew")
 _COLUMNS = ("time", "index", "term", "op", "author", "revision", "size", "took", "key")
 
 
@@ -111,7 +111,7 @@ class TailPrinter:
         if self._output_format == "table":
             print_note(click.style(f"-- {message}", bold=True))
         else:
-            click.echo(dump_json({"event": kind, "words": message, **details}))
+            click.echo(dump_json({"event": kind, "message": message, **details}))
 
 
 def _command_to_json(applied_command: AppliedCommand) -> JsonObject:

@@ -68,7 +68,7 @@ def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Line
 
     \b
     Operations:
-      put KEY VALUE [--lease=ID] [--keep-lease] [--stamp]
+      put KEY VALUE [--lease=ID] [--ignore-lease] [--stamp]
       get KEY        delete KEY [--prefix]    copy PREFIX TO    revoke ID
       list PREFIX    add KEY [NUMBER]         move PREFIX TO
 
@@ -93,9 +93,9 @@ def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Line
                 compares, [op.operation for op in then_ops], [op.operation for op in else_ops]
             )
         except Rejected as error:
-            if error.at is None:  # `at` is the index of the rejected operation.
+            if error.txn_index is None:
                 raise
-            raise _make_rejection_error(error, error.at, (then_ops, else_ops)) from None
+            raise _make_rejection_error(error, error.txn_index, (then_ops, else_ops)) from None
     # Even if the pipe is closed, the exit code must report which branch ran.
     with suppress(BrokenPipeError):
         _print_outcome(

@@ -35,9 +35,7 @@ _SILENCE_WARNING_S = 15.0
     is_flag=True,
     help="Report the existing keys as put events before watching for changes.",
 )
-@click.option(
-    "--previous", is_flag=True, help="Also print each key's value from before the change."
-)
+@click.option("--prev-kv", is_flag=True, help="Also print each key's value from before the change.")
 @click.option(
     "--only", type=click.Choice(("puts", "deletes")), help="Report only events of this type."
 )
@@ -87,8 +85,8 @@ def watch(
         raise click.UsageError("--initial cannot be used with --revision")
     if batch and not command:
         raise click.UsageError("--batch requires a COMMAND after --")
-    if watch_options["previous"] and command and not batch:
-        raise click.UsageError("--previous cannot be used with COMMAND unless --batch is set")
+    if watch_options["prev_kv"] and command and not batch:
+        raise click.UsageError("--prev-kv cannot be used with COMMAND unless --batch is set")
     if key.endswith(b"/") and not prefix:
         print_note(
             f'watching only the exact key "{escape(key)}"; to watch all keys under it, add --prefix'
@@ -103,12 +101,12 @@ def watch(
             asyncio.run(WatchRunner(command, log=print_note).run(events, batch))
         else:
             asyncio.run(
-                _print_events(global_options.output_format, events, watch_options["previous"])
+                _print_events(global_options.output_format, events, watch_options["prev_kv"])
             )
     except Compacted as error:
-        # `error.first` is the oldest revision that can still be watched.
         hint = (
-            f"use --initial to start from the current keys, or --revision {error.first} to start "
+            "use --initial to start from the current keys, or --revision "
+            f"{error.oldest_revision} to start "
             "from the oldest available revision"
         )
         message = "the watched revision was compacted, or the cluster was restored or recreated"

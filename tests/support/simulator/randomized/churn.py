@@ -28,13 +28,13 @@ _FAILURE_DETECTION_US = 1_500 * MS
 _MAX_MEMBERS = 7
 # These errors mean that an earlier attempt succeeded but its response was lost.
 _ALREADY_DONE_CODES = {
-    "member_add": Code.ALREADY_MEMBER,
-    "member_remove": Code.NO_SUCH_MEMBER,
+    "member_add": Code.MEMBER_EXISTS,
+    "member_remove": Code.MEMBER_NOT_FOUND,
 }
 # In order: the transfer target cannot lead, the change would endanger the quorum, the joining node
 # was never added, or its name is registered with a different disk id.
 _PERMANENT_ERRORS = frozenset(
-    (Code.SUCCESSOR_UNFIT, Code.QUORUM_AT_RISK, Code.NOT_INVITED, Code.ANOTHER_DISK)
+    (Code.BAD_LEADER_TRANSFEREE, Code.QUORUM_AT_RISK, Code.MEMBER_NOT_ADDED, Code.DISK_ID_MISMATCH)
 )
 
 
@@ -276,7 +276,7 @@ class Churn:
             return True
         if response.code in _PERMANENT_ERRORS or (op, response.code) == (
             "join",
-            Code.NO_SUCH_MEMBER,
+            Code.MEMBER_NOT_FOUND,
         ):
             self._finish()
             return True

@@ -98,7 +98,11 @@ class Call:
         if self.session:
             # The cluster may discard its cached responses below the lowest pending sequence number.
             lowest = min(self.session.pending)
-            header |= {"session": self.session.id, "first": self.first, "lowest": lowest}
+            header |= {
+                "session": self.session.id,
+                "first_sequence": self.first,
+                "lowest_sequence": lowest,
+            }
         return header
 
 
@@ -216,8 +220,9 @@ class Worker:
         )
         # Without a session, retrying a write could execute it twice.
         is_retry_unsafe = not call.session and not call.is_read and call.may_have_applied
-        # "stale" means that the session has already discarded the response to this request.
-        session_lost = any(outcome.code in ("session_lost", "stale") for outcome in outcomes)
+        session_lost = any(
+            outcome.code in ("session_lost", "stale_sequence") for outcome in outcomes
+        )
         if is_retry_unsafe or session_lost or self.world.now_us >= call.deadline_us:
             self._finish(call)
             self._give_up(call, session_lost)

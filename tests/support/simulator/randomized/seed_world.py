@@ -33,4 +33,4 @@ class SeedWorld(World):
         # certificates of the form NAME:ROLE.
         super().start_node(name, (plan or self.nodes[name].plan)._replace(verify=verify))
         # Authenticate the connection that `send` uses, by presenting a fake admin certificate.
-        self.send(name, ("present", f"{INSECURE_PRINCIPAL}:admin".encode()))
+        self.send(name, ("authenticate", f"{INSECURE_PRINCIPAL}:admin".encode()))

@@ -484,10 +484,10 @@ class Interpreter:
                     header["ttl_ms"] = parse_duration(rest.pop(0)) // MS
                 case "session":
                     header["session"] = self._session(rest.pop(0))
-                    header["first"] = int(rest.pop(0))
-                    header.setdefault("lowest", 1)
+                    header["first_sequence"] = int(rest.pop(0))
+                    header.setdefault("lowest_sequence", 1)
                 case "lowest":
-                    header["lowest"] = int(rest.pop(0))
+                    header["lowest_sequence"] = int(rest.pop(0))
                 case "expected":
                     ops[-1]["expected"] = int(rest.pop(0))
                 case "serializable":
@@ -503,7 +503,7 @@ class Interpreter:
                 self._world.now_us,
                 message,
                 header.get("session", 0),
-                header.get("first", 0),
+                header.get("first_sequence", 0),
             )
 
     def _session(self, name: str) -> int:

@@ -32,7 +32,7 @@ def test_connection_is_authorized_exactly_while_certificate_is_valid(offset_ms: 
         (request,) = admission.admit(msg, Instant(0, wall_ms))
         return not isinstance(request, RejectedRequest)
 
-    # The `present` operation authenticates the connection, here a minute before the expiry.
-    assert is_admitted(("present", CERTIFICATE.text), (NOT_AFTER - 60) * 1_000)
+    # The `authenticate` operation authenticates the connection, here a minute before the expiry.
+    assert is_admitted(("authenticate", CERTIFICATE.text), (NOT_AFTER - 60) * 1_000)
     wall_ms = NOT_AFTER * 1_000 + offset_ms
     assert is_admitted(("get", b"k"), wall_ms) == CERTIFICATE.is_valid(wall_ms // 1_000)

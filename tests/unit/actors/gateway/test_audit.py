@@ -1,6 +1,6 @@
 """Tests for the rate limits of the audit log, which records denials and admin actions.
 
-The gateway is the actor that serves a node's clients. `harness.present(name, role, key)`
+The gateway is the actor that serves a node's clients. `harness.authenticate(name, role, key)`
 authenticates a connection key by presenting a certificate, and `user=` selects the key that sends a
 request.
 """
@@ -20,8 +20,8 @@ COMPACT = ("compact", 1)
 def create_secure_gateway() -> GatewayHarness:
     """Return a gateway with the reader "web" (connection key "w") and the admin "root" ("r")."""
     harness = GatewayHarness(secure=True)
-    harness.present("web", "reader", "w")
-    harness.present("root", "admin", "r")
+    harness.authenticate("web", "reader", "w")
+    harness.authenticate("root", "admin", "r")
     harness.log_lines.clear()
     return harness
 
@@ -32,8 +32,15 @@ def test_flood_of_denials_is_counted_and_does_not_hide_admin_actions(
     harness = create_secure_gateway()
     for _ in range(MAX_DENIED_LINES_PER_S + 5):
         harness.send(PUT, user="w")
-    # `first` and `lowest` are sequence numbers, by which the session deduplicates writes.
-    harness.send(("put", b"k", b"v"), COMPACT, COMPACT, user="r", session=1, first=1, lowest=1)
+    harness.send(
+        ("put", b"k", b"v"),
+        COMPACT,
+        COMPACT,
+        user="r",
+        session=1,
+        first_sequence=1,
+        lowest_sequence=1,
+    )
     harness.wait(SECOND)
     harness.send(PUT, user="w")
     configure_logging_with_clock(lambda: 5.0)
@@ -69,7 +76,7 @@ def test_snapshot_download_is_logged_once_even_if_client_skips_first_part() -> N
 
 def test_flood_of_denials_does_not_hide_other_principals() -> None:
     harness = create_secure_gateway()
-    harness.present("attacker", "reader", "t")
+    harness.authenticate("attacker", "reader", "t")
     for _ in range(2):
         harness.log_lines.clear()
         for user in "w" * MAX_DENIED_LINES_PER_S + "wttw":
@@ -81,7 +88,7 @@ def test_flood_of_denials_does_not_hide_other_principals() -> None:
 
 def test_each_backup_agent_is_logged_once_per_hour() -> None:
     harness = create_secure_gateway()
-    harness.present("agent", "backup", "a")
+    harness.authenticate("agent", "backup", "a")
     for _ in range(2):
         harness.log_lines.clear()
         for user in "arar":

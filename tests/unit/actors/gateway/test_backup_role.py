@@ -25,9 +25,9 @@ def permitted_operations(role: str, **header: int) -> set[str]:
         for vector in json.loads(path.read_text())
     }
     permitted = set()
-    for name in OPERATIONS.keys() - {"present"}:
+    for name in OPERATIONS.keys() - {"authenticate"}:
         harness = GatewayHarness(secure=True)
-        harness.present("agent", role, "key")
+        harness.authenticate("agent", role, "key")
         *_header, ops = unpack(frames[f"message: {name}"], use_list=False)
         harness.send(*ops, user="key", client=b"c1", **header)
         if harness.codes() != ["denied"] or harness.actor_messages:
@@ -37,7 +37,7 @@ def permitted_operations(role: str, **header: int) -> set[str]:
 
 def test_backup_role_permits_only_snapshots_and_status() -> None:
     assert permitted_operations("backup") == {"snapshot", "members", "member_list", "status"}
-    assert permitted_operations("backup", session=1, first=1, lowest=1) == set()
+    assert permitted_operations("backup", session=1, first_sequence=1, lowest_sequence=1) == set()
 
 
 @pytest.mark.parametrize("role", ["reader", "writer"])

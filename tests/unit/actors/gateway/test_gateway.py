@@ -3,7 +3,7 @@
 A session deduplicates retried writes by their sequence numbers. `harness.error()` returns an error
 code and whether the write was applied: "no" if it certainly was not, and otherwise "unknown".
 
-The gateway is the actor that serves a node's clients. `harness.present(name, role, key)`
+The gateway is the actor that serves a node's clients. `harness.authenticate(name, role, key)`
 authenticates a connection key by presenting a certificate, and `user=` selects the key that sends a
 request.
 
@@ -114,8 +114,8 @@ def test_rejection_of_request_does_not_apply_to_its_retry() -> None:
 def test_denial_of_other_principal_does_not_reach_session_owner() -> None:
     """Bert uses Anna's session and is denied, while Anna's identical write is in flight."""
     harness = GatewayHarness(secure=True)
-    harness.present("anna", "writer", "key-a")
-    harness.present("bert", "writer", "key-b")
+    harness.authenticate("anna", "writer", "key-a")
+    harness.authenticate("bert", "writer", "key-b")
     harness.send(PUT, **SESSION_HEADER, user="key-b", client=b"bert")
     bert_proposal = harness.take_actor_message()
     harness.send(PUT, **SESSION_HEADER, user="key-a", client=b"anna")
@@ -168,8 +168,7 @@ def test_sessions_opened_per_message_are_limited() -> None:
     assert harness.codes() == ["bad_request"]
 
 
-# STALE means that the sequence number is below the lowest one that the client still awaits.
-@pytest.mark.parametrize("code", [Code.SESSION_LOST, Code.STALE])
+@pytest.mark.parametrize("code", [Code.SESSION_LOST, Code.STALE_SEQUENCE])
 def test_session_error_on_first_attempt_means_not_applied(code: Code) -> None:
     harness = GatewayHarness()
     harness.send(PUT, **SESSION_HEADER)
@@ -189,11 +188,11 @@ def test_lost_session_after_gateway_retry_means_unknown_outcome() -> None:
 def test_invalid_operation_among_valid_writes_is_still_authorized() -> None:
     """The operation enters the log, and a cluster upgrade may make it valid before it applies."""
     harness = GatewayHarness(secure=True)
-    harness.present("anna", "writer", "k1")
+    harness.authenticate("anna", "writer", "k1")
     ops = ("put", b"k", b"v"), ("compact", None, None, 7)
     harness.send(*ops, user="k1", **SESSION_HEADER)
     assert harness.error() == ("denied", "no")
-    harness.present("root", "admin", "k2")
+    harness.authenticate("root", "admin", "k2")
     harness.send(*ops, user="k2", **SESSION_HEADER)
     harness.take_actor_message()
 
@@ -260,8 +259,7 @@ def test_rejection_before_bootstrap_lists_missing_members() -> None:
     harness.handle(LeaderChanged(1, "n1", False, ("n2", "n3")))
     harness.send(PUT)
     assert "is waiting for n2, n3" in harness.responses[0].outcome.error_message
-    # "forming" is the error code of a cluster that is still bootstrapping.
-    assert harness.error() == ("forming", "no")
+    assert harness.error() == ("bootstrapping", "no")
 
 
 def test_serializable_read_is_local_and_reports_staleness() -> None:

@@ -2,7 +2,7 @@
 
 Each turn (one call of `Gateway.handle`) decodes messages up to a budget, and queues the rest.
 
-The gateway is the actor that serves a node's clients. `harness.present(name, role, key)`
+The gateway is the actor that serves a node's clients. `harness.authenticate(name, role, key)`
 authenticates a connection key by presenting a certificate, and `user=` selects the key that sends a
 request.
 """
@@ -40,8 +40,8 @@ MEMBERS = ("members",)
 def create_secure_gateway() -> GatewayHarness:
     """Return a gateway with a reader and a writer, whose connection keys are "a" and "b"."""
     harness = GatewayHarness(secure=True)
-    harness.present("anna", "reader", "a")
-    harness.present("bert", "writer", "b")
+    harness.authenticate("anna", "reader", "a")
+    harness.authenticate("bert", "writer", "b")
     return harness
 
 
@@ -58,8 +58,8 @@ def test_messages_beyond_turn_budget_are_decoded_in_immediate_next_turn() -> Non
 @pytest.mark.parametrize("user", ["a", "unauthenticated"])
 @pytest.mark.parametrize(
     "ops",
-    [[()] * MAX_OPERATIONS_PER_MESSAGE, [("present", b"anna:reader:other")], [MEMBERS]],
-    ids=["empty", "present", "cheap"],
+    [[()] * MAX_OPERATIONS_PER_MESSAGE, [("authenticate", b"anna:reader:other")], [MEMBERS]],
+    ids=["empty", "authenticate", "cheap"],
 )
 @pytest.mark.ci
 def test_flood_on_many_connections_delays_put_by_at_most_one_turn(
@@ -113,9 +113,9 @@ def test_very_costly_message_delays_large_message_of_another_user_only_briefly()
 
 @pytest.mark.parametrize("user", ["a", "unauthenticated"])
 def test_turn_verifies_few_certificates(user: str) -> None:
-    """The `present` operation is small but expensive, because it needs a signature check."""
+    """The `authenticate` operation is small but expensive, because it needs a signature check."""
     harness = create_secure_gateway()
-    harness.handle(*build_messages(("present", b"anna:reader:other"), count=100, user=user))
+    harness.handle(*build_messages(("authenticate", b"anna:reader:other"), count=100, user=user))
     assert len(harness.responses) <= 8
 
 
@@ -128,16 +128,19 @@ def test_turn_decodes_few_large_transactions(last_op: RawOp, session: int) -> No
     ops = [txn(*deletes, last_op)]
     if session:
         ops.append(PUT)
-    # A session numbers writes to deduplicate retries. `first` is the number of this message's first
-    # write, and `lowest` is the lowest number that still awaits a response.
-    frame = pack_message(1, ops, session=session, first=1, lowest=1)
+    # A session numbers writes to deduplicate retries. `first_sequence` is the number of this
+    # message's first write, and `lowest_sequence` is the lowest number that still awaits a
+    # response.
+    frame = pack_message(1, ops, session=session, first_sequence=1, lowest_sequence=1)
     harness.handle(*[FromClient(FLOODING_CLIENT, "insecure", frame)] * 100)
     assert 0 < len(take_proposed_requests(harness)) + len(harness.responses) <= 12
 
 
 def test_lease_renewal_overtakes_messages_of_same_connection() -> None:
     harness = GatewayHarness()
-    harness.handle(*build_messages(MEMBERS, count=20 * TURN_BUDGET), *build_messages(("renew", 7)))
+    harness.handle(
+        *build_messages(MEMBERS, count=20 * TURN_BUDGET), *build_messages(("lease_renew", 7))
+    )
     harness.handle()
     assert len(take_proposed_requests(harness)) == 1
 
@@ -145,7 +148,7 @@ def test_lease_renewal_overtakes_messages_of_same_connection() -> None:
 def test_lease_renewals_overtake_other_connections_in_insecure_mode() -> None:
     harness = GatewayHarness()
     flood = [build_messages(*[MEMBERS] * 10, client=b"%d" % number)[0] for number in range(100)]
-    harness.handle(*flood * 20, *build_messages(*[("renew", 7)] * 200, client=LIGHT_CLIENT))
+    harness.handle(*flood * 20, *build_messages(*[("lease_renew", 7)] * 200, client=LIGHT_CLIENT))
     for _ in range(3):
         harness.handle()
     assert len(take_proposed_requests(harness)) == 1
@@ -154,7 +157,7 @@ def test_lease_renewals_overtake_other_connections_in_insecure_mode() -> None:
 @pytest.mark.parametrize("user", ["a", "unauthenticated"])
 def test_message_starting_with_renewal_gets_no_extra_queue_capacity(user: str) -> None:
     harness = create_secure_gateway()
-    frames = [pack_message(1, [first, LARGE_PUT]) for first in (PUT, ("renew", 7))]
+    frames = [pack_message(1, [first, LARGE_PUT]) for first in (PUT, ("lease_renew", 7))]
     # MAX_WAITING_BYTES is the capacity of the queue, and LARGE_PUT takes about 1 MiB of it.
     clients = [b"%d" % number for number in range(MAX_WAITING_BYTES // MIB)]
     flood = [FromClient(client, user, frame) for client in clients for frame in frames]
@@ -189,7 +192,9 @@ def test_principal_is_limited_to_half_of_queue_except_for_small_messages() -> No
 def test_queued_messages_of_closed_connection_are_dropped() -> None:
     harness = GatewayHarness()
     harness.gateway.notify_connection_closed(FLOODING_CLIENT)
-    harness.handle(*build_messages(MEMBERS, count=5 * TURN_BUDGET), *build_messages(("renew", 7)))
+    harness.handle(
+        *build_messages(MEMBERS, count=5 * TURN_BUDGET), *build_messages(("lease_renew", 7))
+    )
     harness.wait(SECOND)
     assert (len(harness.responses), harness.actor_messages) == (TURN_BUDGET, [])
     # Neither queued requests nor unsent replies are still counted against any limit.

@@ -3,7 +3,7 @@
 The proposal window limits the writes that are proposed but not yet applied. The etcd port is the
 process that serves the etcd API, and forwards its users' requests to the gateway.
 
-The gateway is the actor that serves a node's clients. `harness.present(name, role, key)`
+The gateway is the actor that serves a node's clients. `harness.authenticate(name, role, key)`
 authenticates a connection key by presenting a certificate, and `user=` selects the key that sends a
 request.
 """
@@ -35,7 +35,7 @@ from tests.unit.actors.gateway.helpers import (
 )
 
 # A keep-alive for lease 7.
-RENEW = ("renew", 7)
+RENEW = ("lease_renew", 7)
 OPS_PER_MESSAGE = 1_024
 
 
@@ -43,10 +43,10 @@ OPS_PER_MESSAGE = 1_024
 def harness() -> GatewayHarness:
     """Return a gateway with three writers, who are also users of the etcd API."""
     harness = GatewayHarness(secure=True)
-    harness.present(ETCD_PORT_PRINCIPAL.name, "admin", "port")
+    harness.authenticate(ETCD_PORT_PRINCIPAL.name, "admin", "port")
     access = UNRESTRICTED
     for name in ("anna", "bert", "cleo"):
-        harness.present(name, "writer", name)
+        harness.authenticate(name, "writer", name)
         access = access.set_user(name, "writer", None, "admin", 1)
     harness.handle(AccessChanged(access.pack()))
     return harness
@@ -72,7 +72,7 @@ def test_lease_renewals_stay_within_proposal_window(harness: GatewayHarness) -> 
 
 
 @pytest.mark.parametrize("lease_owner", ["anna", "bert"])
-@pytest.mark.parametrize("op", [PUT, RENEW], ids=["put", "renew"])
+@pytest.mark.parametrize("op", [PUT, RENEW], ids=["put", "lease_renew"])
 @pytest.mark.ci
 def test_lease_renewal_overtakes_flood(
     harness: GatewayHarness, op: RawOp, lease_owner: str
@@ -80,7 +80,7 @@ def test_lease_renewal_overtakes_flood(
     send_flood(harness, "anna", op)
     in_flight = take_proposals(harness)
     # LIGHT_CLIENT is a connection that takes no part in the flood.
-    harness.send(("renew", 123_456), user=lease_owner, client=LIGHT_CLIENT)
+    harness.send(("lease_renew", 123_456), user=lease_owner, client=LIGHT_CLIENT)
     harness.wait(250 * MS)
     for proposal in in_flight:
         apply_proposal(harness, proposal)
@@ -108,7 +108,7 @@ def test_unauthenticated_request_is_rejected_before_decoding(harness: GatewayHar
     """The frame is truncated, so decoding it would result in `bad_request`."""
     (message,) = build_messages(*[PUT] * 100)
     harness.send_frame(message.frame[:-1], user="unknown")
-    assert harness.codes() == ["certificate_needed"]
+    assert harness.codes() == ["certificate_required"]
 
 
 def test_etcd_users_have_separate_queue_limits(harness: GatewayHarness) -> None:
@@ -153,7 +153,9 @@ def test_rejected_message_is_freed_without_garbage_collection(
     assert refcount_after == refcount_before
 
 
-@pytest.mark.parametrize("op", [("revoke", 7), ("delete_range",)], ids=["revoke", "delete_range"])
+@pytest.mark.parametrize(
+    "op", [("lease_revoke", 7), ("delete_range",)], ids=["lease_revoke", "delete_range"]
+)
 def test_bulk_deletes_use_more_of_proposal_window_than_puts(
     harness: GatewayHarness, op: RawOp
 ) -> None:

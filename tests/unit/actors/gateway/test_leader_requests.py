@@ -72,7 +72,7 @@ def create_gateway(role: str, name: str = "n4") -> GatewayHarness:
     """Return a gateway at which the connection key "k" is authenticated with the given role."""
     harness = AutoReadHarness(secure=True)
     harness.admission._verify = verify_fake_certificate
-    harness.present(name, role, "k")
+    harness.authenticate(name, role, "k")
     return harness
 
 
@@ -138,11 +138,11 @@ def test_node_certificate_only_allows_joining_under_its_own_name(op: RawOp) -> N
     ("role", "is_allowed"), [("node", True), ("admin", True), ("writer", False)]
 )
 def test_only_nodes_and_admins_can_fetch_join_information(role: str, is_allowed: bool) -> None:
-    """The `introduce` operation returns the settings and addresses that a joining node needs."""
+    """The `join_info` operation returns the settings and addresses that a joining node needs."""
     harness = create_gateway(role)
     members = (MemberAddress("n1", "h:1", b"K1", "h:2"), MemberAddress("n9", "h:9", b"K9", ""))
     harness.handle(PeerList(members, ("n9",)))
-    harness.send(("introduce",), user="k")
+    harness.send(("join_info",), user="k")
     if not is_allowed:
         assert harness.error() == ("denied", "no")
         return
@@ -248,7 +248,7 @@ def test_request_waits_while_no_leader_is_known() -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "applied"), [(Code.NO_SUCH_MEMBER, "no"), (Code.QUORUM_AT_RISK, "no")]
+    ("code", "applied"), [(Code.MEMBER_NOT_FOUND, "no"), (Code.QUORUM_AT_RISK, "no")]
 )
 def test_permanent_rejection_is_returned_immediately(code: Code, applied: str) -> None:
     harness = create_gateway("admin")
@@ -286,7 +286,7 @@ def test_duplicate_and_unsolicited_responses_are_dropped() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xc1", b"\x01", b"\x93\x01", b"\xa1x", b"\x90"])
-@pytest.mark.parametrize("code", [Code.OK, Code.NO_SUCH_MEMBER, 9_999])
+@pytest.mark.parametrize("code", [Code.OK, Code.MEMBER_NOT_FOUND, 9_999])
 def test_malformed_response_means_unknown_outcome(payload: bytes, code: int) -> None:
     harness = create_gateway("admin")
     harness.handle(AdminResponse(send_admin_op(harness, MEMBER_REMOVE).batch, code, payload, "yes"))

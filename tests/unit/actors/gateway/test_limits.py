@@ -1,7 +1,7 @@
 """Tests for the gateway's limits on replies, authentication and shutdown time.
 
 The gateway is the actor that serves a node's clients. A client authenticates by sending its
-certificate in a `present` operation. `user=` is the public key of the client's connection.
+certificate in an `authenticate` operation. `user=` is the public key of the client's connection.
 `harness.error()` returns an error code and whether the request was applied.
 """
 
@@ -40,16 +40,16 @@ def test_only_first_errors_of_request_have_detailed_messages() -> None:
 def test_large_unauthenticated_message_is_not_decoded() -> None:
     harness = GatewayHarness(secure=True)
     harness.send(
-        ("present", b"anna:writer:" + b"k" * MAX_UNAUTHENTICATED_MESSAGE_BYTES), user="key"
+        ("authenticate", b"anna:writer:" + b"k" * MAX_UNAUTHENTICATED_MESSAGE_BYTES), user="key"
     )
-    assert harness.error() == ("certificate_needed", "no")
+    assert harness.error() == ("certificate_required", "no")
 
 
 @pytest.mark.ci
 def test_least_recently_used_key_is_evicted_from_authentication_cache() -> None:
     harness = GatewayHarness(secure=True)
     for number in range(MAX_CONNECTIONS + 1):
-        harness.present("anna", "writer", f"key{number}")
+        harness.authenticate("anna", "writer", f"key{number}")
     # `admission` caches which user has authenticated with each public key.
     assert harness.admission.find_principal("key0") is None
     assert harness.admission.find_principal("key1") is not None

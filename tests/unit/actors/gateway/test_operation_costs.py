@@ -31,8 +31,8 @@ USERS = ("admin", "reader")
 def measure_flood(user: str, ops: tuple[RawOp, ...], turns: int) -> float:
     """Return the lines that the gateway executes per unit of its budget during a flood."""
     harness = GatewayHarness(secure=True)
-    harness.present("anna", "admin", "admin")
-    harness.present("bert", "reader", "reader")
+    harness.authenticate("anna", "admin", "admin")
+    harness.authenticate("bert", "reader", "reader")
     gateway = harness.gateway
     now = Instant(harness.now_us, harness.wall_ms)
     # This uses up the first turn's budget, so that the whole flood is queued.
@@ -70,9 +70,9 @@ def test_flood_of_full_messages_keeps_turns_short_on_average(name: str) -> None:
         assert measure_flood(user, fill_message(op), turns=4) < max_lines, user
 
 
-@pytest.mark.parametrize("name", ["present", "txn"])
+@pytest.mark.parametrize("name", ["authenticate", "txn"])
 def test_unauthenticated_flood_keeps_turns_short(name: str) -> None:
-    """All operations but `present` are rejected alike, before they are decoded."""
+    """All operations but `authenticate` are rejected alike, before they are decoded."""
     op = build_operation(name, b"app/")
     for ops in ((op,), fill_message(op)):
         assert measure_flood("unauthenticated", ops, turns=1) < MAX_LINES

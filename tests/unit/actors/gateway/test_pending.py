@@ -2,7 +2,7 @@
 
 A large or expensive request counts as several ordinary requests.
 
-The gateway is the actor that serves a node's clients. `harness.present(name, role, key)`
+The gateway is the actor that serves a node's clients. `harness.authenticate(name, role, key)`
 authenticates a connection key by presenting a certificate, and `user=` selects the key that sends a
 request.
 """
@@ -41,8 +41,8 @@ MAX_EXPENSIVE_REQUESTS_PER_CONNECTION = MAX_REQUESTS_PER_CONNECTION // (
 def create_secure_gateway() -> GatewayHarness:
     """Return a gateway with two writers, whose connection keys are "a" and "b"."""
     harness = GatewayHarness(secure=True)
-    harness.present("anna", "writer", "a")
-    harness.present("bert", "writer", "b")
+    harness.authenticate("anna", "writer", "a")
+    harness.authenticate("bert", "writer", "b")
     return harness
 
 
@@ -94,7 +94,7 @@ def test_every_operation_of_message_counts_toward_limit(op: RawOp) -> None:
 @pytest.mark.parametrize("op", [STATUS, MEMBER_LIST, ("tail", 0, 1, 1_000)])
 def test_connection_can_have_few_expensive_requests_in_flight(op: RawOp) -> None:
     harness = create_secure_gateway()
-    harness.present("anna", "admin", "root")
+    harness.authenticate("anna", "admin", "root")
     harness.send(*[op] * 1_000, user="root")
     assert harness.codes().count("busy") == 1_000 - MAX_EXPENSIVE_REQUESTS_PER_CONNECTION
     harness.send(op, user="root", client=b"other")
@@ -103,7 +103,7 @@ def test_connection_can_have_few_expensive_requests_in_flight(op: RawOp) -> None
 
 def test_join_costs_more_than_other_expensive_requests() -> None:
     harness = create_secure_gateway()
-    harness.present("anna", "admin", "root")
+    harness.authenticate("anna", "admin", "root")
     # `disk` identifies the joining node's data directory, and `level` its supported features.
     harness.send(*[operation("join", name="n1", disk=5, level=1)] * 1_000, user="root")
     assert 0 < 1_000 - harness.codes().count("busy") < MAX_EXPENSIVE_REQUESTS_PER_CONNECTION

@@ -2,8 +2,8 @@
 
 The gateway is the actor that serves a node's clients. `harness.error()` returns an error code and
 whether the request was applied. A session deduplicates writes by sequence number: in a header,
-"first" is the number of the first write, and "lowest" is the lowest number that still awaits a
-response.
+"first_sequence" is the number of the first write, and "lowest_sequence" is the lowest number that
+still awaits a response.
 
 `harness.actor_messages` holds the gateway's proposals and reads. Each has a `batch` number, which
 its response repeats.
@@ -127,9 +127,13 @@ def test_large_response_is_sent_in_parts() -> None:
         # An operation with an array as an argument must not enter the Raft log.
         ((PUT, ("put", b"k", [b"v"])), SESSION_HEADER, "bad_request"),
         ((PUT,), {"session": 3}, "bad_request"),
-        # The sequence number is below "lowest", or too far above it.
-        ((PUT,), {"session": 3, "first": 1, "lowest": 2}, "stale"),
-        ((PUT, PUT), {"session": 3, "first": 1_024, "lowest": 1}, "sequence_window"),
+        # The sequence number is below "lowest_sequence", or too far above it.
+        ((PUT,), {"session": 3, "first_sequence": 1, "lowest_sequence": 2}, "stale_sequence"),
+        (
+            (PUT, PUT),
+            {"session": 3, "first_sequence": 1_024, "lowest_sequence": 1},
+            "sequence_window",
+        ),
         ((PUT, ("put", b"k", bytes(MAX_MESSAGE_BYTES))), SESSION_HEADER, "too_large"),
     ],
 )
@@ -159,9 +163,14 @@ def test_invalid_write_in_session_is_rejected_when_its_batch_is_applied() -> Non
 
 
 def test_unauthenticated_client_always_gets_certificate_needed() -> None:
-    """Only a message with a single `present` operation, which sends a certificate, is allowed."""
+    """Only a message with a single `authenticate` operation is allowed."""
     harness = GatewayHarness(secure=True)
-    for ops in ((PUT,), (PUT, PUT), (("present", b"x"), PUT), (("put", b"k", bytes(20 * KIB)),)):
+    for ops in (
+        (PUT,),
+        (PUT, PUT),
+        (("authenticate", b"x"), PUT),
+        (("put", b"k", bytes(20 * KIB)),),
+    ):
         harness.send(*ops, user="key")
         assert harness.responses[0].op_index is None
-        assert harness.error() == ("certificate_needed", "no")
+        assert harness.error() == ("certificate_required", "no")

@@ -98,7 +98,9 @@ def test_window_grows_with_commit_latency_but_not_with_backlog(
             apply_proposal(harness, msg)
 
 
-@pytest.mark.parametrize("ops", [[COPY] * 9, [txn(("revoke", 1))]], ids=["copy", "revoke"])
+@pytest.mark.parametrize(
+    "ops", [[COPY] * 9, [txn(("lease_revoke", 1))]], ids=["copy", "lease_revoke"]
+)
 def test_short_deadlines_do_not_let_expensive_writes_exceed_window(ops: list[RawOp]) -> None:
     harness = GatewayHarness()
     for _ in range(20):
@@ -119,7 +121,7 @@ def test_abandoned_batches_eventually_free_window(event: str) -> None:
         harness.wait(100 * MS)
         harness.handle(*[Applied(msg.batch, ()) for msg in in_flight])
     elif event == "refused":
-        harness.handle(*[Refused(msg.batch, Code.QUOTA) for msg in in_flight])
+        harness.handle(*[Refused(msg.batch, Code.QUOTA_EXCEEDED) for msg in in_flight])
     elif event == "new leader":
         harness.set_leader("n2", 2)
     else:
@@ -137,7 +139,7 @@ def test_write_that_expires_in_queue_is_rejected_and_not_proposed() -> None:
 
 
 @pytest.mark.parametrize(("leader", "code"), [("n1", "busy"), ("", "no_leader")])
-@pytest.mark.parametrize("op", [PUT, ("renew", 7)], ids=["put", "renew"])
+@pytest.mark.parametrize("op", [PUT, ("lease_renew", 7)], ids=["put", "lease_renew"])
 def test_write_that_expires_during_batching_reports_cause(
     op: RawOp, leader: str, code: str
 ) -> None:

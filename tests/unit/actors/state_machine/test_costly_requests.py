@@ -96,7 +96,7 @@ def run_read_turn(replica: Replica, read: RawOp) -> list[Any]:
 def test_turn_serves_only_one_read_that_compares_thousands_of_values(ranges: int) -> None:
     replica, _store = create_replica(3_000, b"")
     _name, body = txn(when=(("value", "=", b"", b"k", b"l"),) * ranges)
-    assert len(run_read_turn(replica, ("read", body))) == 1
+    assert len(run_read_turn(replica, ("read_txn", body))) == 1
 
 
 def test_turn_loads_few_large_values_even_for_keys_only_list() -> None:
@@ -129,13 +129,13 @@ def test_bytes_compared_by_transaction_are_limited(excess_bytes: int, code: Code
 def test_bytes_read_by_transaction_are_limited(gets: int, code: Code) -> None:
     replica, _store = create_replica(1, bytes(MAX_TXN_READ_BYTES // 2))
     _name, body = txn(*[("get", b"k0")] * gets)
-    assert replica.read("read", body=body).code is code
+    assert replica.read("read_txn", body=body).code is code
 
 
 def create_replica_with_lease(keys: int) -> Replica:
     """Return a replica whose lease 1 has the keys k0000, k0001 and so on."""
     replica, _store = create_replica(0, b"")
-    replica.request(("grant", 1, 60_000))
+    replica.request(("lease_grant", 1, 60_000))
     replica.request(
         *[operation("put", key=b"k%04d" % number, value=b"", lease=1) for number in range(keys)]
     )
@@ -145,7 +145,7 @@ def create_replica_with_lease(keys: int) -> Replica:
 @pytest.mark.ci
 def test_lease_expiry_entry_deletes_limited_number_of_keys() -> None:
     replica = create_replica_with_lease(MAX_IMPLICIT_KEYS)
-    replica.request(("grant", 2, 60_000), operation("put", key=b"other", value=b"", lease=2))
+    replica.request(("lease_grant", 2, 60_000), operation("put", key=b"other", value=b"", lease=2))
     replica.cluster_time_ms += 60_000
     for remaining_leases in ([2], []):
         replica.apply_entry(EntryKind.EXPIRE)
@@ -156,9 +156,9 @@ def test_lease_expiry_entry_deletes_limited_number_of_keys() -> None:
 def test_rejected_revoke_makes_no_function_call_per_key() -> None:
     replica = create_replica_with_lease(4_096)
     profile = Profile()
-    failing_txn = txn(("delete", b"k0007"), ("revoke", 1), ("revoke", 2))
+    failing_txn = txn(("delete", b"k0007"), ("lease_revoke", 1), ("lease_revoke", 2))
     responses = profile.runcall(replica.request, *[failing_txn] * 10)
-    assert {response.code for response in responses} == {Code.NO_SUCH_LEASE}
+    assert {response.code for response in responses} == {Code.LEASE_NOT_FOUND}
     assert count_calls(profile) < 4_096
 
 
@@ -176,7 +176,7 @@ def test_revoke_reports_first_error_in_key_order(keys: tuple[bytes, ...], code: 
     """A transaction can change at most 4,096 keys, and cannot both put and delete a key."""
     puts = tuple(("put", key, b"") for key in keys)
     replica = create_replica_with_lease(4_096)
-    assert replica.request(txn(*puts, ("revoke", 1)))[0].code is code
+    assert replica.request(txn(*puts, ("lease_revoke", 1)))[0].code is code
 
 
 def test_long_keys_count_toward_cache_size() -> None:

@@ -110,11 +110,11 @@ def test_turn_scans_large_access_table_only_few_times() -> None:
 @pytest.mark.ci
 def test_page_token_does_not_leak_lease_id_of_other_principal() -> None:
     replica = create_restricted_replica()
-    write_as(replica, WEB, ("grant", 1, 60_000), ("grant", 3, 60_000))
+    write_as(replica, WEB, ("lease_grant", 1, 60_000), ("lease_grant", 3, 60_000))
     # The keys of lease 1 fill the first page.
     keys = [b"web/%d" % number for number in range(MAX_IMPLICIT_KEYS)]
     write_as(replica, WEB, *[operation("put", key=key, value=b"", lease=1) for key in keys])
-    write_as(replica, Caller("other"), ("grant", 2, 60_000))
+    write_as(replica, Caller("other"), ("lease_grant", 2, 60_000))
     (page,) = unpack_op_responses(run_to_completion(execute_read(replica.state, Leases(), WEB)))
     _leases, token = page.result
     next_lease_id = int.from_bytes(token[:8])
@@ -127,7 +127,9 @@ def test_writer_cannot_change_access_through_older_gateway() -> None:
     original_access = replica.state.access
     # `access_forget` would lift the restriction, and `access_revoke` would lock out the admin.
     ops = ("put", b"web/a", b""), ("access_forget", "web"), ("access_revoke", "admin", 2**62, 2**62)
-    responses = replica.request(*ops, author="web", session=replica.session("web"), first=1)
+    responses = replica.request(
+        *ops, author="web", session=replica.session("web"), first_sequence=1
+    )
     assert [response.code for response in responses] == [Code.OK, Code.DENIED, Code.DENIED]
     assert replica.state.access is original_access
 

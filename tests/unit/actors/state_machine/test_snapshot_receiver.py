@@ -86,8 +86,7 @@ def source() -> Replica:
     replica.execute("delete", key=b"3")
     for author in AUTHORS:
         session = replica.session(author)
-        # "first" is the sequence number of the write in its session.
-        header = {"author": author, "session": session, "first": 1}
+        header = {"author": author, "session": session, "first_sequence": 1}
         replica.execute("put", header, key=author.encode(), value=b"1")
     return replica
 

@@ -305,7 +305,6 @@ def test_corrupt_hard_state_is_a_storage_fault(file: Path, statement: str) -> No
 
 @pytest.mark.parametrize(
     ("format_delta", "code", "advice"),
-    # NEWER_NEEDED means that a newer version of dkv is required.
     [(-1, ExitCode.WRONG_DIRECTORY, "dkv restore"), (1, ExitCode.UPGRADE_REQUIRED, "install")],
 )
 def test_another_format_is_refused_with_advice(

@@ -207,7 +207,7 @@ def test_lease_lifecycle(ctl: Ctl) -> None:
     (lease,) = ctl.lines("lease grant 30s -o raw")
     for key in "abcde":
         ctl.run(f"put {key} 1 --lease {lease}")
-    ctl.run("put a 2 --keep-lease")
+    ctl.run("put a 2 --ignore-lease")
     assert ctl.json("get a")["lease"] == lease
     ctl.cluster.advance(20)
     assert ctl.lines("lease list")[1] == f"{lease}  30 s  10 s  insecure  a b c d and 1 more"
@@ -222,7 +222,7 @@ def test_lease_lifecycle(ctl: Ctl) -> None:
 
 def test_leases_show_who_holds_and_waits_for_a_lock(ctl: Ctl) -> None:
     with ctl.kv.lock("job", ttl=600):
-        waiter = ctl.kv.grant(600)
+        waiter = ctl.kv.lease_grant(600)
         ctl.kv.put(f"job/{waiter:x}", "\x1b[2J" + "x" * 1_000, lease=waiter)
         table = ctl.run("lease list").stdout
         assert f'holds job as "{ctl.kv.default_lock_value()}"' in table
@@ -294,7 +294,7 @@ def test_watch_escapes_bytes_and_shows_why_a_key_was_deleted(ctl: Ctl) -> None:
         ctl.run(f"{line} '' -o raw").stdout_bytes
         == b"1\tput\t-\xff\t\x1b[2J\n\n2\tdelete\t-\xff\t\n"
     )
-    last = json.loads(ctl.lines(f"{line} '' --previous -o json")[1])
+    last = json.loads(ctl.lines(f"{line} '' --prev-kv -o json")[1])
     assert (last["key"], last["previous"]["value"]) == ({"base64": "Lf8="}, "\x1b[2J\n")
 
 

@@ -104,7 +104,7 @@ def test_only_the_newline_added_by_the_editor_is_dropped(
 @pytest.mark.ci
 def test_editor_gets_the_value_and_the_key_keeps_its_lease(harness: EditHarness) -> None:
     key = "../a/my conf.json"
-    lease = harness.kv.grant(60)
+    lease = harness.kv.lease_grant(60)
     harness.kv.put(key, "old ", lease=lease)
     visual = """sh -c 'basename "$0" | tee -a "$0"'"""
     result = harness.edit("false", key, "-ojsonl", VISUAL=visual)

@@ -1,7 +1,5 @@
 """How `dkvctl tail` merges the logs of several nodes, and how `dkvctl top` computes rates.
 
-In the JSON output of `tail`, the field "words" holds the message of an event.
-
 `tail` streams the Raft log, and `top` shows the load of each node. A command is one client
 operation in a log entry. `include_internal` also reports entries without commands.
 """
@@ -89,7 +87,7 @@ def test_table_omits_lease_renewals_and_noops(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     entry = make_entry(2, b"k")
-    entry["commands"].append(["renew", b"", "anna", 2, 0, 0, "ok"])
+    entry["commands"].append(["lease_renew", b"", "anna", 2, 0, 0, "ok"])
     LogMerger(TailPrinter("table"), include_internal=True).add_page(
         "n1", make_page(make_entry(1), entry, after=2)
     )
@@ -102,7 +100,7 @@ def test_new_leader_is_announced_once_and_stale_leaders_are_ignored(
     merger = LogMerger(TailPrinter("jsonl"), include_internal=False)
     for leader, term in (("n1", 2), ("", 3), ("n2", 3), ("n1", 2), ("n2", 3)):
         merger.add_page("n1", make_page(after=1, leader=leader, term=term))
-    assert [line["words"] for line in read_records(capsys)] == [
+    assert [line["message"] for line in read_records(capsys)] == [
         "n1 is the leader (term 2)",
         "n2 is the leader (term 3)",
     ]
@@ -115,7 +113,8 @@ def test_entries_that_are_no_longer_in_the_log_are_mentioned(
     merger.add_page("n1", make_page(make_entry(9, b"k"), after=9, first=9))
     _leader, gap, row = read_records(capsys)
     assert (
-        gap["words"] == "skipped entries 1 to 8: none of the queried nodes still has them in memory"
+        gap["message"]
+        == "skipped entries 1 to 8: none of the queried nodes still has them in memory"
     )
     assert row["index"] == 9
 

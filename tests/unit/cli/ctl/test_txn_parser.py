@@ -35,12 +35,12 @@ def test_parse_compare(text: bytes, expected: Compare) -> None:
     ("text", "expected"),
     [
         (b'put k {"a":1} --lease ff --stamp', Do.put("k", '{"a":1}', lease=255, stamp=True)),
-        (rb"put 'a\n' '--stamp' --ignore-lease", Do.put(r"a\n", "--stamp", keep_lease=True)),
+        (rb"put 'a\n' '--stamp' --ignore-lease", Do.put(r"a\n", "--stamp", ignore_lease=True)),
         (b"put --lease=1 -- k --x", Do.put("k", "--x", lease=1)),
         (b"del --prefix a", Do.delete_prefix("a")),
         (b"add n -5", Do.add("n", -5)),
         (b"move a b", Do.copy("a", "b", move=True)),
-        (b"revoke 1f", Do.revoke(31)),
+        (b"revoke 1f", Do.lease_revoke(31)),
     ],
 )
 def test_parse_operation(text: bytes, expected: Do) -> None:

@@ -75,7 +75,7 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
         ("put k v --if-absent --if-revision 1", "--if-absent cannot be used with"),
         ("delete k --prefix --if-revision 1", "--prefix cannot be used with"),
         ("delete k --yes", "--yes requires --prefix"),
-        ("put k v --ttl 5s --keep-lease", "specify only one of"),
+        ("put k v --ttl 5s --ignore-lease", "specify only one of"),
         ("put k v --ttl 1s", "must be between 2 and"),
         ("put k v --lease 0", "not a valid lease ID"),
         ("put k -x", "put -- before it"),

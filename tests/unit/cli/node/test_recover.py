@@ -3,8 +3,8 @@
 A survivor is the summary of one intact data directory. The watermark is a small file that records a
 committed log position, so a log that ends earlier must have lost entries. The genesis entry is the
 first entry of every log. It holds the seed: the bootstrap settings from which the cluster id is
-derived. `--salt` gives all recovered members the same new cluster id, and `--make` creates the
-first member's data directory.
+derived. `--salt` gives all recovered members the same new cluster id, and `--new-data-dir` creates
+the first member's data directory.
 """
 
 import fcntl
@@ -271,7 +271,7 @@ def test_restored_members_form_one_new_cluster(tmp_path: Path) -> None:
         "--insecure",
     )
     result = run_recover(
-        dir_b, "--save", file, "--make", tmp_path / "n1", "--name", "n1", *cluster_options
+        dir_b, "--save", file, "--new-data-dir", tmp_path / "n1", "--name", "n1", *cluster_options
     )
     assert result.exit_code == 0, result.output
     salt = result.output.split("--salt ")[1].split()[0]
@@ -296,10 +296,21 @@ def test_restored_members_form_one_new_cluster(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("extra_args", "message"),
     [
-        (["--make", "x"], "--make requires --name and --initial-cluster"),
-        (["--make", "x", "--name", "n1", "--initial-cluster", "n1=h:1"], "without certificates"),
+        (["--new-data-dir", "x"], "--new-data-dir requires --name and --initial-cluster"),
         (
-            ["--make", "x", "--name", "n1", "--initial-cluster", "n1=h:1,n2=h:2", "--insecure"],
+            ["--new-data-dir", "x", "--name", "n1", "--initial-cluster", "n1=h:1"],
+            "without certificates",
+        ),
+        (
+            [
+                "--new-data-dir",
+                "x",
+                "--name",
+                "n1",
+                "--initial-cluster",
+                "n1=h:1,n2=h:2",
+                "--insecure",
+            ],
             "requires --save FILE",
         ),
         (["--from", "elsewhere"], "must also be listed as a DIR"),
@@ -407,7 +418,7 @@ def test_unapplied_access_rules_are_recovered(tmp_path: Path) -> None:
     cluster_options = "--name=n1", "--initial-cluster=n1=h:1", "--insecure"
     assert (
         "access      1 grant, 1 revocation"
-        in run_recover(old, "--save", file, "--make", new, *cluster_options).output
+        in run_recover(old, "--save", file, "--new-data-dir", new, *cluster_options).output
     )
     assert file.read_bytes().startswith(b"dkv-backup 4\n")
     for command, args in ((cli, ["snapshot", "inspect", str(file)]), (inspect, [str(new)])):

@@ -1,9 +1,8 @@
 """Tests of `LoadConnection` against a fake node, over a real socket.
 
 `fill` sends operations until `capacity` is used up, and `move` switches to another node. A client
-authenticates by sending its certificate in a `present` operation. In an error on the wire, "words"
-is the message and "place" is the index of the failed operation. A session deduplicates puts by
-sequence number: each message has the number of its first put, and the lowest number that still
+authenticates by sending its certificate in an `authenticate` operation. A session deduplicates puts
+by sequence number: each message has the number of its first put, and the lowest number that still
 awaits a reply.
 
 `LoadConnection` generates the load of a benchmark. Its `maintain` method handles connecting,
@@ -36,7 +35,7 @@ GET_RESULT = (VALUE, 4, 4, 1, "anna", 0)
 def build_error(
     code: Code, applied: str = "no", retry: str = "never", **extra: int
 ) -> dict[str, Any]:
-    fields = {"code": code.name.lower(), "applied": applied, "retry": retry, "words": "why"}
+    fields = {"code": code.name.lower(), "applied": applied, "retry": retry, "message": "why"}
     return {**fields, **extra}
 
 
@@ -75,7 +74,7 @@ class FakeNode:
             return self.connection.is_connected
 
         wait_until(is_connected, "the connection is established")
-        assert self.receive().ops == (("present", b"certificate"),)
+        assert self.receive().ops == (("authenticate", b"certificate"),)
         return self.connection
 
     def _open_socket(self, address: str) -> NodeSocket:
@@ -132,7 +131,7 @@ def test_operations_share_messages_and_each_result_is_counted(node: FakeNode) ->
     connection.fill()
     sent = [node.receive() for _ in range(2)]
     assert [len(message.ops) for message in sent] == [3, 2]
-    node.reject(sent[0], build_error(Code.CONDITION_FAILED, place=1), results=(4, None, 4))
+    node.reject(sent[0], build_error(Code.CONDITION_FAILED, op_index=1), results=(4, None, 4))
     assert (node.counts.puts.count, connection.in_flight) == (2, 2)
     assert node.counts.errors == {"condition_failed": 1}
     assert node.failed_operations == [(True, KEY)]
@@ -149,7 +148,7 @@ def test_gets_accept_partial_replies(node: FakeNode) -> None:
     node.reply(sent, GET_RESULT, GET_RESULT)
     assert (node.counts.gets.count, connection.capacity) == (3, 3)
     connection.move(now_us())
-    assert node.counts.errors == {"lost": 1}
+    assert node.counts.errors == {"connection_lost": 1}
     assert (node.failed_operations, connection.capacity) == ([(False, KEY)], 4)
 
 
@@ -240,8 +239,8 @@ def test_errors_are_counted_by_code_and_outcome(node: FakeNode) -> None:
 def test_certificate_is_presented_again_on_demand(node: FakeNode) -> None:
     connection = node.open(capacity=1)
     connection.fill()
-    node.reject(node.receive(), build_error(Code.CERTIFICATE_NEEDED, retry="same"))
-    assert node.receive().ops[0][0] == "present"
+    node.reject(node.receive(), build_error(Code.CERTIFICATE_REQUIRED, retry="same"))
+    assert node.receive().ops[0][0] == "authenticate"
     assert node.counts.fatal_error is None
 
 
@@ -271,7 +270,7 @@ def test_moving_to_another_node_fails_in_flight_operations(node: FakeNode) -> No
     connection.fill()
     connection.move(now_us())
     assert not connection.is_connected
-    assert node.counts.errors == {"lost": 2}
+    assert node.counts.errors == {"connection_lost": 2}
     assert (node.counts.unknown_puts, connection.capacity) == (2, 2)
 
 

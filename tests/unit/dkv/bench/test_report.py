@@ -98,7 +98,10 @@ def test_text_report() -> None:
 
 def test_errors_and_unknown_outcomes_are_printed_at_the_end() -> None:
     measurement = build_measurement(
-        errors={"lost": 2_000, "no_leader": 1}, unknown_puts=3, late_replies=4, moved_connections=1
+        errors={"connection_lost": 2_000, "no_leader": 1},
+        unknown_puts=3,
+        late_replies=4,
+        moved_connections=1,
     )
     assert render(measurement).splitlines()[-5:] == [
         "errors: lost 2,000, no_leader 1",

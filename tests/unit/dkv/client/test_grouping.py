@@ -5,7 +5,7 @@ The cluster deduplicates writes by session and sequence number. `sequence_number
 
 The session window limits how far a sequence number may be ahead of the lowest pending one. A write
 fails with `Uncertain` if it may have been applied. A client authenticates by sending its
-certificate in a `present` operation.
+certificate in an `authenticate` operation.
 
 The harness plays the nodes: `client.sent` lists the operations that they have received, and `take`
 removes the oldest. `client.retries` is the retry engine under test, which calls a batch a group.
@@ -274,8 +274,7 @@ def test_rejected_retry_makes_all_its_writes_uncertain() -> None:
     client.start_together("put", "put")
     client.sent.clear()
     client.wait(1_600 * MS)
-    # STALE means that the sequence number is below the lowest one that the client still awaits.
-    client.reject(client.take("put"), Code.STALE)
+    client.reject(client.take("put"), Code.STALE_SEQUENCE)
     assert error_types(client) == [Uncertain] * 2
 
 
@@ -290,12 +289,12 @@ def test_per_operation_error_is_definite_despite_earlier_timeout() -> None:
 
 def test_message_is_retried_after_presenting_certificate() -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
-    assert client.take().name == "present"
+    assert client.take().name == "authenticate"
     client.respond(client.put())
     first, second = client.start_together("put", "put")
     client.sent.clear()
-    client.reject(first, Code.CERTIFICATE_NEEDED)
-    assert [request.name for request in client.sent] == ["present", "put", "put"]
+    client.reject(first, Code.CERTIFICATE_REQUIRED)
+    assert [request.name for request in client.sent] == ["authenticate", "put", "put"]
     assert [request.sequence_numbers for request in client.sent[1:]] == [
         first.sequence_numbers,
         second.sequence_numbers,

@@ -43,7 +43,7 @@ INVALID_CALLS: list[tuple[str, Callable[[Any], object]]] = [
     ("`revision` must be an int", lambda memory: memory.client().revert_prefix("k", "3")),
     (
         "cannot keep the current lease",
-        lambda memory: memory.client().put("k", "v", keep_lease=True),
+        lambda memory: memory.client().put("k", "v", ignore_lease=True),
     ),
     ("`seconds` must be a number", lambda memory: memory.advance("5")),
     ("`count` must be", lambda memory: memory.lose_responses("1")),

@@ -47,7 +47,7 @@ def test_leaving_raises_after_each_kind_of_loss(kv: Client) -> None:
     for lose in (
         lambda item: kv.delete(item.key),
         lambda item: kv.put(item.key, "detached"),
-        lambda item: kv.revoke(item.lease),
+        lambda item: kv.lease_revoke(item.lease),
         lambda _item: kv.close(),
     ):
         with lock:  # The previous loss is forgotten.
@@ -70,7 +70,7 @@ def test_released_locks_elections_and_leases_do_not_raise(kv: Client) -> None:
     lock = kv.lock("job", ttl=TTL_S)
     with lock, kv.election("leader").lead("me"), kv.lease(TTL_S) as lease:
         kv.delete_prefix("")
-        kv.revoke(lease)
+        kv.lease_revoke(lease)
         lock.release()
 
 
@@ -80,7 +80,7 @@ def test_reordered_release_is_not_a_loss(kv: Client, monkeypatch: pytest.MonkeyP
     revocations: list[Call] = []
 
     def delay_revocation(call: Call) -> None:
-        if call.name == "revoke":
+        if call.name == "lease_revoke":
             revocations.append(call)
             return
         begin(call)

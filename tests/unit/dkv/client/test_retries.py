@@ -3,7 +3,7 @@
 The cluster deduplicates writes by session and sequence number. `sequence_numbers` is the triple
 (session id, the write's sequence number, lowest pending sequence number). The first session has id
 7. An attempt times out after 1.5 s and a call after 5 s. A write fails with `Uncertain` if it may
-have been applied. A client authenticates by sending its certificate in a `present` operation.
+have been applied. A client authenticates by sending its certificate in an `authenticate` operation.
 
 The harness plays the nodes: `client.sent` lists the operations that they have received, and `take`
 removes the oldest. `client.retries` is the engine, and its `wake_us` is the time of its next timer.
@@ -150,8 +150,7 @@ def test_malformed_message_is_dropped(frame: bytes) -> None:
         ("0", None, 1, (1,)),
         (0, "no", 1, (1,)),
         (0, ("no",), 1, (None,)),
-        # In an error, "place" is the index of the failed operation, which must be an integer.
-        (0, ({"place": "0", "code": "busy"},), 1, (None,)),
+        (0, ({"op_index": "0", "code": "busy"},), 1, (None,)),
         (0, 7, 1, (None,)),
     ],
 )
@@ -397,11 +396,11 @@ def test_sessions_full_is_not_retried() -> None:
     """Each attempt would cost a log entry, and only an operator can fix the cause."""
     client = ClientHarness()
     client.start("put")
-    client.reject(client.take("open_session"), Code.SESSIONS_FULL)
-    assert (client.error.code, client.sent) == (Code.SESSIONS_FULL, [])
+    client.reject(client.take("open_session"), Code.TOO_MANY_SESSIONS)
+    assert (client.error.code, client.sent) == (Code.TOO_MANY_SESSIONS, [])
 
 
-@pytest.mark.parametrize("code", [Code.DISK_LOW, Code.QUOTA])
+@pytest.mark.parametrize("code", [Code.DISK_LOW, Code.QUOTA_EXCEEDED])
 def test_out_of_space_error_is_reported_after_five_attempts(code: Code) -> None:
     client = ClientHarness()
     client.reject(client.put(), code)
@@ -494,10 +493,10 @@ def _client_with_leader_n2() -> ClientHarness:
     ("op", "endpoints"),
     [
         (ops.List(), {1}),
-        (ops.Read(b""), {1}),
+        (ops.ReadTxn(b""), {1}),
         (ops.Watch(revision=1), {1}),
         (ops.List(serializable=True), {0, 1, 2}),
-        (ops.Read(b"", serializable=True), {0, 1, 2}),
+        (ops.ReadTxn(b"", serializable=True), {0, 1, 2}),
     ],
 )
 def test_lone_reads_go_to_the_leader_unless_serializable(
@@ -672,24 +671,24 @@ def test_active_client_refreshes_leader_periodically() -> None:
 def test_certificate_is_presented_first_on_each_connection() -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
     client.start("get")
-    present = client.take("present")
-    assert (present.op, len(present.message.ops)) == (("present", b"text"), 1)
+    auth = client.take("authenticate")
+    assert (auth.op, len(auth.message.ops)) == (("authenticate", b"text"), 1)
     client.respond(client.take("get"), None)
     client.start("get")
     client.respond(client.take("get"), None)
     client.disconnect(0)
     client.connect(0)
     client.start("get")
-    assert [op.name for op in client.sent] == ["present", "get"]
+    assert [op.name for op in client.sent] == ["authenticate", "get"]
 
 
 def test_certificate_is_presented_again_on_demand() -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
     client.start("put")
-    assert client.take("present").name == "present"
+    assert client.take("authenticate").name == "authenticate"
     client.open_session()
-    client.reject(client.take("put"), Code.CERTIFICATE_NEEDED)
-    assert [op.name for op in client.sent] == ["present", "put"]
+    client.reject(client.take("put"), Code.CERTIFICATE_REQUIRED)
+    assert [op.name for op in client.sent] == ["authenticate", "put"]
     client.take()
     retry = client.take("put")
     assert retry.sequence_numbers == (7, 1, 1)
@@ -704,7 +703,7 @@ def test_call_fails_if_node_keeps_demanding_certificate() -> None:
         gets = [op for op in client.sent if op.name == "get"]
         client.sent.clear()
         for sent in gets:
-            client.reject(sent, Code.CERTIFICATE_NEEDED)
+            client.reject(sent, Code.CERTIFICATE_REQUIRED)
         client.wait(600 * MS)
     assert isinstance(client.error, Denied)
 
@@ -713,17 +712,17 @@ def test_call_fails_if_node_keeps_demanding_certificate() -> None:
 def test_expired_certificate_fails_all_in_flight_calls(calls: int) -> None:
     """The node replies in order, and the client may send after each reply."""
     client = ClientHarness(nodes=1, certificate=b"text")
-    client.respond(client.take("present"), {})
+    client.respond(client.take("authenticate"), {})
     for _ in range(calls):
         client.start("get")
-    present_count = 0
+    auth_count = 0
     while client.sent:
         sent = client.take()
-        is_present = sent.name == "present"
-        present_count += is_present
-        client.reject(sent, Code.CERTIFICATE_EXPIRED if is_present else Code.CERTIFICATE_NEEDED)
+        is_auth = sent.name == "authenticate"
+        auth_count += is_auth
+        client.reject(sent, Code.CERTIFICATE_EXPIRED if is_auth else Code.CERTIFICATE_REQUIRED)
     codes = [error and error.code for _result, error in client.outcomes]
-    assert (codes, present_count) == ([Code.CERTIFICATE_EXPIRED] * calls, 1)
+    assert (codes, auth_count) == ([Code.CERTIFICATE_EXPIRED] * calls, 1)
 
 
 @pytest.mark.ci
@@ -734,7 +733,7 @@ def test_expired_certificate_fails_continuous_calls_without_delay(nodes: int, se
     client = ClientHarness(nodes, certificate=b"text")
     rng = Random(seed)
     while client.sent:
-        client.respond(client.take("present"), {})
+        client.respond(client.take("authenticate"), {})
     client.respond(client.put())
     client.outcomes.clear()
     call_count = 0
@@ -746,8 +745,8 @@ def test_expired_certificate_fails_continuous_calls_without_delay(nodes: int, se
         endpoint = rng.choice(client.sent).endpoint
         sent = next(op for op in client.sent if op.endpoint == endpoint)
         client.sent.remove(sent)
-        is_present = sent.name == "present"
-        client.reject(sent, Code.CERTIFICATE_EXPIRED if is_present else Code.CERTIFICATE_NEEDED)
+        is_auth = sent.name == "authenticate"
+        client.reject(sent, Code.CERTIFICATE_EXPIRED if is_auth else Code.CERTIFICATE_REQUIRED)
     errors = [error and (error.code, error.applied) for _result, error in client.outcomes]
     assert errors == [(Code.CERTIFICATE_EXPIRED, "no")] * call_count
 
@@ -756,12 +755,12 @@ def test_expired_certificate_fails_continuous_calls_without_delay(nodes: int, se
 @pytest.mark.parametrize("nodes", [1, 2, 3])
 @pytest.mark.parametrize("fix", ["the files are renewed", "the nodes' clocks are set"])
 def test_calls_succeed_again_once_the_certificate_is_valid(nodes: int, fix: str) -> None:
-    """Busy nodes reply in any order, and sometimes reject a `present` with BUSY."""
+    """Busy nodes reply in any order, and sometimes reject an `authenticate` with BUSY."""
     for seed in range(50):
         client = ClientHarness(nodes, certificate=b"old")
         rng = Random(seed)
         while client.sent:
-            client.respond(client.take("present"), {})
+            client.respond(client.take("authenticate"), {})
         client.respond(client.put())
         assert call_busy_nodes(client, rng, valid_certificate=b"") == {Code.CERTIFICATE_EXPIRED}, (
             seed
@@ -788,13 +787,13 @@ def call_busy_nodes(
             client.wait(10 * MS)
             continue
         sent = client.sent.pop(rng.randrange(len(client.sent)))
-        if sent.name != "present" and sent.endpoint in authenticated_endpoints:
+        if sent.name != "authenticate" and sent.endpoint in authenticated_endpoints:
             client.respond(sent)
-        elif sent.name != "present":
-            client.reject(sent, Code.CERTIFICATE_NEEDED)
+        elif sent.name != "authenticate":
+            client.reject(sent, Code.CERTIFICATE_REQUIRED)
         elif rng.random() < 0.2:
             client.reject(sent, Code.BUSY)
-        elif sent.op == ("present", valid_certificate):
+        elif sent.op == ("authenticate", valid_certificate):
             authenticated_endpoints.add(sent.endpoint)
             client.respond(sent, {})
         else:
@@ -805,26 +804,26 @@ def call_busy_nodes(
 @pytest.mark.parametrize("code", [Code.CERTIFICATE_EXPIRED, Code.DENIED])
 def test_rejected_certificate_is_presented_once_per_second(code: Code) -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
-    present_count = 0
+    auth_count = 0
     for _ in range(30):
         client.start("get")
         while client.sent:
             sent = client.take()
-            present_count += sent.name == "present"
-            reports_cause = sent.name == "present" or code is Code.DENIED
-            client.reject(sent, code if reports_cause else Code.CERTIFICATE_NEEDED)
+            auth_count += sent.name == "authenticate"
+            reports_cause = sent.name == "authenticate" or code is Code.DENIED
+            client.reject(sent, code if reports_cause else Code.CERTIFICATE_REQUIRED)
         assert client.error.code is code
         client.wait(100 * MS)
-    assert present_count == 3
+    assert auth_count == 3
 
 
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_write_sent_after_rejected_certificate_may_still_succeed(nodes: int) -> None:
     """Another process with the same key may present a renewed certificate in between."""
     client = ClientHarness(nodes, certificate=b"text")
-    present_requests = [client.take("present") for _ in range(nodes)]
+    auth_requests = [client.take("authenticate") for _ in range(nodes)]
     write = client.put()
-    client.reject(present_requests[write.endpoint], Code.CERTIFICATE_EXPIRED)
+    client.reject(auth_requests[write.endpoint], Code.CERTIFICATE_EXPIRED)
     assert (client.outcomes, client.sent) == ([], [])
     client.respond(write)
     assert [error for _result, error in client.outcomes] == [None]
@@ -836,40 +835,40 @@ def test_calls_succeed_however_often_a_node_forgets_the_certificate(
     calls: int, forget_count: int
 ) -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
-    client.respond(client.take("present"), {})
+    client.respond(client.take("authenticate"), {})
     for _ in range(calls):
         client.start("get")
-    present_count = 0
+    auth_count = 0
     while len(client.outcomes) < calls:
         if not client.sent:
             client.wait(10 * MS)
-        elif (sent := client.take()).name == "present":
-            present_count += 1
+        elif (sent := client.take()).name == "authenticate":
+            auth_count += 1
             client.respond(sent, {})
-        elif present_count <= forget_count:
-            client.reject(sent, Code.CERTIFICATE_NEEDED)
+        elif auth_count <= forget_count:
+            client.reject(sent, Code.CERTIFICATE_REQUIRED)
         else:
             client.respond(sent, None)
     assert [error for _result, error in client.outcomes] == [None] * calls
-    assert present_count == forget_count + 1
+    assert auth_count == forget_count + 1
 
 
 def test_rejected_certificate_fails_calls_sent_with_it() -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
     client.start("get")
-    client.reject(client.take("present"), Code.CERTIFICATE_EXPIRED)
+    client.reject(client.take("authenticate"), Code.CERTIFICATE_EXPIRED)
     assert isinstance(client.error, Denied)
     assert client.error.code is Code.CERTIFICATE_EXPIRED
 
 
-@pytest.mark.parametrize("code", [Code.CERTIFICATE_NEEDED, Code.DENIED])
+@pytest.mark.parametrize("code", [Code.CERTIFICATE_REQUIRED, Code.DENIED])
 def test_write_without_response_stays_uncertain_if_retry_is_denied(code: Code) -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
-    client.respond(client.take("present"), {})
+    client.respond(client.take("authenticate"), {})
     client.put()
     client.disconnect(0)
     client.connect(0)
-    client.reject(client.take("present"), Code.DENIED)
+    client.reject(client.take("authenticate"), Code.DENIED)
     client.reject(client.take("put"), code)
     assert (type(client.error), client.error.code) == (Uncertain, Code.DENIED)
 
@@ -877,11 +876,11 @@ def test_write_without_response_stays_uncertain_if_retry_is_denied(code: Code) -
 def test_call_fails_over_if_one_node_considers_certificate_expired() -> None:
     """That node's clock may be wrong."""
     client = ClientHarness(nodes=2, certificate=b"text")
-    present_requests = [client.take("present"), client.take("present")]
+    auth_requests = [client.take("authenticate"), client.take("authenticate")]
     client.start("get")
     request = client.take("get")
-    client.reject(present_requests[request.endpoint], Code.CERTIFICATE_EXPIRED)
-    client.reject(request, Code.CERTIFICATE_NEEDED)
+    client.reject(auth_requests[request.endpoint], Code.CERTIFICATE_EXPIRED)
+    client.reject(request, Code.CERTIFICATE_REQUIRED)
     retry = client.take("get")
     assert retry.endpoint != request.endpoint
     client.respond(retry, None)
@@ -890,11 +889,11 @@ def test_call_fails_over_if_one_node_considers_certificate_expired() -> None:
 
 def test_certificate_expiry_does_not_fail_earlier_calls() -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
-    client.respond(client.take("present"), {})
+    client.respond(client.take("authenticate"), {})
     earlier_put = client.put()
     client.start("get")
-    client.reject(client.take("get"), Code.CERTIFICATE_NEEDED)
-    client.reject(client.take("present"), Code.CERTIFICATE_EXPIRED)
+    client.reject(client.take("get"), Code.CERTIFICATE_REQUIRED)
+    client.reject(client.take("authenticate"), Code.CERTIFICATE_EXPIRED)
     assert [type(error) for _result, error in client.outcomes] == [Denied]
     client.respond(earlier_put)
     assert len(client.outcomes) == 2
@@ -904,23 +903,23 @@ def test_renewed_certificate_is_loaded_after_rejection() -> None:
     client = ClientHarness(nodes=1, certificate=b"old")
     client.start("get")
     client.renewed_certificate = b"new"
-    client.reject(client.take("present"), Code.CERTIFICATE_EXPIRED)
-    client.reject(client.take("get"), Code.CERTIFICATE_NEEDED)
-    assert client.take("present").op == ("present", b"new")
+    client.reject(client.take("authenticate"), Code.CERTIFICATE_EXPIRED)
+    client.reject(client.take("get"), Code.CERTIFICATE_REQUIRED)
+    assert client.take("authenticate").op == ("authenticate", b"new")
     client.respond(client.take("get"), None)
     assert_succeeded(client)
 
 
 def test_all_denied_calls_are_retried_with_renewed_certificate() -> None:
     client = ClientHarness(nodes=1, certificate=b"old")
-    client.respond(client.take("present"), {})
+    client.respond(client.take("authenticate"), {})
     client.start("get")
     client.start("status")
     sent = [client.take("get"), client.take("status")]
     client.renewed_certificate = b"new"
     for op in sent:
         client.reject(op, Code.DENIED)
-    assert client.take("present").op == ("present", b"new")
+    assert client.take("authenticate").op == ("authenticate", b"new")
     client.respond(client.take("get"), None)
     client.reject(client.take("status"), Code.DENIED)
     assert [type(error) for _result, error in client.outcomes] == [type(None), Denied]
@@ -928,22 +927,22 @@ def test_all_denied_calls_are_retried_with_renewed_certificate() -> None:
 
 def test_write_denied_with_unknown_outcome_stays_uncertain() -> None:
     client = ClientHarness(nodes=1, certificate=b"old")
-    client.respond(client.take("present"), {})
+    client.respond(client.take("authenticate"), {})
     sent = client.put()
     client.renewed_certificate = b"new"
     client.reject(sent, Code.DENIED, "unknown")
-    client.respond(client.take("present"), {})
+    client.respond(client.take("authenticate"), {})
     client.reject(client.take("put"), Code.SESSION_LOST)
     assert (client.error.applied, client.sent) == ("unknown", [])
 
 
 def test_stopping_error_is_not_a_certificate_rejection() -> None:
-    """A stopping node rejects every request, including `present`, so the call fails over."""
+    """A stopping node rejects every request, including `authenticate`, so the call fails over."""
     client = ClientHarness(nodes=2, certificate=b"text")
-    present_requests = [client.take("present"), client.take("present")]
+    auth_requests = [client.take("authenticate"), client.take("authenticate")]
     client.start("get")
     request = client.take("get")
-    client.reject(present_requests[request.endpoint], Code.STOPPING)
+    client.reject(auth_requests[request.endpoint], Code.STOPPING)
     client.reject(request, Code.STOPPING)
     assert client.outcomes == []
     client.wait(SECOND)
@@ -956,12 +955,12 @@ def test_stopping_error_is_not_a_certificate_rejection() -> None:
 def test_node_that_rejected_certificate_is_avoided() -> None:
     client = ClientHarness(nodes=2, certificate=b"text")
     client.start("get")
-    present = client.take("present")
-    client.reject(present, Code.CERTIFICATE_REFUSED)
+    auth = client.take("authenticate")
+    client.reject(auth, Code.CERTIFICATE_REFUSED)
     client.sent.clear()
     for _ in range(4):
         client.start("get")
-    assert {op.endpoint for op in client.sent if op.name == "get"} == {1 - present.endpoint}
+    assert {op.endpoint for op in client.sent if op.name == "get"} == {1 - auth.endpoint}
 
 
 # -- Unknown errors and unavailable leaders --------------------------------------------------------
@@ -996,8 +995,7 @@ def test_retry_avoids_stopping_leader() -> None:
     assert client.take("put").endpoint != sent.endpoint
 
 
-# FORMING means that the cluster is still bootstrapping.
-@pytest.mark.parametrize("code", [Code.NOT_READY, Code.FORMING, Code.NO_LEADER])
+@pytest.mark.parametrize("code", [Code.NOT_READY, Code.BOOTSTRAPPING, Code.NO_LEADER])
 def test_restarted_leader_is_no_longer_preferred(code: Code) -> None:
     client = ClientHarness()
     client.retries.nodes.leader = NODES[1]
@@ -1020,7 +1018,7 @@ def test_fail_all_reports_whether_each_call_may_have_been_applied() -> None:
     errors = [error for _result, error in client.outcomes]
     assert [type(error) for error in errors] == [Uncertain, Rejected, Rejected]
     # LOST is generated by the client itself, for a call that can no longer get a response.
-    assert {(e.code, e.retry) for e in errors if e is not None} == {(Code.LOST, "never")}
+    assert {(e.code, e.retry) for e in errors if e is not None} == {(Code.CONNECTION_LOST, "never")}
     client.wait(60 * SECOND)
     assert (len(client.outcomes), client.retries.wake_us) == (3, None)
 
@@ -1089,13 +1087,13 @@ def test_cancelled_call_is_not_retried_and_releases_its_sequence_number() -> Non
 
 def test_certificate_is_presented_again_after_many_unrelated_retries() -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
-    client.take("present")
+    client.take("authenticate")
     client.start("get")
     for _ in range(6):
         client.reject(client.take("get"), Code.NO_LEADER)
         client.wait(500 * MS)
-    client.reject(client.take("get"), Code.CERTIFICATE_NEEDED)
-    assert [op.name for op in client.sent] == ["present", "get"]
+    client.reject(client.take("get"), Code.CERTIFICATE_REQUIRED)
+    assert [op.name for op in client.sent] == ["authenticate", "get"]
 
 
 def test_write_times_out_after_session_for_cancelled_write_failed_to_open() -> None:
@@ -1104,7 +1102,7 @@ def test_write_times_out_after_session_for_cancelled_write_failed_to_open() -> N
     open_request = client.take("open_session")
     client.start("get")
     client.respond(client.take("get"), None)
-    client.reject(open_request, Code.SESSIONS_FULL)
+    client.reject(open_request, Code.TOO_MANY_SESSIONS)
     client.start("put")
     client.wait(6 * SECOND)
     assert len(client.outcomes) == 2

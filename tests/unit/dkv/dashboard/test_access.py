@@ -143,7 +143,7 @@ def test_unreadable_lock_does_not_hide_other_locks(cluster: MemoryCluster) -> No
         async with cluster.async_client(name="web", write=["a/1", "b/"], timeout=30) as kv:
             # A key of the form NAME/LEASE_ID holds the lock NAME. This client cannot list "a/".
             for lease, key in ((1, "a/1"), (2, "b/2")):
-                await kv.txn(then=[Do.grant(lease, 60), Do.put(key, "", lease=lease)])
+                await kv.txn(then=[Do.lease_grant(lease, 60), Do.put(key, "", lease=lease)])
             return await LeasePoller(kv).poll_once()
 
     tables = asyncio.run(read())

@@ -32,7 +32,7 @@ def add_contenders(cluster: MemoryCluster, names: dict[int, str]) -> None:
     kv = cluster.client(timeout=30)
     ops = []
     for lease, name in names.items():
-        ops += Do.grant(lease, 60), Do.put(f"{name}/{lease:x}", "host", lease=lease)
+        ops += Do.lease_grant(lease, 60), Do.put(f"{name}/{lease:x}", "host", lease=lease)
     for offset in range(0, len(ops), 128):
         kv.txn(then=ops[offset : offset + 128])
 
@@ -98,7 +98,7 @@ def test_large_values_are_spread_over_polls_and_read_only_once(cluster: MemoryCl
     async def count_reads() -> list[int]:
         async with cluster.async_client(timeout=30) as kv:
             for key in ("a/1", "b/2"):
-                await kv.put(key, bytes(1024 * 1024), keep_lease=True)
+                await kv.put(key, bytes(1024 * 1024), ignore_lease=True)
             poller = LeasePoller(kv)
             counts = []
             for _ in range(3):
@@ -115,7 +115,7 @@ def test_values_outside_the_grants_are_not_shown(cluster: MemoryCluster) -> None
     async def read() -> Any:
         async with cluster.async_client(name="web", write=["ours/", "shared/2"], timeout=30) as kv:
             for lease, key in ((2, "shared/2"), (3, "ours/3")):
-                await kv.txn(then=[Do.grant(lease, 60), Do.put(key, "mine", lease=lease)])
+                await kv.txn(then=[Do.lease_grant(lease, 60), Do.put(key, "mine", lease=lease)])
             return await LeasePoller(kv).poll_once()
 
     add_contenders(cluster, {1: "shared"})

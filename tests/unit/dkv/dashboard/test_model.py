@@ -117,10 +117,12 @@ def test_filter_matches_key_prefix_and_exact_author() -> None:
 
 
 def test_filter_omits_commands_that_change_no_key() -> None:
-    others = [CommandView(op, author="web", revision=7) for op in ("session", "grant", "revoke")]
+    others = [
+        CommandView(op, author="web", revision=7) for op in ("session", "grant", "lease revoke")
+    ]
     cache = build_recent_log(EntryView(1, 1, 0, [put(b"k"), *others]))
     rows, _skipped_count = cache.rows_since(0, EntryFilter(only_key_changes=True), 9)
-    assert [row.op for row in rows] == ["put", "revoke"]
+    assert [row.op for row in rows] == ["put", "lease revoke"]
 
 
 def test_timings_are_buffered_until_entry_arrives() -> None:

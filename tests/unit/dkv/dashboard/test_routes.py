@@ -1,6 +1,6 @@
 """The dashboard's HTTP API: authentication, security headers, reads, writes and streaming.
 
-In an error response, the JSON field "words" holds the message. In a write, "expected" is the
+In a write, "expected" is the
 revision that the key must have. /enter is the login page.
 """
 
@@ -48,7 +48,7 @@ def test_unknown_host_name_is_rejected(host: str, status: int) -> None:
         response = await dashboard.get("/", Host=host)
         assert response.status == status
         if status == 421:
-            assert "--host" in (await response.json())["words"]
+            assert "--host" in (await response.json())["message"]
 
     run_with_dashboard(test)
 
@@ -69,7 +69,7 @@ def test_api_requires_secret(path: str) -> None:
         for headers in ({}, {"X-Dkv-Secret": "wrong"}, {"Cookie": f"dkv-1={QUOTED_SECRET}"}):
             response = await dashboard.anonymous_session.get(dashboard.url + path, headers=headers)
             assert response.status == 401
-            assert "open the link" in (await response.json())["words"]
+            assert "open the link" in (await response.json())["message"]
 
     run_with_dashboard(test)
 
@@ -198,17 +198,17 @@ def test_revert_keeps_current_lease_or_restores_lease_of_deleted_key() -> None:
             body = {"key": to_base64(b"k"), "revision": revision, "expected": expected}
             return await (await dashboard.post("/api/revert", body, **token)).json()
 
-        lease = await kv.grant(600)
+        lease = await kv.lease_grant(600)
         await kv.put("k", "leased", lease=lease)
         assert await revert(1, expected=2) == {"revision": 3}
         assert (await dashboard.value(), (await kv.get("k")).lease) == (b"v", lease)
         await kv.delete("k")
-        assert "did not exist" in (await revert(4, expected=0))["words"]
-        assert "must be" in (await revert("2", expected=0))["words"]
+        assert "did not exist" in (await revert(4, expected=0))["message"]
+        assert "must be" in (await revert("2", expected=0))["message"]
         await revert(2, expected=0)
         assert (await dashboard.value(), (await kv.get("k")).lease) == (b"leased", lease)
-        await kv.revoke(lease)
-        assert f"original lease {lease:x}" in (await revert(2, expected=0))["words"]
+        await kv.lease_revoke(lease)
+        assert f"original lease {lease:x}" in (await revert(2, expected=0))["message"]
         assert await dashboard.value() is None
 
     run_with_dashboard(test)
@@ -227,7 +227,7 @@ def test_oldest_version_can_be_read_and_restored_after_compaction() -> None:
         compacted_version, retained_version = [
             await (await dashboard.get(f"/api/key?key=aw==&revision={n}")).json() for n in (1, 2)
         ]
-        assert "the oldest available revision is 3" in compacted_version["words"]
+        assert "the oldest available revision is 3" in compacted_version["message"]
         assert retained_version["value"] == to_base64(b"kept")
         body = {"key": to_base64(b"k"), "revision": 2, "expected": 4}
         assert (await dashboard.post("/api/revert", body, **token)).status == 200
@@ -259,7 +259,7 @@ def test_write_with_wrong_revision_changes_nothing() -> None:
             body = {"key": to_base64(b"k"), "value": to_base64(b"w"), "expected": 6, "revision": 1}
             response = await dashboard.post(path, body, **token)
             assert response.status == 409
-            assert "was not applied" in (await response.json())["words"]
+            assert "was not applied" in (await response.json())["message"]
         body = {"key": to_base64(b"k"), "expected": 1}
         assert await (await dashboard.post("/api/delete", body, **token)).json() == {"deleted": 1}
 
@@ -291,7 +291,7 @@ def test_malformed_write_is_rejected_with_message(body: object) -> None:
             "/api/put", body, **{"X-Dkv-Token": dashboard.auth.csrf_token}
         )
         assert response.status == 400
-        assert (await response.json())["words"]
+        assert (await response.json())["message"]
 
     run_with_dashboard(test)
 
@@ -320,7 +320,7 @@ def test_malformed_query_is_rejected_with_message(path: str) -> None:
     async def test(dashboard: Dashboard) -> None:
         response = await dashboard.get(path)
         assert response.status == 400
-        assert (await response.json())["words"]
+        assert (await response.json())["message"]
 
     run_with_dashboard(test)
 
@@ -334,7 +334,7 @@ def test_key_route_returns_value_and_metadata() -> None:
         assert await (await dashboard.get("/api/key?key=eA==")).json() == {"found": False}
         response = await dashboard.get("/api/key?key=aw==&revision=99")
         assert response.status >= 400
-        assert "revision" in (await response.json())["words"]
+        assert "revision" in (await response.json())["message"]
 
     run_with_dashboard(test)
 
@@ -382,7 +382,7 @@ def test_streams_are_limited_and_closing_frees_a_slot() -> None:
             await read_update(stream)
         rejection = await dashboard.get("/api/stream")
         assert rejection.status == 503
-        assert "close one" in (await rejection.json())["words"]
+        assert "close one" in (await rejection.json())["message"]
         streams.pop().close()
         index = 0
         while (new_stream := await dashboard.get("/api/stream")).status == 503:

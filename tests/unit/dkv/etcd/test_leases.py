@@ -106,7 +106,7 @@ async def test_renewal_resets_ttl(port: PortFixture) -> None:
 async def test_keys_and_leases_are_listed_beyond_one_page(port: PortFixture) -> None:
     for first in range(1, 1_025, 128):  # The lease with the highest ID expires first.
         await port.kv.txn(
-            then=[Do.grant(lease, 2_000 - lease) for lease in range(first, first + 128)]
+            then=[Do.lease_grant(lease, 2_000 - lease) for lease in range(first, first + 128)]
         )
     keys = [b"%04d" % number + bytes(4_000) for number in range(300)]
     with patch("dkv.kv.txn.MAX_IMPLICIT_KEY_BYTES", sum(map(len, keys))):  # As after a restore.

@@ -91,19 +91,19 @@ async def test_lock_is_fifo_and_skips_cancelled_waiter(port: PortFixture) -> Non
 @with_port
 async def test_waiter_that_lost_its_key_or_lease_does_not_acquire_lock(port: PortFixture) -> None:
     for changes in (
-        [Do.revoke(2)],
+        [Do.lease_revoke(2)],
         [Do.put("a/2", "")],  # dkv's locks ignore a key that has lost its lease.
         [Do.delete("a/2"), Do.put("a/2", "", lease=2)],
     ):
         await (await contend(port.call, 1))
         waiter = await contend(port.call, 2)
         await port.wait_for_watches(1)
-        for change in *changes, Do.revoke(1):
+        for change in *changes, Do.lease_revoke(1):
             await port.kv.txn(then=[change])
         assert await expect_error(waiter) == EXPIRED
         assert await list_keys(port) == ([b"a/2"] if len(changes) == 2 else [])
         if await port.kv.lease_info(2):
-            await port.kv.revoke(2)
+            await port.kv.lease_revoke(2)
 
 
 @with_port
@@ -152,7 +152,7 @@ async def test_waiter_keeps_queue_position_during_outage(port: PortFixture) -> N
     await has_joined.wait()
     for _ in range(2):  # After two timeouts, the waiter's own read has timed out too.
         assert (await expect_error(call.kv.get("k"))).code == UNAVAILABLE
-    await port.kv.revoke(1)
+    await port.kv.lease_revoke(1)
     port.cluster.compact()
     port.cluster.reconnect(call.kv)
     assert (await waiter).key == b"a/2"
@@ -180,7 +180,7 @@ async def test_handover_does_not_read_the_other_waiters(port: PortFixture) -> No
     successor = await contend(port.call, 2)
     await port.wait_for_watches(1)
     others = range(3, 60)
-    await port.kv.txn(then=[Do.grant(lease, 60) for lease in others])
+    await port.kv.txn(then=[Do.lease_grant(lease, 60) for lease in others])
     await port.kv.txn(then=[Do.put(f"a/{lease:x}", "", lease=lease) for lease in others])
     with patch.object(locks, "parse_item", wraps=locks.parse_item) as parse_item:
         await locks.unlock(port.call, pb.UnlockRequest(key=b"a/1"))
@@ -310,13 +310,13 @@ async def test_late_cleanup_does_not_release_lock_of_retried_call(port: PortFixt
         first = await contend(partitioned_call, 2, value)
         await port.wait_for_watches(1)
         port.cluster.disconnect(partitioned_call.kv)
-        await port.kv.revoke(1)
+        await port.kv.lease_revoke(1)
         await acquire(port.call, 2, value)
         first.cancel()
         port.cluster.reconnect(partitioned_call.kv)
         await asyncio.wait([first])
         assert await list_keys(port) == [b"a/2"]
-        await port.kv.revoke(2)
+        await port.kv.lease_revoke(2)
 
 
 @pytest.mark.ci

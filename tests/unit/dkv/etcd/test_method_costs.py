@@ -54,7 +54,7 @@ def test_work_of_call_is_charged_to_its_user(name: str) -> None:
     @with_port
     async def serve(port: PortFixture) -> None:
         nonlocal is_serving
-        await port.kv.execute(ops.Grant(ATTACKER_LEASE, 60_000))
+        await port.kv.execute(ops.LeaseGrant(ATTACKER_LEASE, 60_000))
         # The oldest key makes the caller the holder of the lock, so that no call has to wait.
         await port.kv.put(LARGE_PREFIX + b"%x" % ATTACKER_LEASE, b"", lease=ATTACKER_LEASE)
         puts = [("put", LARGE_PREFIX + b"key%d" % number, b"") for number in range(KEY_COUNT)]

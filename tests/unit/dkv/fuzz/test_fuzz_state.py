@@ -39,7 +39,7 @@ from tests.support.seeds import seeds
 from tests.unit.dkv.fuzz.reads import execute_read
 
 STEPS = 2_000
-READS = ("get", "list", "read", "watch", "history", "leases")
+READS = ("get", "list", "read_txn", "watch", "history", "leases")
 # The position of the page token or watch cursor in each operation's result.
 TOKEN_INDEXES = {"list": 2, "watch": 1, "history": 1, "leases": 1}
 

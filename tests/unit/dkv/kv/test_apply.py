@@ -92,7 +92,7 @@ def test_each_limited_range_delete_takes_one_revision() -> None:
     [
         (("put", b"k"), Code.BAD_REQUEST),
         (("put", b"", b"v"), Code.BAD_REQUEST),
-        (("put", b"k", b"v", None, 7), Code.NO_SUCH_LEASE),
+        (("put", b"k", b"v", None, 7), Code.LEASE_NOT_FOUND),
         (("fly", b"k"), Code.UNSUPPORTED),
         ((), Code.BAD_REQUEST),
         ((7, 7), Code.BAD_REQUEST),
@@ -215,11 +215,11 @@ def create_replica_with_sessions() -> tuple[Replica, dict[int, bytes]]:
     replica = Replica()
     replica.session()
     replica.session()
-    # A session deduplicates retried writes. "first" is the write's sequence number.
-    replica.execute("put", {"session": 1, "first": 1}, key=b"a", value=b"1")
+    # A session deduplicates retried writes. "first_sequence" is the write's sequence number.
+    replica.execute("put", {"session": 1, "first_sequence": 1}, key=b"a", value=b"1")
     replica.state.commit()
     stale_rows = dict(replica.disk.records)
-    replica.execute("put", {"session": 1, "first": 2}, key=b"a", value=b"2")
+    replica.execute("put", {"session": 1, "first_sequence": 2}, key=b"a", value=b"2")
     replica.state.commit()
     return replica, stale_rows
 

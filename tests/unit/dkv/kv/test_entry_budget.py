@@ -49,7 +49,7 @@ def assert_within_budget(replica: Replica) -> Iterator[None]:
 def random_contents(rng: Random) -> Iterator[RawOp]:
     """Yield the writes that fill a store. Each of the prefixes 1 to 9 has its own lease."""
     for lease in range(1, 10):
-        yield "grant", lease, 2_000
+        yield "lease_grant", lease, 2_000
         key_size = rng.choice((2, 2, 12))
         for number in range(rng.choice((1, 2, 3, 5, 8))):
             key = (b"%d%d" % (lease, number)).ljust(key_size)
@@ -60,10 +60,10 @@ def random_implicit_write(rng: Random) -> RawOp:
     lease = rng.randrange(1, 10)
     prefix = b"%d" % lease
     writes = [
-        ("revoke", lease),
+        ("lease_revoke", lease),
         ("delete_range", prefix, prefix + b"~"),
         operation("copy", prefix=prefix, to=b"copy", move=rng.random() < 0.5),
-        operation("put", key=prefix + b"0", value=b"", keep_value=True),
+        operation("put", key=prefix + b"0", value=b"", ignore_value=True),
     ]
     return txn(*rng.sample(writes, rng.randint(1, 2))) if rng.random() < 0.3 else rng.choice(writes)
 
@@ -83,7 +83,7 @@ def check_entries_stay_within_budget(seed: int) -> None:
         expected = [unbatched.request(op)[0] for op in ops]
         for _ in ops:  # Every attempt must finish at least one operation.
             with assert_within_budget(batched):
-                actual = batched.request(*ops, session=session, first=1)
+                actual = batched.request(*ops, session=session, first_sequence=1)
             batched.state.commit()
             batched = batched.restart()
         assert [(each.code, each.result) for each in actual] == [
@@ -108,13 +108,13 @@ def test_entries_stay_within_budget(seed: int) -> None:
 def create_replica_with_lease(key_count: int) -> Replica:
     replica = create_bootstrapped_replica()
     puts = [leased_put(b"%02d" % number, 1) for number in range(key_count)]
-    replica.request(("grant", 1, 5_000), *puts)
+    replica.request(("lease_grant", 1, 5_000), *puts)
     return replica
 
 
 def test_requests_share_the_budget_of_their_entry() -> None:
     replica = create_replica_with_lease(MAX_KEYS + 1)
-    ops = ("delete_range", b"00", b"01"), ("revoke", 1), ("delete_range", b"01", b"02")
+    ops = ("delete_range", b"00", b"01"), ("lease_revoke", 1), ("delete_range", b"01", b"02")
     requests = tuple(pack_request("anna", 0, 0, 0, (op,)) for op in ops)
     with small_budget():
         results = replica.apply_entry(EntryKind.COMMANDS, pack_batch("n1", 1, 1, requests))
@@ -128,35 +128,39 @@ def test_lease_holds_what_one_entry_can_delete(key_count: int, key_size: int) ->
     puts = [leased_put(b"%d" % number * key_size, 1) for number in range(key_count)]
     with small_budget():
         responses = replica.request(*puts, *puts, leased_put(b"x", 1))
-        assert [each.code for each in responses] == [Code.OK] * 2 * key_count + [Code.LEASES_FULL]
-        assert replica.execute("revoke", lease=1).result == key_count
+        assert [each.code for each in responses] == [Code.OK] * 2 * key_count + [
+            Code.LEASE_LIMIT_EXCEEDED
+        ]
+        assert replica.execute("lease_revoke", lease=1).result == key_count
     assert not list(replica.state.keys.live)
 
 
 def test_oversized_lease_is_usable_but_cannot_grow() -> None:
     replica = create_replica_with_lease(MAX_KEYS + 1)
-    ops = ("renew", 1), leased_put(b"00", 1), leased_put(b"new", 1), txn(("revoke", 1))
+    ops = ("lease_renew", 1), leased_put(b"00", 1), leased_put(b"new", 1), txn(("lease_revoke", 1))
     with small_budget():
         codes = [response.code for response in replica.request(*ops)]
-    assert codes == [Code.OK, Code.OK, Code.LEASES_FULL, Code.TXN_TOO_LARGE]
+    assert codes == [Code.OK, Code.OK, Code.LEASE_LIMIT_EXCEEDED, Code.TXN_TOO_LARGE]
 
 
 def test_oversized_lease_ends_with_its_first_keys() -> None:
     replica = create_replica_with_lease(MAX_KEYS + 1)
     with small_budget():
-        assert replica.execute("revoke", lease=1).result == MAX_KEYS + 1
+        assert replica.execute("lease_revoke", lease=1).result == MAX_KEYS + 1
     (orphan,) = replica.state.keys.live
-    assert replica.execute("put", key=orphan, value=b"", keep_lease=True).code is Code.OK
-    assert replica.execute("renew", lease=1).result == 0
-    assert replica.request(leased_put(b"new", 1))[0].code is Code.NO_SUCH_LEASE
-    assert replica.request(("grant", 1, 5_000))[0].code is Code.LEASE_EXISTS
+    assert replica.execute("put", key=orphan, value=b"", ignore_lease=True).code is Code.OK
+    assert replica.execute("lease_renew", lease=1).result == 0
+    assert replica.request(leased_put(b"new", 1))[0].code is Code.LEASE_NOT_FOUND
+    assert replica.request(("lease_grant", 1, 5_000))[0].code is Code.LEASE_EXISTS
     replica.apply_entry(EntryKind.EXPIRE)
     assert not list(replica.state.keys.live)
-    assert replica.request(("grant", 1, 5_000))[0].code is Code.OK
+    assert replica.request(("lease_grant", 1, 5_000))[0].code is Code.OK
 
 
 def test_session_with_full_cache_cannot_run_transactions() -> None:
     replica = create_bootstrapped_replica()
     session_id = replica.session()
     replica.state.sessions._sessions[session_id].size_bytes = MAX_SESSION_CACHE_BYTES + 1
-    assert replica.request(txn(), session=session_id, first=1)[0].code is Code.TXN_TOO_LARGE
+    assert (
+        replica.request(txn(), session=session_id, first_sequence=1)[0].code is Code.TXN_TOO_LARGE
+    )

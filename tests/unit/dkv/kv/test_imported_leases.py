@@ -14,7 +14,9 @@ IDS = [1, 2**62, MAX_LEASE_ID]
 def test_leases_with_63_bit_ids_survive_a_restart_and_expire() -> None:
     replica = create_bootstrapped_replica()
     for lease in IDS:
-        replica.request(("grant", lease, 5_000), ("put", b"lock/%x" % lease, b"", None, lease))
+        replica.request(
+            ("lease_grant", lease, 5_000), ("put", b"lock/%x" % lease, b"", None, lease)
+        )
     replica.state.commit()
     replica.state.store.poll_commit(wait=True)
     replica = replica.restart()
@@ -27,7 +29,9 @@ def test_leases_with_63_bit_ids_survive_a_restart_and_expire() -> None:
     assert not list(replica.state.keys.live)
 
 
-@pytest.mark.parametrize("op", [("renew", 7), ("revoke", 7), ("put", b"a/new", b"", None, 7)])
+@pytest.mark.parametrize(
+    "op", [("lease_renew", 7), ("lease_revoke", 7), ("put", b"a/new", b"", None, 7)]
+)
 def test_lease_without_an_owner_needs_write_permission_for_all_keys(op: tuple[object, ...]) -> None:
     replica = create_bootstrapped_replica()
     replica.state.set_lease(7, 5_000, NO_OWNER)

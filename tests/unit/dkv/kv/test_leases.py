@@ -21,9 +21,9 @@ HALF_OF_LEASES = MAX_LEASES // 2
 def grant_leases(replica: Replica, author: str, count: int = 1) -> int:
     """Request `count` new leases as the principal `author`, and return how many were granted."""
     first_id = max(replica.state.leases.by_id, default=0) + 1
-    grants = [("grant", lease, 5_000) for lease in range(first_id, first_id + count)]
+    grants = [("lease_grant", lease, 5_000) for lease in range(first_id, first_id + count)]
     codes = [response.code for response in replica.request(*grants, author=author)]
-    assert set(codes) <= {Code.OK, Code.LEASES_FULL}
+    assert set(codes) <= {Code.OK, Code.LEASE_LIMIT_EXCEEDED}
     return codes.count(Code.OK)
 
 
@@ -33,20 +33,25 @@ def test_principal_gets_half_of_leases_not_held_by_others() -> None:
     assert grant_leases(replica, "greedy", HALF_OF_LEASES - 1) == HALF_OF_LEASES - 1
     two_grants = pack_txn(
         TxnBody(
-            (), (ops.Grant(MAX_LEASES, ttl_ms=5_000), ops.Grant(MAX_LEASES + 1, ttl_ms=5_000)), ()
+            (),
+            (
+                ops.LeaseGrant(MAX_LEASES, ttl_ms=5_000),
+                ops.LeaseGrant(MAX_LEASES + 1, ttl_ms=5_000),
+            ),
+            (),
         )
     )
     assert (
         replica.request(operation("txn", body=two_grants), author="greedy")[0].code
-        == Code.LEASES_FULL
+        == Code.LEASE_LIMIT_EXCEEDED
     )
     assert grant_leases(replica, "greedy", 2) == 1
-    replica.request(("renew", 1), author="greedy")
+    replica.request(("lease_renew", 1), author="greedy")
     replica.state.commit()
     replica.state.store.poll_commit(wait=True)
     replica = replica.restart()
     assert grant_leases(replica, "greedy") == 0
-    replica.request(("revoke", 1), author="greedy")
+    replica.request(("lease_revoke", 1), author="greedy")
     assert grant_leases(replica, "greedy", 2) == 1
     assert grant_leases(replica, "second", HALF_OF_LEASES // 2 + 1) == HALF_OF_LEASES // 2
     assert grant_leases(replica, "anna") == 1

@@ -26,8 +26,14 @@ def test_index_agrees_with_listed_keys() -> None:
         attach = ("put", key, b"", None, lease)
         detach = ("put", key, b"", None, rng.choice((0, *LEASES)))
         # A move gives several contenders the same create revision.
-        others = (detach, detach, ("delete", key), ("revoke", lease), ("copy", b"a/", b"b/", True))
-        replica.request(("grant", lease, 60_000), attach if step % 3 else rng.choice(others))
+        others = (
+            detach,
+            detach,
+            ("delete", key),
+            ("lease_revoke", lease),
+            ("copy", b"a/", b"b/", True),
+        )
+        replica.request(("lease_grant", lease, 60_000), attach if step % 3 else rng.choice(others))
         if step % 30 == 0:
             replica.execute("compact", keep=10)
             replica.run_compaction()

@@ -85,7 +85,7 @@ def test_gets_lists_and_transactions_share_cache(replica: DiskReplica) -> None:
     assert not replica.list_page(0)
     assert replica.value(KEYS[70]) == KEYS[70] * 64
     _name, body = txn(("get", KEYS[1]), operation("list", limit=100, full=True))
-    assert replica.read("read", body=body).result
+    assert replica.read("read_txn", body=body).result
     assert not replica.store.chunk_reads
 
 
@@ -176,7 +176,7 @@ def test_huge_value_does_not_displace_other_keys(replica: DiskReplica) -> None:
 def test_page_is_the_same_whether_cold_or_hot(options: dict[str, Any]) -> None:
     """The values exceed the size limit of a page. The third read finds protected entries."""
     replica = create_bootstrapped_replica()
-    replica.request(("grant", 1, 60_000), leased_put(KEYS[0], 1))
+    replica.request(("lease_grant", 1, 60_000), leased_put(KEYS[0], 1))
     for key in KEYS[1:20]:
         replica.put(key, bytes(100 * KIB))
     cold_page = replica.read("list", **options)

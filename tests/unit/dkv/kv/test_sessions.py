@@ -1,12 +1,12 @@
 """Client sessions, which deduplicate retried writes (Raft thesis §6.3).
 
-A request's header has the session id, the sequence number of its `first` write, and the `lowest`
+A request's header has the session id, the sequence number of its first write, and the lowest
 sequence number for which the client still awaits a response. `author` is the client's principal.
 
-A sequence number below `lowest` is rejected as STALE, and one that is `SEQUENCE_WINDOW` or more
-above it is rejected too. `Records` stores the serialized sessions. Cluster time is the replicated
-clock in log entries, by which leases and sessions expire. The BOOTSTRAPPED entry sets a new
-cluster's feature level, the counterpart of etcd's cluster version.
+A sequence number below `lowest_sequence` is rejected as STALE_SEQUENCE, and one that is
+`SEQUENCE_WINDOW` or more above it is rejected too. `Records` stores the serialized sessions.
+Cluster time is the replicated clock in log entries, by which leases and sessions expire. The
+BOOTSTRAPPED entry sets a new cluster's feature level, the counterpart of etcd's cluster version.
 
 In `sessions_per_name_max`, a name is a principal.
 """
@@ -31,9 +31,9 @@ LIMITS = StateLimits()
 
 
 def put_in_session(
-    replica: Replica, session: int, sequence: int, value: bytes, lowest: int = 1
+    replica: Replica, session: int, sequence: int, value: bytes, lowest_sequence: int = 1
 ) -> OpResponse:
-    header = {"session": session, "first": sequence, "lowest": lowest}
+    header = {"session": session, "first_sequence": sequence, "lowest_sequence": lowest_sequence}
     return replica.execute("put", header, key=b"k", value=value)
 
 
@@ -71,11 +71,13 @@ def test_acknowledged_sequence_number_is_rejected_as_stale() -> None:
     replica = Replica()
     session = replica.session()
     put_in_session(replica, session, sequence=1, value=b"1")
-    put_in_session(replica, session, sequence=2, value=b"2", lowest=2)
-    assert put_in_session(replica, session, sequence=1, value=b"1").code is Code.STALE
-    # A request cannot decrease the session's `lowest`.
-    assert put_in_session(replica, session, sequence=2, value=b"2", lowest=1).code is Code.OK
-    assert put_in_session(replica, session, sequence=1, value=b"1").code is Code.STALE
+    put_in_session(replica, session, sequence=2, value=b"2", lowest_sequence=2)
+    assert put_in_session(replica, session, sequence=1, value=b"1").code is Code.STALE_SEQUENCE
+    # A request cannot decrease the session's `lowest_sequence`.
+    assert (
+        put_in_session(replica, session, sequence=2, value=b"2", lowest_sequence=1).code is Code.OK
+    )
+    assert put_in_session(replica, session, sequence=1, value=b"1").code is Code.STALE_SEQUENCE
     assert replica.state.revision == 2
 
 
@@ -90,7 +92,7 @@ def test_different_write_with_same_sequence_number_is_rejected() -> None:
 def test_error_response_is_cached() -> None:
     replica = Replica()
     session = replica.session()
-    header = {"session": session, "first": 1}
+    header = {"session": session, "first_sequence": 1}
     failure = replica.execute("put", header, key=b"k", value=b"1", expected=5)
     assert failure.code is Code.CONDITION_FAILED
     for _ in range(5):
@@ -132,7 +134,7 @@ def test_session_belongs_to_one_principal() -> None:
     session = replica.session("anna")
     for op in ("keep_alive", "close_session"):
         assert replica.execute(op, {"author": "bert"}, session=session).code is Code.DENIED
-    header = {"session": session, "first": 1, "author": "bert"}
+    header = {"session": session, "first_sequence": 1, "author": "bert"}
     assert replica.execute("put", header, key=b"k", value=b"1").code is Code.DENIED
     assert put_in_session(replica, session, sequence=1, value=b"2").code is Code.OK
 
@@ -204,10 +206,10 @@ def test_principal_at_limit_evicts_its_longest_idle_session() -> None:
     first, second, third = (replica.session("anna") for _ in range(3))
     other = replica.session("bert")
     replica.cluster_time_ms += SESSION_IDLE_MS - 1
-    assert replica.execute("open_session", {"author": "anna"}).code is Code.SESSIONS_FULL
+    assert replica.execute("open_session", {"author": "anna"}).code is Code.TOO_MANY_SESSIONS
     replica.cluster_time_ms += 1
     replica.execute("keep_alive", {"author": "anna"}, session=first)
-    header = {"session": second, "first": 1, "author": "anna"}
+    header = {"session": second, "first_sequence": 1, "author": "anna"}
     replica.session("anna")
     assert replica.execute("put", header, key=b"k", value=b"1").code is Code.SESSION_LOST
     for session, author in ((first, "anna"), (third, "anna"), (other, "bert")):
@@ -253,29 +255,29 @@ def test_multi_operation_request_is_deduplicated_as_a_unit() -> None:
     replica = Replica()
     session = replica.session()
     ops = tuple(("put", b"k%d" % n, b"") for n in range(3))
-    header = {"session": session, "first": 5, "lowest": 1}
+    header = {"session": session, "first_sequence": 5, "lowest_sequence": 1}
     responses = replica.request(*ops, **header)
     assert [response.result for response in responses] == [1, 2, 3]
     assert replica.request(*ops, **header) == responses
     overlapping_ranges = ((5, 2), (5, 4), (4, 2), (6, 1), (7, 3), (1, 9), (5, 3))
     for first, count in overlapping_ranges:
         other_ops = (ops * 3)[1 : count + 1]
-        rejections = replica.request(*other_ops, session=session, first=first)
+        rejections = replica.request(*other_ops, session=session, first_sequence=first)
         assert {response.code for response in rejections} == {Code.SEQUENCE_REUSED}, (first, count)
     assert replica.state.revision == 3
-    assert replica.request(*ops[:1], session=session, first=4)[0].result == 4
-    assert replica.request(*ops[:1], session=session, first=8)[0].result == 5
+    assert replica.request(*ops[:1], session=session, first_sequence=4)[0].result == 4
+    assert replica.request(*ops[:1], session=session, first_sequence=8)[0].result == 5
 
 
-@pytest.mark.parametrize("lowest", [2, 5, 9, 10, 1_000, 2**62])
-def test_responses_below_lowest_are_discarded(lowest: int) -> None:
+@pytest.mark.parametrize("lowest_sequence", [2, 5, 9, 10, 1_000, 2**62])
+def test_responses_below_lowest_are_discarded(lowest_sequence: int) -> None:
     replica = Replica()
     session_id = replica.session()
     for sequence in (1, 2, 3, 5, 8, 9):
         put_in_session(replica, session_id, sequence, b"1")
-    put_in_session(replica, session_id, lowest, b"1", lowest=lowest)
+    put_in_session(replica, session_id, lowest_sequence, b"1", lowest_sequence=lowest_sequence)
     session = replica.state.sessions._sessions[session_id]
-    expected = {s for s in (1, 2, 3, 5, 8, 9, lowest) if s >= lowest}
+    expected = {s for s in (1, 2, 3, 5, 8, 9, lowest_sequence) if s >= lowest_sequence}
     assert set(session._responses) == set(session._sequences) == expected
 
 
@@ -284,11 +286,13 @@ def test_partly_acknowledged_request_is_not_executed_again() -> None:
     replica = Replica()
     session = replica.session()
     ops = tuple(("put", b"k", b"%d" % n) for n in range(4))
-    replica.request(*ops, session=session, first=1)
-    responses = replica.request(*ops[2:], session=session, first=3, lowest=3)
-    assert {response.code for response in responses} == {Code.STALE}
+    replica.request(*ops, session=session, first_sequence=1)
+    responses = replica.request(*ops[2:], session=session, first_sequence=3, lowest_sequence=3)
+    assert {response.code for response in responses} == {Code.STALE_SEQUENCE}
     assert replica.state.revision == 4
-    assert put_in_session(replica, session, sequence=5, value=b"next", lowest=3).result == 5
+    assert (
+        put_in_session(replica, session, sequence=5, value=b"next", lowest_sequence=3).result == 5
+    )
 
 
 def test_state_hash_covers_cached_responses() -> None:
@@ -333,7 +337,7 @@ def test_admin_gets_session_at_global_limit() -> None:
         EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level, b"randomid")
     )
     write_as(replica, Caller("flood"), ("open_session",), ("open_session",))
-    assert write_as(replica, Caller("web"), ("open_session",))[0].code is Code.SESSIONS_FULL
+    assert write_as(replica, Caller("web"), ("open_session",))[0].code is Code.TOO_MANY_SESSIONS
     assert write_as(replica, Caller("root", is_admin=True), ("open_session",))[0].code is Code.OK
     assert len(replica.state.sessions) == 2
 
@@ -353,7 +357,7 @@ def test_principal_over_memory_limit_loses_oldest_session(restarts: bool) -> Non
         replica.state.commit()
         replica = replica.restart()
 
-    header = {"session": current, "first": 1, "author": "anna"}
+    header = {"session": current, "first_sequence": 1, "author": "anna"}
     assert replica.execute("put", header, key=b"k", value=b"1").code is Code.OK
 
     assert (

@@ -31,7 +31,7 @@ OUTCOMES = {
     CONFLICT,
     "invalid",
     "condition_failed",
-    "no_such_lease",
+    "lease_not_found",
     "lease_exists",
     "future_revision",
     "compacted",
@@ -89,13 +89,13 @@ class ModelChecker:
 
         Applying a transaction leaves placeholders for its reads, which FILL resolves from the
         history. With `may_drop`, that history may already have been compacted, which the error
-        code ANSWER_DROPPED reports.
+        code RESULT_UNAVAILABLE reports.
         """
         stepped_read = SteppedRead(self.replica.state, ((FILL, body, packed_response),))
         while (packed := stepped_read.step()) is None:
             pass
         (response,) = unpack_op_responses(packed)
-        assert (may_drop and response.code is Code.ANSWER_DROPPED) or results_match(
+        assert (may_drop and response.code is Code.RESULT_UNAVAILABLE) or results_match(
             result, response.result
         )
 
@@ -129,7 +129,7 @@ class ModelChecker:
     def read(self) -> None:
         body = self.generator.body(writes=False)
         result = self.model.read(body, self.model.revision, self.model.compacted)
-        response = self.replica.read("read", body=body)
+        response = self.replica.read("read_txn", body=body)
         if isinstance(result, RejectedError):
             self.outcome_counts[result.code] += 1
             assert response.code.name.lower() == result.code

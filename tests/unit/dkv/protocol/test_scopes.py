@@ -17,14 +17,14 @@ _UNSCOPED_ARGUMENTS = {
     # These refer to no key. `by` is the increment of `add`.
     *("value", "by", "ttl_ms", "session", "id", "certificate"),
     # These apply to the operation's key, which has a scope. `stamp` appends a unique suffix to it.
-    *("expected", "keep_lease", "keep_value", "stamp"),
+    *("expected", "ignore_lease", "ignore_value", "stamp"),
     # These only affect when responses arrive.
     *("lazy", "credit"),
     # These select within the operation's range, which has a scope.
     *("token", "cursor", "limit", "depth", "before"),
     *("revision", "index", "serializable", "wait_ms"),
     # These only select which details or kinds of events the response includes.
-    *("keys_only", "count_only", "full", "total", "only", "previous", "access"),
+    *("keys_only", "count_only", "full", "total", "only", "prev_kv", "access"),
 }
 # These scopes also cover a second argument. RANGE is declared on a range's start and covers its
 # `end`. SOURCE is declared on the prefix to copy, and covers the `move` flag, which deletes it.

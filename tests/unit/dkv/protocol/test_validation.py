@@ -108,14 +108,14 @@ def test_nil_and_omitted_arguments_get_defaults(op: str) -> None:
 
 def test_features_above_current_level_are_unsupported(monkeypatch: pytest.MonkeyPatch) -> None:
     level = CURRENT_RELEASE.level + 1
-    monkeypatch.setitem(OPERATIONS, "renew", replace(OPERATIONS["renew"], level=level))
+    monkeypatch.setitem(OPERATIONS, "lease_renew", replace(OPERATIONS["lease_renew"], level=level))
     key, value, expected, lease, *_ = OPERATIONS["put"].arguments
     arguments = (key, value, expected, lease._replace(level=level))
     monkeypatch.setitem(OPERATIONS, "put", replace(OPERATIONS["put"], arguments=arguments))
     old_validator = Validator(LIMITS, CURRENT_RELEASE.level)
     new_validator = Validator(LIMITS, level)
     old_validator.parse(("put", b"k", b"v"))
-    for op in (("put", b"k", b"v", None, 7), ("renew", 7)):
+    for op in (("put", b"k", b"v", None, 7), ("lease_renew", 7)):
         with pytest.raises(InvalidRequestError) as raised:
             old_validator.parse(op)
         assert raised.value.code is Code.UNSUPPORTED

@@ -30,7 +30,7 @@ def test_full_cluster_rejects_new_member() -> None:
     full = Configuration(membership.invite(nearly_full, MemberRecord("last")).records)
     with pytest.raises(membership.MembershipError) as raised:
         membership.invite(full, MemberRecord("more"))
-    assert raised.value.code is Code.MEMBERS_FULL
+    assert raised.value.code is Code.TOO_MANY_MEMBERS
 
 
 def test_removed_member_list_drops_oldest_when_full() -> None:

@@ -40,8 +40,8 @@ async def test_repairs_its_key(app: Application) -> None:
     for damage in (
         lambda: app.admin.delete(key),
         lambda: app.admin.put(key, "a:80"),
-        lambda: app.admin.put(key, "other", keep_lease=True),
-        lambda: app.admin.revoke(app.admin.get(key).lease),
+        lambda: app.admin.put(key, "other", ignore_lease=True),
+        lambda: app.admin.lease_revoke(app.admin.get(key).lease),
     ):
         damage()
         await async_wait_until(is_repaired, "the key is repaired")

@@ -128,7 +128,7 @@ async def test_waiter_rejoins_after_losing_its_lease(kv: AsyncClient) -> None:
     async with AsyncSemaphore(kv, "app/a", 1):
         waiting = await enqueue(kv, AsyncSemaphore(kv, "app/a", 1))
         async with kv.watch(prefix=WAITERS, only="puts") as watch:
-            await kv.revoke((await kv.page(WAITERS)).items[0].lease)
+            await kv.lease_revoke((await kv.page(WAITERS)).items[0].lease)
             await watch.next()
     assert await waiting
 
@@ -244,7 +244,7 @@ def count_traffic() -> Iterator[Counter[str]]:
         return next_event(watch)
 
     def count_request(kv: AsyncClient, request: Any, *args: Any, **options: Any) -> Any:
-        counts["requests"] += request.op[0] not in ("watch", "renew")
+        counts["requests"] += request.op[0] not in ("watch", "lease_renew")
         return start_call(kv, request, *args, **options)
 
     with pytest.MonkeyPatch.context() as patch:

@@ -82,7 +82,7 @@ def expire_leases(cluster: MemoryCluster, kv: Client | AsyncClient) -> None:
 def revoke_claim(kv: Client) -> None:
     """End the only claim without its worker noticing."""
     (claim,) = kv.list("q/.claims/")
-    kv.revoke(claim.lease)
+    kv.lease_revoke(claim.lease)
 
 
 async def wait_for_idle_workers(kv: Client, count: int) -> None:

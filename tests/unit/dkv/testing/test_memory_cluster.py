@@ -131,7 +131,7 @@ def test_lease_belongs_to_its_principal_and_expires_when_access_is_removed(
     lock = holder.lock("l", ttl=60)
     assert lock.acquire()
     with pytest.raises(Denied, match="another user"):
-        other.revoke(next(other.list("l/")).lease)
+        other.lease_revoke(next(other.list("l/")).lease)
     memory.advance(3_600)
     assert not other.lock("l").acquire(0)
     memory.client().access.remove("one")

@@ -39,10 +39,14 @@ async def meddle(app: Application) -> None:
     sequences = (
         ([Do.put(key, value)], [restore]),
         ([Do.put(key, value)], [Do.put(key, value)], [restore]),
-        ([Do.put(key, value)], [Do.revoke(lease)], [Do.grant(lease, 4), restore]),
-        ([Do.grant(other_lease, 2), Do.put(key, value, lease=other_lease)], [restore]),
+        ([Do.put(key, value)], [Do.lease_revoke(lease)], [Do.lease_grant(lease, 4), restore]),
+        ([Do.lease_grant(other_lease, 2), Do.put(key, value, lease=other_lease)], [restore]),
         ([Do.put(key, value, lease=rng.choice(leased_items).lease)], [restore]),
-        ([Do.put(key, value, keep_lease=True)], [Do.put(key, None, keep_lease=True)], [restore]),
+        (
+            [Do.put(key, value, ignore_lease=True)],
+            [Do.put(key, None, ignore_lease=True)],
+            [restore],
+        ),
         ([Do.delete(key)], [restore]),
         ([Do.delete_prefix(_QUEUE_PREFIX)], [restore]),
         ([Do.put(copy_key, value)], [Do.copy(copy_key, key)], [restore]),
@@ -51,12 +55,12 @@ async def meddle(app: Application) -> None:
             [Do.copy(_COPY_PREFIX, _QUEUE_PREFIX, move=True)],
         ),
         (
-            [Do.grant(other_lease, 2), Do.put(foreign_key, value, lease=other_lease)],
+            [Do.lease_grant(other_lease, 2), Do.put(foreign_key, value, lease=other_lease)],
             [Do.put(foreign_key, value)],
         ),
         (
             [
-                Do.grant(other_lease, 2),
+                Do.lease_grant(other_lease, 2),
                 Do.put(_QUEUE_PREFIX + b"%x" % other_lease, value, lease=other_lease),
             ],
         ),

@@ -37,7 +37,7 @@ class Registrant(Application):
         try:
             await self.kv.txn(then=[Do.put(key, self.unique_value(), lease=lease) for key in keys])
         except Rejected as error:
-            if error.code is not Code.NO_SUCH_LEASE:
+            if error.code is not Code.LEASE_NOT_FOUND:
                 raise
         if self.rng.random() < 0.3:
             await self.kv.put(keys[0], self.unique_value())  # Detaches the key from the lease.

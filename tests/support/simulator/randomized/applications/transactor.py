@@ -24,7 +24,7 @@ class Transactor(Application):
                 await self.kv.execute(ops.Txn(generator.body(tag=self.unique_value())))
                 return True
             if roll < 0.8:
-                await self.kv.execute(ops.Read(generator.body(writes=False)))
+                await self.kv.execute(ops.ReadTxn(generator.body(writes=False)))
             else:
                 # Send one write outside any transaction.
                 raw = generator.single()

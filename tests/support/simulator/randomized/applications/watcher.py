@@ -33,7 +33,7 @@ class Watcher(Application):
     def _generate_options(self) -> dict[str, Any]:
         rng = self.rng
         keys = {"prefix": rng.choice(_PREFIXES)} if rng.random() < 0.8 else {"key": KEYS[0]}
-        flags = {name: rng.random() < 0.3 for name in ("previous", "progress", "initial")}
+        flags = {name: rng.random() < 0.3 for name in ("prev_kv", "progress", "initial")}
         return keys | flags | {"only": rng.choice((None, None, None, "puts", "deletes"))}
 
     async def work(self) -> bool:

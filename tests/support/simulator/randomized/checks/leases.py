@@ -71,12 +71,12 @@ class LeaseCheck:
             _compares, then, _otherwise = msgpack.unpackb(arguments[0])
             name, *arguments = then[0]
             ttl_ms = results[0]
-        if name not in ("grant", "renew") or not ttl_ms:
+        if name not in ("lease_grant", "lease_renew") or not ttl_ms:
             return
         lease = arguments[0]
         if lease > _MAX_REUSED_LEASE_ID:
             self._acknowledged[lease] = call, ttl_ms
-            self._counts["renewals"] += name == "renew"
+            self._counts["renewals"] += name == "lease_renew"
             safe_us = max(call.started_us + ttl_ms * MS - self._world.now_us, 0)
             remaining = self._get_remaining(lease)
             assert remaining * SECOND <= safe_us, f"{remaining} s remain, but {safe_us} us are safe"

@@ -51,8 +51,7 @@ class TransactionCheck:
 
     def check_result(self, call: CallRecord, actual: Any) -> None:
         name = call.op[0]
-        # "read" is a read-only transaction.
-        if name == "read":
+        if name == "read_txn":
             _name, body, *_options = call.op
             _succeeded, _results, revision, _change_count = actual
             assert revision >= call.revision, f"stale read: {actual} after {call}"
@@ -63,7 +62,7 @@ class TransactionCheck:
             return
         is_match = any(results_match(result, actual) for result in results)
         assert is_match, f"the client got {actual}, the model returns {results}: {call}"
-        self._counts["transactions"] += name in ("txn", "read")
+        self._counts["transactions"] += name in ("txn", "read_txn")
 
     def check_error(self, call: CallRecord, error: RequestError) -> None:
         # `error.applied` states whether the write took effect: "yes", "no" or "unknown".
@@ -77,9 +76,8 @@ class TransactionCheck:
         elif not results and (isinstance(error, Unavailable) or error.name == "session_lost"):
             self._not_applied.append(call)
         else:
-            # `error.at` is the index of the transaction's operation that failed.
             is_match = any(
-                isinstance(result, RejectedError) and result.matches(error.name, error.at)
+                isinstance(result, RejectedError) and result.matches(error.name, error.txn_index)
                 for result in results
             )
             assert is_match, f"the client got {error!r}, the model returns {results}: {call}"

@@ -4,7 +4,7 @@ A position in the history is a version id: revision * MAX_SUB_REVISIONS plus the
 within that revision.
 
 A cursor encodes such a position. `fields` holds the arguments of a watch request: "only" selects
-puts or deletes, and "previous" is etcd's `prev_kv`. `model.snapshots[r]` has all keys as of
+puts or deletes. `model.snapshots[r]` has all keys as of
 revision r.
 """
 
@@ -36,7 +36,7 @@ def changes_after(
                 and is_within(item.key, fields["start"], fields["end"])
             ):
                 previous = model.snapshots[revision - 1].get(item.key)
-                yield version_id, item, previous if fields["previous"] else None
+                yield version_id, item, previous if fields["prev_kv"] else None
 
 
 def last_id_before(revision: int) -> int:
@@ -55,12 +55,11 @@ def check_poll(model: ModelStore, call: CallRecord, result: Any, counts: Counter
     after_id = (
         read_cursor(cursor).version_id if cursor else last_id_before(revision or call.revision + 1)
     )
-    # The client sends RESET_CURSOR to provoke this error. `result.first` is the oldest revision
-    # that can still be watched.
+    # The client sends RESET_CURSOR to provoke this error.
     if isinstance(result, Compacted) and cursor != RESET_CURSOR:
         # Previous values come from the preceding revision, so that one must still exist too.
-        oldest_revision = model.compacted + fields["previous"]
-        assert (after_id + 1) // MAX_SUB_REVISIONS < result.first <= oldest_revision, (
+        oldest_revision = model.compacted + fields["prev_kv"]
+        assert (after_id + 1) // MAX_SUB_REVISIONS < result.oldest_revision <= oldest_revision, (
             f"unjustified Compacted error: {fields}"
         )
         counts["watches_compacted"] += 1
