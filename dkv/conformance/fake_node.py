@@ -274,7 +274,7 @@ class FakeNode:
     def _validate(self, message: RequestMessage, size: int) -> None:
         """Raise `InvalidRequestError` where a real node would, and check the sequence window."""
         for op in message.ops:
-            op_kind = _VALIDATOR.check(op)
+            op_kind = _VALIDATOR.parse(op).kind
             if message.session and not op_kind.is_sequenced:
                 reason = f"operation {op[0]} cannot be sent in a session; set `session` to 0"
                 raise InvalidRequestError(CODE_BY_NAME["bad_request"], reason)

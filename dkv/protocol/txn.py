@@ -9,9 +9,9 @@ for the checks that nested data needs.
 """
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Annotated, Any
 
-from msgspec import Struct
+from msgspec import Meta, Struct, ValidationError, convert
 
 from dkv.errors import Code
 from dkv.limits import (
@@ -60,11 +60,12 @@ _ALLOWED = READS | {
 _ARRAYS_PER_OPERATION = 8
 # A key has at most 4 KiB. The end of a single-key range is the key plus a zero byte.
 _MAX_COMPARE_KEY_BYTES = 4 * KIB + 1
+_CompareKey = Annotated[bytes, Meta(max_length=_MAX_COMPARE_KEY_BYTES)]
 # The encoded size of a small part. A "part" is a compare or an operation.
 _BYTES_PER_SMALL_PART = 12
 
 
-class Compare(Struct, frozen=True):
+class Compare(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A condition of a transaction.
 
     Attributes:
@@ -77,9 +78,9 @@ class Compare(Struct, frozen=True):
 
     target: str
     relation: str
-    operand: bytes | int
-    key: bytes
-    end: bytes | None = None
+    operand: bytes | Annotated[int, Meta(ge=0, le=INT_MAX)]
+    key: _CompareKey
+    end: _CompareKey | None = None
 
     def to_wire(self) -> tuple[str | bytes | int, ...]:
         """Return the compare in wire format."""
@@ -321,32 +322,31 @@ def _has_oversized_array(body: bytes, max_length: int) -> bool:
 
 
 def _parse_compare(raw: Any) -> Compare:
-    if type(raw) is not tuple or len(raw) not in (4, 5) or type(raw[0]) is not str:
+    # This comes first, because a target from a newer release may have another type of operand.
+    match raw:
+        case (str(target), relation, _, _) | (str(target), relation, _, _, _):
+            if target not in TARGETS or relation not in RELATIONS:
+                message = (
+                    "unsupported transaction condition; the target must be one of "
+                    f"{', '.join(TARGETS)}, and the relation one of {' '.join(RELATIONS)}"
+                )
+                raise InvalidRequestError(Code.UNSUPPORTED, message)
+    try:
+        compare = convert(raw, Compare, builtin_types=(bytes,))
+    except ValidationError as error:
         message = (
             "malformed transaction condition: expected [target, relation, operand, key] or "
-            "[target, relation, operand, start, end]"
+            "[target, relation, operand, start, end], where the operand is a byte string or a "
+            f"non-negative integer, and keys have at most {_MAX_COMPARE_KEY_BYTES} bytes"
         )
+        raise InvalidRequestError(Code.BAD_REQUEST, message) from error
+    if type(compare.operand) is not TARGETS[compare.target]:
+        expected = "a byte string" if compare.target == "value" else "a non-negative integer"
+        message = f"in a transaction condition, `{compare.target}` must be compared with {expected}"
         raise InvalidRequestError(Code.BAD_REQUEST, message)
-    target, relation, operand, *keys = raw
-    if target not in TARGETS or relation not in RELATIONS:
-        message = (
-            f"unsupported transaction condition; the target must be one of {', '.join(TARGETS)}, "
-            f"and the relation one of {' '.join(RELATIONS)}"
-        )
-        raise InvalidRequestError(Code.UNSUPPORTED, message)
-    if type(operand) is not TARGETS[target] or (target != "value" and not 0 <= operand <= INT_MAX):
-        expected = "a byte string" if target == "value" else "a non-negative integer"
-        raise InvalidRequestError(
-            Code.BAD_REQUEST,
-            f"in a transaction condition, `{target}` must be compared with {expected}",
-        )
-    for key in keys:
-        if type(key) is not bytes or len(key) > _MAX_COMPARE_KEY_BYTES or keys == [b""]:
-            message = (
-                "a transaction condition requires a non-empty key or a key range, as byte strings "
-                f"of at most {_MAX_COMPARE_KEY_BYTES} bytes"
-            )
-            raise InvalidRequestError(Code.BAD_REQUEST, message)
-    if len(keys) == 2:
-        check_range(*keys)
-    return Compare(target, relation, operand, *keys)
+    if compare.end is not None:
+        check_range(compare.key, compare.end)
+    elif not raw[-1]:  # The key is empty, or the end of the range is nil.
+        message = "a transaction condition requires a non-empty key or a key range"
+        raise InvalidRequestError(Code.BAD_REQUEST, message)
+    return compare

@@ -4,13 +4,13 @@ The result depends only on the operation, the given limits and the cluster's fea
 version of the feature set that all members support. All replicas therefore decide alike,
 whichever release of dkv they run.
 
-msgspec accepts valid operations quickly, using a schema that is derived from `dkv.protocol.ops`.
-Anything else is checked again in Python. That check is authoritative and produces the error.
+msgspec decides what is valid, using a schema that is derived from `dkv.protocol.ops`. Error codes
+are part of the replicated state, so they must not depend on the wording of msgspec's errors.
 """
 
 from functools import lru_cache
 from itertools import zip_longest
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta, Struct, ValidationError, convert, defstruct
 
@@ -18,7 +18,7 @@ from dkv.errors import Code
 from dkv.limits import RequestLimits
 from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
 from dkv.protocol.ops import CLASSES, OPERATIONS, Get, Put
-from dkv.protocol.schema import Argument, Operation, OperationKind
+from dkv.protocol.schema import Argument, Operation, OperationKind, RawOp
 
 _TYPE_DESCRIPTIONS = {
     bytes: "a byte string",
@@ -26,6 +26,19 @@ _TYPE_DESCRIPTIONS = {
     str: "a string",
     bool: "true or false",
 }
+
+
+class _Schema(NamedTuple):
+    """The valid forms of an operation under given limits and a feature level.
+
+    Attributes:
+        operation: Matches the whole operation.
+        arguments: Each enabled argument, its maximum, and a type that matches an array of that
+            argument alone. They serve to find the argument that caused a mismatch.
+    """
+
+    operation: type[Struct]
+    arguments: list[tuple[Argument, int, type[Struct]]]
 
 
 class Validator:
@@ -41,7 +54,7 @@ class Validator:
         self._max_value_bytes = limits.value_bytes_max
         self.level = level
         # An operation's schema is added when the operation is first used.
-        self._schemas: dict[str, type[Struct]] = {}
+        self._schemas: dict[str, _Schema] = {}
 
     def parse(self, raw: Any) -> Operation:
         """Validate an operation and return it with typed fields.
@@ -63,90 +76,36 @@ class Validator:
                 case ("get", key) | ("get", key, False) if type(key) is bytes:
                     if 0 < len(key) <= self._max_key_bytes:
                         return Get(key)
-        try:
-            name = raw[0]
-            # Without `builtin_types`, msgspec would accept base64 text instead of bytes.
-            convert(raw, self._schemas[name], builtin_types=(bytes,))
-            is_valid = type(raw) is tuple
-        except (ValidationError, TypeError, LookupError):
-            is_valid = False
-        if not is_valid:
-            name = self.check(raw).name
-            self._schemas[name] = _build_schema(name, self.limits, self.level)
-        return CLASSES[name].from_wire(raw)
-
-    def check(self, raw: Any) -> OperationKind:
-        """Validate an operation argument by argument, and return its description.
-
-        Raises:
-            InvalidRequestError: The operation is invalid.
-        """
         if type(raw) is not tuple or not raw or type(raw[0]) is not str:
             message = "malformed operation: expected an array that starts with the operation's name"
             raise InvalidRequestError(Code.BAD_REQUEST, message)
-        name, *values = raw
+        name = raw[0]
+        schema = self._schemas.get(name) or self._load_schema(name)
+        if not _matches(raw, schema.operation):
+            raise _explain_mismatch(raw, schema)
+        return CLASSES[name].from_wire(raw)
+
+    def _load_schema(self, name: str) -> _Schema:
         kind = OPERATIONS.get(name)
         if kind is None:
             raise InvalidRequestError(Code.UNSUPPORTED, f"unknown operation {name[:40]!r}")
         if kind.level > self.level:
             raise FeatureLevelError(name)
-        arguments = _enabled_arguments(kind, self.level)
-        if len(values) > len(kind.arguments):
-            message = (
-                f"operation {name} takes at most {len(arguments)} arguments ({len(values)} given)"
-            )
-            raise InvalidRequestError(Code.UNSUPPORTED, message)
-        if len(values) > len(arguments):
-            last_argument = kind.arguments[len(values) - 1]
-            raise FeatureLevelError(f"argument `{last_argument.name}` of {name}")
-        for argument, value in zip_longest(arguments, values):
-            _check_value(argument, value, self.limits)
-        return kind
-
-
-def _enabled_arguments(kind: OperationKind, level: int) -> list[Argument]:
-    return [argument for argument in kind.arguments if argument.level <= level]
-
-
-def _resolve_maximum(argument: Argument, limits: RequestLimits) -> int:
-    # The maximum is either a number or the name of a field of `RequestLimits`.
-    maximum = argument.maximum
-    return maximum if isinstance(maximum, int) else int(getattr(limits, maximum))
-
-
-def _check_value(argument: Argument, value: Any, limits: RequestLimits) -> None:
-    name = argument.name
-    if value is None:
-        if argument.required:
-            raise InvalidRequestError(Code.BAD_REQUEST, f"required argument `{name}` is missing")
-        return
-    if type(value) is not argument.type:
-        message = f"`{name}` must be {_TYPE_DESCRIPTIONS[argument.type]}"
-        raise InvalidRequestError(Code.BAD_REQUEST, message)
-    if argument.type is bool:
-        return
-    maximum = _resolve_maximum(argument, limits)
-    size = value if argument.type is int else len(value)
-    unit = "" if argument.type is int else " bytes"
-    if size < argument.minimum:
-        message = f"`{name}` must be at least {argument.minimum}{unit}, not {size}"
-        if unit and not size:
-            message = f"`{name}` must not be empty"
-        raise InvalidRequestError(Code.BAD_REQUEST, message)
-    if size > maximum:
-        code = Code.BAD_REQUEST if argument.type is int else Code.TOO_LARGE
-        raise InvalidRequestError(code, f"`{name}` is too large ({size}{unit}, limit {maximum})")
+        self._schemas[name] = _build_schema(kind, self.limits, self.level)
+        return self._schemas[name]
 
 
 @lru_cache(maxsize=256)
-def _build_schema(name: str, limits: RequestLimits, level: int) -> type[Struct]:
-    """Return a msgspec type that matches exactly the valid forms of an operation.
-
-    The operation's own class cannot serve, because limits and level are known only at run time.
-    """
+def _build_schema(kind: OperationKind, limits: RequestLimits, level: int) -> _Schema:
+    # The operation's own class cannot serve, because limits and level are known only at run time.
     fields: list[Any] = []
-    for argument in _enabled_arguments(OPERATIONS[name], level):
-        maximum = _resolve_maximum(argument, limits)
+    arguments = []
+    for argument in kind.arguments:
+        if argument.level > level:
+            break
+        maximum = argument.maximum
+        if isinstance(maximum, str):
+            maximum = int(getattr(limits, maximum))
         if argument.type is bool:
             bounds = Meta()
         elif argument.type is int:
@@ -158,4 +117,51 @@ def _build_schema(name: str, limits: RequestLimits, level: int) -> type[Struct]:
             fields.append((argument.name, field_type))
         else:
             fields.append((argument.name, field_type | None, None))
-    return defstruct(name, fields, tag=name, array_like=True, forbid_unknown_fields=True, gc=False)
+        # msgspec caches its analysis of a struct, but would repeat that of a bare type.
+        arguments.append((argument, maximum, _define_array(fields[-1:])))
+    return _Schema(_define_array([("operation", str), *fields]), arguments)
+
+
+def _define_array(fields: list[Any]) -> type[Struct]:
+    return defstruct("Array", fields, array_like=True, forbid_unknown_fields=True, gc=False)
+
+
+def _matches(values: RawOp, array_type: type[Struct]) -> bool:
+    try:
+        # Without `builtin_types`, msgspec would accept base64 text instead of bytes.
+        convert(values, array_type, builtin_types=(bytes,))
+    except ValidationError:
+        return False
+    return True
+
+
+def _explain_mismatch(raw: RawOp, schema: _Schema) -> InvalidRequestError:
+    """Return the error for an operation that msgspec has rejected."""
+    name, *values = raw
+    known = OPERATIONS[name].arguments
+    enabled_count = len(schema.arguments)
+    if len(values) > len(known):
+        message = f"operation {name} takes at most {enabled_count} arguments ({len(values)} given)"
+        return InvalidRequestError(Code.UNSUPPORTED, message)
+    if len(values) > enabled_count:
+        return FeatureLevelError(f"argument `{known[len(values) - 1].name}` of {name}")
+    return next(
+        _explain_argument(argument, maximum, value)
+        for (argument, maximum, array_type), value in zip_longest(schema.arguments, values)
+        if not _matches((value,), array_type)
+    )
+
+
+def _explain_argument(argument: Argument, maximum: int, value: Any) -> InvalidRequestError:
+    """Return the error for an invalid argument, without its value, which may be secret."""
+    code = Code.BAD_REQUEST
+    if type(value) is not argument.type:
+        problem = "is required" if value is None else f"must be {_TYPE_DESCRIPTIONS[argument.type]}"
+    elif argument.type is int:
+        problem = f"must be between {argument.minimum} and {maximum}"
+    elif len(value) > maximum:
+        code = Code.TOO_LARGE
+        problem = f"is too large ({len(value)} bytes, limit {maximum})"
+    else:
+        problem = f"must be at least {argument.minimum} bytes" if value else "must not be empty"
+    return InvalidRequestError(code, f"`{argument.name}` {problem}")

@@ -82,7 +82,7 @@ class ClientHarness:
         _number, message = read_message(frame)
         assert not isinstance(message, InvalidRequestError), message.message
         for op in message.ops:
-            self._validator.check(op)
+            self._validator.parse(op)
         sent = [SentOperation(endpoint, message, op_index) for op_index in range(len(message.ops))]
         if sent[0].name == "members" and not self._silent:
             self._members_requests += sent

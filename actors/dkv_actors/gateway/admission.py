@@ -259,7 +259,7 @@ class Admission:
                 kinds[kind.name] = kind
         if not kinds:
             # All operations are unknown, so this raises the error for the first one.
-            self.validator.check(message.ops[0])
+            self.validator.parse(message.ops[0])
         for kind in kinds.values():
             if not kind.is_sequenced:
                 reason = f"operation {kind.name} must be sent without a session"

@@ -660,7 +660,7 @@ CATALOGUE = (
             Edit(
                 admission.Admission,
                 "_admit_session_writes",
-                "self.validator.check(message.ops[0])",
+                "self.validator.parse(message.ops[0])",
                 "return PendingRequest(reply_to, principal, message, ops.Put.kind, "
                 "message.ops, None, _DEFAULT_FLAGS, now_us)",
             ),

@@ -35,7 +35,7 @@ def test_a_node_reads_each_message_as_recorded(name: str) -> None:
     message_id, message = read_message(frame)
     assert isinstance(message, RequestMessage)
     assert (message_id, message) == (decoded[1], RequestMessage(*decoded[1:]))
-    assert [VALIDATOR.check(op).name for op in message.ops] == [op[0] for op in decoded[6]]
+    assert [VALIDATOR.parse(op).kind.name for op in message.ops] == [op[0] for op in decoded[6]]
     # A transaction, or a read-only one ("read_txn"), has a separately encoded body.
     for body in [op[1] for op in message.ops if op[0] in ("txn", "read_txn")]:
         assert pack_txn(decode_txn(body, VALIDATOR)) == body

@@ -49,7 +49,7 @@ def test_every_operation_has_a_valid_example() -> None:
     """An invalid operation would be rejected before it costs anything."""
     validator = Validator(RequestLimits(), CURRENT_RELEASE.level)
     for name, kind in OPERATIONS.items():
-        assert validator.check(build_operation(name, b"app/")) is kind
+        assert validator.parse(build_operation(name, b"app/")).kind is kind
 
 
 @pytest.mark.ci

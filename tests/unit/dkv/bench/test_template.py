@@ -26,7 +26,7 @@ def decode_message(frame: bytes) -> tuple[Any, ...]:
     assert isinstance(message, RequestMessage)
     assert message_id == message.id
     for op in message.ops:
-        Validator(RequestLimits(), CURRENT_RELEASE.level).check(op)
+        Validator(RequestLimits(), CURRENT_RELEASE.level).parse(op)
     return (
         message.session,
         message.first_sequence,

@@ -162,7 +162,7 @@ def test_unauthenticated_frame_never_passes_gateway(frame: bytes) -> None:
 def test_validated_operation_has_well_typed_arguments(elements: list[Any]) -> None:
     op = _round_trip(elements)
     try:
-        kind = VALIDATOR.check(op)
+        kind = VALIDATOR.parse(op).kind
     except InvalidRequestError:
         return
     values = named_arguments(op)
@@ -191,7 +191,7 @@ def test_replicas_respond_identically_to_any_logged_operations(
 def test_any_valid_read_gets_response(elements: list[Any]) -> None:
     op = _round_trip(elements)
     try:
-        kind = VALIDATOR.check(op)
+        kind = VALIDATOR.parse(op).kind
     except InvalidRequestError:
         return
     if kind.route != "read":
@@ -258,7 +258,7 @@ def test_generators_reach_all_kinds_of_operations() -> None:
     @given(operations())
     def collect(elements: list[Any]) -> None:
         try:
-            outcomes.add(VALIDATOR.check(_round_trip(elements)).name)
+            outcomes.add(VALIDATOR.parse(_round_trip(elements)).kind.name)
         except InvalidRequestError as error:
             outcomes.add(error.code.name)
 

@@ -105,7 +105,7 @@ class Fuzzer(RandomOperations):
 
     def _read(self, op: RawOp) -> None:
         try:
-            self.reference.state.validator.check(op)
+            self.reference.state.validator.parse(op)
         except InvalidRequestError:
             return
         result = self._read_both(op)

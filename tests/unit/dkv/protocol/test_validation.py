@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec import ValidationError, convert
 from msgspec.structs import replace
 
 from dkv.errors import Code
@@ -18,7 +17,7 @@ from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import OPERATIONS, named_arguments, operation
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import Argument
-from dkv.protocol.validation import Validator, _build_schema
+from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 
 LIMITS = RequestLimits()
@@ -119,7 +118,7 @@ def test_features_above_current_level_are_unsupported(monkeypatch: pytest.Monkey
         with pytest.raises(InvalidRequestError) as raised:
             old_validator.parse(op)
         assert raised.value.code is Code.UNSUPPORTED
-        assert new_validator.check(op).name == op[0]
+        assert new_validator.parse(op).kind.name == op[0]
         assert "upgrade all members" in raised.value.message
 
 
@@ -137,19 +136,25 @@ SCALARS = st.one_of(
 
 @pytest.mark.ci
 @given(st.sampled_from(sorted(OPERATIONS)), st.lists(SCALARS, max_size=5))
-def test_msgspec_schema_and_detailed_check_accept_same_operations(
-    op: str, values: list[Any]
-) -> None:
-    raw = (op, *values)
-    schema = _build_schema(op, LIMITS, VALIDATOR.level)
-    try:
-        VALIDATOR.check(raw)
-    except InvalidRequestError:
-        with pytest.raises(ValidationError):
-            convert(raw, schema, builtin_types=(bytes,))
-    else:
-        convert(raw, schema, builtin_types=(bytes,))
-        assert VALIDATOR.parse(VALIDATOR.parse(raw).to_wire()) == VALIDATOR.parse(raw)
+def test_operation_is_rejected_or_survives_a_round_trip(op: str, values: list[Any]) -> None:
+    if error_code(op, *values) is None:
+        parsed = VALIDATOR.parse((op, *values))
+        assert VALIDATOR.parse(parsed.to_wire()) == parsed
+
+
+@pytest.mark.parametrize(
+    ("op", "argument"),
+    [
+        (("put", b"k", "31337"), "value"),
+        (("put", b"31337" * 1_000, b""), "key"),
+        (("put", b"k", b"", -31337), "expected"),
+        (("lease_grant", 1, 31337 * 10**14), "ttl_ms"),
+    ],
+)
+def test_error_names_the_argument_but_not_its_value(op: tuple[Any, ...], argument: str) -> None:
+    with pytest.raises(InvalidRequestError, match=f"`{argument}`") as raised:
+        VALIDATOR.parse(op)
+    assert "31337" not in raised.value.message
 
 
 def test_base64_text_is_not_accepted_as_bytes() -> None:
