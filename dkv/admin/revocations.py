@@ -93,7 +93,7 @@ def fetch_principal_status(kv: Client, name: str) -> PrincipalStatus:
     """Look up a name among the cluster's members and users.
 
     Raises:
-        RequestError: The cluster has no leader or does not support revocations.
+        RequestError: The cluster has no leader.
     """
     users = {user.name: user for user in kv.access.rules(consistency="linearizable").users}
     member_list = fetch_member_list(kv)

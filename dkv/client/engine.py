@@ -356,7 +356,7 @@ class Engine:
 
 
 def _valid_addresses(addresses: Iterable[str]) -> Iterator[str]:
-    """Yield normalized addresses, skipping invalid ones that an older cluster may have accepted."""
+    """Yield normalized addresses. An invalid one must not keep the client from the others."""
     for text in addresses:
         with suppress(Misconfigured):
             yield str(parse_address(text))

@@ -8,7 +8,7 @@ grants are denied. `author` and `wall` record who made a rule and when, in Unix 
 
 import asyncio
 
-from dkv.client import AsyncClient, Invalid, RequestError
+from dkv.client import AsyncClient, RequestError
 from dkv.client.results import AccessList, Grant, Revocation, User
 from dkv.dashboard.model import ClusterModel
 from dkv.dashboard.payloads import AccessTables, GrantRow, RevocationRow, RoleRow, UserRow
@@ -39,8 +39,6 @@ async def read_access(kv: AsyncClient) -> AccessTables:
     """Read the grants and users, sorted by name, and the revocations, newest first."""
     try:
         access = await kv.access.rules(consistency="linearizable")
-    except Invalid:  # The cluster does not support access control yet.
-        return {}
     except RequestError as error:
         return {"why": str(error)}
     grant_rows: list[GrantRow] = []

@@ -28,7 +28,7 @@ class NodeSummary(TypedDict):
     name: str
     address: str
     version: str  # Empty until the node has reported its status.
-    disk_free_bytes: int | None  # dkv 0.4 does not report this.
+    disk_free_bytes: int | None  # None until the node has reported its status.
     certificate: CertificateExpiry | None  # None if the node runs with --insecure.
     up: bool
     denied: str  # Why the node rejects the dashboard's certificate, if it does.

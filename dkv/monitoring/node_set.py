@@ -155,7 +155,7 @@ def client_address(member: MemberInfo) -> str:
 
 @cache
 def _normalize_address(name: str, text: str) -> str:
-    # Older versions accepted some invalid addresses. Caching limits the warning to one per address.
+    # Caching limits the warning to one per address.
     try:
         return str(parse_address(text, f"client address of {name}"))
     except Misconfigured as error:
