@@ -23,7 +23,7 @@ BACKUP = (
         "backup_trusts_partitioned_node",
         "The poll for changes is a serializable read.",
         scenarios.partitioned_leader_fails_the_poll,
-        (Edit(download, "_request_changes", '"linearizable"', '"serializable"'),),
+        (Edit(download, "_request_changes", "Snapshot(", "Snapshot(serializable=True, "),),
     ),
     Mutant(
         "backup_splits_large_write",

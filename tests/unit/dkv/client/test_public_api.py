@@ -26,10 +26,7 @@ EXPORTS = {
     if inspect.isclass(getattr(package, name))
 }
 # These members may use `Any`: their types depend on the operation, or contain raw protocol data.
-_UNTYPED_METHODS = "execute status"
-UNTYPED = {
-    f"{cls}.{name}" for cls in ("Client", "AsyncClient") for name in _UNTYPED_METHODS.split()
-}
+UNTYPED = {"Client.execute", "AsyncClient.execute"}
 UNTYPED |= {"Outcome.results", "Pipeline.results", "Response.result", "Item.json", "Event.json"}
 METHODS_OF_ONE_CLIENT = {"pipeline", "after_fork", "acting_for", "create_task", "time"}
 
