@@ -379,10 +379,10 @@ class ConditionFailed(Rejected):
     """The key was not at the expected revision.
 
     Attributes:
-        key_revision: The key's actual revision, or 0 if the key does not exist.
+        mod_revision: The key's actual revision, or 0 if the key does not exist.
     """
 
-    key_revision = 0
+    mod_revision = 0
 
 
 class Compacted(Rejected):
@@ -473,7 +473,7 @@ def parse_error(fields: dict[str, Any]) -> RequestError:
         error.name = name
         error.retry = retry if retry in _RETRYABLE else "never"
     if isinstance(error, ConditionFailed):
-        error.key_revision = fields.get("key_revision", 0)
+        error.mod_revision = fields.get("mod_revision", 0)
     if isinstance(error, Compacted):
         error.oldest_revision = fields.get("oldest_revision", 0)
     error.txn_index = fields.get("txn_index")

@@ -35,7 +35,7 @@ class DkvClient:
         return self._client.get(key).value
 
     def compare_and_swap(self, key: bytes, revision: int, value: bytes) -> int:
-        outcome = self._client.txn([If.revision(key) == revision], [Do.put(key, value)])
+        outcome = self._client.txn([If.mod_revision(key) == revision], [Do.put(key, value)])
         require(outcome, "a comparison failed")
         return outcome.revision
 
@@ -58,7 +58,7 @@ class AsyncDkvClient:
         return (await self._client.get(key)).value
 
     async def compare_and_swap(self, key: bytes, revision: int, value: bytes) -> int:
-        outcome = await self._client.txn([If.revision(key) == revision], [Do.put(key, value)])
+        outcome = await self._client.txn([If.mod_revision(key) == revision], [Do.put(key, value)])
         require(outcome, "a comparison failed")
         return outcome.revision
 

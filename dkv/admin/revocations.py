@@ -304,8 +304,8 @@ def plan_prune(kv: Client, caller: Certificate, author: str, directory: Path) ->
         entry for entry in entries if entry.author == author and _to_record(entry) not in in_ca
     ]
     # To delete a revocation, the caller needs a certificate that was issued (`serial`) after the
-    # revocation was made (`wall`, in Unix milliseconds).
-    if any(entry.wall >= caller.serial for entry in unrecorded):
+    # revocation was made.
+    if any(entry.timestamp_ms >= caller.serial for entry in unrecorded):
         raise AccessDeniedError(
             "you can only delete revocations that were made before your certificate was issued; "
             f"run `dkvctl certs renew --new-key {caller.name} --dir {directory}` and retry with "

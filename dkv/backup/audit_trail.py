@@ -71,7 +71,7 @@ class ChangeFilter(NamedTuple):
             version.key.startswith(self.prefix)
             and self.author in (None, version.author)
             and (not self.events or event_kind(version) in self.events)
-            and self.overlaps(version.wall_ms, version.wall_ms)
+            and self.overlaps(version.timestamp_ms, version.timestamp_ms)
         )
 
     def overlaps(self, first_ms: float, last_ms: float) -> bool:

@@ -24,12 +24,12 @@ class _Columns(NamedTuple):
     id: _Number | Annotated[tuple[_Number, ...], msgspec.Meta(min_length=1)]
     key: bytes | tuple[bytes, ...]
     value: bytes | tuple[bytes | None, ...] | None
-    created: _Numbers
+    create_revision: _Numbers
     version: _Numbers
     lease: _Numbers
     author: str | tuple[str, ...]
     cluster_time_ms: _Numbers
-    wall_ms: _Numbers
+    timestamp_ms: _Numbers
     previous_id: _Numbers
 
 

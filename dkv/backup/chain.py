@@ -219,7 +219,7 @@ class _ChainReader:
             revision = version.revision
             row_sum += version.id
         self.header = self.header._replace(revision=revision, row_sum=row_sum & SUM_MASK)
-        self.time_ms = versions[-1].wall_ms
+        self.time_ms = versions[-1].timestamp_ms
         self._leases.apply(versions)
 
     def _finish_object(self, digest: bytes) -> None:

@@ -86,7 +86,7 @@ class SnapshotDownload:
 
     Attributes:
         header: The backup's header.
-        last_write_wall_ms: The Unix time at which the backup's revision was written, or 0 if that
+        last_write_ms: The Unix time at which the backup's revision was written, or 0 if that
             is unknown, as in a new or newly restored cluster.
         access_tag: The fingerprint of `header.access`.
 
@@ -101,7 +101,7 @@ class SnapshotDownload:
         self._is_finished = not self._first_part.versions
         metadata = self._first_part.metadata
         self.header = parse_header(metadata, now_ms())
-        self.last_write_wall_ms: int = metadata.get("last_write_wall", 0)
+        self.last_write_ms: int = metadata.get("last_write_ms", 0)
         self.access_tag = access_rules_tag(self.header.access)
 
     def save(
@@ -190,7 +190,7 @@ def fetch_changes(
     since: int,
     *,
     cluster: bytes,
-    since_wall_ms: int = 0,
+    since_timestamp_ms: int = 0,
     access_tag: str = "",
     max_bytes: int = _DEFAULT_CHANGES_BYTES,
 ) -> Changes:
@@ -200,7 +200,7 @@ def fetch_changes(
         kv: A client with the admin or backup role.
         since: The last revision that the caller has.
         cluster: The id of the cluster that `since` came from.
-        since_wall_ms: The `wall_ms` of that revision's versions, or 0 if unknown.
+        since_timestamp_ms: The `timestamp_ms` of that revision's versions, or 0 if unknown.
         access_tag: The tag of the access rules that the caller has, which are not sent again.
         max_bytes: Stop after the write with which the versions reach this size.
 
@@ -212,7 +212,7 @@ def fetch_changes(
         RequestError: A request failed.
     """
     part, head = _request_changes_of(kv, cluster, since=since, access_tag=access_tag)
-    _check_history(head, since, since_wall_ms)
+    _check_history(head, since, since_timestamp_ms)
     leases = {record.lease: record for record in head.leases}
     versions: list[Version] = []
     size = 0
@@ -235,8 +235,8 @@ def fetch_changes(
     return Changes(since, head.revision, versions, tuple(leases.values()), head)
 
 
-def _check_history(head: ChangesMetadata, since: int, since_wall_ms: int) -> None:
-    is_rewritten = since_wall_ms and head.since_wall not in (0, since_wall_ms)
+def _check_history(head: ChangesMetadata, since: int, since_timestamp_ms: int) -> None:
+    is_rewritten = since_timestamp_ms and head.since_timestamp_ms not in (0, since_timestamp_ms)
     if head.revision < since or is_rewritten:
         raise RolledBackError(
             f"the cluster no longer has the write that was backed up as revision {since}; if its "

@@ -259,7 +259,7 @@ def _search_range(
         later_revisions = (
             version.revision
             for version in _versions(repository, segment)
-            if version.wall_ms > time_ms and version.revision > span.first_revision
+            if version.timestamp_ms > time_ms and version.revision > span.first_revision
         )
         # Unlike `next`, `min` reads the segment to its end, which verifies it.
         if first_later := min(later_revisions, default=0):

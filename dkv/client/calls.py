@@ -199,7 +199,7 @@ def lease_error(item: Item, alternative: str) -> ConditionFailed:
     error = ConditionFailed(
         Code.CONDITION_FAILED, f"{message}; delete the key first, or {alternative}"
     )
-    error.key_revision = item.key_revision
+    error.mod_revision = item.mod_revision
     return error
 
 

@@ -169,7 +169,7 @@ class _Contender:
         # Usually nobody has written the key since it was created with its lease. One comparison
         # proves that, and keeps the read that every handover waits for as cheap as possible.
         if position.version == 1:
-            is_untouched = If.revision(position.key) == position.token
+            is_untouched = If.mod_revision(position.key) == position.token
             if outcome := await self._queue.read([is_untouched], before=position.token):
                 return outcome
         outcome = await self._queue.read([position], [Do.get(position.key)], position.token)
@@ -468,7 +468,7 @@ class AsyncLock(_Contender):
 
         Returns:
             The holder's item, or None if the lock is free. Its `text` describes the holder, and
-            its `created` is the fencing token.
+            its `create_revision` is the fencing token.
         """
         return await self._queue._replace(timeout=timeout).first()
 
@@ -612,7 +612,7 @@ class AsyncElection(_Contender):
 
         Returns:
             The leader's item, or None if there is no leader. Its `value` is the published value,
-            and its `created` is the fencing token.
+            and its `create_revision` is the fencing token.
         """
         return await self._queue._replace(timeout=timeout).first()
 
@@ -633,11 +633,11 @@ class AsyncElection(_Contender):
                     items[event.key] = Item(
                         key=event.key,
                         value=event.value,
-                        key_revision=event.revision,
-                        created=event.created,
+                        mod_revision=event.revision,
+                        create_revision=event.create_revision,
                         version=event.version,
                         author=event.author,
-                        wall=event.wall,  # The wall-clock time of the put.
+                        timestamp_ms=event.timestamp_ms,
                         lease=event.lease,
                     )
                 elif event.kind == "delete":

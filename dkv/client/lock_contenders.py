@@ -34,7 +34,7 @@ def sort_contenders(name: bytes, items: Iterable[Item]) -> list[Item]:
     Other keys under the prefix are ignored, such as the contenders of a nested lock name.
     """
     contenders = [item for item in items if parse_lock_name(item.key, item.lease) == name]
-    return sorted(contenders, key=lambda item: (item.created, item.key))
+    return sorted(contenders, key=lambda item: (item.create_revision, item.key))
 
 
 class QueuePosition(Compare):
@@ -63,7 +63,7 @@ class QueuePosition(Compare):
     def _parts(self) -> tuple[ProtocolCompare, ...]:
         # The three compares that this condition expands to in a transaction.
         return (
-            ProtocolCompare("created", "=", self.token, self.key),
+            ProtocolCompare("create_revision", "=", self.token, self.key),
             ProtocolCompare("lease", "=", self.lease, self.key),
             ProtocolCompare("version", "<", self.version + 2, self.key),
         )

@@ -17,14 +17,14 @@ class Written(NamedTuple):
     """The result of a `put` operation.
 
     Attributes:
-        revision: The store's revision. It is above `key_revision` if later writes were sent in the
+        revision: The store's revision. It is above `mod_revision` if later writes were sent in the
             same message.
-        key_revision: The revision of this put. Use it for `expected`, or to watch later changes.
+        mod_revision: The revision of this put. Use it for `expected`, or to watch later changes.
         node: The name of the node that responded.
     """
 
     revision: int
-    key_revision: int
+    mod_revision: int
     node: str
 
 
@@ -48,23 +48,23 @@ class Item(NamedTuple):
     Attributes:
         key: The key.
         value: The value, or None if only keys were requested.
-        key_revision: The revision of the last put (etcd's `mod_revision`).
-        created: The revision that created the key (etcd's `create_revision`).
+        mod_revision: The revision of the last put.
+        create_revision: The revision that created the key.
         version: The number of puts since the key was created.
         author: The certificate name of the client that wrote the value. A `list` operation
             returns it only with the option `full`.
-        wall: The wall-clock time of the put, in Unix milliseconds. A `list` operation returns it
+        timestamp_ms: The Unix time of the put. A `list` operation returns it
             only with the option `full`.
         lease: The id of the key's lease, or 0.
     """
 
     key: bytes
     value: bytes | None
-    key_revision: int
-    created: int
+    mod_revision: int
+    create_revision: int
     version: int
     author: str = ""
-    wall: int = 0
+    timestamp_ms: int = 0
     lease: int = 0
 
     @property
@@ -178,13 +178,13 @@ class Grant(NamedTuple):
         prefix: The prefix. An empty prefix covers all keys.
         write: Whether the keys may be written as well as read.
         author: The admin who added the grant.
-        wall: When the grant was added, in Unix milliseconds.
+        timestamp_ms: When the grant was added, in Unix milliseconds.
     """
 
     prefix: bytes
     write: bool
     author: str
-    wall: int
+    timestamp_ms: int
 
 
 class RangePermission(NamedTuple):
@@ -195,14 +195,14 @@ class RangePermission(NamedTuple):
         end: The exclusive end, or empty if the range has no upper bound.
         write: Whether the keys may be written as well as read.
         author: The admin who added the permission.
-        wall: When the permission was added, in Unix milliseconds.
+        timestamp_ms: When the permission was added, in Unix milliseconds.
     """
 
     start: bytes
     end: bytes
     write: bool
     author: str
-    wall: int
+    timestamp_ms: int
 
 
 class Revocation(NamedTuple):
@@ -214,7 +214,7 @@ class Revocation(NamedTuple):
         until: The entry is kept at least until this time, in Unix seconds.
         key: If not empty, all certificates for this public key are revoked too.
         author: The admin who added the entry.
-        wall: When the entry was added, in Unix milliseconds.
+        timestamp_ms: When the entry was added, in Unix milliseconds.
     """
 
     name: str
@@ -222,7 +222,7 @@ class Revocation(NamedTuple):
     until: int
     key: bytes
     author: str
-    wall: int
+    timestamp_ms: int
 
 
 class User(NamedTuple):
@@ -235,7 +235,7 @@ class User(NamedTuple):
             if the caller is not an admin.
         serial: When the password was set, in Unix milliseconds.
         author: The admin who last changed the user.
-        wall: When the user was last changed, in Unix milliseconds.
+        timestamp_ms: When the user was last changed, in Unix milliseconds.
     """
 
     name: str
@@ -243,7 +243,7 @@ class User(NamedTuple):
     password: str
     serial: int
     author: str
-    wall: int
+    timestamp_ms: int
 
 
 class Response(NamedTuple):
@@ -296,11 +296,11 @@ class Event(NamedTuple):
         key: The key that changed.
         value: The new value, or None for a delete.
         revision: The revision of the change.
-        created: The revision that created the key.
+        create_revision: The revision that created the key.
         version: The number of puts since the key was created.
         author: The certificate name of the client that made the change. It is empty if the key's
             lease expired.
-        wall: The wall-clock time of the change, in Unix milliseconds.
+        timestamp_ms: The wall-clock time of the change, in Unix milliseconds.
         lease: For a put, the key's lease. For a delete, the lease whose expiry or revocation
             caused it. Otherwise 0.
         previous: The item before the change, if the watch has the option `prev_kv`.
@@ -312,10 +312,10 @@ class Event(NamedTuple):
     key: bytes = b""
     value: bytes | None = None
     revision: int = 0
-    created: int = 0
+    create_revision: int = 0
     version: int = 0
     author: str = ""
-    wall: int = 0
+    timestamp_ms: int = 0
     lease: int = 0
     previous: Item | None = None
     last: bool = True
@@ -398,11 +398,11 @@ def parse_event(fields: Sequence[Any], last: bool = True) -> Event:
         kind="delete" if item.value is None else "put",
         key=item.key,
         value=item.value,
-        revision=item.key_revision,
-        created=item.created,
+        revision=item.mod_revision,
+        create_revision=item.create_revision,
         version=item.version,
         author=item.author,
-        wall=item.wall,
+        timestamp_ms=item.timestamp_ms,
         lease=item.lease,
         last=last,
     )

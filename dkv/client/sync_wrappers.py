@@ -291,7 +291,7 @@ class Lock(_Contender["AsyncLock"]):
 
         Returns:
             The holder's item, or None if the lock is free. Its `text` describes the holder, and
-            its `created` is the fencing token.
+            its `create_revision` is the fencing token.
         """
         return self._run(partial(self._inner.holder, timeout=timeout))
 
@@ -370,7 +370,7 @@ class Election(_Contender["AsyncElection"]):
 
         Returns:
             The leader's item, or None if there is no leader. Its `value` is the published value,
-            and its create revision (`created`) is the fencing token.
+            and its `create_revision` is the fencing token.
         """
         return self._run(partial(self._inner.leader, timeout=timeout))
 

@@ -109,8 +109,8 @@ class _AllKeys(NamedTuple):
 
     value: _Target
     version: _Target
-    created: _Target
-    revision: _Target
+    create_revision: _Target
+    mod_revision: _Target
     lease: _Target
 
 
@@ -120,7 +120,7 @@ def _prefix_target(name: str, prefix: Key) -> _Target:
 
 
 class If:
-    """Creates transaction conditions, such as `If.revision("a") < 9`.
+    """Creates transaction conditions, such as `If.mod_revision("a") < 9`.
 
     Most methods return a property, which `==`, `!=`, `<` or `>` turns into a `Compare`. All numeric
     properties of a missing key are 0.
@@ -151,7 +151,7 @@ class If:
         return _Target("version", as_bytes(key))
 
     @staticmethod
-    def created(key: Key) -> _Target:
+    def create_revision(key: Key) -> _Target:
         """Compare the revision at which a key was created.
 
         Args:
@@ -160,10 +160,10 @@ class If:
         Returns:
             A property to compare with a revision.
         """
-        return _Target("created", as_bytes(key))
+        return _Target("create_revision", as_bytes(key))
 
     @staticmethod
-    def revision(key: Key) -> _Target:
+    def mod_revision(key: Key) -> _Target:
         """Compare the revision of a key's last put.
 
         Args:
@@ -172,7 +172,7 @@ class If:
         Returns:
             A property to compare with a revision.
         """
-        return _Target("revision", as_bytes(key))
+        return _Target("mod_revision", as_bytes(key))
 
     @staticmethod
     def lease(key: Key) -> _Target:
@@ -224,13 +224,13 @@ class If:
 
     @staticmethod
     def all(prefix: Key) -> _AllKeys:
-        """Compare every key under a prefix, as in `If.all("jobs/").revision < 9`.
+        """Compare every key under a prefix, as in `If.all("jobs/").mod_revision < 9`.
 
         Args:
             prefix: The prefix. If it has no keys, it compares like one missing key.
 
         Returns:
-            An object with the properties `value`, `version`, `created`, `revision` and `lease`.
+            The properties `value`, `version`, `create_revision`, `mod_revision` and `lease`.
         """
         return _AllKeys(**{name: _prefix_target(name, prefix) for name in _AllKeys._fields})
 
@@ -569,7 +569,7 @@ def revert(changes: list[Difference], start: int) -> CallSpec[Outcome]:
 
 
 def _if_unchanged(key: Key, item: Item | None) -> Compare:
-    return If.revision(key) == (item.key_revision if item else 0)
+    return If.mod_revision(key) == (item.mod_revision if item else 0)
 
 
 def _changed_key(change: Difference) -> bytes:

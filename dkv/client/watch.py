@@ -85,12 +85,34 @@ def _parse_poll(result: tuple[Any, ...]) -> _PollResult:
     next_revision = 0
     # An event is the last of its revision if the next event has another, so work backwards.
     for row in reversed(rows):
-        key, value, revision, created, version, author, wall, lease, sub, replaced, *_ = row
+        (
+            key,
+            value,
+            revision,
+            create_revision,
+            version,
+            author,
+            timestamp_ms,
+            lease,
+            sub,
+            replaced,
+            *_,
+        ) = row
         kind = "delete" if value is None else "put"
         previous = parse_record(Item, replaced) if replaced else None
         is_last = revision != next_revision
         event = Event(
-            kind, key, value, revision, created, version, author, wall, lease, previous, is_last
+            kind,
+            key,
+            value,
+            revision,
+            create_revision,
+            version,
+            author,
+            timestamp_ms,
+            lease,
+            previous,
+            is_last,
         )
         entries.append(_BufferedEvent(revision * MAX_SUB_REVISIONS + sub - 1, event))
         next_revision = revision

@@ -26,8 +26,8 @@ class KeyVersion(NamedTuple):
     """A version of a key, like etcd's KeyValue. `value` is None if the key does not exist."""
 
     value: bytes | None
-    key_revision: int  # The revision of the last modification.
-    created: int  # The create revision.
+    mod_revision: int
+    create_revision: int
     version: int
     lease: int = 0
 
@@ -36,8 +36,8 @@ class KeyVersion(NamedTuple):
         """The wire form of this version, as `get` returns it."""
         return (
             self.value,
-            self.key_revision,
-            self.created,
+            self.mod_revision,
+            self.create_revision,
             self.version,
             _AUTHOR,
             _WALL_MS,
@@ -59,7 +59,7 @@ class Change(NamedTuple):
     @property
     def version_id(self) -> int:
         """The revision and sub-revision, combined into one integer that orders all changes."""
-        return self.after.key_revision * MAX_SUB_REVISIONS + self.sub
+        return self.after.mod_revision * MAX_SUB_REVISIONS + self.sub
 
 
 class OperationRejectedError(Exception):
@@ -157,8 +157,8 @@ class FakeKeys:
         lease = arguments.get("lease") or 0
         stored = self.keys.get(key, _ABSENT)
         # `expected` makes the write conditional on the key's modification revision.
-        if arguments["expected"] not in (None, stored.key_revision):
-            raise OperationRejectedError("condition_failed", key_revision=stored.key_revision)
+        if arguments["expected"] not in (None, stored.mod_revision):
+            raise OperationRejectedError("condition_failed", mod_revision=stored.mod_revision)
         if lease and lease not in self.leases:
             raise OperationRejectedError("lease_not_found")
         self.executed.append(op)
@@ -181,7 +181,7 @@ class FakeKeys:
         after = KeyVersion(None, revision, 0, 0, lease)
         if value is not None:
             after = KeyVersion(
-                value, revision, stored.created or revision, stored.version + 1, lease
+                value, revision, stored.create_revision or revision, stored.version + 1, lease
             )
             self.keys[key] = after
         self._changes.append(Change(key, after, len(self._changes)))
@@ -198,7 +198,7 @@ class FakeKeys:
     def _keys_at(self, revision: int | None) -> dict[bytes, KeyVersion]:
         if not revision or revision >= self.revision:
             return self.keys
-        last = {c.key: c.after for c in self.history if c.after.key_revision <= revision}
+        last = {c.key: c.after for c in self.history if c.after.mod_revision <= revision}
         return {key: stored for key, stored in last.items() if stored.value is not None}
 
     def _list(self, arguments: dict[str, Any]) -> Any:
@@ -263,8 +263,8 @@ def _lock_queue(keys: dict[bytes, KeyVersion], name: bytes, before: int) -> tupl
         for key, stored in sorted(keys.items())
         if stored.lease and key == b"%b/%x" % (name, stored.lease)
     ]
-    contenders.sort(key=lambda stored: stored.created)
-    ahead = [stored for stored in contenders if not before or stored.created < before]
+    contenders.sort(key=lambda stored: stored.create_revision)
+    ahead = [stored for stored in contenders if not before or stored.create_revision < before]
     return (
         len(contenders),
         contenders[0].lease if contenders else 0,
@@ -277,9 +277,8 @@ def _evaluate_compare(
 ) -> bool:
     start, end = bounds if len(bounds) == 2 else (bounds[0], bounds[0] + b"\0")
     matches = [stored for name, stored in keys.items() if _is_within(name, start, end)]
-    field = "key_revision" if target == "revision" else target
     values = (
-        [len(matches)] if target == "count" else [getattr(k, field) for k in matches or [_ABSENT]]
+        [len(matches)] if target == "count" else [getattr(k, target) for k in matches or [_ABSENT]]
     )
     return all(value is not None and _RELATIONS[relation](value, operand) for value in values)
 

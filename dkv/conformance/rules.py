@@ -154,7 +154,7 @@ RULES: dict[str, str] = {
     "C122": "A client that loses its place in a lock queue must rejoin with a new lease.",
     "C123": (
         "A transaction guarded by a lock must compare the lock key's "
-        "`created`, `lease` and `version` fields."
+        "`create_revision`, `lease` and `version` fields."
     ),
     "C124": (
         "The client must delete its lock key when it releases the lock, and when an "

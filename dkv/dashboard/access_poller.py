@@ -3,7 +3,7 @@
 An admin certificate receives all access rules. Any other certificate receives only its own.
 
 In the JSON for the frontend, "why" is an error message, and "required" is whether clients without
-grants are denied. `author` and `wall` record who made a rule and when, in Unix milliseconds.
+grants are denied.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ async def read_access(kv: AsyncClient) -> AccessTables:
         else:
             grant_rows.append({"name": principal})
     role_rows = _build_role_rows(access)
-    revocations = sorted(access.revoked, key=lambda revocation: -revocation.wall)
+    revocations = sorted(access.revoked, key=lambda revocation: -revocation.timestamp_ms)
     return {
         "required": access.required,
         "grants": grant_rows[:MAX_ROWS_PER_TABLE],
@@ -68,7 +68,7 @@ def _build_grant_row(principal: str, grant: Grant) -> GrantRow:
         "prefix": to_json_value(grant.prefix),
         "write": grant.write,
         "author": grant.author,
-        "wall": grant.wall,
+        "timestamp_ms": grant.timestamp_ms,
     }
 
 
@@ -83,7 +83,7 @@ def _build_role_rows(access: AccessList) -> list[RoleRow]:
                 range=format_range(row.start, row.end),
                 write=row.write,
                 author=row.author,
-                wall=row.wall,
+                timestamp_ms=row.timestamp_ms,
             )
             for row in permissions
         )
@@ -98,7 +98,7 @@ def _build_user_row(user: User, access: AccessList) -> UserRow:
         "roles": list(access.user_roles[user.name]) if is_limited else None,
         "has_password": bool(user.password),
         "author": user.author,
-        "wall": user.wall,
+        "timestamp_ms": user.timestamp_ms,
     }
 
 
@@ -110,5 +110,5 @@ def _build_revocation_row(revocation: Revocation) -> RevocationRow:
         "serial": revocation.serial,
         "has_key": bool(revocation.key),
         "author": revocation.author,
-        "wall": revocation.wall,
+        "timestamp_ms": revocation.timestamp_ms,
     }

@@ -142,7 +142,7 @@ class LeasePoller:
     async def _read_contender(self, item: Item, cached: list[Contender]) -> Contender:
         key = to_json_value(item.key)
         for contender in cached:
-            if contender["key"] == key and contender["revision"] == item.key_revision:
+            if contender["key"] == key and contender["revision"] == item.mod_revision:
                 return contender
         # If the key was deleted after it was listed, the next refresh removes the contender.
         latest = await self._kv.get(item.key) or item
@@ -151,8 +151,8 @@ class LeasePoller:
         return {
             "key": key,
             "author": item.author,
-            "token": item.created,  # The fencing token is the key's create revision.
-            "revision": item.key_revision,
+            "token": item.create_revision,  # The fencing token is the key's create revision.
+            "revision": item.mod_revision,
             "value": _preview_value(value),
             "value_bytes": len(value),
         }
@@ -170,7 +170,7 @@ def _build_lease_row(lease: LeaseRecord) -> LeaseRow:
     return {
         "lease": format_lease_id(lease.id),
         "ttl_ms": lease.ttl_ms,
-        "left_ms": lease.remaining_ms,
+        "remaining_ms": lease.remaining_ms,
         "owner": lease.owner,
         "count": lease.key_count,
         "keys": to_json_value(lease.keys[:1]),

@@ -4,7 +4,6 @@ A `TypedDict` is serialized as an object. A `NamedTuple` is serialized as an arr
 order matters. Three field names recur:
 
 - `author`: the principal that made a change.
-- `wall`: the wall-clock time of that change, in Unix milliseconds.
 - `why`: an error message. If a table cannot be read, this is its only field.
 """
 
@@ -118,7 +117,7 @@ class LeaseRow(TypedDict):
 
     lease: str | None  # The id in hexadecimal.
     ttl_ms: int
-    left_ms: int  # The time until the lease expires.
+    remaining_ms: int  # The time until the lease expires.
     owner: str
     count: int  # The number of attached keys.
     keys: list[JsonBytes]  # At most the first key.
@@ -160,7 +159,7 @@ class GrantRow(TypedDict):
     prefix: NotRequired[JsonBytes]
     write: NotRequired[bool]
     author: NotRequired[str]
-    wall: NotRequired[int]
+    timestamp_ms: NotRequired[int]
 
 
 class RoleRow(TypedDict, total=False):
@@ -170,7 +169,7 @@ class RoleRow(TypedDict, total=False):
     range: str  # A description of the keys.
     write: bool
     author: str
-    wall: int
+    timestamp_ms: int
 
 
 class UserRow(TypedDict):
@@ -181,7 +180,7 @@ class UserRow(TypedDict):
     roles: list[str] | None  # The named roles that limit the user, or None if it is not limited.
     has_password: bool
     author: str
-    wall: int
+    timestamp_ms: int
 
 
 class RevocationRow(TypedDict):
@@ -191,7 +190,7 @@ class RevocationRow(TypedDict):
     serial: int
     has_key: bool  # Whether a public key is revoked as well.
     author: str
-    wall: int
+    timestamp_ms: int
 
 
 class AccessTables(TypedDict, total=False):

@@ -257,12 +257,12 @@ class Routes:
         return {
             "found": True,
             "value": b64encode(item.value or b"").decode(),
-            "revision": item.key_revision,
+            "revision": item.mod_revision,
             "lease": await self._describe_lease(item.lease) if item.lease else None,
-            "created": item.created,
+            "create_revision": item.create_revision,
             "version": item.version,
             "author": item.author,
-            "wall": item.wall,  # The time of the write, in Unix milliseconds.
+            "timestamp_ms": item.timestamp_ms,
         }
 
     async def _read_version(self, key: bytes, revision: int | None) -> Item | None:
@@ -280,7 +280,7 @@ class Routes:
             gaps = gaps_from_pairs(state_machine.revision_gaps)
             readable_revision = gaps.next_valid(max(revision or 0, state_machine.compact_revision))
             item = await self._kv.get(key, revision=readable_revision)
-            if item is None or item.key_revision != revision:
+            if item is None or item.mod_revision != revision:
                 raise
             return item
 
@@ -315,7 +315,7 @@ class Routes:
         value = _decode_base64(body.get("value"))
         expected = _parse_expected_revision(body)
         result = await self._kv.put(key, value, expected=expected, ignore_lease=expected != 0)
-        return {"revision": result.key_revision}
+        return {"revision": result.mod_revision}
 
     async def _delete_key(self, request: web.BaseRequest) -> JsonObject:
         body = await _read_json(request)
@@ -349,14 +349,14 @@ class Routes:
                 raise
             message = f"cannot restore the key with its original lease {format_lease_id(lease)}"
             raise HttpError(f"{message}: {error}", _http_status(error)) from None
-        return {"revision": result.key_revision}
+        return {"revision": result.mod_revision}
 
 
 def _describe_version(event: Event) -> JsonObject:
     return {
         "revision": event.revision,
         "author": event.author,
-        "wall": event.wall,
+        "timestamp_ms": event.timestamp_ms,
         "size": None if event.value is None else len(event.value),
         "lease": format_lease_id(event.lease),
     }

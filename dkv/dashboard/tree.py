@@ -142,4 +142,4 @@ def _build_row(name: bytes, item: Item | None) -> KeyRow | FolderRow:
     encoded_name = b64encode(name).decode()
     if item is None:
         return FolderRow(encoded_name)
-    return KeyRow(encoded_name, item.key_revision, has_lease=item.lease != 0)
+    return KeyRow(encoded_name, item.mod_revision, has_lease=item.lease != 0)

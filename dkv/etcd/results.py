@@ -30,8 +30,8 @@ def fill_key_value(key_value: pb.KeyValue, item: Item) -> None:
     """Fill an empty `KeyValue` inside its parent, which is three times as fast as adding a copy."""
     key_value.key = item.key
     key_value.value = item.value or b""
-    key_value.mod_revision = item.key_revision
-    key_value.create_revision = item.created
+    key_value.mod_revision = item.mod_revision
+    key_value.create_revision = item.create_revision
     key_value.version = item.version
     if item.lease:
         key_value.lease = item.lease

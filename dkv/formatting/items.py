@@ -1,7 +1,6 @@
 """The JSON form of items and events, as `dkvctl` prints them and passes them to commands.
 
-An item is a key with its value and metadata. "key_revision" and "created" correspond to etcd's mod
-revision and create revision, and "author" is the principal that wrote the key.
+An item is a key with its value and metadata. "author" is the principal that wrote the key.
 """
 
 from dkv.client import Event, Item
@@ -13,8 +12,8 @@ def item_summary_to_json(item: Item, keys_only: bool = False) -> JsonObject:
     """Return the fields that `dkvctl list` prints. `keys_only` omits the value."""
     fields: JsonObject = {
         "key": item.key,
-        "key_revision": item.key_revision,
-        "created": item.created,
+        "mod_revision": item.mod_revision,
+        "create_revision": item.create_revision,
         "version": item.version,
     }
     if not keys_only:
@@ -23,8 +22,12 @@ def item_summary_to_json(item: Item, keys_only: bool = False) -> JsonObject:
 
 
 def item_to_json(item: Item) -> JsonObject:
-    """Return the fields that `dkvctl get` prints. `wall` is the write's Unix time in ms."""
-    metadata = {"author": item.author, "wall": item.wall, "lease": format_lease_id(item.lease)}
+    """Return the fields that `dkvctl get` prints."""
+    metadata = {
+        "author": item.author,
+        "timestamp_ms": item.timestamp_ms,
+        "lease": format_lease_id(item.lease),
+    }
     return item_summary_to_json(item) | metadata
 
 
@@ -35,10 +38,10 @@ def event_to_json(event: Event) -> JsonObject:
         "revision": event.revision,
         "key": event.key,
         "value": event.value,
-        "created": event.created,
+        "create_revision": event.create_revision,
         "version": event.version,
         "author": event.author,
-        "wall": event.wall,
+        "timestamp_ms": event.timestamp_ms,
         "lease": format_lease_id(event.lease),
     }
 

@@ -50,13 +50,13 @@ class Grant(NamedTuple):
         prefix: The key prefix.
         write: Whether the grant allows writes in addition to reads.
         author: The admin who added the grant.
-        wall_ms: When the grant was added, in Unix milliseconds.
+        timestamp_ms: When the grant was added, in Unix milliseconds.
     """
 
     prefix: bytes
     write: bool
     author: str
-    wall_ms: int
+    timestamp_ms: int
 
 
 class RevocationId(NamedTuple):
@@ -77,7 +77,7 @@ class Revocation(NamedTuple):
         until: When all the revoked certificates will have expired, in Unix seconds.
         key: A public key whose certificates are revoked regardless of their serial, or empty.
         author: The admin who added the revocation.
-        wall_ms: When the revocation was added, in Unix milliseconds.
+        timestamp_ms: When the revocation was added, in Unix milliseconds.
     """
 
     name: str
@@ -85,7 +85,7 @@ class Revocation(NamedTuple):
     until: int
     key: bytes
     author: str
-    wall_ms: int
+    timestamp_ms: int
 
     @property
     def identity(self) -> RevocationId:
@@ -103,7 +103,7 @@ class User(NamedTuple):
         serial: When the password was set, in Unix milliseconds. Revocations treat it like a
             certificate's serial number.
         author: The admin who last changed the user.
-        wall_ms: When the user was last changed, in Unix milliseconds.
+        timestamp_ms: When the user was last changed, in Unix milliseconds.
     """
 
     name: str
@@ -111,7 +111,7 @@ class User(NamedTuple):
     password: str
     serial: int
     author: str
-    wall_ms: int
+    timestamp_ms: int
 
     @property
     def password_id(self) -> bytes:
@@ -490,12 +490,12 @@ class Access:
         revocation = next((old for old in self.revoked if old.identity == identity), None)
         if revocation is None:
             return self
-        if caller.serial <= revocation.wall_ms:
+        if caller.serial <= revocation.timestamp_ms:
             raise OperationRejectedError(Code.DENIED)
         return self.replace(revoked=tuple(old for old in self.revoked if old.identity != identity))
 
     def set_user(
-        self, name: str, role: str, password: str | None, author: str, wall_ms: int
+        self, name: str, role: str, password: str | None, author: str, timestamp_ms: int
     ) -> "Access":
         """Add, change or remove an etcd user.
 
@@ -504,7 +504,7 @@ class Access:
             role: The new role, or empty to remove the user.
             password: The new password hash, or None to keep the current password.
             author: The admin who makes the change.
-            wall_ms: The time of the change, in Unix milliseconds.
+            timestamp_ms: The time of the change, in Unix milliseconds.
         """
         if not is_valid_user_name(name) or (role and role not in USER_ROLES):
             raise OperationRejectedError(Code.INVALID)
@@ -516,12 +516,12 @@ class Access:
             raise OperationRejectedError(Code.TOO_LARGE)
         # A password counts as revoked if its serial is at most the highest revoked serial. That
         # serial may come from a clock that runs ahead, so make sure that a new password exceeds it.
-        serial = max(wall_ms, self._revoked_serials.get(name, 0) + 1)
+        serial = max(timestamp_ms, self._revoked_serials.get(name, 0) + 1)
         if old is not None and password is None:
             password = old.password
             serial = old.serial
         if role:
-            users[name] = User(name, role, password or "", serial, author, wall_ms)
+            users[name] = User(name, role, password or "", serial, author, timestamp_ms)
         token_keys = self.token_keys.copy()
         keeps_password = role and old and users[name].password_id == old.password_id
         if not keeps_password:
@@ -649,11 +649,11 @@ def _earlier_clock_s(revocation: Revocation) -> int:
     """Estimate the current time from a revocation that is being added, in Unix seconds.
 
     An admin normally revokes all certificates issued up to now, so `serial` is the time on the
-    admin's machine. `wall_ms` is the time on the leader. The result decides which older revocations
-    have expired. A clock that runs ahead would drop them too soon and make revoked certificates
-    usable again, so the earlier of the two times is used.
+    admin's machine. `timestamp_ms` is the time on the leader. The result decides which older
+    revocations have expired. A clock that runs ahead would drop them too soon and make revoked
+    certificates usable again, so the earlier of the two times is used.
     """
-    return min(revocation.serial, revocation.wall_ms) // 1_000
+    return min(revocation.serial, revocation.timestamp_ms) // 1_000
 
 
 def access_from_dict(data: Mapping[str, Any], previous: Access = UNRESTRICTED) -> Access:

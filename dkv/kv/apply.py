@@ -126,7 +126,7 @@ class Applier:
         self._value_prefixes = VersionCache()
         self._yield_at_us = 0
         # The context of the entry, request and operation that are being applied.
-        self._wall_ms = 0
+        self._timestamp_ms = 0
         self._caller = Caller("")
         self._entry_budget = EntryBudget()
         self._raw_op: RawOp = ()
@@ -180,7 +180,7 @@ class Applier:
         state = self._state
         state.begin_entry(entry)
         state.budget.charge(OPERATION_US + len(entry.payload) // KIB)
-        self._wall_ms = entry.wall_ms
+        self._timestamp_ms = entry.timestamp_ms
         self._entry_budget = EntryBudget()
         self._yield_at_us = state.budget.spent_us + TURN_WORK_US
         if entry.kind == EntryKind.COMMANDS:
@@ -244,7 +244,7 @@ class Applier:
         state = self._state
         if not state.incarnation.gaps.ranges:
             return
-        state.set_final_gaps(final_gaps(state.incarnation.gaps, entry.wall_ms))
+        state.set_final_gaps(final_gaps(state.incarnation.gaps, entry.timestamp_ms))
         if state.compacted_revision and not self._has_compacted_revision():
             # A watch may start at the compacted revision, but an etcd snapshot can lack that
             # revision's tombstones. After compacting one more, no watch misses a deletion.
@@ -342,7 +342,7 @@ class Applier:
         if op.expected is not None:
             state.check_revision(op.key, op.expected)
         version_id = state.begin_revision()
-        state.add_version(version_id, op.key, op.value, 0, self._caller.name, self._wall_ms)
+        state.add_version(version_id, op.key, op.value, 0, self._caller.name, self._timestamp_ms)
         return state.revision
 
     def _delete(self, op: ops.Delete) -> int:
@@ -373,7 +373,7 @@ class Applier:
         author = self._caller.name
         state.budget.charge(OPERATION_US * len(changes))
         for version_id, (key, write) in enumerate(changes.items(), first_id):
-            state.add_version(version_id, key, write.value, write.lease, author, self._wall_ms)
+            state.add_version(version_id, key, write.value, write.lease, author, self._timestamp_ms)
             self._expanded_bytes += _UNCOMMITTED_VERSION_BYTES + len(key) + len(write.value or b"")
 
     def _compact(self, op: ops.Compact) -> CompactResult:
@@ -459,14 +459,14 @@ class Applier:
         # The second argument goes into the hash with which replicas compare their states. It must
         # contain the operation exactly as it was sent. Encoding `op` again could give other bytes,
         # because parsing replaces omitted and nil arguments with their defaults.
-        state.set_access(new, pack((self._raw_op, (self._caller.name, self._wall_ms))))
+        state.set_access(new, pack((self._raw_op, (self._caller.name, self._timestamp_ms))))
         return True
 
     def _compute_access(self, access: Access, op: _AccessChange) -> Access:
         author = self._caller.name
         match op:
             case ops.AccessGrant():
-                return access.grant(op.name, Grant(op.prefix, op.write, author, self._wall_ms))
+                return access.grant(op.name, Grant(op.prefix, op.write, author, self._timestamp_ms))
             case ops.AccessRemove():
                 return access.remove(op.name, op.prefix, op.write)
             case ops.AccessForget():
@@ -474,15 +474,17 @@ class Applier:
             case ops.AccessRequire():
                 return access.require(op.on)
             case ops.AccessUser():
-                return access.set_user(op.name, op.role, op.password, author, self._wall_ms)
+                return access.set_user(op.name, op.role, op.password, author, self._timestamp_ms)
             case ops.AccessUnrevoke():
                 identity = RevocationId(op.name, op.serial, op.author, op.key)
                 return access.unrevoke(identity, self._caller)
             case ops.AccessRevoke():
-                revocation = Revocation(op.name, op.serial, op.until, op.key, author, self._wall_ms)
+                revocation = Revocation(
+                    op.name, op.serial, op.until, op.key, author, self._timestamp_ms
+                )
                 return access.revoke(revocation, self._caller)
             case _:
-                return apply_role_change(access, op, author, self._wall_ms)
+                return apply_role_change(access, op, author, self._timestamp_ms)
 
     def _set_token_key(self, op: ops.AccessTokenKey) -> None:
         # A token key verifies an etcd user's auth tokens, so whoever sets it can log in as that

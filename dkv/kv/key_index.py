@@ -70,9 +70,9 @@ class KeyIndex:
         return remaining < count
 
 
-def pack_latest(version_id: int, created: int, version: int) -> int:
+def pack_latest(version_id: int, create_revision: int, version: int) -> int:
     """Combine the id, creation revision and version count of a `Version` into one integer."""
-    return version_id << _ID_SHIFT | created << _FIELD_BITS | version
+    return version_id << _ID_SHIFT | create_revision << _FIELD_BITS | version
 
 
 def unpack_latest(latest: int) -> tuple[int, int, int]:

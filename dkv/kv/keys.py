@@ -110,7 +110,7 @@ class Keys:
                     f"stored key version {version.id} has an invalid reference to the key's "
                     "previous version"
                 )
-            latest = pack_latest(version.id, version.created, version.version)
+            latest = pack_latest(version.id, version.create_revision, version.version)
             self.set_latest(key, latest, version.lease if version.version else 0)
             self.last_loaded_id = version.id
             self.id_sum += version.id

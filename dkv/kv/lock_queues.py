@@ -73,13 +73,13 @@ def _contended_lock(key: bytes, lease: int) -> bytes | None:
     return _lock_id(key.removesuffix(suffix)) if key.endswith(suffix) else None
 
 
-def _entry_prefix(lock_id: bytes, created: int) -> bytes:
-    return b"%b%016x/" % (lock_id, created)
+def _entry_prefix(lock_id: bytes, create_revision: int) -> bytes:
+    return b"%b%016x/" % (lock_id, create_revision)
 
 
 def _entry(lock_id: bytes, lease: int, latest: int) -> bytes:
-    _version_id, created, _version = unpack_latest(latest)
-    return b"%b%x" % (_entry_prefix(lock_id, created), lease)
+    _version_id, create_revision, _version = unpack_latest(latest)
+    return b"%b%x" % (_entry_prefix(lock_id, create_revision), lease)
 
 
 def _lease_of(entry: bytes) -> int:

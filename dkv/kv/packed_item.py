@@ -54,8 +54,10 @@ class PackedItem(Struct, frozen=True, gc=False):
 
 def pack_item(version: Version) -> PackedItem:
     """Serialize a version that is not a tombstone."""
-    item = ListItem(version.key, version.value, version.revision, version.created, version.version)
-    metadata = version.author, version.wall_ms, version.lease
+    item = ListItem(
+        version.key, version.value, version.revision, version.create_revision, version.version
+    )
+    metadata = version.author, version.timestamp_ms, version.lease
     return PackedItem(
         version_id=version.id,
         size_bytes=version_bytes(version),

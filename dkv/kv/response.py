@@ -33,7 +33,7 @@ class OperationFailure(NamedTuple):
     Attributes:
         op_index: The failed operation's index in its request, or None if the whole request failed.
         code: A `Code` value.
-        key_revision: For `CONDITION_FAILED`, the key's revision. For `COMPACTED`, the first
+        mod_revision: For `CONDITION_FAILED`, the key's revision. For `COMPACTED`, the first
             revision that can be watched.
         message: An explanation. Always empty for writes.
         txn_index: For a transaction, the failed operation's index in the executed branch.
@@ -41,7 +41,7 @@ class OperationFailure(NamedTuple):
 
     op_index: int | None
     code: int
-    key_revision: int = 0
+    mod_revision: int = 0
     message: str = ""
     txn_index: int | None = None
 
@@ -49,22 +49,22 @@ class OperationFailure(NamedTuple):
         """Return the array to serialize, which omits unused optional fields."""
         if self.txn_index is not None:
             return self
-        required = (self.op_index, self.code, self.key_revision)
+        required = (self.op_index, self.code, self.mod_revision)
         return (*required, self.message) if self.message else required
 
 
 class OperationRejectedError(Exception):
     """An operation was rejected and had no effect. The attributes are as in `OperationFailure`."""
 
-    def __init__(self, code: Code, key_revision: int = 0) -> None:
+    def __init__(self, code: Code, mod_revision: int = 0) -> None:
         super().__init__(code)
         self.code = code
-        self.key_revision = key_revision
+        self.mod_revision = mod_revision
         self.txn_index: int | None = None
 
     def to_failure(self, op_index: int | None) -> OperationFailure:
         """Describe this error as the failure of the operation at `op_index`."""
-        return OperationFailure(op_index, self.code, self.key_revision, txn_index=self.txn_index)
+        return OperationFailure(op_index, self.code, self.mod_revision, txn_index=self.txn_index)
 
     def pack_response(self, revision: int) -> bytes:
         """Serialize the response to a request that consists of only the rejected operation."""
@@ -106,7 +106,7 @@ def pack_get_response(
     if errors:
         # Unlike other failures, these include their message even if it is empty.
         wire_errors = [
-            (error.op_index, error.code, error.key_revision, error.message) for error in errors
+            (error.op_index, error.code, error.mod_revision, error.message) for error in errors
         ]
     return encode((wire_errors, revision, list(map(Raw, packed_results))))
 

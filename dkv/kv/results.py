@@ -64,15 +64,12 @@ class PageResult(Result):
 
 
 class ListItem(Result):
-    """A listed key. `value` is None if the `list` operation asked only for keys.
-
-    `revision`, `created` and `version` are etcd's mod_revision, create_revision and version.
-    """
+    """A listed key. `value` is None if the `list` operation asked only for keys."""
 
     key: bytes
     value: bytes | None
     revision: int
-    created: int
+    create_revision: int
     version: int
 
 
@@ -80,7 +77,7 @@ class FullListItem(ListItem):
     """A listed key with all its metadata. It is used on request, and for every leased key."""
 
     author: str  # The principal that last wrote the key.
-    wall_ms: int  # The Unix time of that write.
+    timestamp_ms: int
     lease: int
 
 

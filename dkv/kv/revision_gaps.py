@@ -130,18 +130,18 @@ def merge_gaps(gaps: Iterable[Gap]) -> tuple[Gap, ...]:
     return tuple(merged)
 
 
-def clock_revision(backup_revision: int, wall_ms: int) -> int | None:
+def clock_revision(backup_revision: int, timestamp_ms: int) -> int | None:
     """Convert a time to the revision that a restored cluster jumps to.
 
     Args:
         backup_revision: The last revision in the backup.
-        wall_ms: The current Unix time.
+        timestamp_ms: The current Unix time.
 
     Returns:
         The revision, or None if the clock is implausibly far ahead or would not move the revision
         forward.
     """
-    revision = (wall_ms - _EPOCH_MS) * _REVISIONS_PER_MS
+    revision = (timestamp_ms - _EPOCH_MS) * _REVISIONS_PER_MS
     return revision if backup_revision + 1 < revision <= _MAX_CLOCK_REVISION else None
 
 
@@ -159,16 +159,16 @@ def clockless_revision(backup_revision: int, variation: int) -> int:
     return backup_revision + FIXED_JUMP + variation % _JUMP_SPREAD
 
 
-def final_gaps(provisional: RevisionGaps, wall_ms: int) -> RevisionGaps:
+def final_gaps(provisional: RevisionGaps, timestamp_ms: int) -> RevisionGaps:
     """Return the final gaps of a restored cluster, whose revisions continue after the last gap.
 
     Args:
         provisional: The gaps that `dkv restore` has stored.
-        wall_ms: The Unix time in the BOOTSTRAPPED entry.
+        timestamp_ms: The Unix time in the BOOTSTRAPPED entry.
     """
     ranges = provisional.ranges
     backup_revision = ranges[-1].first - 1
-    target = clock_revision(backup_revision, wall_ms)
+    target = clock_revision(backup_revision, timestamp_ms)
     if target is None:
-        target = clockless_revision(backup_revision, wall_ms * _REVISIONS_PER_MS)
+        target = clockless_revision(backup_revision, timestamp_ms * _REVISIONS_PER_MS)
     return RevisionGaps((*ranges[:-1], Gap(backup_revision + 1, target - 1)))

@@ -23,14 +23,14 @@ RoleChange = (
 )
 
 
-def apply_role_change(access: Access, op: RoleChange, author: str, wall_ms: int) -> Access:
+def apply_role_change(access: Access, op: RoleChange, author: str, timestamp_ms: int) -> Access:
     """Return the rules after an operation, or `access` itself if nothing changes.
 
     Args:
         access: The current rules.
         op: The operation.
         author: The admin who sent it.
-        wall_ms: The time of the change, in Unix milliseconds.
+        timestamp_ms: The time of the change, in Unix milliseconds.
 
     Raises:
         OperationRejectedError: An argument is invalid, a limit would be exceeded, or there is a
@@ -38,20 +38,20 @@ def apply_role_change(access: Access, op: RoleChange, author: str, wall_ms: int)
     """
     match op:
         case ops.AccessUserAdd():
-            new = _add_user(access, op, author, wall_ms)
+            new = _add_user(access, op, author, timestamp_ms)
         case ops.AccessRoleAdd():
             new = _add_role(access, op.name)
         case ops.AccessRoleDelete():
-            new = _delete_role(access, op.name, author, wall_ms)
+            new = _delete_role(access, op.name, author, timestamp_ms)
         case ops.AccessRoleGrant():
-            permission = RangePermission(op.start, op.end, op.write, author, wall_ms)
+            permission = RangePermission(op.start, op.end, op.write, author, timestamp_ms)
             new = _grant_permission(access, op.name, permission)
         case ops.AccessRoleRemove():
             new = _remove_permission(access, op)
         case ops.AccessAuth():
             new = _set_auth(access, op.on)
         case _:
-            new = _change_user(access, op, author, wall_ms)
+            new = _change_user(access, op, author, timestamp_ms)
     if not is_within_limits(new.roles, new.user_roles):
         raise OperationRejectedError(Code.TOO_LARGE)
     return new
@@ -62,30 +62,32 @@ def _require(condition: bool, conflict: Conflict) -> None:
         raise OperationRejectedError(Code.CONDITION_FAILED, conflict.value)
 
 
-def _add_user(access: Access, op: ops.AccessUserAdd, author: str, wall_ms: int) -> Access:
+def _add_user(access: Access, op: ops.AccessUserAdd, author: str, timestamp_ms: int) -> Access:
     _require(op.name not in access.users, Conflict.USER_EXISTS)
     # A new user must not inherit what was granted to a certificate or an earlier user.
     _require(not access.grants_of(op.name), Conflict.NAME_HAS_GRANTS)
-    access = access.set_user(op.name, "writer", op.password, author, wall_ms)
+    access = access.set_user(op.name, "writer", op.password, author, timestamp_ms)
     return access.replace(user_roles=access.user_roles | {op.name: ()})
 
 
-def _change_user(access: Access, op: _UserChange, author: str, wall_ms: int) -> Access:
+def _change_user(access: Access, op: _UserChange, author: str, timestamp_ms: int) -> Access:
     _require(op.name in access.users, Conflict.USER_NOT_FOUND)
     is_protected = access.auth_enabled and op.name == ROOT
     roles = set(access.user_roles.get(op.name, ()))
     match op:
         case ops.AccessUserDelete():
             _require(not is_protected, Conflict.ROOT_REQUIRED)
-            return access.set_user(op.name, "", None, author, wall_ms)
+            return access.set_user(op.name, "", None, author, timestamp_ms)
         case ops.AccessPassword():
-            return access.set_user(op.name, access.user_role(op.name), op.password, author, wall_ms)
+            return access.set_user(
+                op.name, access.user_role(op.name), op.password, author, timestamp_ms
+            )
         case ops.AccessAssign() if op.role == ROOT:
-            return access.set_user(op.name, "admin", None, author, wall_ms)
+            return access.set_user(op.name, "admin", None, author, timestamp_ms)
         case ops.AccessUnassign() if op.role == ROOT:
             _require(not is_protected, Conflict.ROOT_REQUIRED)
             _require(access.user_role(op.name) == "admin", Conflict.ROLE_NOT_ASSIGNED)
-            return _demote(access, [op.name], author, wall_ms)
+            return _demote(access, [op.name], author, timestamp_ms)
         case ops.AccessAssign():
             _require(op.role in access.roles, Conflict.ROLE_NOT_FOUND)
             if op.role in roles:
@@ -94,19 +96,19 @@ def _change_user(access: Access, op: _UserChange, author: str, wall_ms: int) -> 
         case ops.AccessUnassign():
             _require(op.role in roles, Conflict.ROLE_NOT_ASSIGNED)
             roles.remove(op.role)
-    user = access.users[op.name]._replace(author=author, wall_ms=wall_ms)
+    user = access.users[op.name]._replace(author=author, timestamp_ms=timestamp_ms)
     return access.replace(
         users=(access.users | {op.name: user}).values(),
         user_roles=access.user_roles | {op.name: tuple(sorted(roles))},
     )
 
 
-def _demote(access: Access, admins: list[str], author: str, wall_ms: int) -> Access:
+def _demote(access: Access, admins: list[str], author: str, timestamp_ms: int) -> Access:
     """Restrict admins to their named roles and grants."""
     users = access.users.copy()
     user_roles = access.user_roles.copy()
     for name in admins:
-        users[name] = users[name]._replace(role="writer", author=author, wall_ms=wall_ms)
+        users[name] = users[name]._replace(role="writer", author=author, timestamp_ms=timestamp_ms)
         user_roles.setdefault(name, ())
     return access.replace(users=users.values(), user_roles=user_roles)
 
@@ -118,12 +120,12 @@ def _add_role(access: Access, name: str) -> Access:
     return access.replace(roles=access.roles | {name: ()})
 
 
-def _delete_role(access: Access, name: str, author: str, wall_ms: int) -> Access:
+def _delete_role(access: Access, name: str, author: str, timestamp_ms: int) -> Access:
     _require(not (access.auth_enabled and name == ROOT), Conflict.ROOT_REQUIRED)
     _require(name in access.roles, Conflict.ROLE_NOT_FOUND)
     if name == ROOT:
         admins = [user.name for user in access.users.values() if user.role == "admin"]
-        access = _demote(access, admins, author, wall_ms)
+        access = _demote(access, admins, author, timestamp_ms)
     roles = access.roles.copy()
     del roles[name]
     user_roles = {

@@ -23,14 +23,14 @@ class RangePermission(NamedTuple):
         end: The exclusive end, or empty if the range is unbounded.
         write: Whether writes are allowed in addition to reads.
         author: The admin who added the permission.
-        wall_ms: When the permission was added, in Unix milliseconds.
+        timestamp_ms: When the permission was added, in Unix milliseconds.
     """
 
     start: bytes
     end: bytes
     write: bool
     author: str
-    wall_ms: int
+    timestamp_ms: int
 
 
 Roles = Mapping[str, tuple[RangePermission, ...]]
@@ -38,7 +38,7 @@ UserRoles = Mapping[str, tuple[str, ...]]
 
 
 class Conflict(IntEnum):
-    """Why a change of users or roles failed. It is the `key_revision` of CONDITION_FAILED."""
+    """Why a change of users or roles failed. It is the `mod_revision` of CONDITION_FAILED."""
 
     USER_EXISTS = 1
     USER_NOT_FOUND = 2

@@ -34,25 +34,25 @@ class Version(Struct, frozen=True, gc=False):
         id: The version id; see `id_at`.
         key: The key.
         value: The value, or None in a tombstone, which marks the deletion of the key.
-        created: The revision that created the key, or 0 in a tombstone.
+        create_revision: The revision that created the key, or 0 in a tombstone.
         version: The number of puts since the key was created, or 0 in a tombstone.
         lease: The id of the key's lease, or 0. In a tombstone, the lease whose expiry or
             revocation deleted the key.
         author: The principal that wrote the version. Empty if an expiring lease deleted the key.
         cluster_time_ms: The replicated clock of the cluster at the time of the write.
-        wall_ms: The Unix time of the write.
+        timestamp_ms: The Unix time of the write.
         previous_id: The id of the key's previous version, or 0. Historical reads follow this link.
     """
 
     id: int
     key: bytes
     value: bytes | None
-    created: int
+    create_revision: int
     version: int
     lease: int
     author: str
     cluster_time_ms: int
-    wall_ms: int
+    timestamp_ms: int
     previous_id: int = 0
 
     @property
@@ -66,10 +66,10 @@ class Version(Struct, frozen=True, gc=False):
             self.key,
             self.value,
             self.revision,
-            self.created,
+            self.create_revision,
             self.version,
             self.author,
-            self.wall_ms,
+            self.timestamp_ms,
             self.lease,
         )
 
@@ -111,7 +111,7 @@ def _have_same_origin(earlier: Version, later: Version) -> bool:
     return (
         earlier.author == later.author
         and earlier.cluster_time_ms == later.cluster_time_ms
-        and earlier.wall_ms == later.wall_ms
+        and earlier.timestamp_ms == later.timestamp_ms
     )
 
 
@@ -130,7 +130,7 @@ def version_hash(version: Version) -> int:
     # Distinct factors keep errors in two fields from cancelling each other out.
     weighted_sum = (
         version.id
-        + 3 * version.created
+        + 3 * version.create_revision
         + 5 * version.version
         + 7 * version.lease
         + 11 * version.previous_id

@@ -52,7 +52,7 @@ class _Attempt:
         if isinstance(error, ConditionFailed):
             return_time = time.perf_counter_ns()
             self.outcome = self.operation._replace(
-                return_time=return_time, ok=False, revision=error.key_revision
+                return_time=return_time, ok=False, revision=error.mod_revision
             )
         elif not isinstance(error, Rejected):
             self.record_unknown()

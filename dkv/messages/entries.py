@@ -55,7 +55,7 @@ class Entry(Struct, frozen=True, array_like=True, gc=False):
         kind: An `EntryKind`, unless a newer release created the entry.
         cluster_time_ms: The cluster's monotonic clock, which each leader continues from the last
             entry. Leases and sessions expire by this clock.
-        wall_ms: The leader's Unix time.
+        timestamp_ms: The leader's Unix time.
         payload: The content, whose format depends on `kind`.
         checksum: Covers the other fields and the previous entry's checksum.
     """
@@ -64,7 +64,7 @@ class Entry(Struct, frozen=True, array_like=True, gc=False):
     term: int
     kind: int
     cluster_time_ms: int
-    wall_ms: int
+    timestamp_ms: int
     payload: bytes
     checksum: bytes
 
@@ -88,12 +88,12 @@ def compute_checksum(
     term: int,
     kind: int,
     cluster_time_ms: int,
-    wall_ms: int,
+    timestamp_ms: int,
     payload: bytes,
 ) -> bytes:
     """Compute an entry's checksum from the previous checksum and the other fields of `Entry`."""
     digest = blake2b(prev_checksum, digest_size=CHECKSUM_BYTES)
-    digest.update(b"%d,%d,%d,%d,%d;" % (index, term, kind, cluster_time_ms, wall_ms))
+    digest.update(b"%d,%d,%d,%d,%d;" % (index, term, kind, cluster_time_ms, timestamp_ms))
     digest.update(payload)
     return digest.digest()
 
@@ -104,17 +104,19 @@ def create_entry(
     term: int,
     kind: int,
     cluster_time_ms: int,
-    wall_ms: int,
+    timestamp_ms: int,
     payload: bytes,
 ) -> Entry:
     """Create an `Entry` from its fields, chaining its checksum to that of the previous entry."""
-    checksum = compute_checksum(prev_checksum, index, term, kind, cluster_time_ms, wall_ms, payload)
+    checksum = compute_checksum(
+        prev_checksum, index, term, kind, cluster_time_ms, timestamp_ms, payload
+    )
     return Entry(
         index=index,
         term=term,
         kind=kind,
         cluster_time_ms=cluster_time_ms,
-        wall_ms=wall_ms,
+        timestamp_ms=timestamp_ms,
         payload=payload,
         checksum=checksum,
     )
@@ -126,7 +128,7 @@ def is_intact(entry: Entry, prev_checksum: bytes) -> bool:
     SQLite does not enforce column types, so a corrupt row may hold text or NULL in any field. Such
     an entry, or such a `prev_checksum`, gives False.
     """
-    integers = (entry.index, entry.term, entry.kind, entry.cluster_time_ms, entry.wall_ms)
+    integers = (entry.index, entry.term, entry.kind, entry.cluster_time_ms, entry.timestamp_ms)
     blobs = (entry.payload, prev_checksum)
     return (
         all(isinstance(value, int) for value in integers)
@@ -153,7 +155,7 @@ def genesis(seed: ClusterSeed) -> Entry:
         term=0,
         kind=EntryKind.GENESIS,
         cluster_time_ms=0,
-        wall_ms=0,
+        timestamp_ms=0,
         payload=payload,
     )
 

@@ -77,13 +77,13 @@ class ReplicatedEntry(Struct, frozen=True, array_like=True, gc=False, forbid_unk
     term: Uint
     kind: Uint
     cluster_time_ms: Uint
-    wall_ms: Uint
+    timestamp_ms: Uint
     payload: bytes
 
     @classmethod
     def from_entry(cls, entry: Entry) -> "ReplicatedEntry":
         """Return the part of `entry` that is sent to followers."""
-        return cls(entry.term, entry.kind, entry.cluster_time_ms, entry.wall_ms, entry.payload)
+        return cls(entry.term, entry.kind, entry.cluster_time_ms, entry.timestamp_ms, entry.payload)
 
 
 class MemberAddress(NamedTuple):

@@ -477,10 +477,8 @@ class Get(Operation, frozen=True):
 
     kind = replace(
         _READ,
-        # `key_revision` and `created` are etcd's mod and create revisions. `author` wrote the
-        # value, at the wall-clock time `wall`.
-        returns="[value bin, key_revision int, created int, version int, author str, wall int, "
-        "lease int]",
+        returns="[value bin, mod_revision int, create_revision int, version int, author str, "
+        "timestamp_ms int, lease int]",
     )
 
     key: _Key

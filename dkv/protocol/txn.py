@@ -32,13 +32,13 @@ from dkv.protocol.ranges import check_range
 from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.validation import Validator
 
-# The properties that a compare can test, with the type of the operand. "created" and "revision" are
-# etcd's create and mod revision, and "count" is the number of keys that exist in the range.
+# The properties that a compare can test, with the type of the operand. "count" is the number of
+# keys that exist in the range.
 TARGETS: dict[str, Any] = {
     "value": bytes,
     "version": int,
-    "created": int,
-    "revision": int,
+    "create_revision": int,
+    "mod_revision": int,
     "lease": int,
     "count": int,
 }

@@ -93,7 +93,7 @@ def append_entry(raft: Raft, leader: Leader, kind: EntryKind, payload: bytes = b
         term=raft.term,
         kind=kind,
         cluster_time_ms=leader.clock.advance(raft.now.us),
-        wall_ms=raft.now.wall_ms,
+        timestamp_ms=raft.now.wall_ms,
         payload=payload,
     )
     old_config = raft.config

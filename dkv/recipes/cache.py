@@ -201,7 +201,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         """Wait until the cache has reached a revision.
 
         Args:
-            revision: For example, the `key_revision` of a put. A revision that changes nothing
+            revision: For example, the `mod_revision` of a put. A revision that changes nothing
                 under the prefix may take a third of `stale_after` to arrive.
             timeout: Seconds to wait, or None to wait forever.
 
@@ -467,7 +467,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         """Wait until the cache has reached a revision.
 
         Args:
-            revision: For example, the `key_revision` of a put. A revision that changes nothing
+            revision: For example, the `mod_revision` of a put. A revision that changes nothing
                 under the prefix may take a third of `stale_after` to arrive.
             timeout: Seconds to wait, or None to wait forever.
 

@@ -64,7 +64,7 @@ class Permit:
     @property
     def held(self) -> Compare:
         """A transaction condition that the key is unchanged."""
-        return If.revision(self._key) == self.token
+        return If.mod_revision(self._key) == self.token
 
     def check(self) -> None:
         """Raise `LeaseLost` unless the permit is held."""

@@ -173,7 +173,7 @@ class AsyncRegistration(AsyncBackgroundRecipe):
         self._value = value
         self._has_key = True
         self._set_ready()
-        return written.key_revision
+        return written.mod_revision
 
     async def _watch_key(self, revision: int) -> None:
         """Return when the key may have changed after this revision."""

@@ -73,9 +73,9 @@ class WatchRunner:
                 "DKV_KEY": os.fsdecode(event.key.replace(b"\0", b"\\x00")),
                 "DKV_KEY_HEX": event.key.hex(),
                 "DKV_KEY_VERSION": str(event.version),
-                "DKV_CREATED": str(event.created),  # The key's create revision.
+                "DKV_CREATE_REVISION": str(event.create_revision),
                 "DKV_AUTHOR": event.author,
-                "DKV_WALL": str(event.wall),  # The time of the write, in Unix milliseconds.
+                "DKV_TIMESTAMP_MS": str(event.timestamp_ms),
                 "DKV_LEASE": format_lease_id(event.lease) or "",
                 "DKV_LAST": str(int(event.last)),
             }

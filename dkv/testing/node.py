@@ -219,7 +219,7 @@ class MemoryNode:
             term=1,
             kind=kind,
             cluster_time_ms=self.cluster_time_ms,
-            wall_ms=_now().wall_ms,
+            timestamp_ms=_now().wall_ms,
             payload=payload,
             checksum=NO_CHECKSUM,
         )

@@ -30,15 +30,15 @@ class Store:
 
     def apply(self, operation: Operation) -> Operation:
         """Execute an operation, and return a copy that includes the response."""
-        value, key_revision = self.values.get(operation.key, (None, 0))
+        value, mod_revision = self.values.get(operation.key, (None, 0))
         if operation.op == "get":
             return operation._replace(
-                read_value=value, revision=key_revision, store_revision=self.revision
+                read_value=value, revision=mod_revision, store_revision=self.revision
             )
         if operation.op == "cas" and value != operation.expected_value:
             return operation._replace(ok=False)
-        if operation.op == "cap" and key_revision != operation.expected:
-            return operation._replace(ok=False, revision=key_revision, store_revision=self.revision)
+        if operation.op == "cap" and mod_revision != operation.expected:
+            return operation._replace(ok=False, revision=mod_revision, store_revision=self.revision)
         if operation.op == "delete" and value is None:
             return operation._replace(found=False, store_revision=self.revision)
         self.revision += 1
@@ -101,7 +101,7 @@ def _generate_operation(
 ) -> Operation:
     op = rng.choice(KINDS[kind])
     request = Operation(op, key, 0, None)
-    current_value, key_revision = store.values.get(key, (None, 0))
+    current_value, mod_revision = store.values.get(key, (None, 0))
     should_match = rng.random() < 0.6
     if op in ("put", "append", "cas", "cap"):
         request = request._replace(value=value)
@@ -109,7 +109,7 @@ def _generate_operation(
         return request._replace(expected_value=current_value if should_match else b"no such value")
     if op == "cap":
         return request._replace(
-            expected=key_revision if should_match else rng.randint(0, store.revision + 1)
+            expected=mod_revision if should_match else rng.randint(0, store.revision + 1)
         )
     return request
 

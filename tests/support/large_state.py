@@ -95,7 +95,7 @@ class _MeteredStateMachine:
             term=1,
             kind=kind,
             cluster_time_ms=cluster_time_ms,
-            wall_ms=0,
+            timestamp_ms=0,
             payload=payload,
         )
         self.run(Apply((entry,)))

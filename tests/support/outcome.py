@@ -7,14 +7,14 @@ from dkv.protocol.frames import read_replies
 
 
 class GetResult(NamedTuple):
-    """The result of a get, with the field names of the protocol. `wall` is Unix time in ms."""
+    """The result of a get, with the field names of the protocol."""
 
     value: bytes
-    key_revision: int
-    created: int
+    mod_revision: int
+    create_revision: int
     version: int
     author: str
-    wall: int
+    timestamp_ms: int
     lease: int
 
 

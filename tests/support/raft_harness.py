@@ -54,7 +54,7 @@ def build_log(*terms: int) -> list[Entry]:
             term=0,
             kind=EntryKind.GENESIS,
             cluster_time_ms=0,  # The replicated clock that expires leases.
-            wall_ms=0,
+            timestamp_ms=0,
             payload=b"",
         )
     ]
@@ -66,7 +66,7 @@ def build_log(*terms: int) -> list[Entry]:
                 term=term,
                 kind=EntryKind.COMMANDS,
                 cluster_time_ms=0,
-                wall_ms=0,
+                timestamp_ms=0,
                 payload=b"of %d" % term,
             )
         )

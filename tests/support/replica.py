@@ -42,7 +42,7 @@ class OpResponse(NamedTuple):
     code: Code
     revision: int
     result: Any
-    key_revision: int = 0
+    mod_revision: int = 0
     message: str = ""
 
 
@@ -57,7 +57,7 @@ def unpack_op_responses(packed: bytes) -> list[OpResponse]:
             responses.append(OpResponse(Code.OK, revision, result))
         else:
             responses.append(
-                OpResponse(Code(error.code), revision, None, error.key_revision, error.message)
+                OpResponse(Code(error.code), revision, None, error.mod_revision, error.message)
             )
     return responses
 
@@ -102,7 +102,7 @@ class Replica:
                 term=1,
                 kind=kind,
                 cluster_time_ms=self.cluster_time_ms,
-                wall_ms=1_000 + self.cluster_time_ms,
+                timestamp_ms=1_000 + self.cluster_time_ms,
                 payload=payload,
             )
         )

@@ -25,10 +25,10 @@ class WatchEvent(NamedTuple):
     key: bytes
     value: bytes | None
     revision: int
-    created: int  # The revision that created the key.
+    create_revision: int
     version: int
     author: str  # The user who made the change.
-    wall_ms: int  # The Unix time of the change.
+    timestamp_ms: int
     lease: int
     sub_revision: int
     previous: tuple[Any, ...] | None

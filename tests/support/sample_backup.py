@@ -88,7 +88,7 @@ def read_genesis_entry(directory: Path) -> Entry:
         kind=0,
         # An entry has two timestamps: the replicated clock for lease expiry, and the wall clock.
         cluster_time_ms=0,
-        wall_ms=0,
+        timestamp_ms=0,
         payload=hard_state.genesis,
         checksum=hard_state.genesis_checksum,
     )

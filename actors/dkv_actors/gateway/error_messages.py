@@ -160,9 +160,9 @@ def _explain_operation(op: Operation, failure: OperationFailure) -> str:
     """Return an explanation that names the operation's key, lease or revision, or else ""."""
     match failure.code, op:
         case Code.CONDITION_FAILED, _ if isinstance(op, RoleChange):
-            return _CONFLICTS[Conflict(failure.key_revision)]
+            return _CONFLICTS[Conflict(failure.mod_revision)]
         case Code.CONDITION_FAILED, ops.Put() | ops.Delete() as write:
-            return _explain_condition(write, failure.key_revision)
+            return _explain_condition(write, failure.mod_revision)
         case Code.CONDITION_FAILED, ops.Add(key=key):
             return (
                 f"cannot add to key {quote_key(key)}: its value is not a decimal integer, or the "
@@ -179,15 +179,15 @@ def _explain_operation(op: Operation, failure: OperationFailure) -> str:
     return ""
 
 
-def _explain_condition(op: ops.Put | ops.Delete, key_revision: int) -> str:
+def _explain_condition(op: ops.Put | ops.Delete, mod_revision: int) -> str:
     key = quote_key(op.key)
-    if op.expected is None or op.expected == key_revision:
-        if isinstance(op, ops.Put) and (op.ignore_lease or op.ignore_value) and not key_revision:
+    if op.expected is None or op.expected == mod_revision:
+        if isinstance(op, ops.Put) and (op.ignore_lease or op.ignore_value) and not mod_revision:
             kept = "lease" if op.ignore_lease else "value"
             return f"cannot keep the current {kept} of key {key}: the key does not exist"
         return ""
     if not op.expected:
-        return f"key {key} already exists (revision {key_revision})"
-    if not key_revision:
+        return f"key {key} already exists (revision {mod_revision})"
+    if not mod_revision:
         return f"key {key} does not exist, expected revision {op.expected}"
-    return f"key {key} is at revision {key_revision}, expected {op.expected}"
+    return f"key {key} is at revision {mod_revision}, expected {op.expected}"

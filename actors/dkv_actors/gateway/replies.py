@@ -155,11 +155,11 @@ class ReplySender:
         """Reply to a request that the state machine has rejected as a whole."""
         code = Code(failure.code)
         message = failure.message
-        # For COMPACTED, `key_revision` holds the oldest revision that is still available.
-        if code is Code.COMPACTED and failure.key_revision:
+        # For COMPACTED, `mod_revision` holds the oldest revision that is still available.
+        if code is Code.COMPACTED and failure.mod_revision:
             message = (
                 "requested revision has been compacted; restart the watch from revision "
-                f"{failure.key_revision} or later"
+                f"{failure.mod_revision} or later"
             )
         elif code is Code.DENIED and not message:
             message = (
@@ -278,7 +278,7 @@ def _error_details(failure: OperationFailure) -> dict[str, int]:
     """Return the optional keys of an error map, as specified in docs/protocol.md."""
     details = {} if failure.txn_index is None else {"txn_index": failure.txn_index}
     if failure.code == Code.CONDITION_FAILED:
-        details["key_revision"] = failure.key_revision
-    elif failure.code == Code.COMPACTED and failure.key_revision:
-        details["oldest_revision"] = failure.key_revision
+        details["mod_revision"] = failure.mod_revision
+    elif failure.code == Code.COMPACTED and failure.mod_revision:
+        details["oldest_revision"] = failure.mod_revision
     return details

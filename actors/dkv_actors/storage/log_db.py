@@ -257,5 +257,5 @@ class SqliteLogStore:
 def _hard_state_checksum(packed: bytes) -> bytes:
     """Reuse the checksum of log entries, with a prefix that no real entry has."""
     return compute_checksum(
-        b"hard", index=0, term=0, kind=0, cluster_time_ms=0, wall_ms=0, payload=packed
+        b"hard", index=0, term=0, kind=0, cluster_time_ms=0, timestamp_ms=0, payload=packed
     )

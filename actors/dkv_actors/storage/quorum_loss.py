@@ -213,13 +213,13 @@ def _last_common_index(chosen: Survivor, best: Survivor) -> int:
 
 
 # -- the backup ----------------------------------------------------------------------------------
-def save(state: State, file: IO[bytes], wall_ms: int, unconfirmed: Gap | None = None) -> None:
+def save(state: State, file: IO[bytes], timestamp_ms: int, unconfirmed: Gap | None = None) -> None:
     """Write the state as a backup.
 
     Args:
         state: The state from `replay_directory`.
         file: Where to write.
-        wall_ms: The backup's timestamp in Unix milliseconds.
+        timestamp_ms: The backup's timestamp in Unix milliseconds.
         unconfirmed: See `Survivor.unconfirmed`.
 
     Raises:
@@ -230,7 +230,7 @@ def save(state: State, file: IO[bytes], wall_ms: int, unconfirmed: Gap | None = 
             "nothing to recover: this node joined the cluster but never received any data; use "
             "another member's data directory"
         )
-    header = parse_header(backup_metadata(state), wall_ms)
+    header = parse_header(backup_metadata(state), timestamp_ms)
     if unconfirmed is not None:
         header = header._replace(gaps=(*header.gaps, unconfirmed))
     save_backup(file, header, _all_versions(state))

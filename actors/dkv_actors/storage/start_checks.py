@@ -135,7 +135,7 @@ def read_seed(hard_state: HardState) -> ClusterSeed:
         term=0,
         kind=EntryKind.GENESIS,
         cluster_time_ms=0,
-        wall_ms=0,
+        timestamp_ms=0,
         payload=hard_state.genesis,
         checksum=hard_state.genesis_checksum,
     )

@@ -54,7 +54,7 @@ void contend(char** argv) {
   auto watch = kv.watch(dkv::prefix(prefix), {.after = std::stoll(argv[4])});
   auto watcher = std::async(std::launch::async, [&] {
     for (const auto& event : watch) {
-      if (!event.deleted) print_line("event", event.key_revision, event.key, event.value);
+      if (!event.deleted) print_line("event", event.mod_revision, event.key, event.value);
       if (event.key == prefix + "end") return;
     }
   });

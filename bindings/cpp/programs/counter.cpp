@@ -58,7 +58,7 @@ class Counter {
       ++stats.acknowledged;
     } catch (const dkv::ConditionFailed& error) {
       verify();
-      if (error.key_revision() != state_.revision) throw;
+      if (error.mod_revision() != state_.revision) throw;
       ++stats.applied_late;
     } catch (const dkv::Rejected&) {
       ++stats.rejected;
@@ -90,7 +90,7 @@ class Counter {
     for (const auto deadline = Clock::now() + read_timeout;;) {
       try {
         const auto item = kv_.get(key_);
-        return item ? State{std::stoll(item->value), item->key_revision} : State{};
+        return item ? State{std::stoll(item->value), item->mod_revision} : State{};
       } catch (const dkv::Error&) {
         if (Clock::now() >= deadline) throw;
       }

@@ -85,7 +85,7 @@ std::string run_txn(dkv::Client& kv, const HeldResources& held, const Command& c
   dkv::Txn txn{.then = {dkv::Do::put(key, command.bytes("value"))},
                .otherwise = {dkv::Do::get(key)}};
   if (const auto expected = command.integer("expected"))
-    txn.when.push_back(dkv::Compare::revision(key) == *expected);
+    txn.when.push_back(dkv::Compare::mod_revision(key) == *expected);
   if (command.text("guard") == "true") txn.when.push_back(held.lock.value().fence());
   const auto result = kv.txn(txn);
   std::ostringstream out;
@@ -103,7 +103,7 @@ std::string run_watch(dkv::Client& kv, const Command& command) {
   for (std::int64_t received = 0; received < command.integer("count"); ++received) {
     const auto event = watch.next().value();
     out << (received ? ",[" : "[") << to_hex(event.key) << ','
-        << (event.deleted ? "null" : to_hex(event.value)) << ',' << event.key_revision << ']';
+        << (event.deleted ? "null" : to_hex(event.value)) << ',' << event.mod_revision << ']';
   }
   return out.str() + "]}";
 }
@@ -130,17 +130,17 @@ std::string execute(dkv::Client& kv, HeldResources& held, const Command& command
     held = {};
     out << '{';
   } else if (op == "put") {
-    out << R"({"key_revision":)"
+    out << R"({"mod_revision":)"
         << kv.put(key, command.bytes("value"),
                   {.expected = expected, .session = session, .timeout = command.timeout()});
   } else if (op == "delete") {
     const auto revision = kv.erase(key, {expected, session, command.timeout()});
-    out << R"({"deleted":)" << (revision > 0) << R"(,"key_revision":)" << revision;
+    out << R"({"deleted":)" << (revision > 0) << R"(,"mod_revision":)" << revision;
   } else if (op == "get") {
     const auto item = kv.get(key, {.timeout = command.timeout()});
     if (!item) return R"({"found":false})";
-    out << R"({"found":true,"value":)" << to_hex(item->value) << R"(,"key_revision":)"
-        << item->key_revision << R"(,"created":)" << item->created << R"(,"version":)"
+    out << R"({"found":true,"value":)" << to_hex(item->value) << R"(,"mod_revision":)"
+        << item->mod_revision << R"(,"create_revision":)" << item->created << R"(,"version":)"
         << item->version << R"(,"author":)" << quoted(item->author);
   } else if (op == "list") {
     const auto range = command.text("prefix").empty()
@@ -151,7 +151,7 @@ std::string execute(dkv::Client& kv, HeldResources& held, const Command& command
     out << R"({"items":[)";
     for (const auto& item : kv.list(range, {.page = page, .timeout = command.timeout()}).items) {
       out << comma << '[' << to_hex(item.key) << ',' << to_hex(item.value) << ','
-          << item.key_revision << ',' << item.created << ',' << item.version << ']';
+          << item.mod_revision << ',' << item.create_revision << ',' << item.version << ']';
       comma = ",";
     }
     out << ']';
@@ -168,7 +168,7 @@ std::string error_json(const dkv::Error& error, const char* kind) {
   std::ostringstream out;
   out << R"("error":{"class":")" << kind << R"(","code":)" << quoted(failure.code)
       << R"(,"applied":)" << quoted(failure.applied) << R"(,"message":)" << quoted(failure.message);
-  if (failure.key_revision) out << R"(,"key_revision":)" << *failure.key_revision;
+  if (failure.mod_revision) out << R"(,"mod_revision":)" << *failure.mod_revision;
   return out.str() + '}';
 }
 

@@ -55,9 +55,9 @@ std::vector<Event> Poller::consume(const msgpack::object& result) {
   complete_revision_ = complete_revision;
   std::vector<Event> complete;
   for (auto& event : std::exchange(partial_, {}))
-    (event.key_revision <= complete_revision_ ? complete : partial_).push_back(std::move(event));
+    (event.mod_revision <= complete_revision_ ? complete : partial_).push_back(std::move(event));
   for (std::size_t index = 1; index < complete.size(); ++index)
-    complete[index - 1].last = complete[index - 1].key_revision != complete[index].key_revision;
+    complete[index - 1].last = complete[index - 1].mod_revision != complete[index].mod_revision;
   return complete;
 }
 

@@ -33,7 +33,7 @@ QueueEntry::QueueEntry(std::shared_ptr<Engine> engine, std::shared_ptr<LeaseKeep
 
 Compare QueueEntry::fence() const {
   const auto& key = keeper_->key;
-  return Compare::created(key) == token && Compare::lease(key) == keeper_->id &&
+  return Compare::create_revision(key) == token && Compare::lease(key) == keeper_->id &&
          Compare::version(key) < version + 2;
 }
 

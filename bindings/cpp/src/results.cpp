@@ -3,7 +3,7 @@
 namespace dkv {
 namespace {
 
-// Decodes [value, key_revision, created, version, author, timestamp, lease]. The last three fields
+// Decodes [value, mod_revision, create_revision, version, author, timestamp, lease]. The last three fields
 // are optional.
 Item read_version(std::string key, std::span<const msgpack::object> parts) {
   if (parts.size() < 4) throw msgpack::type_error();

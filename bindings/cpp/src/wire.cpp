@@ -23,7 +23,7 @@ struct PackArgument {
 Failure read_failure(const msgpack::object& error) {
   const auto text = [&](const char* key) { return field<std::string>(error, key).value_or(""); };
   Failure failure{text("code"),   text("applied"), text("retry"),
-                  text("leader"), text("message"), field<std::int64_t>(error, "key_revision")};
+                  text("leader"), text("message"), field<std::int64_t>(error, "mod_revision")};
   failure.txn_index = field<std::int64_t>(error, "txn_index");
   failure.oldest_revision = field<std::int64_t>(error, "oldest_revision");
   if (failure.applied != "no" && failure.applied != "yes") failure.applied = "unknown";

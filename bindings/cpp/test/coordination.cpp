@@ -47,7 +47,7 @@ void test_transactions(dkv::Client& kv) {
   const auto revision = kv.put("t/a", "1");
   const dkv::Txn swap{
       .when = {Compare::value("t/a") == "1",
-               Compare::count(dkv::prefix("t/")) < 2 && Compare::revision("t/a") > revision - 1},
+               Compare::count(dkv::prefix("t/")) < 2 && Compare::mod_revision("t/a") > revision - 1},
       .then = {Do::put("t/a", "2"), Do::add("t/n", 5), Do::list(dkv::prefix("t/"), 1),
                Do::txn({.when = {Compare::version("t/a") != 1}, .otherwise = {Do::get("t/no")}})},
       .otherwise = {Do::get("t/a")}};
@@ -153,7 +153,7 @@ void test_large_revisions(dkv::Client& kv) {
   {
     // The lock key may be on either page of the list.
     const auto lock = kv.lock("big", {.ttl = long_ttl});
-    check(kv.holder("big").value().created == lock.token(), "other keys do not contend");
+    check(kv.holder("big").value().create_revision == lock.token(), "other keys do not contend");
   }
   auto watch = kv.watch(dkv::prefix("big/"));
   kv.txn({.then = {Do::erase(dkv::prefix("big/"))}});
@@ -168,7 +168,7 @@ void test_locks(dkv::Client& kv) {
   check(!kv.holder("k"), "a nested name is a separate lock");
   auto lock = kv.try_lock("k", lock_options).value();
   const auto holder = kv.holder("k").value();
-  check(holder.value == "me" && holder.created == lock.token(),
+  check(holder.value == "me" && holder.create_revision == lock.token(),
         "holder() returns the value and token");
   check(!kv.try_lock("k", lock_options) && !kv.try_lock_for("k", 50ms, lock_options),
         "a held lock cannot be acquired");
@@ -193,7 +193,7 @@ void test_locks(dkv::Client& kv) {
   check(kv.txn({.when = {fence}}).succeeded, "the fence holds");
   check(lock.release() && !lock.held() && lock.release(), "release is idempotent");
   lock = third.get();
-  check(lock.token() > holder.created && !kv.txn({.when = {fence}}).succeeded,
+  check(lock.token() > holder.create_revision && !kv.txn({.when = {fence}}).succeeded,
         "the next holder fences out the previous one");
   check(lock.release() && keys(kv, "k/").size() == 1, "no key is left");
   check(error_code_of<dkv::Rejected>([&] { (void)kv.lock(""); }) == "bad_request",

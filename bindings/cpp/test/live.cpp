@@ -28,7 +28,7 @@ void test_put_get_delete(dkv::Client& kv) {
   const std::string binary("\0\xff key", 6);
   const auto revision = kv.put(binary, "one");
   const auto item = kv.get(binary);
-  check(item && item->value == "one" && item->key_revision == revision && item->author == "admin",
+  check(item && item->value == "one" && item->mod_revision == revision && item->author == "admin",
         "get returns the written item");
   check(kv.put(binary, "two", {.expected = revision}) > revision, "put at the expected revision");
   check(error_code_of<dkv::ConditionFailed>([&] { kv.put(binary, "x", {.expected = revision}); }) ==

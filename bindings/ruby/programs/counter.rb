@@ -43,7 +43,7 @@ class Counter
     @acknowledged += 1
   rescue Dkv::ConditionFailed => e
     verify
-    raise unless e.key_revision == @revision
+    raise unless e.mod_revision == @revision
 
     @applied_late += 1
   rescue Dkv::Rejected
@@ -76,7 +76,7 @@ class Counter
   def read
     deadline ||= Dkv::Engine.now + READ_TIMEOUT
     item = @client.get(@key)
-    item ? [item.value.to_i, item.key_revision] : [0, 0]
+    item ? [item.value.to_i, item.mod_revision] : [0, 0]
   rescue Dkv::Error
     Dkv::Engine.now < deadline ? retry : raise
   end

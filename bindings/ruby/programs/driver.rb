@@ -36,7 +36,7 @@ class Command
 
   def execute(client)
     case @fields["op"]
-    when "put" then { "key_revision" => client.put(bytes("key"), bytes("value"), **write_options) }
+    when "put" then { "mod_revision" => client.put(bytes("key"), bytes("value"), **write_options) }
     when "delete" then deleted(client.delete(bytes("key"), **write_options))
     when "get" then item(client.get(bytes("key"), timeout: seconds))
     when "list" then { "items" => list(client) }
@@ -53,7 +53,7 @@ class Command
 
   def transaction(client)
     outcome = client.transaction do |t|
-      t.if_revision bytes("key"), "=", @fields["expected"] if @fields["expected"]
+      t.if_mod_revision bytes("key"), "=", @fields["expected"] if @fields["expected"]
       t.if_held HeldResource.current if @fields["guard"]
       t.then.put bytes("key"), bytes("value")
       t.else.get bytes("key")
@@ -77,20 +77,20 @@ class Command
     watch&.close
   end
 
-  def deleted(revision) = { "deleted" => revision.positive? ? 1 : 0, "key_revision" => revision }
+  def deleted(revision) = { "deleted" => revision.positive? ? 1 : 0, "mod_revision" => revision }
 
   def list(client)
     given = %w[prefix start end].select { |name| @fields[name] }
     range = given.to_h { |name| [name.to_sym, bytes(name)] }
     client.list(**range, page: @fields["limit"] || 1000, timeout: seconds).map do |it|
-      [hex(it.key), hex(it.value), it.key_revision, it.created, it.version]
+      [hex(it.key), hex(it.value), it.mod_revision, it.create_revision, it.version]
     end
   end
 
   def item(item)
     return { "found" => false } unless item
 
-    { found: true, **item.to_h.except(:key, :wall, :lease), value: hex(item.value) }
+    { found: true, **item.to_h.except(:key, :timestamp_ms, :lease), value: hex(item.value) }
   end
 
   def write_options

@@ -20,14 +20,14 @@ class TransactionTest < ClusterCase
     assert_equal [["-2", "é".b], nil], [page.items.map(&:value), page.token]
     second = @kv.transaction(&claim)
     assert_equal [false, [@kv.get(key("owner"))]], [second.succeeded?, second.results]
-    assert_equal first.revision, second.results.first.key_revision
+    assert_equal first.revision, second.results.first.mod_revision
   end
 
   def test_compares_of_keys_and_ranges
     a = @kv.put(key("a"), "1")
     @kv.put(key("b"), "2")
     last = @kv.put(key("a"), "3")
-    assert(holds? { |t| t.if_created(key("a"), "=", a).if_revision(key("a"), :"=", last) })
+    assert(holds? { |t| t.if_create_revision(key("a"), "=", a).if_mod_revision(key("a"), :"=", last) })
     assert(holds? { |t| t.if_version(key("a"), ">", 1).if_exists(key("b")).if_lease(key("b"), "=", 0) })
     assert(holds? { |t| t.if_count(key("a")..key("b"), "=", 2).if_count(key("a")...key("b"), "=", 1) })
     refute(holds? { |t| t.if_value Dkv.prefix(key), "=", "3" })
@@ -177,7 +177,7 @@ class LockTest < ClusterCase
   def test_try_and_timeout_leave_no_key
     assert_nil @kv.holder(name)
     @kv.try_lock(name, value: "me") do |held|
-      assert_equal ["me", held.token], @kv.holder(name).to_h.values_at(:value, :created)
+      assert_equal ["me", held.token], @kv.holder(name).to_h.values_at(:value, :create_revision)
       assert_nil @kv.try_lock(name) { flunk }
       assert_raises(Dkv::LockTimeout) { lock(timeout: 0.1) { flunk } }
       assert_equal 1, stored_keys.size
@@ -225,7 +225,7 @@ class LockTest < ClusterCase
     @kv.put(entry.key, "")
     @kv.put(entry.key, "", lease: entry.lease)
     held.release
-    assert_operator waiter.value, :>, entry.created
+    assert_operator waiter.value, :>, entry.create_revision
   end
 
   def test_detaching_the_key_fences_and_notifies_the_holder

@@ -22,14 +22,14 @@ class LiveTest < Minitest::Test
     key = "\0\xff key".b
     revision = @kv.put(key, "one")
     item = @kv.get(key)
-    assert_equal [key, "one", revision], [item.key, item.value, item.key_revision]
+    assert_equal [key, "one", revision], [item.key, item.value, item.mod_revision]
     assert_equal "admin", item.author
     assert_operator @kv.put(key, "two", expected: revision), :>, revision
     error = assert_raises(Dkv::ConditionFailed) { @kv.put(key, "x", expected: revision) }
-    assert_operator error.key_revision, :>, revision
-    assert_match(/key ".+" is at revision #{error.key_revision}, expected #{revision}\z/,
+    assert_operator error.mod_revision, :>, revision
+    assert_match(/key ".+" is at revision #{error.mod_revision}, expected #{revision}\z/,
                  error.message)
-    assert_operator @kv.delete(key), :>, error.key_revision
+    assert_operator @kv.delete(key), :>, error.mod_revision
     assert_equal 0, @kv.delete(key)
     assert_nil @kv.get(key)
   end

@@ -151,7 +151,7 @@ impl<'a> Counter<'a> {
                 Ok(Some(item)) => {
                     let text = String::from_utf8_lossy(&item.value);
                     let parse_error = |_| format!("{}: value {text:?} is not an integer", self.key);
-                    return Ok((text.parse().map_err(parse_error)?, item.key_revision));
+                    return Ok((text.parse().map_err(parse_error)?, item.mod_revision));
                 }
                 Err(error) if Instant::now() >= deadline => {
                     return Err(format!("cannot read key {}: {error}", self.key));

@@ -57,15 +57,15 @@ fn execute(client: &Client, held: &Mutex<HeldResources>, command: &Value) -> dkv
         Duration::from_millis(command[name].as_u64().expect("duration should be an integer"))
     };
     Ok(match command["op"].as_str() {
-        Some("put") => json!({"key_revision": write(client.put(key, value), command)?}),
+        Some("put") => json!({"mod_revision": write(client.put(key, value), command)?}),
         Some("delete") => {
             let revision = write(client.delete(key), command)?;
-            json!({"deleted": u8::from(revision > 0), "key_revision": revision})
+            json!({"deleted": u8::from(revision > 0), "mod_revision": revision})
         }
         Some("get") => match with_timeout(client.get(key), command).wait()? {
             Some(it) => json!({
                 "found": true, "value": hex(&it.value), "author": it.author,
-                "key_revision": it.key_revision, "created": it.created, "version": it.version,
+                "mod_revision": it.mod_revision, "create_revision": it.create_revision, "version": it.version,
             }),
             None => json!({"found": false}),
         },
@@ -128,7 +128,7 @@ fn list(client: &Client, command: &Value) -> dkv::Result<Value> {
         }
     })?;
     let item = |(key, it): &(Vec<u8>, Item)| {
-        json!([hex(key), hex(&it.value), it.key_revision, it.created, it.version])
+        json!([hex(key), hex(&it.value), it.mod_revision, it.create_revision, it.version])
     };
     Ok(json!({"items": listing.items.iter().map(item).collect::<Vec<_>>()}))
 }
@@ -137,7 +137,7 @@ fn txn(client: &Client, held: &HeldResources, command: &Value) -> dkv::Result<Va
     let key = bytes(&command["key"]);
     let mut txn = Txn::new().then(Op::put(&key, bytes(&command["value"]))).otherwise(Op::get(&key));
     if let Some(expected) = command["expected"].as_u64() {
-        txn = txn.when(Compare::revision(&key).equals(expected));
+        txn = txn.when(Compare::mod_revision(&key).equals(expected));
     }
     if command["guard"] == true {
         txn = txn
@@ -176,7 +176,7 @@ fn error_json(error: &Error) -> Value {
     };
     json!({
         "class": class, "code": failure.code, "applied": applied, "message": failure.message,
-        "key_revision": failure.key_revision,
+        "mod_revision": failure.mod_revision,
     })
 }
 

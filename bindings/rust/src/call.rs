@@ -113,9 +113,9 @@ pub struct Item {
     /// The value. Empty in a keys-only list.
     pub value: Vec<u8>,
     /// The revision of its last put.
-    pub key_revision: u64,
+    pub mod_revision: u64,
     /// The revision at which the key was created.
-    pub created: u64,
+    pub create_revision: u64,
     /// The number of puts since creation, starting at 1.
     pub version: u64,
     /// The certificate name of the last writer. In a list, it may be empty unless
@@ -131,12 +131,12 @@ impl Item {
         String::from_utf8_lossy(&self.value)
     }
 
-    /// Decodes value, key revision, creation revision, version, author, timestamp and lease.
+    /// Decodes value, mod revision, create revision, version, author, timestamp and lease.
     pub(crate) fn decode(mut fields: impl Iterator<Item = Value>) -> Option<Self> {
         Some(Item {
             value: bytes(fields.next()?).unwrap_or_default(),
-            key_revision: fields.next()?.as_u64()?,
-            created: fields.next()?.as_u64()?,
+            mod_revision: fields.next()?.as_u64()?,
+            create_revision: fields.next()?.as_u64()?,
             version: fields.next()?.as_u64()?,
             author: fields.next().as_ref().map(text).unwrap_or_default(),
             lease: fields.nth(1).and_then(|it| it.as_u64()).unwrap_or(0),

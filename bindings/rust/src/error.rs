@@ -46,7 +46,7 @@ pub struct Failure {
     /// The error message. Match on `code` instead of parsing it.
     pub message: String,
     /// For `condition_failed`, the key's actual revision, or 0 if it does not exist.
-    pub key_revision: Option<u64>,
+    pub mod_revision: Option<u64>,
     /// The index of the failed operation in its transaction branch.
     pub txn_index: Option<u16>,
     /// With `compacted`: the first revision that can be watched.
@@ -62,7 +62,7 @@ impl Failure {
             retry,
             leader: String::new(),
             message: message.into(),
-            key_revision: None,
+            mod_revision: None,
             txn_index: None,
             oldest_revision: None,
         }
@@ -134,7 +134,7 @@ impl Error {
     /// key).
     pub fn conflict(&self) -> Option<u64> {
         let failure = self.failure();
-        (failure.code == "condition_failed").then(|| failure.key_revision.unwrap_or(0))
+        (failure.code == "condition_failed").then(|| failure.mod_revision.unwrap_or(0))
     }
 }
 

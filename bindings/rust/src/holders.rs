@@ -22,7 +22,7 @@ pub struct Holder {
 
 impl Holder {
     pub(crate) fn from_item(item: &Item) -> Self {
-        Holder { value: item.value.clone(), token: item.created }
+        Holder { value: item.value.clone(), token: item.create_revision }
     }
 
     /// Returns the value as text, replacing invalid UTF-8 with `�`.
@@ -99,7 +99,7 @@ impl Iterator for Holders {
                     return Some(Err(error));
                 }
                 Ok(()) => {
-                    let first = self.contenders.values().min_by_key(|it| it.created);
+                    let first = self.contenders.values().min_by_key(|it| it.create_revision);
                     let holder = first.map(Holder::from_item);
                     if self.last_yielded.as_ref() != Some(&holder) && !self.stop.is_set() {
                         return Some(Ok(self.last_yielded.insert(holder).clone()));

@@ -5,7 +5,7 @@
 //! let kv = dkv::Client::from_bundle("app.dkvkey")?;
 //! kv.put("greeting", "hello").wait()?;
 //! if let Some(item) = kv.get("greeting").wait()? {
-//!     kv.put("greeting", "hi").expected(item.key_revision).wait()?;
+//!     kv.put("greeting", "hi").expected(item.mod_revision).wait()?;
 //! }
 //! # Ok(())
 //! # }

@@ -52,7 +52,7 @@ impl Queue {
     pub fn list(&self) -> Result<Listing> {
         let mut listing = self.client.list(&self.keys)?;
         listing.items.retain(|(key, item)| self.is_contender(key, item));
-        listing.items.sort_by_key(|(_, item)| item.created);
+        listing.items.sort_by_key(|(_, item)| item.create_revision);
         Ok(listing)
     }
 
@@ -141,7 +141,7 @@ impl QueueEntry {
     /// Returns a comparison that succeeds only if the key has never left the queue. It tolerates
     /// one unobserved put, because detaching and reattaching the key takes two.
     pub fn fence(&self) -> Compare {
-        (Compare::created(&self.key).equals(self.token))
+        (Compare::create_revision(&self.key).equals(self.token))
             .and(Compare::lease(&self.key).equals(self.lease))
             .and(Compare::version(&self.key).less_than(self.version() + 2))
     }

@@ -89,13 +89,13 @@ impl Compare {
     }
 
     /// The revision of the key's last put; 0 if it is absent.
-    pub fn revision(key: impl AsRef<[u8]>) -> Subject<u64> {
-        Subject::new("revision", key.as_ref())
+    pub fn mod_revision(key: impl AsRef<[u8]>) -> Subject<u64> {
+        Subject::new("mod_revision", key.as_ref())
     }
 
     /// The revision at which the key was created; 0 if it is absent.
-    pub fn created(key: impl AsRef<[u8]>) -> Subject<u64> {
-        Subject::new("created", key.as_ref())
+    pub fn create_revision(key: impl AsRef<[u8]>) -> Subject<u64> {
+        Subject::new("create_revision", key.as_ref())
     }
 
     /// The number of puts since the key was created; 0 if it is absent.

@@ -290,7 +290,7 @@ impl Watch {
         self.initial = items.len();
         self.events.extend(items.into_iter().zip(1..).map(|((key, item), position)| Event {
             key,
-            revision: item.key_revision,
+            revision: item.mod_revision,
             item: Some(item),
             previous: None,
             is_last: position == self.initial,

@@ -122,7 +122,7 @@ fn failure(error: &Value) -> Failure {
         },
         leader: text(&error["leader"]),
         message: text(&error["message"]),
-        key_revision: error["key_revision"].as_u64(),
+        mod_revision: error["mod_revision"].as_u64(),
         txn_index: error["txn_index"].as_u64().and_then(|it| it.try_into().ok()),
         oldest_revision: error["oldest_revision"].as_u64(),
     }

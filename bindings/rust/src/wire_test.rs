@@ -50,7 +50,7 @@ fn golden_replies_are_decoded() {
     };
     let partial_failure = reply_named("one of three refused");
     let condition = partial_failure.outcomes[&1].as_ref().unwrap_err();
-    assert_eq!((condition.code.as_str(), condition.key_revision), ("condition_failed", Some(6)));
+    assert_eq!((condition.code.as_str(), condition.mod_revision), ("condition_failed", Some(6)));
     assert_eq!(
         (&partial_failure.outcomes[&0], &partial_failure.outcomes[&2]),
         (&Ok(7.into()), &Ok(8.into()))

@@ -110,7 +110,7 @@ def log_entry_to_json(entry: Change | Span, with_value: bool) -> JsonObject:
         }
     version = entry.version
     record: JsonObject = {
-        "time": format_timestamp_ms(version.wall_ms),
+        "time": format_timestamp_ms(version.timestamp_ms),
         "revision": version.revision,
         "undo_revision": entry.undo_revision,
         "author": version.author,

@@ -29,7 +29,7 @@ _ESCAPE = re.compile(
 )
 _SIMPLE_ESCAPES = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b'"': b'"', b"\\": b"\\"}
 
-_COMPARE_TARGETS = "value", "version", "created", "revision", "lease", "count"
+_COMPARE_TARGETS = "value", "version", "create_revision", "mod_revision", "lease", "count"
 _RELATIONS = {
     b"=": operator.eq,
     b"==": operator.eq,
@@ -40,10 +40,10 @@ _RELATIONS = {
 _ETCDCTL_ALIASES = {
     "val": "value",
     "ver": "version",
-    "c": "created",
-    "create": "created",
-    "m": "revision",
-    "mod": "revision",
+    "c": "create_revision",
+    "create": "create_revision",
+    "m": "mod_revision",
+    "mod": "mod_revision",
     "del": "delete",
 }
 # Among dkv's additions to etcdctl's syntax, `put --stamp` appends the transaction's revision to the

@@ -284,8 +284,8 @@ class BackupAgent:
             revision=header.revision,
             log_index=header.index,
             created_ms=header.wall,
-            last_write_ms=download.last_write_wall_ms,
-            max_write_ms=download.last_write_wall_ms,
+            last_write_ms=download.last_write_ms,
+            max_write_ms=download.last_write_ms,
             access_tag=download.access_tag,
             recipients_tag=self._uploader.recipients_tag,
         )

@@ -57,7 +57,7 @@ class Shipper:
             self.position = find_position(timeline, uploader.recipients_tag)
         else:
             self.position = Position(self._describe(Kind.ACCESS, head), head.index)
-        self.last_write_ms = head.last_write_wall or self.position.tip.max_write_ms
+        self.last_write_ms = head.last_write_ms or self.position.tip.max_write_ms
 
     def ship(self) -> None:
         """Upload everything that was committed before this call.
@@ -96,12 +96,12 @@ class Shipper:
         """Upload at most one segment, and return the cluster's current revision."""
         changes = self._fetch()
         head = changes.head
-        self.last_write_ms = head.last_write_wall or self.last_write_ms
+        self.last_write_ms = head.last_write_ms or self.last_write_ms
         self.position.log_index = max(self.position.log_index, head.index)
         if head.access is not None:
             self.ship_access(head.access, head.access_tag, head.index)
         if changes.revision > changes.since:
-            write_times_ms = [version.wall_ms for version in changes.versions] or [0]
+            write_times_ms = [version.timestamp_ms for version in changes.versions] or [0]
             item = self._describe(Kind.CHANGES, head)._replace(
                 after=changes.since,
                 revision=changes.revision,
@@ -126,7 +126,7 @@ class Shipper:
                     self._kv,
                     tip.revision,
                     cluster=tip.cluster,
-                    since_wall_ms=tip.last_write_ms,
+                    since_timestamp_ms=tip.last_write_ms,
                     access_tag=self.position.access_tag,
                 )
             except Compacted:
@@ -168,8 +168,8 @@ class Shipper:
             revision=head.revision,
             log_index=head.index,
             created_ms=self._status.clock.wall_ms(),
-            last_write_ms=head.last_write_wall,
-            max_write_ms=head.last_write_wall,
+            last_write_ms=head.last_write_ms,
+            max_write_ms=head.last_write_ms,
             access_tag=head.access_tag,
             recipients_tag=self._uploader.recipients_tag,
         )

@@ -3,7 +3,7 @@
 As in etcd, each contender creates the key NAME/LEASE_ID attached to its lease, and the oldest such
 key holds the lock. The cases simulate other contenders by writing to the store directly.
 
-The holder's fencing token is the create revision (`created`) of its key. The holder can also guard
+The holder's fencing token is the `create_revision` of its key. The holder can also guard
 a write, by sending it in a transaction whose compares check that the lock is still held.
 
 `harness.call` starts a call in the client under test, and `harness.handler` intercepts its requests
@@ -75,8 +75,8 @@ def _expect_acquired(harness: Harness, call_id: int) -> KeyVersion:
     token = expect_ok(harness, call_id, "a request for a free lock").get("token")
     client_key = _find_client_key(harness)
     expect(
-        token == client_key.created,
-        f"the fencing token is {token}, expected {client_key.created} "
+        token == client_key.create_revision,
+        f"the fencing token is {token}, expected {client_key.create_revision} "
         "(the lock key's create revision)",
     )
     return client_key

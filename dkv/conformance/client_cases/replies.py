@@ -59,7 +59,7 @@ def bytes_and_integers_round_trip(harness: Harness) -> None:
     harness.store.revision = _LARGE_INT - 1
     all_bytes = bytes(range(256))
     put = expect_ok(harness, harness.call("put", key=b"\x00\xff", value=all_bytes), "a put request")
-    expect(put.get("key_revision") == _LARGE_INT, f"expected key_revision {_LARGE_INT}, got {put}")
+    expect(put.get("mod_revision") == _LARGE_INT, f"expected mod_revision {_LARGE_INT}, got {put}")
     expect_ok(
         harness, harness.call("put", key=b"empty", value=b""), "a put request with an empty value"
     )
@@ -81,8 +81,8 @@ def bytes_and_integers_round_trip(harness: Harness) -> None:
         f"expected error code condition_failed, got {conflict.get('code')}",
     )
     expect(
-        conflict.get("key_revision") == revision + 2,
-        f"expected key_revision {revision + 2}, got {conflict}",
+        conflict.get("mod_revision") == revision + 2,
+        f"expected mod_revision {revision + 2}, got {conflict}",
     )
     deleted = expect_ok(harness, harness.call("delete", key=b"\x00\xff"), "a delete request")
     expect(deleted.get("deleted") == 1, f"expected 1 deleted key, got {deleted}")
@@ -349,13 +349,13 @@ def _expect_puts_applied(harness: Harness, call_ids: Iterable[int]) -> None:
     """Check that each put was applied exactly once, and returned its own revision."""
     call_ids = list(call_ids)
     for index, call_id in enumerate(call_ids):
-        revision = expect_ok(harness, call_id, "a concurrent put request").get("key_revision")
+        revision = expect_ok(harness, call_id, "a concurrent put request").get("mod_revision")
         stored = harness.store.keys.get(b"m/%d" % index)
         if stored is None or stored.value != b"%d" % index:
             raise ConformanceError(
                 f"the client reported success for key m/{index}, but the key was not written"
             )
-        expected = stored.key_revision
+        expected = stored.mod_revision
         expect(
             revision == expected,
             f"key m/{index} is at revision {expected}, but the client returned {revision}",
@@ -420,8 +420,8 @@ def single_operation_rejected(harness: Harness) -> None:
             expect_ok(harness, call_id, f"the put of key m/{index} (batched with a rejected put)")
             continue
         error = expect_rejected(harness, call_id, f"the put of key m/{index}")
-        revision = harness.store.keys[b"m/%d" % index].key_revision
+        revision = harness.store.keys[b"m/%d" % index].mod_revision
         expect(
-            error.get("key_revision") == revision,
-            f"expected key_revision {revision}, got {error.get('key_revision')}",
+            error.get("mod_revision") == revision,
+            f"expected mod_revision {revision}, got {error.get('mod_revision')}",
         )

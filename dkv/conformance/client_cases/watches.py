@@ -27,9 +27,9 @@ def _put(harness: Harness, *names: bytes) -> None:
 def _expect_events(harness: Harness, call_id: int, after: int, count: int) -> None:
     actual = expect_ok(harness, call_id, "a watch").get("events")
     events = [
-        [key.hex(), None if version.value is None else version.value.hex(), version.key_revision]
+        [key.hex(), None if version.value is None else version.value.hex(), version.mod_revision]
         for key, version, _sub_revision in harness.store.history
-        if key.startswith(_PREFIX) and version.key_revision > after
+        if key.startswith(_PREFIX) and version.mod_revision > after
     ]
     expect(actual == events[:count], f"expected watch events {events[:count]}, got {actual}")
 

@@ -105,7 +105,7 @@ def failed_condition_on_retry_is_definite(harness: Harness) -> None:
         f"expected error code condition_failed, got {error.get('code')}",
     )
     expect(
-        error.get("key_revision") == 1, f"expected key_revision 1, got {error.get('key_revision')}"
+        error.get("mod_revision") == 1, f"expected mod_revision 1, got {error.get('mod_revision')}"
     )
 
 

@@ -35,22 +35,22 @@ const truncationNote = (rows, total) => (
   rows.length < total ? `Showing ${formatNumber(rows.length)} of ${formatNumber(total)}. Run "dkvctl access list" to see all.` : ''
 )
 
-function grantCells ({ name, prefix, write, author, wall: changedAt }) {
+function grantCells ({ name, prefix, write, author, timestamp_ms: changedAt }) {
   if (prefix === undefined) return [[name], ['no access'], [], []]
   return [[name], [write ? 'write' : 'read'], [`${escapeBytes(prefix)}*`], [`${author}, ${formatDateTime(changedAt)}`]]
 }
 
-function roleCells ({ name, range, write, author, wall: changedAt }) {
+function roleCells ({ name, range, write, author, timestamp_ms: changedAt }) {
   if (range === undefined) return [[name], [name === 'root' ? 'admin' : 'no access'], [], []]
   return [[name], [write ? 'write' : 'read'], [range], [`${author}, ${formatDateTime(changedAt)}`]]
 }
 
-function userCells ({ name, role, roles, has_password: hasPassword, author, wall: changedAt }) {
+function userCells ({ name, role, roles, has_password: hasPassword, author, timestamp_ms: changedAt }) {
   const access = roles ? `${role}, limited to roles: ${roles.join(', ') || 'none'}` : role
   return [[name], [hasPassword ? `${access} (password set)` : access], [`${author}, ${formatDateTime(changedAt)}`]]
 }
 
-function revokedCells ({ name, serial, has_key: hasKey, author, wall: changedAt }) {
+function revokedCells ({ name, serial, has_key: hasKey, author, timestamp_ms: changedAt }) {
   // A certificate's serial number is its issue time in Unix milliseconds.
   const descriptions = [serial && `certificates issued up to ${formatDateTime(serial)}`, hasKey && 'one public key']
   return [[name], [descriptions.filter(Boolean).join(', and ') || '–'], [`${author}, ${formatDateTime(changedAt)}`]]

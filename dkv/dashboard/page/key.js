@@ -118,10 +118,10 @@ function renderPanel (route, { latestVersion, historyPage, displayedVersion, bas
   updateWriteControls(latestVersion, isOld ? displayedVersion : null)
 }
 
-function versionDetails ({ revision, version, created, author, wall: writtenAt, value, lease }) {
+function versionDetails ({ revision, version, create_revision: createRevision, author, timestamp_ms: writtenAt, value, lease }) {
   const leaseNote = lease?.ttl_ms ? ` (owner ${lease.owner || 'none'}, TTL ${formatDuration(lease.ttl_ms)})` : ''
   return detailsList([
-    ['Revision', formatNumber(revision)], ['Version', `${formatNumber(version)} (created at revision ${formatNumber(created)})`],
+    ['Revision', formatNumber(revision)], ['Version', `${formatNumber(version)} (created at revision ${formatNumber(createRevision)})`],
     ['Size', formatSize(value.length)], ['Author', author || '–'], ['Modified', formatDateTime(writtenAt)],
     ['Lease', lease ? [createElement('code', lease.id), leaseNote] : 'None']
   ])
@@ -187,7 +187,7 @@ function renderHistory () {
   $('key-against').parentElement.hidden = !otherRevisions.length
 }
 
-function versionRow ({ revision, wall: writtenAt, author, size, lease }, before, route) {
+function versionRow ({ revision, timestamp_ms: writtenAt, author, size, lease }, before, route) {
   const authorAndTime = [author || '–', formatDateTime(writtenAt)]
   if (size === null) {
     const cause = lease ? `lease ${author ? 'revoked' : 'expired'}` : 'delete'

@@ -40,7 +40,7 @@ function describeContender ({ key, author, value, value_bytes: size }) {
 function leaseCells (row) {
   const keys = row.keys.map(key => [escapeBytes(key), key])
   return [
-    [row.lease], [row.owner], [`${formatDuration(row.left_ms)} of ${formatDuration(row.ttl_ms)}`],
+    [row.lease], [row.owner], [`${formatDuration(row.remaining_ms)} of ${formatDuration(row.ttl_ms)}`],
     keys.length ? [...keys, moreSuffix(row.count - keys.length)] : [row.count ? `${formatNumber(row.count)} hidden` : '–']
   ]
 }

@@ -132,9 +132,9 @@ async def _change(call: Call, op: ops.Operation) -> pb.ResponseHeader:
     try:
         reply = await call.execute(op)
     except ConditionFailed as error:
-        if error.key_revision == Conflict.ROOT_REQUIRED:
+        if error.mod_revision == Conflict.ROOT_REQUIRED:
             raise invalid_argument(_INVALID_MANAGEMENT) from None
-        if message := _CONFLICT_MESSAGES.get(error.key_revision):
+        if message := _CONFLICT_MESSAGES.get(error.mod_revision):
             raise _failed_precondition(message) from None
         raise
     await call.node.singleton(Authenticator).catch_up()

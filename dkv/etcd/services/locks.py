@@ -109,8 +109,9 @@ async def unlock(call: Call, request: pb.UnlockRequest) -> pb.UnlockResponse:
 async def campaign(call: Call, request: pb.CampaignRequest) -> pb.CampaignResponse:
     """Wait to become the leader. A repeated campaign with the same lease keeps its position."""
     item, revision = await _acquire(call, request.name + b"/", request.lease, request.value)
-    # `Item.created` is etcd's create revision.
-    leader_key = pb.LeaderKey(name=request.name, key=item.key, rev=item.created, lease=item.lease)
+    leader_key = pb.LeaderKey(
+        name=request.name, key=item.key, rev=item.create_revision, lease=item.lease
+    )
     return pb.CampaignResponse(header=call.header(revision), leader=leader_key)
 
 
@@ -152,9 +153,8 @@ async def observe(call: Call, request: pb.LeaderRequest) -> AsyncGenerator[pb.Le
         item, revision = await _read_leader(call, prefix)
         leader_key = None if item is None else item.key
         unsent = []
-        # `Item.key_revision` is etcd's mod revision.
-        if item is not None and item.key_revision != sent_revision:
-            sent_revision = item.key_revision
+        if item is not None and item.mod_revision != sent_revision:
+            sent_revision = item.mod_revision
             unsent.append(pb.LeaderResponse(header=call.header(revision), kv=to_key_value(item)))
             call.charge_response(estimate_message_bytes(unsent[0]))
         del item
@@ -271,7 +271,7 @@ async def _enqueue(call: Call, key: bytes, lease: int, value: bytes | None) -> _
     The caller must hold a slot of the user's `READ_WRITE` limiter.
     """
     txn = TxnBody(
-        compares=(Compare("created", "=", 0, key),),
+        compares=(Compare("create_revision", "=", 0, key),),
         then=(ops.Put(key=key, value=value or b"", lease=lease),),
         otherwise=(ops.Get(key),),
     )
@@ -280,14 +280,14 @@ async def _enqueue(call: Call, key: bytes, lease: int, value: bytes | None) -> _
         return _Contender(result.revision, result.revision, is_new=True)
     (get_result,) = result.results
     item = parse_item((key, *get_result))
-    mod_revision = item.key_revision
+    mod_revision = item.mod_revision
     value = item.value if value is None else value
     # The earlier call may still be running, possibly on another node. Rewriting the key changes
     # its mod revision, which stops that call's cleanup from deleting it.
-    if value != item.value or item.created not in call.node.singleton(RecentHolders):
+    if value != item.value or item.create_revision not in call.node.singleton(RecentHolders):
         put = ops.Put(key=key, value=value or b"", ignore_lease=True)
-        mod_revision = (await _write_if_created_at(call, item.created, put)).revision
-    return _Contender(item.created, mod_revision, is_new=False)
+        mod_revision = (await _write_if_created_at(call, item.create_revision, put)).revision
+    return _Contender(item.create_revision, mod_revision, is_new=False)
 
 
 async def _dequeue(
@@ -303,8 +303,8 @@ async def _dequeue(
         # stay. But if this call had to wait behind an older key, the earlier call had not acquired
         # the lock either.
         if contender.is_new or has_waited:
-            is_unchanged = Compare("revision", "=", contender.mod_revision, key)
-            is_same_key = Compare("created", "=", contender.create_revision, key)
+            is_unchanged = Compare("mod_revision", "=", contender.mod_revision, key)
+            is_same_key = Compare("create_revision", "=", contender.create_revision, key)
             has_lost_lease = Compare("lease", "!=", lease, key)
             delete = ops.Delete(key)
             fallback = TxnBody(compares=(is_same_key, has_lost_lease), then=(delete,), otherwise=())
@@ -354,7 +354,7 @@ async def _read_position(
         return await _list_position(call, prefix, key, create_revision)
     (page,) = queue.other_results
     for item in map(parse_item, ListResult(*page).rows):
-        if item.key == key and item.created == create_revision:
+        if item.key == key and item.create_revision == create_revision:
             return _QueuePosition(item, queue.predecessor, queue.revision)
     return _QueuePosition(None, queue.predecessor, queue.revision)
 
@@ -369,9 +369,13 @@ async def _list_position(
     while True:
         page = await call.kv.page(prefix, keys_only=True, token=token)
         for item in page.items:
-            if item.key == key and item.created == create_revision:
+            if item.key == key and item.create_revision == create_revision:
                 own_item = item
-            elif (predecessor.created if predecessor else 0) < item.created < create_revision:
+            elif (
+                (predecessor.create_revision if predecessor else 0)
+                < item.create_revision
+                < create_revision
+            ):
                 predecessor = item
         if not (token := page.token):
             return _QueuePosition(own_item, predecessor.key if predecessor else None, page.revision)
@@ -402,7 +406,7 @@ async def _find_oldest_key(call: Call, prefix: bytes) -> tuple[bytes | None, int
         reply = await call.execute(op)
         page = ListResult(*reply.result)
         for item in map(parse_item, page.rows):
-            if oldest is None or item.created < oldest.created:
+            if oldest is None or item.create_revision < oldest.create_revision:
                 oldest = item
         if not (token := page.token):
             return (oldest.key if oldest else None), reply.revision
@@ -414,7 +418,7 @@ async def _write_if_created_at(
 ) -> TxnResult:
     """Run a write only if its key exists and has the given create revision."""
     compares = (
-        Compare("created", "=", max(create_revision, 0), op.key),
+        Compare("create_revision", "=", max(create_revision, 0), op.key),
         Compare("version", ">", 0, op.key),
     )
     reply = await call.execute(TxnBody(compares=compares, then=(op,), otherwise=()))

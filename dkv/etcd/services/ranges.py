@@ -27,8 +27,8 @@ from dkv.protocol.ranges import end_of_prefix
 _SORT_KEYS = {
     pb.RangeRequest.KEY: attrgetter("key"),
     pb.RangeRequest.VERSION: attrgetter("version"),
-    pb.RangeRequest.CREATE: attrgetter("created"),
-    pb.RangeRequest.MOD: attrgetter("key_revision"),
+    pb.RangeRequest.CREATE: attrgetter("create_revision"),
+    pb.RangeRequest.MOD: attrgetter("mod_revision"),
     pb.RangeRequest.VALUE: attrgetter("value"),
 }
 _ITEM_OVERHEAD_BYTES = 512  # Approximate memory of an item, excluding its key and value.
@@ -200,11 +200,11 @@ class RangeReader:
 
     def _matches(self, item: Item) -> bool:
         request = self._request
-        max_mod = request.max_mod_revision or item.key_revision
-        max_create = request.max_create_revision or item.created
+        max_mod = request.max_mod_revision or item.mod_revision
+        max_create = request.max_create_revision or item.create_revision
         return (
-            request.min_mod_revision <= item.key_revision <= max_mod
-            and request.min_create_revision <= item.created <= max_create
+            request.min_mod_revision <= item.mod_revision <= max_mod
+            and request.min_create_revision <= item.create_revision <= max_create
         )
 
     def _sort(self, items: list[Item]) -> None:

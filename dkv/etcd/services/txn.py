@@ -34,8 +34,8 @@ from dkv.protocol.txn import Compare, TxnBody, classify_txn, pack_txn
 
 _TARGETS = {
     pb.Compare.VERSION: "version",
-    pb.Compare.CREATE: "created",
-    pb.Compare.MOD: "revision",
+    pb.Compare.CREATE: "create_revision",
+    pb.Compare.MOD: "mod_revision",
     pb.Compare.VALUE: "value",
     pb.Compare.LEASE: "lease",
 }

@@ -54,7 +54,7 @@ class KeyChange:
         _sub_revision, previous, *_rest = event[len(Item._fields) :]
         item = parse_item(event)
         self.key = item.key
-        self.revision = item.key_revision
+        self.revision = item.mod_revision
         self.is_deletion = item.value is None
         message = pb.Event()
         if self.is_deletion:

@@ -185,11 +185,11 @@ def _to_version(
         id=version_id,
         key=item.key,
         value=item.value if is_live else None,
-        created=item.create_revision if is_live else 0,
+        create_revision=item.create_revision if is_live else 0,
         version=item.version if is_live else 0,
         lease=convert_lease_id(item.lease) if is_live else row.details.tombstone_lease,
         author=row.details.author,
         cluster_time_ms=row.details.cluster_time_ms,
-        wall_ms=row.details.wall_ms,
+        timestamp_ms=row.details.timestamp_ms,
         previous_id=previous_id,
     )

@@ -43,7 +43,7 @@ class VersionDetails(Struct, array_like=True, gc=False):
     id: int
     author: Annotated[str, Meta(max_length=1_024)]
     cluster_time_ms: _Milliseconds
-    wall_ms: _Milliseconds
+    timestamp_ms: _Milliseconds
     tombstone_lease: Annotated[int, Meta(ge=0, le=INT_MAX)]
 
 

@@ -78,7 +78,7 @@ def _to_row(version: Version) -> tuple[bytes, bytes]:
         return key + layout.TOMBSTONE_SUFFIX, pb.KeyValue(key=version.key).SerializeToString()
     item = pb.KeyValue(
         key=version.key,
-        create_revision=version.created,
+        create_revision=version.create_revision,
         mod_revision=revision,
         version=version.version,
         value=version.value,
@@ -90,5 +90,5 @@ def _to_row(version: Version) -> tuple[bytes, bytes]:
 def _to_details(version: Version) -> layout.VersionDetails:
     tombstone_lease = version.lease if version.value is None else 0
     return layout.VersionDetails(
-        version.id, version.author, version.cluster_time_ms, version.wall_ms, tombstone_lease
+        version.id, version.author, version.cluster_time_ms, version.timestamp_ms, tombstone_lease
     )

@@ -58,7 +58,7 @@ class BackupMetadata(TypedDict):
     gaps: tuple[Gap, ...]
     leases: list[BackupLease]
     unused_leases: list[BackupLease]  # Those without keys, which only etcd's file format stores.
-    last_write_wall: NotRequired[int]  # See `ChangesMetadata`.
+    last_write_ms: NotRequired[int]  # See `ChangesMetadata`.
 
 
 class ChangesMetadata(Struct, frozen=True):
@@ -69,9 +69,9 @@ class ChangesMetadata(Struct, frozen=True):
         index: The index of the last applied log entry.
         revision: The store's current revision.
         compacted: The compacted revision.
-        last_write_wall: The Unix time in milliseconds at which `revision` was written, or 0 if the
+        last_write_ms: The Unix time in milliseconds at which `revision` was written, or 0 if the
             store has no version of that revision.
-        since_wall: Likewise for the revision `since`.
+        since_timestamp_ms: Likewise for the revision `since`.
         leases: The leases that this part's puts use, if they still exist.
         access_tag: The fingerprint of the current access rules.
         access: The serialized rules, or None if the request carried their tag.
@@ -81,8 +81,8 @@ class ChangesMetadata(Struct, frozen=True):
     index: int
     revision: int
     compacted: int
-    last_write_wall: int
-    since_wall: int
+    last_write_ms: int
+    since_timestamp_ms: int
     leases: list[BackupLease]
     access_tag: str
     access: bytes | None
@@ -123,7 +123,7 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
         revision = state.revision
         after_id = 0
         metadata = backup_metadata(state)
-        metadata["last_write_wall"] = _write_time_ms(state, revision)
+        metadata["last_write_ms"] = _write_time_ms(state, revision)
         # Collecting the metadata is slow, so count it as a full time slice of the event loop.
         state.budget.charge(TURN_WORK_US)
     elif state.purging_id > max(last_compacted_id(op.compacted), after_id):
@@ -161,8 +161,8 @@ def _read_changes(state: State, op: ops.Snapshot, since: int) -> bytes:
         index=state.applied_index,
         revision=state.revision,
         compacted=state.compacted_revision,
-        last_write_wall=_write_time_ms(state, state.revision),
-        since_wall=_write_time_ms(state, since),
+        last_write_ms=_write_time_ms(state, state.revision),
+        since_timestamp_ms=_write_time_ms(state, since),
         leases=_leases_used_by(state, versions),
         access_tag=tag,
         access=None if tag == op.access_tag else access,
@@ -181,7 +181,7 @@ def _write_time_ms(state: State, revision: int) -> int:
     if not 0 < revision <= state.revision:
         return 0
     versions = state.store.scan(last_id_in(revision - 1), 1, last_id_in(revision))
-    return versions[0].wall_ms if versions else 0
+    return versions[0].timestamp_ms if versions else 0
 
 
 def _leases_used_by(state: State, versions: list[Version]) -> list[BackupLease]:

@@ -205,7 +205,11 @@ class _PageReader:
         else:
             self.items.append(
                 ListItem(
-                    version.key, version.value, version.revision, version.created, version.version
+                    version.key,
+                    version.value,
+                    version.revision,
+                    version.create_revision,
+                    version.version,
                 )
             )
             self.remaining_bytes -= version_bytes(version)
@@ -224,12 +228,11 @@ class _PageReader:
 
     def _add_from_index(self, key: bytes, latest: int) -> bool:
         """Add a key without its value, or return False if the key index lacks the fields."""
-        # `created` and `put_count` are etcd's create_revision and version.
-        version_id, created, put_count = unpack_latest(latest)
+        version_id, create_revision, put_count = unpack_latest(latest)
         needs_metadata = self._op.full or key in self._state.leased_keys.lease_by_key
         if needs_metadata or not put_count or version_id > self._snapshot_id:
             return False
-        item = ListItem(key, None, version_id // MAX_SUB_REVISIONS, created, put_count)
+        item = ListItem(key, None, version_id // MAX_SUB_REVISIONS, create_revision, put_count)
         self._add_key(key, item)
         return True
 

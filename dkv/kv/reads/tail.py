@@ -252,7 +252,7 @@ def _summarize_entry(item: _BufferedEntry, now: Instant) -> EntrySummary:
         "kind": EntryKind(item.entry.kind).name.lower(),
         "origin": item.results.node,
         "bytes": len(item.entry.payload),
-        "proposed": item.entry.wall_ms,
+        "proposed": item.entry.timestamp_ms,
         "received": now.wall_ms - (now.us - received_us) // MS if received_us else None,
         "saved_us": item.times.persisted_us - received_us if received_us else None,
         "committed_us": max(item.committed_us - received_us, 0) if received_us else None,

@@ -104,7 +104,7 @@ class BaseJob:
     @property
     def held(self) -> Compare:
         """A transaction condition that is true only until this claim ends."""
-        return If.revision(self._claim.keys.claim) == self._claim.revision
+        return If.mod_revision(self._claim.keys.claim) == self._claim.revision
 
 
 class AsyncJob(BaseJob):

@@ -11,7 +11,14 @@ LOCK_QUEUES = (
         "lock_queue_ordered_by_last_put",
         "A put that keeps a contender's lease moves it to the end of the queue.",
         fault_profiles.LOCK_TAMPERING,
-        (Edit(lock_queues, "_entry", "(lock_id, created)", "(lock_id, _version_id // 4_096)"),),
+        (
+            Edit(
+                lock_queues,
+                "_entry",
+                "(lock_id, create_revision)",
+                "(lock_id, _version_id // 4_096)",
+            ),
+        ),
     ),
     Mutant(
         "detached_key_stays_in_lock_queue",

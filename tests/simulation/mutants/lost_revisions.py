@@ -24,7 +24,7 @@ LOST_REVISIONS = (
         "jump_ignores_the_time",
         "Every restore of a backup jumps equally far, so fencing tokens repeat.",
         check_lost_revisions,
-        (Edit(Applier, "_finalize_restore", "entry.wall_ms", "0"),),
+        (Edit(Applier, "_finalize_restore", "entry.timestamp_ms", "0"),),
     ),
     Mutant(
         "restore_forgets_earlier_gaps",

@@ -313,7 +313,7 @@ def test_denial_leaks_neither_revision_nor_existence(world: AuthenticatedWorld) 
         txn(("delete", SECRET_KEY, 99)),
     ]
     errors = [assert_rejected(world, op).error for op in ops]
-    assert not any("key_revision" in (error or ()) for error in errors)
+    assert not any("mod_revision" in (error or ()) for error in errors)
     world.execute_all(("delete", SECRET_KEY))
     assert [assert_rejected(world, op).error for op in ops] == errors
 

@@ -72,7 +72,7 @@ class LeaderTaskWorkload(Workload):
 
     def _check_start(self, token: int, running: list[ClientProcess]) -> None:
         for candidate in self.stored(f"{_NAME}/"):
-            assert candidate.created >= token, f"leader {token} overtook {candidate.key!r}"
+            assert candidate.create_revision >= token, f"leader {token} overtook {candidate.key!r}"
         # A paused process cannot stop its function, so only fencing protects against it.
         for client in running:
             assert client.loop.is_closed() or client.loop.was_paused, "two functions run at once"

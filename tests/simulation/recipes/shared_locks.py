@@ -107,7 +107,9 @@ class _SharedLockWorkload(Workload):
 
     def _check_fairness(self, arrival_revision: int, token: int) -> None:
         for waiter in self.stored(self.waiters_prefix, token):
-            assert waiter.created > arrival_revision, f"holder {token} overtook {waiter.key!r}"
+            assert waiter.create_revision > arrival_revision, (
+                f"holder {token} overtook {waiter.key!r}"
+            )
 
     def check_liveness(self) -> None:
         self._served.clear()

@@ -113,7 +113,9 @@ class WorkQueueWorkload(Workload):
             if other.value == job.value:
                 return
             is_taken = other.key.removeprefix(_JOBS.encode()) in taken
-            assert is_taken or other.created > start_revision, f"{job} overtook {other.key!r}"
+            assert is_taken or other.create_revision > start_revision, (
+                f"{job} overtook {other.key!r}"
+            )
 
     def _finished(self) -> set[str]:
         return {result.key.decode().removeprefix(_RESULTS) for result in self.history(_RESULTS)}

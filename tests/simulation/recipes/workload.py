@@ -140,7 +140,7 @@ class Workload(ABC):
 
     def is_held(self, token: int, revision: float = math.inf) -> bool:
         """Return whether the leased key that was created at revision `token` still exists."""
-        return any(key.lease and key.created == token for key in self.stored("", revision))
+        return any(key.lease and key.create_revision == token for key in self.stored("", revision))
 
     @property
     def revision(self) -> int:
@@ -160,7 +160,7 @@ class Workload(ABC):
             change.key: change for change in self.history(prefix) if change.revision <= revision
         }
         existing = [change for change in keys.values() if change.value is not None]
-        return sorted(existing, key=lambda change: change.created)
+        return sorted(existing, key=lambda change: change.create_revision)
 
     def _check_periodically(self) -> None:
         self.check_safety()

@@ -267,9 +267,9 @@ def test_rolled_back_history_is_detected() -> None:
     world.put("n1", b"k", b"v")
     base = SnapshotDownload(kv)
     cluster = base.header.cluster
-    assert fetch_changes(kv, 1, cluster=cluster, since_wall_ms=base.last_write_wall_ms).is_caught_up
+    assert fetch_changes(kv, 1, cluster=cluster, since_timestamp_ms=base.last_write_ms).is_caught_up
     with pytest.raises(RolledBackError):
-        fetch_changes(kv, 1, cluster=cluster, since_wall_ms=base.last_write_wall_ms - 1)
+        fetch_changes(kv, 1, cluster=cluster, since_timestamp_ms=base.last_write_ms - 1)
     with pytest.raises(RolledBackError):
         fetch_changes(kv, 2, cluster=cluster)
 

@@ -25,9 +25,8 @@ def test_wall_clock_jump_affects_only_key_timestamps() -> None:
     world.nodes[leader].wall_offset_ms = 0
     header = session_header(session)
     assert world.put(leader, b"after", b"", **header).ok
-    # `wall` is the Unix time of the write, in milliseconds.
-    during = world.get(leader, b"during").item.wall
-    after = world.get(leader, b"after").item.wall
+    during = world.get(leader, b"during").item.timestamp_ms
+    after = world.get(leader, b"after").item.timestamp_ms
     assert TEN_YEARS_MS - 10_000 < during - after < TEN_YEARS_MS
     # Cluster time, the replicated clock that expires sessions, must not have jumped.
     assert world.nodes[leader].raft.cluster_time_ms <= (world.now_us - start_us) // 1_000 + 1_000

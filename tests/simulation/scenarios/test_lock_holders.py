@@ -31,7 +31,9 @@ class Scenario(NamedTuple):
 
     def queue(self) -> list[int]:
         """Return the fencing tokens of the contenders for the lock "job", oldest first."""
-        return sorted(item.created for item in self.carl.run(self.carl.kv.page("job/")).items)
+        return sorted(
+            item.create_revision for item in self.carl.run(self.carl.kv.page("job/")).items
+        )
 
 
 @pytest.fixture(params=seeds(2))

@@ -73,7 +73,7 @@ def test_put_without_lease_passes_lock_to_next_waiter(scenario: Scenario) -> Non
     with pytest.raises(LeaseLost, match="detached from the lease"):
         scenario.annas_election.check()
     # A campaign returns the fencing token, which is the create revision of the candidate's key.
-    assert scenario.bens_campaign.result() > scenario.annas_item.created
+    assert scenario.bens_campaign.result() > scenario.annas_item.create_revision
     assert scenario.values() == {b"ben"}
 
 
@@ -107,7 +107,7 @@ def test_lock_survives_proclaims_and_puts_that_keep_lease(scenario: Scenario) ->
     scenario.anna.run(proclaim())
     assert scenario.is_fence_valid(scenario.annas_fence)
     scenario.world.run(SECOND)
-    assert scenario.annas_election.token == scenario.annas_item.created
+    assert scenario.annas_election.token == scenario.annas_item.create_revision
     assert scenario.bens_campaign.done() is False
 
 

@@ -90,7 +90,7 @@ class StateMachineHarness:
             term=1,
             kind=kind,
             cluster_time_ms=self.now_us // MS,
-            wall_ms=self.now_us // MS,
+            timestamp_ms=self.now_us // MS,
             payload=payload,
         )
         self._handle(Apply((entry,)))

@@ -46,8 +46,8 @@ def test_result_from_before_restart_is_not_matched_to_new_request() -> None:
     assert world.wait_for_outcome(second).result == 2
     world.run(SECOND)
     assert world.get_outcome(first) is None
-    assert world.get(origin, b"first").item.key_revision == 1
-    assert world.get(origin, b"second").item.key_revision == 2
+    assert world.get(origin, b"first").item.mod_revision == 1
+    assert world.get(origin, b"second").item.mod_revision == 2
 
 
 @pytest.mark.parametrize("endpoint", ["the same node", "two nodes"])
@@ -86,7 +86,7 @@ def test_retry_gets_response_of_first_attempt() -> None:
     retry = world.call(leader, "put", session_header(session, 2), key=b"k", value=b"w", expected=99)
     assert rejection.code == retry.code == "condition_failed"
     assert rejection.error == retry.error
-    assert retry.error["key_revision"] == 1
+    assert retry.error["mod_revision"] == 1
 
 
 def test_retry_after_its_session_expired_is_rejected_and_not_executed() -> None:

@@ -28,8 +28,10 @@ from tests.support.simulator.world import World
 pytestmark = pytest.mark.ci
 
 _NODE_OPTIONS = ["--value-bytes-max=2097152", "--request-bytes-max=4194304", "--txn-ops-max=256"]
-_ITEM_ROW = attrgetter("key", "value", "key_revision", "created", "version", "lease")
-_EVENT_ROW = attrgetter("key", "value", "revision", "created", "version", "lease", "author", "wall")
+_ITEM_ROW = attrgetter("key", "value", "mod_revision", "create_revision", "version", "lease")
+_EVENT_ROW = attrgetter(
+    "key", "value", "revision", "create_revision", "version", "lease", "author", "timestamp_ms"
+)
 
 
 def _as_recorded(value: object) -> Any:

@@ -130,7 +130,7 @@ class LogPair:
                     term=rng.randint(0, 2**40),
                     kind=kind,
                     cluster_time_ms=rng.randint(0, 2**50),  # The clock that expires leases.
-                    wall_ms=6,
+                    timestamp_ms=6,
                     payload=payload,
                 )
             )

@@ -130,7 +130,7 @@ class StatePair:
         value = rng.choice((None, *(rng.randbytes(n) for n in _VALUE_SIZES)))
         author = rng.choice(("", "anna", "жа", "n" * 90))
         numbers = [rng.choice((0, 1, rng.randint(0, 2**60))) for _ in range(5)]
-        created, count, lease, cluster_time_ms, wall_ms = numbers
+        create_revision, count, lease, cluster_time_ms, timestamp_ms = numbers
         key = rng.choice(KEYS)
         earlier_ids = [
             version_id for version_id, (v, _checksum) in self._disk.versions.items() if v.key == key
@@ -141,12 +141,12 @@ class StatePair:
             version_id,
             key,
             value,
-            created,
+            create_revision,
             count,
             lease,
             author,
             cluster_time_ms,
-            wall_ms,
+            timestamp_ms,
             previous,
         )
         self.compare("add", lambda state_store: state_store.add(version))

@@ -36,7 +36,7 @@ SECOND_ENTRY = create_entry(
     term=1,
     kind=EntryKind.NOOP,
     cluster_time_ms=0,
-    wall_ms=0,
+    timestamp_ms=0,
     payload=b"",
 )
 # Throughout this file, 7 is the id of the node's data directory.

@@ -37,7 +37,7 @@ class ScriptedHistory:
         self.first_base = self.upload_base()
 
     def write(
-        self, *keys: bytes, value: bytes | None = b"v", lease: int = 0, wall_ms: int = 0
+        self, *keys: bytes, value: bytes | None = b"v", lease: int = 0, timestamp_ms: int = 0
     ) -> None:
         """Put or delete keys in one write by alice. Its default time is a second per revision."""
         self.revision += -(-len(keys) // MAX_SUB_REVISIONS)
@@ -49,12 +49,12 @@ class ScriptedHistory:
                 id=version_id,
                 key=key,
                 value=value,
-                created=0 if value is None else old.created or self.revision,
+                create_revision=0 if value is None else old.create_revision or self.revision,
                 version=0 if value is None else old.version + 1,
                 lease=lease,
                 author="alice",
                 cluster_time_ms=self.revision,
-                wall_ms=wall_ms or self.revision * 1_000,
+                timestamp_ms=timestamp_ms or self.revision * 1_000,
                 previous_id=old.id,
             )
             self.versions.append(self.latest[key])
@@ -72,7 +72,7 @@ class ScriptedHistory:
         after = after or self._shipped
         self._shipped = self.revision
         versions = [version for version in self.versions if version.revision > after]
-        max_write_ms = max(version.wall_ms for version in versions)
+        max_write_ms = max(version.timestamp_ms for version in versions)
         item = self._describe(Kind.CHANGES)._replace(after=after, max_write_ms=max_write_ms)
         header = SegmentHeader(item.name, compacted, leases)
         return self._upload(item, pack_segment(header, [versions]))
@@ -114,8 +114,8 @@ class ScriptedHistory:
             after=0,
             revision=self.revision,
             log_index=self._index,
-            created_ms=self.versions[-1].wall_ms,
-            last_write_ms=self.versions[-1].wall_ms,
+            created_ms=self.versions[-1].timestamp_ms,
+            last_write_ms=self.versions[-1].timestamp_ms,
             access_tag=access_rules_tag(self._access),
             recipients_tag=tag_recipients(self._recipients),
         )

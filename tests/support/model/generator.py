@@ -18,7 +18,7 @@ ROOT = b"app/txn/"
 PREFIXES = [ROOT + name for name in (b"a/", b"b/", b"c/")]
 KEYS = [prefix + name for prefix in PREFIXES for name in (b"1", b"2", b"3", b"4")]
 _VALUES = (b"", b"text", b"1", b"2", b"7", b"-3", b"40", b"500", b"%d" % (2**63 - 1))
-_TARGETS = ("value", "version", "created", "revision", "lease", "count")
+_TARGETS = ("value", "version", "create_revision", "mod_revision", "lease", "count")
 _READS = ("get", "get", "list")
 # Repetition adds weight. "add" increments a number, and "copy" copies or moves a prefix.
 _STANDALONE_WRITES = (

@@ -23,11 +23,16 @@ class Item(NamedTuple):
     key: bytes
     value: bytes | None = None
     revision: int = 0
-    created: int = 0  # The revision that created the key.
+    create_revision: int = 0
     version: int = 0
     author: str = ""
-    wall: int = 0  # The Unix time of the write, in milliseconds.
+    timestamp_ms: int = 0
     lease: int = 0
+
+    @property
+    def mod_revision(self) -> int:
+        """The compare target, which is the revision of this version."""
+        return self.revision
 
 
 class RejectedError(Exception):
@@ -69,7 +74,7 @@ class Interpreter:
         compacted: The oldest revision that can be read.
         ttls: The TTL of each lease, in milliseconds.
         author: The principal that sends the transaction.
-        wall: The Unix time of the transaction, in milliseconds.
+        timestamp_ms: The Unix time of the transaction, in milliseconds.
         foreign_leases: The leases that other principals own.
     """
 
@@ -79,14 +84,14 @@ class Interpreter:
         compacted: int,
         ttls: dict[int, int],
         author: str = "",
-        wall: int = 0,
+        timestamp_ms: int = 0,
         foreign_leases: frozenset[int] = frozenset(),
     ) -> None:
         self._foreign_leases = foreign_leases
         self._snapshots = snapshots
         self._compacted = compacted
         self._author = author
-        self._wall = wall
+        self._timestamp_ms = timestamp_ms
         self._before = snapshots[-1]
         self._revision = len(snapshots)
         self.keys = dict(self._before)
@@ -212,10 +217,10 @@ class Interpreter:
             key=old.key,
             value=value,
             revision=self._revision,
-            created=old.created or self._revision,
+            create_revision=old.create_revision or self._revision,
             version=old.version + 1,
             author=self._author,
-            wall=self._wall,
+            timestamp_ms=self._timestamp_ms,
             lease=lease,
         )
         self.changes.append(self.keys[old.key])
@@ -224,7 +229,11 @@ class Interpreter:
         for item in items:
             del self.keys[item.key]
             tombstone = Item(
-                item.key, revision=self._revision, author=self._author, wall=self._wall, lease=lease
+                item.key,
+                revision=self._revision,
+                author=self._author,
+                timestamp_ms=self._timestamp_ms,
+                lease=lease,
             )
             self.changes.append(tombstone)
         return len(items)
@@ -241,9 +250,9 @@ class Interpreter:
 
     def _lock_queue(self, name: bytes, before: int, **_consistency: bool) -> tuple[int, int, int]:
         """Like a compare, this read sees the store as it was before the transaction."""
-        items = sorted(self._before.values(), key=lambda item: (item.created, item.key))
+        items = sorted(self._before.values(), key=lambda item: (item.create_revision, item.key))
         queue = [item for item in items if item.lease and item.key == b"%b/%x" % (name, item.lease)]
-        ahead = [item for item in queue if not before or item.created < before]
+        ahead = [item for item in queue if not before or item.create_revision < before]
         return len(queue), queue[0].lease if queue else 0, ahead[-1].lease if ahead else 0
 
     def _list(self, start: bytes, end: bytes, limit: int, revision: int, **flags: Any) -> "Read":

@@ -77,7 +77,12 @@ class ModelStore:
 
     def _transact(self, op: tuple[Any, ...], author: str, entry: Entry) -> Any:
         interpreter = Interpreter(
-            self.snapshots, self.compacted, self.ttls, author, entry.wall_ms, self.foreign_leases
+            self.snapshots,
+            self.compacted,
+            self.ttls,
+            author,
+            entry.timestamp_ms,
+            self.foreign_leases,
         )
         result = interpreter.execute(op)
         if interpreter.changes:

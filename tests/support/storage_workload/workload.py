@@ -221,7 +221,7 @@ class Workload:
                 term=max(self.term, 1),
                 kind=int(kind),
                 cluster_time_ms=index * _ENTRY_MS,
-                wall_ms=rng.getrandbits(40),
+                timestamp_ms=rng.getrandbits(40),
                 payload=payload,
             )
         )

@@ -52,7 +52,7 @@ def _corrupt_entry(disk: SimDisk, rng: Random) -> str:
     if not disk.entries:
         return ""
     index = rng.choice(sorted(disk.entries))
-    field = rng.choice(("term", "kind", "cluster_time_ms", "wall_ms", "payload", "checksum"))
+    field = rng.choice(("term", "kind", "cluster_time_ms", "timestamp_ms", "payload", "checksum"))
     entry: Entry = disk.entries[index]
     disk.entries[index] = replace(entry, **{field: _flip_bit(getattr(entry, field), rng)})
     return f"entry {index}: its {field}"
@@ -83,7 +83,7 @@ def _corrupt_version(disk: SimDisk, rng: Random) -> str:
     version_id = rng.choice(sorted(disk.versions))
     version, checksum = disk.versions[version_id]
     field = rng.choice(
-        ("key", "value", "created", "version", "author", "cluster_time_ms", "previous_id")
+        ("key", "value", "create_revision", "version", "author", "cluster_time_ms", "previous_id")
     )
     corrupt_version: Version = replace(version, **{field: _flip_bit(getattr(version, field), rng)})
     disk.versions[version_id] = (corrupt_version, checksum)

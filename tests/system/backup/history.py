@@ -29,7 +29,7 @@ class Write(NamedTuple):
     """Changes that took effect together."""
 
     revision: int
-    wall_ms: int
+    timestamp_ms: int
     author: str
     changes: tuple[Change, ...]
 
@@ -39,11 +39,11 @@ class KeyState(NamedTuple):
 
     key: bytes
     value: bytes
-    key_revision: int
-    created: int
+    mod_revision: int
+    create_revision: int
     version: int
     author: str
-    wall: int
+    timestamp_ms: int
     lease: int
 
 
@@ -65,11 +65,11 @@ class History:
         """The newest revision."""
         return self.writes[-1].revision
 
-    def revision_at(self, wall_ms: int) -> int:
-        """Return the revision before the first write that is later than `wall_ms`."""
+    def revision_at(self, timestamp_ms: int) -> int:
+        """Return the revision before the first write that is later than `timestamp_ms`."""
         revision = 0
         for write in self.writes:
-            if write.wall_ms > wall_ms:
+            if write.timestamp_ms > timestamp_ms:
                 break
             revision = write.revision
         return revision
@@ -88,10 +88,17 @@ def _apply(state: dict[bytes, KeyState], write: Write, change: Change) -> None:
     match change:
         case Put(key, value, lease):
             old = state.get(key)
-            created = old.created if old else write.revision
+            create_revision = old.create_revision if old else write.revision
             version = old.version + 1 if old else 1
             state[key] = KeyState(
-                key, value, write.revision, created, version, write.author, write.wall_ms, lease
+                key,
+                value,
+                write.revision,
+                create_revision,
+                version,
+                write.author,
+                write.timestamp_ms,
+                lease,
             )
         case DeletePrefix(prefix):
             for key in [key for key in state if key.startswith(prefix)]:

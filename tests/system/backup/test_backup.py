@@ -54,7 +54,10 @@ class BackgroundWriter:
 
 def summarize(items: Iterable[Item]) -> list[tuple[object, ...]]:
     """Return the fields of each item that a restore must preserve."""
-    return [(item.key, item.value, item.key_revision, item.created, item.version) for item in items]
+    return [
+        (item.key, item.value, item.mod_revision, item.create_revision, item.version)
+        for item in items
+    ]
 
 
 def fill(kv: Client, count: int, size: int) -> None:

@@ -25,7 +25,7 @@ def local(tmp_path: Path) -> Iterator[Local]:
 
 
 def put(local: Local, value: str) -> int:
-    return int(json.loads(local.ctl("put", "k", value, "-o", "json").stdout)["key_revision"])
+    return int(json.loads(local.ctl("put", "k", value, "-o", "json").stdout)["mod_revision"])
 
 
 @pytest.mark.nightly

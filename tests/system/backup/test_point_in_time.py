@@ -182,11 +182,11 @@ def test_random_times(backup: Backup, tmp_path: Path) -> None:
     unknown = range(backup.gap.start - 1, backup.gap.stop + 1)
     writes = [write for write in history.writes[2:-2] if write.revision not in unknown]
     for write in Random(2).sample(writes, RANDOM_TIMES):
-        for wall_ms in (write.wall_ms - 1, write.wall_ms):
-            moment = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=wall_ms)
+        for timestamp_ms in (write.timestamp_ms - 1, write.timestamp_ms):
+            moment = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=timestamp_ms)
             option = f"--to-time={moment.isoformat(timespec='milliseconds')}"
-            directory = tmp_path / f"{write.revision}-{wall_ms}"
-            backup.assert_restores(history.revision_at(wall_ms), directory, option)
+            directory = tmp_path / f"{write.revision}-{timestamp_ms}"
+            backup.assert_restores(history.revision_at(timestamp_ms), directory, option)
 
 
 def test_large_delete_is_not_split(backup: Backup, tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from tests.support.waiting import wait_until
 
 
 def read_items(kv: Client) -> list[tuple[bytes, bytes | None, int]]:
-    return [(item.key, item.value, item.key_revision) for item in kv.list(b"")]
+    return [(item.key, item.value, item.mod_revision) for item in kv.list(b"")]
 
 
 def test_one_surviving_data_directory_recovers_all_data(cluster: Cluster, tmp_path: Path) -> None:

@@ -36,8 +36,8 @@ class Workload:
         # Reading a key that the transaction has put reveals the time that the leader assigned.
         changes = (*changes, Put(_LAST_WRITER_KEY, author.encode()))
         item = kv.txn(then=[*map(_to_operation, changes), Do.get(_LAST_WRITER_KEY)]).results[-1]
-        self.history.record(Write(item.key_revision, item.wall, author, changes))
-        return int(item.key_revision)
+        self.history.record(Write(item.mod_revision, item.timestamp_ms, author, changes))
+        return int(item.mod_revision)
 
     def let_lease_expire(self, kv: Client) -> int:
         """Put a key with a short lease, wait until it expires, and return that revision."""
@@ -46,8 +46,12 @@ class Workload:
         kv.put(key, value, ttl=SHORT_TTL_S)  # A separate grant could expire before the put.
         wait_until(lambda: kv.get(key) is None, "the lease expires", interval_s=0.1)
         deletion, put = kv.history(key)
-        self.history.record(Write(put.revision, put.wall, "admin", (Put(key, value, put.lease),)))
-        self.history.record(Write(deletion.revision, deletion.wall, "", (EndLease(put.lease),)))
+        self.history.record(
+            Write(put.revision, put.timestamp_ms, "admin", (Put(key, value, put.lease),))
+        )
+        self.history.record(
+            Write(deletion.revision, deletion.timestamp_ms, "", (EndLease(put.lease),))
+        )
         return deletion.revision
 
     @contextmanager

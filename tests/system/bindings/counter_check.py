@@ -81,7 +81,7 @@ def _add_extra_increment() -> Interceptor:
         key = request.arguments.get("key")
         if request.name == "get" and key is not None and replies is not None:
             item = harness.store.keys[key]
-            harness.store.keys[key] = item._replace(value=b"4", key_revision=99)
+            harness.store.keys[key] = item._replace(value=b"4", mod_revision=99)
         return replies
 
     return intercept

@@ -15,12 +15,12 @@ def make_version(revision: int, value: bytes | None, author: str) -> Version:
         key=b"k",
         value=value,
         # Of the remaining fields, only `author` (the client that wrote) matters here.
-        created=0,
+        create_revision=0,
         version=0,
         lease=0,
         author=author,
         cluster_time_ms=0,
-        wall_ms=0,
+        timestamp_ms=0,
     )
 
 

@@ -35,7 +35,9 @@ def read_local_state(cluster: Cluster, name: str) -> list[KeyState]:
     with cluster.client(name, timeout=_REQUEST_TIMEOUT_S) as kv:
         kv.count(b"")
         return [
-            KeyState(item.key, item.value or b"", item.key_revision, item.created, item.version)
+            KeyState(
+                item.key, item.value or b"", item.mod_revision, item.create_revision, item.version
+            )
             for item in kv.list("", consistency="serializable")
         ]
 

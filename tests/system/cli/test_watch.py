@@ -65,7 +65,7 @@ def test_command_receives_event_metadata_in_its_environment(start: Start, kv: Cl
     lease = kv.lease_grant(600)
     kv.put("a", "1")
     kv.txn(then=[Do.put("a", "2"), Do.put("b", "1", lease=lease)])
-    script = "echo $DKV_KEY $DKV_LAST $DKV_CREATED $DKV_KEY_VERSION $DKV_LEASE"
+    script = "echo $DKV_KEY $DKV_LAST $DKV_CREATE_REVISION $DKV_KEY_VERSION $DKV_LEASE"
     output = start("watch --prefix '' --revision 2 --limit 2", script).finish(Exit.DONE)
     assert output.splitlines() == ["a 0 1 2", f"b 1 2 1 {lease:x}"]
 

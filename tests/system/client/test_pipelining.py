@@ -39,7 +39,7 @@ def test_pipelined_puts_are_executed_once_across_failover(
     leader = cluster.leader()
     outcomes = asyncio.run(put_all_and_kill(cluster, leader))
     assert [o for o in outcomes if not isinstance(o, Written)] == []
-    assert len({o.key_revision for o in outcomes}) == PUT_COUNT
+    assert len({o.mod_revision for o in outcomes}) == PUT_COUNT
     cluster.start(leader)
     cluster.wait_serving(leader)
     with cluster.client() as kv:
@@ -49,7 +49,7 @@ def test_pipelined_puts_are_executed_once_across_failover(
         item = items[b"k%05d" % number]
         assert (item.value, item.version) == (b"%d" % number, 1)
         # These are etcd's mod revision and create revision.
-        assert item.key_revision == item.created == outcome.key_revision
+        assert item.mod_revision == item.create_revision == outcome.mod_revision
 
 
 def test_pipeline_returns_results_in_call_order(shared_node: Cluster, prefix: str) -> None:
@@ -83,7 +83,7 @@ def test_pipeline_accepts_more_writes_than_a_session_window(node: Cluster) -> No
         assert [o for o in pipeline.results() if isinstance(o, RequestError)] == []
         item = last.result()
         assert item is not None
-        assert item.key_revision == puts[-1].result().key_revision
+        assert item.mod_revision == puts[-1].result().mod_revision
         assert kv.count(b"k") == 6_000
 
 

@@ -25,7 +25,7 @@ def test_every_documented_rpc_has_a_test() -> None:
 
 def test_range(kv: Client) -> None:
     lease = kv.lease_grant(600)
-    first = kv.put("r/a", "1", lease=lease).key_revision
+    first = kv.put("r/a", "1", lease=lease).mod_revision
     kv.put("r/b", "2")
     kv.put("r/a", "3")
     assert (kv.get("r/a", revision=first).value, kv.get("r/b", revision=first)) == (b"1", None)
@@ -58,14 +58,14 @@ def test_txn(kv: Client) -> None:
     then = [Do.put("a", "1"), Do.txn([If.absent("a")], [Do.add("n", 5), Do.get("a")])]
     outcome = kv.txn([If.absent("a"), If.count("") == 0], then, [Do.get("n")])
     total, item = outcome.results[1].results
-    assert (outcome.succeeded, total, item.key_revision) == (True, 5, outcome.revision)
+    assert (outcome.succeeded, total, item.mod_revision) == (True, 5, outcome.revision)
     second = kv.txn([If.absent("a")], then, [Do.get("n")])
     assert (bool(second), second.revision, second.results[0].value) == (
         False,
         outcome.revision,
         b"5",
     )
-    assert kv.txn([If.all("").revision == outcome.revision, If.value("n") > "4"])
+    assert kv.txn([If.all("").mod_revision == outcome.revision, If.value("n") > "4"])
 
 
 def test_compact(kv: Client) -> None:
@@ -188,7 +188,7 @@ def test_campaign(kv: Client) -> None:
     with kv.election("e").lead("one") as token:
         (item,) = kv.list("e/", full=True)
         # etcd's clients name the key after the lease in the same way.
-        assert (item.key, item.created) == (b"e/%x" % item.lease, token)
+        assert (item.key, item.create_revision) == (b"e/%x" % item.lease, token)
         assert kv.election("e").campaign("two", 0) == 0
 
 
@@ -196,7 +196,7 @@ def test_proclaim(kv: Client) -> None:
     election = kv.election("e")
     token = election.campaign("one")
     election.proclaim("two")
-    assert (election.leader().value, election.leader().created) == (b"two", token)
+    assert (election.leader().value, election.leader().create_revision) == (b"two", token)
     kv.delete_prefix("e/")
     with pytest.raises(LeaseLost):
         election.proclaim("three")

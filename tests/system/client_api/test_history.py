@@ -52,7 +52,7 @@ def test_update_retries_and_keeps_the_lease(kv: Client) -> None:
             kv.put("k", "b", ignore_lease=True)
         return value + b"!"
 
-    assert kv.update("k", change).key_revision == kv.get("k").key_revision
+    assert kv.update("k", change).mod_revision == kv.get("k").mod_revision
     assert (kv.get("k").value, kv.get("k").lease > 0) == (b"b!", True)
     with pytest.raises(ConditionFailed, match="1 attempts"):
         kv.update("k", change, tries=1)
@@ -65,7 +65,7 @@ def test_rejected_transaction_does_not_affect_others_in_the_pipeline(kv: Client)
         pipeline.txn(then=[Do.put(str(number), "") for number in range(129)])
         pipeline.txn(then=[Do.put("c", "1"), Do.get("c")])
     first, duplicate_key, oversized, read = pipeline.results()
-    assert (first.revision, read.results[1].value) == (kv.get("a").key_revision, b"1")
+    assert (first.revision, read.results[1].value) == (kv.get("a").mod_revision, b"1")
     assert isinstance(duplicate_key, Invalid)
     assert "twice" in str(duplicate_key)
     assert "128" in str(oversized)
@@ -76,7 +76,7 @@ def test_large_values_are_reverted_in_batches_of_256_kib(kv: Client) -> None:
         revision = kv.put(f"big/{number}", bytes(100_000)).revision
     kv.delete_prefix("big/")
     assert kv.revert_prefix("big/", revision) == 6
-    assert len({item.key_revision for item in kv.list("big/")}) == 3
+    assert len({item.mod_revision for item in kv.list("big/")}) == 3
 
 
 def test_space_merges_a_paginated_response(kv: Client) -> None:

@@ -63,7 +63,7 @@ def _put_and_back_up(project: Project, value: str) -> tuple[str, int]:
     """Write a key, wait until it can be restored, and return its timeline and revision."""
     with project.client() as kv:
         kv.put("greeting", value)
-        revision = kv.get("greeting").key_revision
+        revision = kv.get("greeting").mod_revision
 
     def find_timeline() -> str | None:
         for timeline in _list_timelines(project):

@@ -49,7 +49,7 @@ def error_to_json(error: DkvError) -> JsonObject:
     if isinstance(error, RequestError):
         fields |= {"code": error.name, "applied": error.applied, "leader": error.leader}
     if isinstance(error, ConditionFailed):
-        fields["key_revision"] = error.key_revision
+        fields["mod_revision"] = error.mod_revision
     return {"error": fields}
 
 
@@ -61,7 +61,7 @@ async def release() -> None:
 
 
 async def transact(kv: AsyncClient, key: bytes, value: bytes, command: JsonObject) -> JsonObject:
-    when = [If.revision(key) == command["expected"]] if "expected" in command else []
+    when = [If.mod_revision(key) == command["expected"]] if "expected" in command else []
     if command.get("guard"):
         when += [lock.held for lock in held_resources if isinstance(lock, AsyncLock)]
     outcome = await kv.txn(when, [Do.put(key, value)], [Do.get(key)])
@@ -78,7 +78,7 @@ async def execute(kv: AsyncClient, command: JsonObject) -> JsonObject:
     key = read_bytes("key") or b""
     if op == "put":
         put = await kv.put(key, read_bytes("value") or b"", expected=command.get("expected"))
-        return {"key_revision": put.key_revision}
+        return {"mod_revision": put.mod_revision}
     if op == "delete":
         return {"deleted": (await kv.delete(key, expected=command.get("expected"))).count}
     if op == "get":
@@ -94,7 +94,7 @@ async def execute(kv: AsyncClient, command: JsonObject) -> JsonObject:
         }
         pages = kv.list(read_bytes("prefix"), **options)
         items = [
-            (item.key, item.value, item.key_revision, item.created, item.version)
+            (item.key, item.value, item.mod_revision, item.create_revision, item.version)
             async for item in pages
         ]
         return {"items": to_json(items)}

@@ -3,8 +3,7 @@
 Each recipe is a generator that yields an operation and receives its result, or yields None to wait.
 The `has_fault` branches are deliberate bugs that the conformance kit must detect.
 
-The conformance kit is the test suite for client libraries. A key's `created` is etcd's create
-revision, and its `author` is the user who wrote it.
+The conformance kit is the test suite for client libraries.
 """
 
 import random
@@ -116,12 +115,12 @@ class Contender(Lease):
         self.id = lease or self.id
         self.prefix = name + b"/"
         self.key = b"%b/%x" % (name, self.id)
-        self.created = 0
+        self.create_revision = 0
         self.version = 1
 
     def _queue_op(self) -> Op:
         """Return the operation that finds this contender's predecessor."""
-        return "lock_queue", self.prefix.removesuffix(b"/"), self.created
+        return "lock_queue", self.prefix.removesuffix(b"/"), self.create_revision
 
     @property
     def fence(self) -> list[Op]:
@@ -129,7 +128,7 @@ class Contender(Lease):
         # Each compare is keyed by the fault that omits it. Detaching the key from its lease and
         # attaching it again takes two puts, which the version compare detects.
         compares = {
-            "fences_without_created": ("created", "=", self.created, self.key),
+            "fences_without_created": ("create_revision", "=", self.create_revision, self.key),
             "fences_without_lease": ("lease", "=", self.id, self.key),
             "fences_without_version": ("version", "<", self.version + 2, self.key),
         }
@@ -142,8 +141,8 @@ class Contender(Lease):
             ("put", self.key, b"", None, self.id),
             self._queue_op(),
         ]
-        _succeeded, results, self.created, *_ = yield txn([], then, [])
-        return results[2], self.created
+        _succeeded, results, self.create_revision, *_ = yield txn([], then, [])
+        return results[2], self.create_revision
 
     def wait(self, queue: Any, revision: int, deadline: float) -> Recipe[bool]:
         """Wait to reach the head of the queue. Returns False on timeout or loss of the key."""
@@ -171,7 +170,17 @@ class Contender(Lease):
         while self.is_held and time.monotonic() < deadline:
             events, cursor, *_ = yield "watch", key, key + b"\0", *position, WAIT_MS
             position = 0, cursor
-            for _key, value, _revision, _created, version, _author, _wall, lease, *_ in events:
+            for (
+                _key,
+                value,
+                _revision,
+                _created,
+                version,
+                _author,
+                _timestamp_ms,
+                lease,
+                *_,
+            ) in events:
                 is_contender = key == b"%b%x" % (self.prefix, lease) or has_fault(
                     "sees_only_deletes"
                 )
@@ -182,7 +191,7 @@ class Contender(Lease):
 
     def monitor_key(self) -> Recipe[None]:
         with suppress(OperationError):
-            yield from self._wait_for_departure(self.key, self.created, float("inf"))
+            yield from self._wait_for_departure(self.key, self.create_revision, float("inf"))
         self.is_lost |= not has_fault("ignores_loss_of_own_key")
 
     def release(self) -> Recipe[None]:
@@ -231,7 +240,7 @@ class Recipes:
         key = bytes.fromhex(command["key"])
         value = bytes.fromhex(command["value"])
         when: list[Op] = (
-            [("revision", "=", command["expected"], key)] if "expected" in command else []
+            [("mod_revision", "=", command["expected"], key)] if "expected" in command else []
         )
         # "guard" makes the transaction conditional on holding the lock.
         if command.get("guard"):
@@ -259,7 +268,11 @@ class Recipes:
             if is_first:
                 self.lease = contender
                 self.background.append(contender.monitor_key())
-                return contender.id if has_fault("uses_lease_id_as_token") else contender.created
+                return (
+                    contender.id
+                    if has_fault("uses_lease_id_as_token")
+                    else contender.create_revision
+                )
             if not has_fault("stays_in_the_queue"):
                 yield from contender.release()
             if time.monotonic() >= deadline:

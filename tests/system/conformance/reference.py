@@ -612,11 +612,11 @@ class Client:
         elif not call.call_id:
             fields = result
         elif name == "put":
-            fields = {"key_revision": result}
+            fields = {"mod_revision": result}
         elif name == "delete":
-            fields = {"deleted": int(result > 0), "key_revision": result}
+            fields = {"deleted": int(result > 0), "mod_revision": result}
         elif name == "get":
-            names = ("value", "key_revision", "created", "version", "author")
+            names = ("value", "mod_revision", "create_revision", "version", "author")
             fields = {"found": bool(result), **dict(zip(names, result or (), strict=False))}
         elif name == "status":
             fields = {"node": result["node"]["name"]}

@@ -74,7 +74,7 @@ _SAMPLE_RESULTS: dict[str, Any] = {
 }
 _ITEMS = [(b"config/a", b"1", 5, 5, 1), (b"config/b", None, 2**40, 6, 2**32)]
 _PUTS = (("put", b"a", b"1"), ("put", b"b", b"2", 0), ("delete", b"c"))
-_CONDITION_ERROR = build_error(Code.CONDITION_FAILED, "", "no", "n1", op_index=1, key_revision=6)
+_CONDITION_ERROR = build_error(Code.CONDITION_FAILED, "", "no", "n1", op_index=1, mod_revision=6)
 
 
 def sample_messages() -> Iterator[tuple[str, Any]]:

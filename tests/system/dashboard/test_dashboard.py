@@ -71,7 +71,7 @@ def log_row(page: Page, text: str) -> Locator:
 def test_log_row_shows_local_time_of_write(page: Page, cluster: Cluster) -> None:
     with cluster.client() as kv:
         kv.put("timed", "v")
-        seconds, milliseconds = divmod(kv.get("timed").wall, 1_000)
+        seconds, milliseconds = divmod(kv.get("timed").timestamp_ms, 1_000)
     expected = f"{datetime.fromtimestamp(seconds):%H:%M:%S}.{milliseconds:03}"
     expect(log_row(page, "timed").locator(".time")).to_have_text(expected)
 
@@ -186,7 +186,7 @@ def test_lock_is_shown_with_holder_and_waiter(page: Page, cluster: Cluster) -> N
         waiter.lease(600) as lease,
     ):
         with kv.election(name, ttl=600).lead("the address") as token:
-            waiter_token = waiter.put(f"{name}/{lease.id:x}", "", lease=lease).key_revision
+            waiter_token = waiter.put(f"{name}/{lease.id:x}", "", lease=lease).mod_revision
             expect(cells).to_have_text([name, "admin the address", f"{token:,}", "writer"])
             expect(page.locator("#leases")).to_contain_text(f"{lease.id:x}writer")
             page.locator("#locks a").first.click()

@@ -1,7 +1,7 @@
 """The dashboard's Keys view, in a real browser.
 
 `dashboard.link` is the login URL. `find_violations` runs an accessibility audit. In a view's URL,
-`against` is the revision to compare with. `key_revision` is etcd's mod revision.
+`against` is the revision to compare with.
 """
 
 import json
@@ -176,7 +176,7 @@ def test_truncated_json_string_is_highlighted_as_one_token(page: Page, kv: Clien
 
 def test_any_two_versions_are_compared(page: Page, kv: Client) -> None:
     lines = [f"line {i}" for i in range(12)]
-    first_revision = kv.put("past", "\n".join(lines)).key_revision
+    first_revision = kv.put("past", "\n".join(lines)).mod_revision
     for i in range(21):
         kv.put("past", "\n".join([*lines[:6], f"<b>{i}", *lines[7:9], *lines[10:]]))
     show_view(page, "#keys?key=past")
@@ -200,7 +200,7 @@ def test_largest_value_is_truncated_for_display_but_not_for_diff_or_edit(
     page: Page, kv: Client
 ) -> None:
     value = "".join(f"{i:063}\n" for i in range(3 * 2**13))
-    before = kv.put("large", value[:-2] + "x\n").key_revision
+    before = kv.put("large", value[:-2] + "x\n").mod_revision
     kv.put("large", value)
     show_view(page, f"#keys?key=large&against={before}")
     expect(page.locator("#key-value")).to_contain_text(f"+ {value[-64:]}")
@@ -276,7 +276,7 @@ def test_edit_that_breaks_no_json_is_saved_at_once(
 @pytest.mark.parametrize("action", ["edit", "delete", "revert"])
 def test_conflicting_write_is_rejected_with_message(page: Page, kv: Client, action: str) -> None:
     key = f"race/{action}"
-    first_revision = kv.put(key, "first").key_revision
+    first_revision = kv.put(key, "first").mod_revision
     kv.put(key, "second")
     show_view(
         page, f"#keys?key={key}" + (f"&revision={first_revision}" if action == "revert" else "")
@@ -348,7 +348,7 @@ def test_restricted_certificate_is_limited_to_own_grants_and_leases(
     kv.access.grant("team", read=["shared/team/"], write=["team/"])
     for key in ("shared/team/k", "shared/rival/k", "hidden"):
         kv.put(key, "v")
-    leased_revision = kv.put("team/k", "v", ttl=600).key_revision
+    leased_revision = kv.put("team/k", "v", ttl=600).mod_revision
     with (
         Dashboard(cluster, "--allow-writes", principal="team") as dashboard,
         new_page(browser) as page,
@@ -376,7 +376,7 @@ def test_every_view_is_accessible_in_both_themes_and_fits_a_phone(
     browser: Browser, dashboard: Dashboard, kv: Client
 ) -> None:
     long_key = "seen/" + "long" * 100
-    first_revision = kv.put(long_key, '{"a": 1, "b": "x"}', ttl=600).key_revision
+    first_revision = kv.put(long_key, '{"a": 1, "b": "x"}', ttl=600).mod_revision
     kv.put(long_key, '{"a": 2, "b": "x"}', ignore_lease=True)
     kv.put("seen/folder/k", bytes(100))
     kv.access.grant("app", write=[long_key])

@@ -79,8 +79,8 @@ class LockHistory:
         # Maps each contender's key to its lease, oldest first. The oldest holds the lock.
         queue: dict[bytes, int] = {}
         for event in watch:
-            # `event.wall` is the leader's Unix time at the write, in milliseconds.
-            self.leader_offsets_h.add(_offset_h(event.wall / 1_000))
+            # `event.timestamp_ms` is the leader's Unix time at the write, in milliseconds.
+            self.leader_offsets_h.add(_offset_h(event.timestamp_ms / 1_000))
             if event.kind == "put":
                 queue[event.key] = event.lease
             else:

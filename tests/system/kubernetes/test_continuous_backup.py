@@ -41,7 +41,7 @@ def _create_secrets(dkv: Namespace, s3_variables: dict[str, str]) -> None:
 
 def _wait_until_backed_up(dkv: Namespace) -> None:
     """Write a key, and wait until its revision can be restored."""
-    revision = json.loads(dkv.ctl("put", "marker", "x", "-o", "json"))["key_revision"]
+    revision = json.loads(dkv.ctl("put", "marker", "x", "-o", "json"))["mod_revision"]
 
     def is_restorable() -> bool:
         output = dkv.kubectl(

@@ -50,7 +50,7 @@ def add_member(log_store: SqliteLogStore, member: MemberRecord) -> None:
                 term=last.term,
                 kind=EntryKind.CONFIG_CHANGE,
                 cluster_time_ms=last.cluster_time_ms,
-                wall_ms=last.wall_ms,
+                timestamp_ms=last.timestamp_ms,
                 payload=payload,
             )
         ],

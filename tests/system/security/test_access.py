@@ -191,7 +191,7 @@ def test_one_grant_suffices_for_lock_and_watch(
     put_result = admin.put(f"{name}/k", "seen")
     assert ctl.run("lock", f"{name}/job", "--", "echo", "held") == (0, "held\n")
     assert ctl.run("lock", "job", "--", "echo", "held").code == Exit.DENIED
-    with ctl.start("watch", f"{name}/k", f"--revision={put_result.key_revision}") as watch:
+    with ctl.start("watch", f"{name}/k", f"--revision={put_result.mod_revision}") as watch:
         assert watch.stdout is not None
         assert any("seen" in line for line in watch.stdout)
         admin.access.remove(name)

@@ -62,9 +62,9 @@ def test_nested_binary_values_are_base64_encoded() -> None:
 
 
 def test_table_is_aligned_and_has_one_header(capsys: pytest.CaptureFixture[str]) -> None:
-    table = Table(("key", "key_revision"))
-    table.add([{"key": "漢漢漢".encode(), "key_revision": 1}])  # These are double-width characters.
-    table.add([{"key": b"a", "key_revision": None}, {"key": b"b", "key_revision": True}])
+    table = Table(("key", "mod_revision"))
+    table.add([{"key": "漢漢漢".encode(), "mod_revision": 1}])  # These are double-width characters.
+    table.add([{"key": b"a", "mod_revision": None}, {"key": b"b", "mod_revision": True}])
     lines = capsys.readouterr().out.splitlines()
     assert lines == ["KEY     KEY REVISION", "漢漢漢  1", "a", "b       yes"]
 

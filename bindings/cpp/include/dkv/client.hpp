@@ -192,7 +192,7 @@ class Client {
                                              const LockOptions& options = {});
   /// Looks up the current holder of a lock.
   /// @param name The lock's name.
-  /// @return The holder's item, whose `created` is the fencing token, or std::nullopt if the lock
+  /// @return The holder's item, whose `create_revision` is the fencing token, or std::nullopt if the lock
   ///   is free.
   std::optional<Item> holder(const std::string& name);
 

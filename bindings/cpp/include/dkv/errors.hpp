@@ -24,7 +24,7 @@ struct Failure {
   std::string leader = {};  ///< The leader's name, if known.
   std::string message = {};  ///< For people. Match on `code` instead of parsing it.
   /// For `condition_failed`, the key's actual revision.
-  std::optional<std::int64_t> key_revision = {};
+  std::optional<std::int64_t> mod_revision = {};
   /// The index of the failed operation in a transaction.
   std::optional<std::int64_t> txn_index = {};
   /// For `compacted`, the oldest revision that can be watched.
@@ -62,12 +62,12 @@ class Rejected : public Error {
   using Error::Error;
 };
 
-/// The key is not at the expected revision. `key_revision()` is its actual revision, or 0 if the
+/// The key is not at the expected revision. `mod_revision()` is its actual revision, or 0 if the
 /// key does not exist.
 class ConditionFailed : public Rejected {
  public:
   using Rejected::Rejected;
-  std::int64_t key_revision() const { return failure().key_revision.value_or(0); }
+  std::int64_t mod_revision() const { return failure().mod_revision.value_or(0); }
 };
 
 /// The revision has been compacted, or the cluster has been recreated. Read the current state

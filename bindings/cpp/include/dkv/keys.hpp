@@ -7,12 +7,12 @@
 
 namespace dkv {
 
-/// A key with its value and metadata. `key_revision` is the revision of the last put.
+/// A key with its value and metadata. `mod_revision` is the revision of the last put.
 struct Item {
   std::string key;
   std::string value;
-  std::int64_t key_revision = 0;
-  std::int64_t created = 0;  ///< The revision at which the key was created.
+  std::int64_t mod_revision = 0;
+  std::int64_t create_revision = 0;  ///< The revision at which the key was created.
   std::int64_t version = 0;  ///< The number of puts since creation, starting at 1.
   /// The certificate name of the last writer. Lists need `ListOptions::full` to include it.
   std::string author = {};

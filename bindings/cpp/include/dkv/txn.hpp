@@ -46,8 +46,8 @@ class Compare {
   /// Compares the value. Always false for a missing key, even with !=.
   static Target<std::string> value(Keys keys) { return {"value", std::move(keys)}; }
   /// These compare the key's metadata, which is 0 for a missing key.
-  static Target<std::int64_t> revision(Keys keys) { return {"revision", std::move(keys)}; }
-  static Target<std::int64_t> created(Keys keys) { return {"created", std::move(keys)}; }
+  static Target<std::int64_t> mod_revision(Keys keys) { return {"mod_revision", std::move(keys)}; }
+  static Target<std::int64_t> create_revision(Keys keys) { return {"create_revision", std::move(keys)}; }
   static Target<std::int64_t> version(Keys keys) { return {"version", std::move(keys)}; }
   static Target<std::int64_t> lease(Keys keys) { return {"lease", std::move(keys)}; }
   /// Compares the number of existing keys.

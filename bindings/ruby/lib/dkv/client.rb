@@ -246,7 +246,7 @@ module Dkv
 
     # Looks up the current holder of a lock.
     # @param name [String]
-    # @return [Item, nil] the holder's item, whose `created` is the fencing token; nil if the lock
+    # @return [Item, nil] the holder's item, whose `create_revision` is the fencing token; nil if the lock
     #   is free
     def holder(name) = LockQueue.new(self, name).first
 

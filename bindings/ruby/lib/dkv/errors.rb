@@ -19,7 +19,7 @@ module Dkv
   # - `op_index` is the operation's index in its request.
   # - `txn_index` is the operation's index in its transaction.
   # - `oldest_revision` is the oldest revision that can be watched, after a compaction.
-  Failure = Struct.new(:code, :applied, :retry, :leader, :message, :key_revision, :op_index,
+  Failure = Struct.new(:code, :applied, :retry, :leader, :message, :mod_revision, :op_index,
                        :txn_index, :oldest_revision, keyword_init: true) do
     # Creates a failure that is by default permanent and not applied.
     def self.of(code, message, **rest)
@@ -52,10 +52,10 @@ module Dkv
   # The request was not applied and never will be, so retrying it is safe.
   class Rejected < Error; end
 
-  # The key is not at the expected revision. {#key_revision} is its actual revision, or 0 if the key
+  # The key is not at the expected revision. {#mod_revision} is its actual revision, or 0 if the key
   # does not exist.
   class ConditionFailed < Rejected
-    def key_revision = failure.key_revision || 0
+    def mod_revision = failure.mod_revision || 0
   end
 
   # The requested revision has been compacted. Read the current state and continue from there.

@@ -6,13 +6,13 @@ require_relative "wire"
 module Dkv
   # A key and its value, both binary strings, with their metadata.
   #
-  # - `key_revision` is the revision of the last put.
-  # - `created` is the revision at which the key was created.
+  # - `mod_revision` is the revision of the last put.
+  # - `create_revision` is the revision at which the key was created.
   # - `version` is the number of puts since creation.
   # - `author` is the certificate name of the last writer.
-  # - `wall` is the wall-clock time of the last put, in Unix milliseconds.
+  # - `timestamp_ms` is the wall-clock time of the last put, in Unix milliseconds.
   # - `lease` is the lease ID, or 0 if the key has no lease.
-  Item = Struct.new(:key, :value, :key_revision, :created, :version, :author, :wall, :lease) do
+  Item = Struct.new(:key, :value, :mod_revision, :create_revision, :version, :author, :timestamp_ms, :lease) do
     # Builds an item from a protocol array, ignoring extra elements.
     def self.of(fields) = new(*fields.first(members.size))
   end

@@ -51,7 +51,7 @@ module Dkv
     # Adds the fence comparisons. They tolerate one unobserved put, because detaching and
     # reattaching the key takes two.
     def fence(transaction)
-      transaction.if_created(@key, "=", token).if_lease(@key, "=", @lease)
+      transaction.if_create_revision(@key, "=", token).if_lease(@key, "=", @lease)
                  .if_version(@key, "<", @version + 2)
     end
 

@@ -34,7 +34,7 @@ fn each_operation_has_its_result() {
         panic!("{outcome:?}");
     };
     assert_eq!((nested.succeeded, &nested.results[..]), (false, &[Is::Add(-2)][..]));
-    assert_eq!((&*a.text(), a.key_revision), ("1", outcome.revision));
+    assert_eq!((&*a.text(), a.mod_revision), ("1", outcome.revision));
     assert!(page.has_more());
     assert_eq!(kv.list_rest(&Keys::prefix("t/"), page.clone()).unwrap().items.len(), 2);
     let wipe = kv.txn(Txn::new().then(Op::delete_prefix("t/"))).wait().unwrap();
@@ -51,8 +51,8 @@ fn compares_choose_the_branch() {
         (Compare::value("c/k").differs_from("b"), false),
         (Compare::value("c/k").less_than("c"), true),
         (Compare::value("c/k").greater_than("c"), false),
-        (Compare::created("c/k").equals(created), true),
-        (Compare::revision("c/k").differs_from(revision), false),
+        (Compare::create_revision("c/k").equals(created), true),
+        (Compare::mod_revision("c/k").differs_from(revision), false),
         (Compare::version("c/").with_prefix().greater_than(1), true),
         (Compare::lease("c/k").less_than(1), true),
         (Compare::count("c/").equals(1), true),

@@ -3,7 +3,7 @@
 The argument NAME is a principal: the name in a client's certificate. The commands fetch the current
 rules as an `AccessList`. Its field `names` maps principals to their grants, and `required` says
 whether all other principals, except admins, are denied access. Each grant, user and revocation in
-the list records who made it (`author`) and when (`wall`, in Unix milliseconds).
+the list records who made it and when.
 """
 
 import shlex
@@ -369,7 +369,7 @@ def _rules_to_json(rules: AccessList, is_admin: bool) -> JsonObject:
                 # Only admins receive password hashes.
                 "has_password": bool(etcd_user.password) if is_admin else None,
                 "author": etcd_user.author,
-                "wall": etcd_user.wall,
+                "timestamp_ms": etcd_user.timestamp_ms,
             }
             for etcd_user in rules.users
         ],
@@ -394,25 +394,25 @@ def _rules_to_rows(rules: AccessList) -> list[JsonObject]:
                 _format_mode(entry.write),
                 entry.prefix or "(all keys)",
                 entry.author,
-                entry.wall,
+                entry.timestamp_ms,
             )
         if not grants:
             add_row(name, "none")
     for role, permissions in rules.roles.items():
         for row in permissions:
             detail = f"{_format_mode(row.write)} {format_range(row.start, row.end)}"
-            add_row(role, "role", detail, row.author, row.wall)
+            add_row(role, "role", detail, row.author, row.timestamp_ms)
         if not permissions:
             add_row(role, "role", "admin" if role == ROOT else "no permissions")
     for etcd_user in rules.users:
         detail = etcd_user.role + (", with a password" if etcd_user.password else "")
         if etcd_user.name in rules.user_roles and etcd_user.role != "admin":
             detail += f", limited to roles: {_format_roles(rules, etcd_user.name)}"
-        add_row(etcd_user.name, "user", detail, etcd_user.author, etcd_user.wall)
+        add_row(etcd_user.name, "user", detail, etcd_user.author, etcd_user.timestamp_ms)
     for revocation in rules.revoked:
         # A certificate's serial number is the time at which it was issued.
         detail = f"certificates issued up to {format_timestamp(revocation.serial)}"
-        add_row(revocation.name, "revoked", detail, revocation.author, revocation.wall)
+        add_row(revocation.name, "revoked", detail, revocation.author, revocation.timestamp_ms)
     return sorted(rows, key=lambda row: row["name"])
 
 

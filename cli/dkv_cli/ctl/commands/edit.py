@@ -56,7 +56,7 @@ def edit(global_options: GlobalOptions, key: bytes) -> None:
     with Client(**client_options) as client:
         item = client.get(key, consistency="linearizable")
     old_value = (item.value or b"") if item else b""
-    revision = item.key_revision if item else 0
+    revision = item.mod_revision if item else 0
     _check_text(key, old_value)
     outcome = "unchanged" if item else "not created"
     with _temporary_file(key, old_value) as file:
@@ -69,7 +69,7 @@ def edit(global_options: GlobalOptions, key: bytes) -> None:
             with Client(**client_options) as client:
                 revision = _compare_and_swap(client, key, new_value, item)
             outcome = f"revision {revision}"
-    record = {"key": key, "key_revision": revision, "changed": new_value != old_value}
+    record = {"key": key, "mod_revision": revision, "changed": new_value != old_value}
     print_result(global_options.output_format, record, f"{escape(key)}  {outcome}")
 
 
@@ -95,12 +95,12 @@ def _strip_added_newline(text: bytes, old_value: bytes) -> bytes:
 def _compare_and_swap(client: Client, key: bytes, value: bytes, original: Item | None) -> int:
     """Put the value unless the key has changed since `original`, and return the new revision."""
     check_value_size(client, value)
-    expected = original.key_revision if original else 0
+    expected = original.mod_revision if original else 0
     lease = original.lease if original else 0
     try:
-        return client.put(key, value, expected=expected, ignore_lease=bool(lease)).key_revision
+        return client.put(key, value, expected=expected, ignore_lease=bool(lease)).mod_revision
     except ConditionFailed as error:
-        current_revision = error.key_revision
+        current_revision = error.mod_revision
         if not current_revision:
             conflict = "was deleted"
         elif original:

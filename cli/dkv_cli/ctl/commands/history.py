@@ -41,8 +41,8 @@ def history(global_options: GlobalOptions, key: bytes, limit: int | None) -> Non
 
 
 def _format_history_cells(record: JsonObject) -> JsonObject:
-    # "wall" is the wall-clock time of the change, in Unix milliseconds.
-    timestamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(record["wall"] // 1_000))
+    # "timestamp_ms" is the wall-clock time of the change, in Unix milliseconds.
+    timestamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(record["timestamp_ms"] // 1_000))
     return record | {"time": timestamp, "op": record["event"], "value": format_event_value(record)}
 
 
@@ -79,7 +79,7 @@ def _difference_to_json(old: Item | None, new: Item | None) -> JsonObject:
 
 def _format_difference(old: Item | None, new: Item | None) -> str:
     items = [item for item in (old, new) if item]
-    revisions = " → ".join(str(item.key_revision) for item in items)
+    revisions = " → ".join(str(item.mod_revision) for item in items)
     values = " → ".join(
         escape(item.value or b"")
         + (f" (lease {format_lease_id(item.lease)})" if item.lease else "")
@@ -148,12 +148,12 @@ def revert(
 def _revert_key(
     output_format: str, client: Client, key: bytes, revision: int, target: Item | None
 ) -> None:
-    new_revision = client.revert(key, revision).key_revision
+    new_revision = client.revert(key, revision).mod_revision
     message = (
         f"{escape(key)}  revision {new_revision}, reverted to revision "
         f"{revision}{'' if target else ' (key deleted)'}"
     )
-    print_result(output_format, {"reverted": 1, "key": key, "key_revision": new_revision}, message)
+    print_result(output_format, {"reverted": 1, "key": key, "mod_revision": new_revision}, message)
 
 
 def _revert_prefix(output_format: str, client: Client, prefix: bytes, revision: int) -> None:

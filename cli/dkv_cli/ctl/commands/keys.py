@@ -32,7 +32,7 @@ _if_revision_option = click.option(
     "--if-revision",
     type=click.IntRange(1),
     metavar="N",
-    help="Change the key only if it was last modified at revision N (shown as `key_revision` by "
+    help="Change the key only if it was last modified at revision N (shown as `mod_revision` by "
     "`dkvctl get -o json`).",
 )
 
@@ -95,12 +95,12 @@ def put(
     with global_options.client() as client:
         check_value_size(client, data)
         result = client.put(key, data, expected=expected, **lease_options)
-        record = {"key": key, "key_revision": result.key_revision, "node": result.node}
+        record = {"key": key, "mod_revision": result.mod_revision, "node": result.node}
         print_result(
-            global_options.output_format, record, f"{escape(key)}  revision {result.key_revision}"
+            global_options.output_format, record, f"{escape(key)}  revision {result.mod_revision}"
         )
         if not if_absent and not any(lease_options.values()):
-            _warn_if_lease_detached(client, key, result.key_revision - 1)
+            _warn_if_lease_detached(client, key, result.mod_revision - 1)
 
 
 def _warn_if_lease_detached(client: Client, key: bytes, previous_revision: int) -> None:

@@ -129,7 +129,7 @@ def _make_not_found_error(lease_id: int) -> CommandError:
 
 def _lease_to_json(info: LeaseInfo, contenders: list[Contender]) -> JsonObject:
     # `left` is the remaining TTL.
-    times = {"ttl_ms": round(info.ttl * 1_000), "left_ms": round(info.left * 1_000)}
+    times = {"ttl_ms": round(info.ttl * 1_000), "remaining_ms": round(info.left * 1_000)}
     return {
         "lease": format_lease_id(info.id),
         **times,
@@ -149,7 +149,7 @@ def _format_cells(record: JsonObject) -> JsonObject:
     omitted_count = record["count"] - len(record["keys"])
     return record | {
         "ttl": f"{record['ttl_ms'] / 1_000:.13g} s",
-        "left": f"{record['left_ms'] // 1_000} s",
+        "left": f"{record['remaining_ms'] // 1_000} s",
         "keys": b" ".join(record["keys"])
         + (b" and %d more" % omitted_count if omitted_count else b""),
         "locks": b", ".join(map(_describe_lock, record["locks"])),

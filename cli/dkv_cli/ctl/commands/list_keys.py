@@ -126,7 +126,7 @@ def _print_table(pages: Iterator[Page], keys_only: bool) -> str:
     for page in pages:
         table.add(
             [
-                {**item_summary_to_json(item, keys_only), "revision": item.key_revision}
+                {**item_summary_to_json(item, keys_only), "revision": item.mod_revision}
                 for item in page.items
             ]
         )
@@ -151,7 +151,7 @@ def _print_tree(pages: Iterator[Page], keys_only: bool) -> str:
                 for depth, name in enumerate(segments)
                 if segments[: depth + 1] != previous_segments[: depth + 1]
             ]
-            rows[-1] |= {"revision": item.key_revision, "value": item.value}
+            rows[-1] |= {"revision": item.mod_revision, "value": item.value}
             previous_segments = segments
         table.add(rows)
         token = format_token(page)

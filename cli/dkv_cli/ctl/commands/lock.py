@@ -175,7 +175,7 @@ def _observe(global_options: GlobalOptions, name: bytes, limit: int | None) -> N
         for leader in islice(client.election(name).observe(), limit):
             record = {
                 "name": name,
-                "token": leader and leader.created,  # The fencing token is the create revision.
+                "token": leader and leader.create_revision,
                 "value": leader and leader.value,
                 "author": leader and leader.author,
                 "lease": leader and format_lease_id(leader.lease),

@@ -144,7 +144,7 @@ def inspect(global_options: GlobalOptions, file: str, identities: tuple[Identity
     width = max(map(len, record))
     lines = []
     for name, value in record.items():
-        if name == "wall":  # The wall-clock time of the backup, in Unix milliseconds.
+        if name == "timestamp_ms":
             lines.append(f"{'saved':<{width}}  {format_timestamp(value) if value else 'unknown'}")
         else:
             lines.append(f"{name.replace('_', ' '):<{width}}  {value}")
@@ -168,7 +168,7 @@ def _to_json(summary: BackupSummary) -> JsonObject:
         "leases": len(header.leases),
         **access_summary(header.access),
         "state_hash": f"{header.state_hash:016x}",
-        "wall": header.wall,
+        "timestamp_ms": header.wall,
         "bytes": summary.size,
         "hash": summary.digest.hex(),
     }

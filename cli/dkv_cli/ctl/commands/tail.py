@@ -1,7 +1,7 @@
 """`dkvctl tail`: print the writes and cluster events that `dkv.monitoring.log_tail` reports.
 
-In the JSON output, "wall" is the time of the proposal in Unix milliseconds, "origin" is the node
-that received the write from its client.
+In the JSON output, "timestamp_ms" is the time of the proposal in Unix milliseconds, "origin" is the
+node that received the write from its client.
 """
 
 import asyncio
@@ -120,7 +120,7 @@ def _command_to_json(applied_command: AppliedCommand) -> JsonObject:
     return {
         "index": entry["index"],
         "term": entry["term"],
-        "wall": entry["proposed"],
+        "timestamp_ms": entry["proposed"],
         "op": command.op,
         "key": command.key,
         "author": command.author,
@@ -136,11 +136,11 @@ def _command_to_json(applied_command: AppliedCommand) -> JsonObject:
 
 def _format_cells(row: JsonObject) -> JsonObject:
     """Format a table row. A rejected command shows its error code in the revision column."""
-    local_time = time.localtime(row["wall"] / 1_000)
+    local_time = time.localtime(row["timestamp_ms"] / 1_000)
     is_rejected = row["code"] not in (None, "ok")
     return {
         **row,
-        "time": f"{time.strftime('%H:%M:%S', local_time)}.{row['wall'] % 1_000:03}",
+        "time": f"{time.strftime('%H:%M:%S', local_time)}.{row['timestamp_ms'] % 1_000:03}",
         "index": f"{row['index']:7}",
         "op": f"{row['op'] or '?':13}",
         "author": f"{escape(row['author'] or ''):8}",

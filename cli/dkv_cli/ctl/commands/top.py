@@ -81,8 +81,8 @@ async def _top(
             if global_options.output_format == "table":
                 console.print(render_screen(results))
             else:
-                # "wall" is the wall-clock time of the sample.
-                click.echo(dump_json({"wall": now_ms(), "nodes": results}))
+                # "timestamp_ms" is the wall-clock time of the sample.
+                click.echo(dump_json({"timestamp_ms": now_ms(), "nodes": results}))
             if once:
                 return
             if global_options.output_format == "table":

@@ -63,7 +63,7 @@ def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Line
     \b
     Comparisons, with =, !=, < or >:
       value(KEY) = TEXT    version(KEY) = N    exists(KEY)
-      revision(KEY) = N    created(KEY) = N    absent(KEY)
+      mod_revision(KEY) = N    create_revision(KEY) = N    absent(KEY)
       count(PREFIX) = N    lease(KEY) = ID
 
     \b

@@ -64,7 +64,7 @@ def watch(
     If COMMAND is given, runs it for each event in turn instead of printing. COMMAND receives the
     value on standard input, and the environment variables DKV_EVENT (put, delete or reset),
     DKV_REVISION, DKV_KEY, DKV_KEY_HEX (for keys with a NUL byte, which DKV_KEY shows as \\x00),
-    DKV_KEY_VERSION, DKV_CREATED, DKV_AUTHOR, DKV_WALL (Unix time in ms) and DKV_LEASE. DKV_LAST is
+    DKV_KEY_VERSION, DKV_CREATE_REVISION, DKV_AUTHOR, DKV_TIMESTAMP_MS and DKV_LEASE. DKV_LAST is
     0 if more events from the same revision or more initial keys follow, and 1 otherwise.
 
     With --batch, COMMAND runs once for the initial keys, even if there are none. Each later run

@@ -61,7 +61,7 @@ class Client:
         self.loss_rate = rng.choice((0.0, 0.0, 0.02, 0.08))
         self.pause_ms = rng.choice((80, 300, 400, 500, 600))
         self.keys = [PREFIX + b"%d" % i for i in range(rng.choice((2, 6, 12)))]
-        self.key_revisions: dict[bytes, int] = {}  # The last observed revision of each key.
+        self.mod_revisions: dict[bytes, int] = {}  # The last observed revision of each key.
         # A separate generator keeps compaction from shifting the other random choices.
         # The label in the seed is arbitrary, but changing it would alter every recorded run.
         self.compaction_rng = Random(f"historian {number} {rng.random()}") if compacts else None
@@ -182,7 +182,7 @@ class Worker:
         )
 
     def _maybe_expected_revision(self, key: bytes, chance: float) -> int | None:
-        return self.client.key_revisions.get(key, 0) if self.rng.random() < chance else None
+        return self.client.mod_revisions.get(key, 0) if self.rng.random() < chance else None
 
     # -- attempts ----------------------------------------------------------------------------------
     def _attempt(self, call: Call) -> None:
@@ -282,8 +282,8 @@ class Worker:
             record = self._build_record(call, op, store_revision)
             if not outcome.ok:
                 assert outcome.error is not None
-                key_revision = outcome.error["key_revision"]
-                record = record._replace(ok=False, revision=key_revision)
+                mod_revision = outcome.error["mod_revision"]
+                record = record._replace(ok=False, revision=mod_revision)
                 if op[0] == "put":
                     self.client.history.rejected_values.add(Put.from_wire(op).value)
             elif outcome.result:
@@ -294,11 +294,11 @@ class Worker:
             self.client.history.record(record)
         for op, outcome in zip(call.ops, outcomes, strict=True):
             if outcome.error is not None:
-                self.client.key_revisions[named_arguments(op)["key"]] = outcome.error[
-                    "key_revision"
+                self.client.mod_revisions[named_arguments(op)["key"]] = outcome.error[
+                    "mod_revision"
                 ]
             else:
-                self.client.key_revisions[named_arguments(op)["key"]] = (
+                self.client.mod_revisions[named_arguments(op)["key"]] = (
                     outcome.result if op[0] == "put" else 0
                 )
 
@@ -321,7 +321,7 @@ class Worker:
     def _record_read(
         self, call: Call, key: bytes, value: bytes | None, revision: int, store_revision: int
     ) -> None:
-        self.client.key_revisions[key] = revision
+        self.client.mod_revisions[key] = revision
         if named_arguments(call.ops[0])["serializable"]:
             self.client.history.completed += 1
             self.client.history.serializable_reads.append(
@@ -344,7 +344,7 @@ class Worker:
     def _record_page(self, call: Call, reply: Outcome) -> None:
         """Record a page as a read of every key in its range, including the absent ones."""
         items, _count, token = reply.result
-        rows = {key: (value, key_revision) for key, value, key_revision, *_ in items}
+        rows = {key: (value, mod_revision) for key, value, mod_revision, *_ in items}
         keys = sorted({*rows, *self.client.keys})
         last_key = items[-1][0] if token else b"\xff"
         completed_before = self.client.history.completed
@@ -370,7 +370,7 @@ class Worker:
             if not page.ok:
                 return
             items, _count, next_token = page.result
-            rows = {key: (value, key_revision) for key, value, key_revision, *_ in items}
+            rows = {key: (value, mod_revision) for key, value, mod_revision, *_ in items}
             assert all(key > after for key in rows), (after, rows)
             last_key = max(rows) if next_token else b"\xff"
             for key in sorted({*rows, *client.keys}):

@@ -303,7 +303,7 @@ class Interpreter:
             if entry is not None and index > 1:
                 flipped = bytes([*entry.payload[:-1], *(b ^ 1 for b in entry.payload[-1:])])
                 disk.entries[index] = structs.replace(
-                    entry, payload=flipped, wall_ms=entry.wall_ms ^ 1
+                    entry, payload=flipped, timestamp_ms=entry.timestamp_ms ^ 1
                 )
                 self.cluster.must_exit.add(name)
 

@@ -57,7 +57,7 @@ def _build_disk(
                 term=entry_term,
                 kind=kind,
                 cluster_time_ms=index,
-                wall_ms=index,
+                timestamp_ms=index,
                 payload=payload,
             )
         )

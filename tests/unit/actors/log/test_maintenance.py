@@ -46,7 +46,7 @@ class LogHarness:
             term=1,
             kind=EntryKind.NOOP,
             cluster_time_ms=5,
-            wall_ms=6,
+            timestamp_ms=6,
             payload=bytes(size),
         )
         return Persist(index - 1, 0, (self._last_entry,), 0, 0, index, ())

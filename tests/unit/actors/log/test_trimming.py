@@ -62,7 +62,7 @@ def build_entries() -> list[Entry]:
                 term=1,
                 kind=kind,
                 cluster_time_ms=5,  # The replicated clock that expires leases.
-                wall_ms=6,
+                timestamp_ms=6,
                 payload=payload,
             )
         )
@@ -167,7 +167,7 @@ def test_trim_releases_disk_space(tmp_path: Path, is_idle: bool) -> None:
                 term=1,
                 kind=EntryKind.NOOP,
                 cluster_time_ms=5,
-                wall_ms=6,
+                timestamp_ms=6,
                 payload=bytes(size),
             )
         )
@@ -205,7 +205,7 @@ def test_the_first_entry_after_the_base_can_be_replaced(
         term=2,
         kind=EntryKind.NOOP,
         cluster_time_ms=5,
-        wall_ms=6,
+        timestamp_ms=6,
         payload=b"",
     )
     # Truncate from index 7 and append the replacement, in term 2 with commit index 6.

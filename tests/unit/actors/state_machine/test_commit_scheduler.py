@@ -89,7 +89,7 @@ class CommitHarness:
             term=1,
             kind=kind,
             cluster_time_ms=1,
-            wall_ms=1,
+            timestamp_ms=1,
             payload=payload,
         )
         self.checksum = entry.checksum

@@ -338,7 +338,7 @@ def prepare_apply(replica: Replica, *ops: RawOp) -> tuple[StateMachine, Apply]:
         term=state.term,
         kind=EntryKind.COMMANDS,
         cluster_time_ms=0,
-        wall_ms=0,
+        timestamp_ms=0,
         payload=batch,
     )
     return StateMachine(state, MemoryStores(replica.disk), "n1", 1, Counters()), Apply((entry,))

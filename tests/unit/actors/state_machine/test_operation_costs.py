@@ -86,7 +86,7 @@ def build_message(name: str, state: State) -> Apply | AwaitChanges | Read:
         term=state.term,
         kind=EntryKind.COMMANDS,
         cluster_time_ms=0,
-        wall_ms=0,
+        timestamp_ms=0,
         payload=pack_batch("n1", 1, 1, (encode(request),)),
     )
     return Apply((entry,))

@@ -90,7 +90,7 @@ def test_denial_of_thousands_of_watches_is_spread_over_short_turns(concurrent_ev
             term=1,
             kind=EntryKind.COMMANDS,
             cluster_time_ms=0,
-            wall_ms=0,
+            timestamp_ms=0,
             payload=put,
         )
         codes_per_turn.append(run_turn(machine, [Apply((entry,))]))

@@ -48,7 +48,7 @@ def make_log(directory: Path) -> Path:
             term=1,
             kind=EntryKind.COMMANDS,
             cluster_time_ms=index,
-            wall_ms=index,
+            timestamp_ms=index,
             payload=b"x" * index,
         )
         entries.append(entry)
@@ -114,7 +114,7 @@ def execute_sql(path: Path, statement: str, value: Any) -> None:
 @pytest.mark.ci
 @pytest.mark.parametrize("value", [None, "text", b"bytes", 0.5])
 @pytest.mark.parametrize(
-    "field", ["term", "kind", "cluster_time_ms", "wall_ms", "payload", "checksum"]
+    "field", ["term", "kind", "cluster_time_ms", "timestamp_ms", "payload", "checksum"]
 )
 def test_entry_with_wrong_column_type_is_not_intact(
     tmp_path: Path, field: str, value: object

@@ -51,7 +51,7 @@ def build_log(*kinds: int) -> list[Entry]:
                 term=1,
                 kind=kind,
                 cluster_time_ms=5,
-                wall_ms=6,
+                timestamp_ms=6,
                 payload=payload,
             )
         )
@@ -125,7 +125,7 @@ def test_only_committed_entries_survive_a_crash(
         term=1,
         kind=EntryKind.NOOP,
         cluster_time_ms=0,
-        wall_ms=0,
+        timestamp_ms=0,
         payload=b"",
     )
     log_store.replace(0, (new_entry,))
@@ -145,7 +145,7 @@ def test_a_truncation_drops_the_entries_that_follow_and_adds_new_ones(
         term=2,
         kind=EntryKind.NOOP,
         cluster_time_ms=0,
-        wall_ms=0,
+        timestamp_ms=0,
         payload=b"other",
     )
     log_store.replace(4, (replacement,))

@@ -253,7 +253,7 @@ def test_only_put_detaches_a_key_from_its_lease_and_warns(ctl: Ctl, tmp_path: Pa
     ctl.run("move from/ to/")
     item = ctl.kv.get("to/b")
     assert (item.value, item.lease) == (b"5", lease)
-    warning = ctl.run(f"put to/b 6 --if-revision {item.key_revision}").stderr
+    warning = ctl.run(f"put to/b 6 --if-revision {item.mod_revision}").stderr
     assert f'"to/b" was detached from lease {lease:x}' in warning
     assert not ctl.run("put to/b 7").stderr
     ctl.kv.put(f"job/{lease:x}", "", lease=lease)

@@ -108,7 +108,7 @@ def test_editor_gets_the_value_and_the_key_keeps_its_lease(harness: EditHarness)
     harness.kv.put(key, "old ", lease=lease)
     visual = """sh -c 'basename "$0" | tee -a "$0"'"""
     result = harness.edit("false", key, "-ojsonl", VISUAL=visual)
-    assert result.stdout == f'{{"key": "{key}", "key_revision": 2, "changed": true}}\n'
+    assert result.stdout == f'{{"key": "{key}", "mod_revision": 2, "changed": true}}\n'
     item = harness.kv.get(key)
     assert (item.value, item.lease) == (b"old my_conf.json", lease)
 
@@ -118,7 +118,7 @@ def test_unchanged_text_is_not_written(harness: EditHarness) -> None:
     assert harness.edit("true").stdout == "k  not created\n"
     harness.kv.put("k", "a")
     assert harness.edit('echo >> "$0"').stdout == "k  unchanged\n"
-    assert (harness.kv.get("k").key_revision, harness.has_no_temp_files()) == (1, True)
+    assert (harness.kv.get("k").mod_revision, harness.has_no_temp_files()) == (1, True)
 
 
 @pytest.mark.ci

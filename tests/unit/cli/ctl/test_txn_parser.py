@@ -19,7 +19,7 @@ from dkv_cli.ctl.txn_parser import parse_compare, parse_operation
     [
         (b"value(a)=b=c", If.value("a") == "b=c"),
         (b'val("a) b") != ""', If.value("a) b") != ""),
-        (b'c("a") < "7"', If.created("a") < 7),
+        (b'c("a") < "7"', If.create_revision("a") < 7),
         (b" ver( a ) == 0 ", If.absent("a")),
         (b"exists(a)", If.exists("a")),
         (b"count('') > 2", If.count("") > 2),

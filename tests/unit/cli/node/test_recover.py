@@ -84,7 +84,7 @@ class Log(NamedTuple):
                     term=term or entries[-1].term,
                     kind=EntryKind.COMMANDS,
                     cluster_time_ms=number,
-                    wall_ms=1_000 + number,
+                    timestamp_ms=1_000 + number,
                     payload=payload,
                 )
             )
@@ -96,7 +96,7 @@ class Log(NamedTuple):
                     term=entries[-1].term,
                     kind=EntryKind.BOOTSTRAPPED,
                     cluster_time_ms=9,
-                    wall_ms=9,
+                    timestamp_ms=9,
                     payload=pack_bootstrapped(CURRENT_RELEASE.level, self.nonce),
                 )
             )
@@ -110,7 +110,7 @@ class Log(NamedTuple):
                     term=entries[-1].term,
                     kind=EntryKind.COMMANDS,
                     cluster_time_ms=9,
-                    wall_ms=9,
+                    timestamp_ms=9,
                     payload=payload,
                 )
             )

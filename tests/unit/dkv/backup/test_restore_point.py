@@ -92,8 +92,8 @@ def test_each_object_is_downloaded_once() -> None:
 
 def test_time_stops_at_first_later_write_when_clock_steps_back() -> None:
     backup = Backup()
-    for wall_ms in (2_000, 9_000, 3_000):
-        backup.write(b"k", wall_ms=wall_ms)
+    for timestamp_ms in (2_000, 9_000, 3_000):
+        backup.write(b"k", timestamp_ms=timestamp_ms)
     backup.upload_segment()
     backup.upload_base()
     backup.append_segment()
@@ -297,7 +297,7 @@ def test_later_access_object_reveals_the_loss_of_the_last_segment() -> None:
 def test_large_write_is_told_from_the_next_write_in_its_log_entry() -> None:
     backup = Backup()
     backup.write(*(b"%d" % number for number in range(MAX_SUB_REVISIONS + 1)))
-    backup.write(b"next", wall_ms=3_000)
+    backup.write(b"next", timestamp_ms=3_000)
     backup.versions[-1] = replace(backup.versions[-1], cluster_time_ms=3)
     backup.upload_segment()
     assert [backup.restore(revision=n).plan.revision for n in (2, 3)] == [1, 3]

@@ -76,7 +76,7 @@ def test_result_waits_only_for_its_own_call() -> None:
     with create_pipeline(client) as pipeline:
         first = pipeline.put("a", "1")
         second = pipeline.put("b", "1")
-        assert first.result().key_revision == 1
+        assert first.result().mod_revision == 1
         # `is_known` is whether the result has arrived.
         assert (first.is_known, second.is_known) == (True, False)
     assert second.is_known

@@ -10,7 +10,7 @@ _STUB_DRIVER = """
 import json, sys
 print('{"ready": "stub"}', flush=True)
 for line in sys.stdin:
-    print(json.dumps({"n": json.loads(line)["n"], "ok": {"key_revision": 1}}), flush=True)
+    print(json.dumps({"n": json.loads(line)["n"], "ok": {"mod_revision": 1}}), flush=True)
 """
 
 

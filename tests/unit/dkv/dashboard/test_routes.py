@@ -178,7 +178,7 @@ def test_put_keeps_existing_lease_and_creates_key_without_lease() -> None:
     async def test(dashboard: Dashboard) -> None:
         kv = dashboard.kv
         token = {"X-Dkv-Token": dashboard.auth.csrf_token}
-        revision = (await kv.put("leased", "v", ttl=60)).key_revision
+        revision = (await kv.put("leased", "v", ttl=60)).mod_revision
         lease = (await kv.get("leased")).lease
         for key, expected, expected_lease in ((b"leased", revision, lease), (b"new", 0, 0)):
             body = {"key": to_base64(key), "value": to_base64(b"w"), "expected": expected}

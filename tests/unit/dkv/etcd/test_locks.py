@@ -132,7 +132,7 @@ async def test_call_cancelled_during_put_deletes_only_a_new_key(port: PortFixtur
         await asyncio.wait([task, retry])
         item = await port.kv.get("a/1")
         assert item is not None, is_held
-        assert item.created == 4  # Created at revision 2, cleaned up at 3, and recreated.
+        assert item.create_revision == 4  # Created at revision 2, cleaned up at 3, and recreated.
     # No task that deletes the key of a cancelled call is still running.
     assert not port.node.singleton(locks.CleanupTasks)
 

@@ -227,7 +227,9 @@ FRAME = encode_frame(
             prev_term=2,
             prev_checksum=bytes(8),
             entries=(
-                ReplicatedEntry(term=3, kind=4, cluster_time_ms=5, wall_ms=6, payload=b"payload"),
+                ReplicatedEntry(
+                    term=3, kind=4, cluster_time_ms=5, timestamp_ms=6, payload=b"payload"
+                ),
             )
             * 2,
             commit_index=4,

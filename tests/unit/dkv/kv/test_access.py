@@ -48,7 +48,7 @@ def test_range_is_covered_only_if_each_of_its_keys_has_a_granted_prefix(
     keys = [key for key in _KEYS if start <= key and (not end or key < end)]
     prefixes = tuple(prefix for prefix, may_write in grants if may_write or not write)
     permissions = Permissions(
-        Grant(prefix, may_write, "admin", wall_ms=0) for prefix, may_write in grants
+        Grant(prefix, may_write, "admin", timestamp_ms=0) for prefix, may_write in grants
     )
     if keys:
         assert permissions.covers(start, end, write) == all(
@@ -60,7 +60,7 @@ def test_grant_size_limit_does_not_block_revocations() -> None:
     access = UNRESTRICTED
     grant_count = MAX_GRANT_BYTES // (4 * KIB)
     grants = [
-        Grant(b"%4071d" % n, write=True, author="admin", wall_ms=0) for n in range(grant_count)
+        Grant(b"%4071d" % n, write=True, author="admin", timestamp_ms=0) for n in range(grant_count)
     ]
     for grant in grants[1:]:
         access = access.grant("web", grant)
@@ -98,7 +98,7 @@ def test_attacker_who_filled_revocation_list_can_be_revoked() -> None:
     # Fill the list, including the slots that are reserved beyond the normal limit.
     count = MAX_REVOCATIONS + MAX_RESERVED_REVOCATIONS
     *junk, extra = (
-        Revocation(f"x{n}", serial=1, until=INT_MAX, key=b"", author="anna", wall_ms=6)
+        Revocation(f"x{n}", serial=1, until=INT_MAX, key=b"", author="anna", timestamp_ms=6)
         for n in range(count + 1)
     )
     full_access = Access(required=False, principals={}, revoked=tuple(junk))
@@ -106,15 +106,15 @@ def test_attacker_who_filled_revocation_list_can_be_revoked() -> None:
         full_access.revoke(extra, attacker)
     for revoker in (Caller("root", is_admin=True, serial=5), attacker):
         revocation = Revocation(
-            "anna", serial=7, until=99, key=attacker.key, author=revoker.name, wall_ms=7
+            "anna", serial=7, until=99, key=attacker.key, author=revoker.name, timestamp_ms=7
         )
         assert full_access.revoke(revocation, revoker).is_revoked(attacker)
 
 
 def test_unrevoke_needs_newer_certificate_and_removes_only_one_revocation() -> None:
-    genuine = Revocation("web", serial=7, until=99, key=b"", author="admin", wall_ms=7)
-    # To undo this, a caller needs a certificate that was issued after `wall_ms`.
-    junk = Revocation("web", 2**62, INT_MAX, b"", "admin", wall_ms=8)
+    genuine = Revocation("web", serial=7, until=99, key=b"", author="admin", timestamp_ms=7)
+    # To undo this, a caller needs a certificate that was issued after `timestamp_ms`.
+    junk = Revocation("web", 2**62, INT_MAX, b"", "admin", timestamp_ms=8)
     for access in (
         UNRESTRICTED.revoke(genuine).revoke(junk),
         UNRESTRICTED.revoke(junk).revoke(genuine),
@@ -131,11 +131,11 @@ def test_revocation_matches_by_principal_and_serial_or_by_key() -> None:
     stolen_key = b"s" * 32
     new_key = b"n" * 32
     access = UNRESTRICTED.revoke(
-        Revocation("web", serial=50, until=99, key=stolen_key, author="admin", wall_ms=0)
+        Revocation("web", serial=50, until=99, key=stolen_key, author="admin", timestamp_ms=0)
     )
     # A later revocation with a lower serial does not weaken the first revocation.
     access = access.revoke(
-        Revocation("web", serial=40, until=99, key=b"", author="admin", wall_ms=0)
+        Revocation("web", serial=40, until=99, key=b"", author="admin", timestamp_ms=0)
     )
     for rules in (access, unpack_access(access.pack())):
         assert rules.is_revoked(Caller("web", is_admin=False, serial=50, key=new_key))
@@ -146,7 +146,7 @@ def test_revocation_matches_by_principal_and_serial_or_by_key() -> None:
 
 def test_nobody_is_locked_out_of_a_cluster_without_security() -> None:
     access = UNRESTRICTED.revoke(
-        Revocation(TRUSTED_CALLER.name, INT_MAX - 1, INT_MAX, b"", "", wall_ms=0)
+        Revocation(TRUSTED_CALLER.name, INT_MAX - 1, INT_MAX, b"", "", timestamp_ms=0)
     )
     assert not access.require(True).denial_reason(TRUSTED_CALLER, Put(b"k", b""))
 
@@ -157,7 +157,8 @@ def test_user_limit_blocks_new_users_but_not_updates() -> None:
         principals={},
         revoked=(),
         users=[
-            User(f"u{n}", "reader", "", serial=1, author="", wall_ms=1) for n in range(MAX_USERS)
+            User(f"u{n}", "reader", "", serial=1, author="", timestamp_ms=1)
+            for n in range(MAX_USERS)
         ],
     )
     with pytest.raises(OperationRejectedError) as raised:

@@ -22,13 +22,12 @@ def test_each_put_has_the_next_revision_and_returns_it() -> None:
     replica = Replica()
     assert [replica.put(b"a", b"%d" % i).revision for i in range(3)] == [1, 2, 3]
     assert replica.read("get", key=b"a").result == GetResult(
-        # `created` is the create revision, and `wall` is the Unix time of the put in milliseconds.
         value=b"2",
-        key_revision=3,
-        created=1,
+        mod_revision=3,
+        create_revision=1,
         version=3,
         author="anna",
-        wall=1_000,
+        timestamp_ms=1_000,
         lease=0,
     )
 
@@ -40,7 +39,7 @@ def test_conditional_put_requires_expected_revision() -> None:
     for expected in (0, 1, 3):
         response = replica.put(b"a", b"3", expected=expected)
         assert (response.code, response.revision) == (Code.CONDITION_FAILED, 2)
-        assert response.key_revision == 2
+        assert response.mod_revision == 2
     assert replica.value(b"a") == b"2"
 
 
@@ -52,14 +51,14 @@ def test_deleted_key_has_revision_0_again() -> None:
     assert replica.put(b"a", b"2", expected=1).code is Code.CONDITION_FAILED
     assert replica.put(b"a", b"2", expected=0).code is Code.OK
     item = GetResult(*replica.read("get", key=b"a").result)
-    assert (item.created, item.version) == (3, 1)
+    assert (item.create_revision, item.version) == (3, 1)
 
 
 def test_conditional_delete_requires_expected_revision() -> None:
     replica = Replica()
     replica.put(b"a", b"1")
     response = replica.execute("delete", key=b"a", expected=7)
-    assert (response.code, response.key_revision) == (Code.CONDITION_FAILED, 1)
+    assert (response.code, response.mod_revision) == (Code.CONDITION_FAILED, 1)
     assert replica.value(b"a") == b"1"
     assert replica.execute("delete", key=b"a", expected=1).result == 2
 
@@ -139,7 +138,7 @@ def test_entry_out_of_order_is_not_applied() -> None:
                 term=1,
                 kind=EntryKind.NOOP,
                 cluster_time_ms=0,
-                wall_ms=0,
+                timestamp_ms=0,
                 payload=b"",
                 checksum=b"",
             )

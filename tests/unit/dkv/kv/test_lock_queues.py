@@ -42,7 +42,7 @@ def test_index_agrees_with_listed_keys() -> None:
         rows, *_ = replica.read("list", full=True).result
         model = Interpreter([{item.key: item for item in map(Item._make, rows)}], 0, {})
         for name in NAMES:
-            before = rng.choice((0, *[item.created for item in model.keys.values()]))
+            before = rng.choice((0, *[item.create_revision for item in model.keys.values()]))
             result = replica.read("lock_queue", name=name, before=before).result
             assert result == model.execute(("lock_queue", name, before))
             longest = max(longest, result[0])

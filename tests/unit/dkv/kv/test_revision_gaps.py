@@ -41,11 +41,11 @@ def test_restore_jumps_to_microseconds_since_2020() -> None:
     assert gaps.ranges == (Gap(8, 220_924_800_000_000 - 1),)
 
 
-@pytest.mark.parametrize("wall_ms", [-1, 0, START_OF_2027_MS, 3_829_000_000_000, INT_MAX])
+@pytest.mark.parametrize("timestamp_ms", [-1, 0, START_OF_2027_MS, 3_829_000_000_000, INT_MAX])
 @pytest.mark.parametrize("backup_revision", [0, 10**15, MAX_RESTORABLE_REVISION])
 def test_jump_is_forward_and_far_below_max_revision_for_any_clock(
-    wall_ms: int, backup_revision: int
+    timestamp_ms: int, backup_revision: int
 ) -> None:
     provisional = Gap(backup_revision + 1, backup_revision + FIXED_JUMP)
-    (gap,) = final_gaps(RevisionGaps((provisional,)), wall_ms).ranges
+    (gap,) = final_gaps(RevisionGaps((provisional,)), timestamp_ms).ranges
     assert backup_revision + FIXED_JUMP <= gap.last + 1 < MAX_REVISION - 10**12

@@ -324,7 +324,7 @@ def test_session_ids_skip_ahead_only_in_new_term() -> None:
             term=2,
             kind=EntryKind.NOOP,
             cluster_time_ms=0,
-            wall_ms=0,
+            timestamp_ms=0,
             payload=b"",
         )
     )

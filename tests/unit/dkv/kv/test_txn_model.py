@@ -71,7 +71,7 @@ class ModelChecker:
             term=1,
             kind=kind,
             cluster_time_ms=replica.cluster_time_ms,
-            wall_ms=7,
+            timestamp_ms=7,
             payload=payload,
         )
         results = Applier(state).apply(entry)

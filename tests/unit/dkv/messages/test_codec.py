@@ -247,7 +247,7 @@ def test_corrupt_frame_is_rejected_or_decodes_to_valid_messages(data: st.DataObj
         prev_term=2,
         prev_checksum=bytes(8),
         entries=(
-            ReplicatedEntry(term=3, kind=4, cluster_time_ms=5, wall_ms=6, payload=b"payload"),
+            ReplicatedEntry(term=3, kind=4, cluster_time_ms=5, timestamp_ms=6, payload=b"payload"),
         ),
         commit_index=4,
         match_index=0,

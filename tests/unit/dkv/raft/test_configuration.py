@@ -25,7 +25,7 @@ INITIAL_CONFIG_ENTRY = create_entry(
     term=1,
     kind=EntryKind.INITIAL_CONFIG,
     cluster_time_ms=0,
-    wall_ms=0,
+    timestamp_ms=0,
     payload=pack_members(DISK_IDS.items()),
 )
 BOOTSTRAPPED_ENTRY = create_entry(
@@ -34,7 +34,7 @@ BOOTSTRAPPED_ENTRY = create_entry(
     term=1,
     kind=EntryKind.BOOTSTRAPPED,
     cluster_time_ms=0,
-    wall_ms=0,
+    timestamp_ms=0,
     payload=pack_bootstrapped(CURRENT_RELEASE.level),
 )
 NAMES_ONLY_CONFIG = initial_configuration(("n3", "n1", "n2"))
@@ -60,7 +60,7 @@ def build_config_change(
         term=1,
         kind=EntryKind.CONFIG_CHANGE,
         cluster_time_ms=0,
-        wall_ms=0,
+        timestamp_ms=0,
         payload=pack_change(records, removed),
     )
 
@@ -148,7 +148,7 @@ def test_other_entries_change_nothing() -> None:
             term=1,
             kind=kind,
             cluster_time_ms=0,
-            wall_ms=0,
+            timestamp_ms=0,
             payload=b"",
         )
         assert apply_entry(entry, bootstrapped_config()) == bootstrapped_config()

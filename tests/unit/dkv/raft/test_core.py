@@ -429,7 +429,7 @@ def test_leader_log_does_not_count_for_its_replacement() -> None:
         term=1,
         kind=EntryKind.CONFIG_CHANGE,
         cluster_time_ms=0,
-        wall_ms=0,
+        timestamp_ms=0,
         payload=pack_change((new_record, *others), (old_record,)),
     )
     harness.receive(N2, replace(harness.append(prev=2, term=1), entries=(change,)))

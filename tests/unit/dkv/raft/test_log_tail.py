@@ -30,7 +30,7 @@ def build_entries(*terms: int, payload: bytes = b"", base: LogPosition = ORIGIN)
                 term=term,
                 kind=EntryKind.COMMANDS,
                 cluster_time_ms=0,
-                wall_ms=0,
+                timestamp_ms=0,
                 payload=payload,
             )
         )
@@ -62,7 +62,7 @@ def test_entry_that_does_not_follow_the_last_one_fails_an_assertion() -> None:
                 term=0,
                 kind=EntryKind.COMMANDS,
                 cluster_time_ms=0,
-                wall_ms=0,
+                timestamp_ms=0,
                 payload=b"",
             )
         )

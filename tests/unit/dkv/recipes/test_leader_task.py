@@ -38,7 +38,7 @@ async def test_resigns_only_after_the_function_has_finished(kv: AsyncClient) -> 
     foreground = asyncio.create_task(task.run())
     leadership = await function.runs.get()
     leader = await kv.election("app/job").leader()
-    assert (leader.text, leader.created) == ("a", leadership.token)
+    assert (leader.text, leader.create_revision) == ("a", leadership.token)
     foreground.cancel()
     await function.cancelled.wait()
     await leadership.proclaim("stopping")

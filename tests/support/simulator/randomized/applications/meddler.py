@@ -22,7 +22,9 @@ async def meddle(app: Application) -> None:
     rng = app.rng
     # The test oracle knows the lock's current keys. The oldest leased key is the holder's.
     keys = app.oracle.locks.keys()
-    leased_items = sorted((item for item in keys if item.lease), key=lambda item: item.created)
+    leased_items = sorted(
+        (item for item in keys if item.lease), key=lambda item: item.create_revision
+    )
     if app.is_finishing or not leased_items:
         return
     victim = rng.choice((leased_items[0], rng.choice(leased_items)))

@@ -50,7 +50,7 @@ class LockCheck:
 
     def queue(self) -> list[int]:
         """Return the fencing tokens of the keys that have been queued without interruption."""
-        return sorted(item.created for item in self._queued.values())
+        return sorted(item.create_revision for item in self._queued.values())
 
     def on_commit(self) -> None:
         while self._checked_revision < self._model.revision:
@@ -75,9 +75,9 @@ class LockCheck:
                 # Encode a transaction with only this condition, and evaluate it in the model.
                 _name, body, *_options = transact(Do.txn([held])).op
                 holds, *_ = self._model.read(body, revision)
-                latest_token = self._holders[-1].key_item.created
+                latest_token = self._holders[-1].key_item.create_revision
                 assert not holds, (
-                    f"the fence of {key_item.created} holds after {latest_token} got the lock"
+                    f"fence {key_item.create_revision} holds after {latest_token} got the lock"
                 )
 
     def acquired(self, lock: Any, token: int) -> None:
@@ -88,7 +88,7 @@ class LockCheck:
         )
         self._holders.append(_Holder(lock, lock.held, key_item))
         # Responses may arrive out of order.
-        self._holders.sort(key=lambda holder: holder.key_item.created)
+        self._holders.sort(key=lambda holder: holder.key_item.create_revision)
         self._check_fences()
         if key_item.lease in self._exempt_leases:
             return
@@ -96,9 +96,9 @@ class LockCheck:
         assert self._holders[-1].key_item is key_item, f"token {token} comes after a higher one"
         for other, _held, earlier in self._holders[:-1]:
             claims_lock = (
-                other.token == earlier.created and earlier.lease not in self._exempt_leases
+                other.token == earlier.create_revision and earlier.lease not in self._exempt_leases
             )
-            assert not claims_lock, f"{earlier.created} and {token} both hold the lock"
+            assert not claims_lock, f"{earlier.create_revision} and {token} both hold the lock"
 
     def finish(self) -> None:
         values = [
