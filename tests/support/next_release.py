@@ -91,12 +91,12 @@ def copy_source(directory: Path) -> Path:
 # -- for the simulator -----------------------------------------------------------------------------
 def assemble(*settings: Any) -> Actors:
     """Like `dkv_actors.assembly.assemble`, but with the code of the next release."""
-    actors: Actors = _import_patched_assembly().assemble(*settings)
+    actors: Actors = import_patched_assembly().assemble(*settings)
     return actors
 
 
 @cache
-def _import_patched_assembly() -> ModuleType:
+def import_patched_assembly() -> ModuleType:
     """Import a patched second copy of `dkv_actors.assembly` and the affected modules.
 
     All other modules, such as those that define messages and errors, are shared by both releases.

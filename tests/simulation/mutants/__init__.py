@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from dkv.raft.handlers import HANDLERS
 from tests.simulation.mutants.matching import replace_fragment
+from tests.support import next_release
 from tests.support.simulator.randomized.focus import Focus
 from tests.support.simulator.scripting.generator import Profile
 
@@ -58,6 +59,8 @@ class Mutant(NamedTuple):
 @contextmanager
 def apply_mutant(mutant: Mutant) -> Iterator[None]:
     """Apply a mutant for the duration of the block."""
+    # If the block imported the next release, that copy would keep the mutated functions forever.
+    next_release.import_patched_assembly()
     with ExitStack() as stack:
         for edit in mutant.edits:
             stack.enter_context(_apply_edit(edit))

@@ -197,8 +197,8 @@ def _check_during_bootstrap(world: World, rng: Random) -> None:
     world.run_until(world.is_serving)
     world.run(200 * MS)
     # `incarnation` is the cluster's identity: a bootstrap id, which is derived from the settings
-    # and so is equal in both clusters, and a random nonce. dkv 0.4 had no nonce, so this is a
-    # cursor at the end of revision 1 as an old 0.4 cluster would have issued it.
+    # and so is equal in both clusters, and a random nonce. Until the node learns the nonce, its
+    # cluster id equals the bootstrap id, but it must not accept a cursor with that id.
     cursor = Cursor(world.nodes[lagging].state.incarnation.bootstrap_id, last_id_in(1))
     poll = operation("watch", cursor=cursor.pack())
     assert not execute_op(world, lagging, poll).ok, (
