@@ -170,13 +170,13 @@ class MemoryNode:
         # The caller is the identity whose permissions apply. TRUSTED_CALLER is a built-in admin.
         caller = self.certificates.owners[user].caller if user else replace(TRUSTED_CALLER, name="")
         # The request is never retried, so its deduplication fields (the session, two sequence
-        # numbers and the digest) are 0.
+        # numbers and the digest) are unused.
         request = Request(
             author=caller.name,
             session=0,
             first_sequence=0,
             lowest_sequence=0,
-            digest=0,
+            digest=b"",
             ops=tuple(op.to_wire() for op in operations),
             caller=caller.credentials,
         )

@@ -102,8 +102,8 @@ SPACE = (
             Edit(
                 StateWriter,
                 "_write_chunks",
-                "sorted(changes.chunks))",
-                "[first for first, left in changes.chunks.items() if not left])",
+                "sorted(changes.chunks)]",
+                "[first for first, left in changes.chunks.items() if not left]]",
             ),
         ),
     ),

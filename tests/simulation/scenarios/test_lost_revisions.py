@@ -17,6 +17,7 @@ import pytest
 from dkv.backup.file_format import BackupReader, pack_backup
 from dkv.kv.retention import RetentionPolicy
 from dkv.kv.revision_gaps import Gap
+from dkv.kv.version import id_at
 from dkv.limits import SECOND, LogRetention
 from tests.simulation.scenarios.backups import take_backup
 from tests.simulation.scenarios.lost_revisions import (
@@ -146,3 +147,15 @@ def test_second_restore_invalidates_lock_and_issues_higher_token(world: World) -
         restore_cluster(world, data)
         assert new.run(new.kv.lock("job").acquire()) > token
         world.run_until(lock.lost.is_set)
+
+
+def test_compacted_revision_cannot_be_watched_if_backup_lacks_its_tombstones(world: World) -> None:
+    world.put("n1", b"gone", b"")
+    deletion, _compaction = world.call_many("n1", ("delete", b"gone"), ("compact",))
+    state = world.nodes["n1"].state
+    # Like etcd, purge the tombstone along with the value that it hides.
+    for revision in (deletion.revision - 1, deletion.revision):
+        state.drop_versions([id_at(revision, 0)])
+    restore_cluster(world, back_up(world))
+    assert world.call("n1", "watch", revision=deletion.revision).code == "compacted"
+    assert world.call("n1", "list").ok
