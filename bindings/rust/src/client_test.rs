@@ -5,7 +5,7 @@ use rmpv::Value;
 use super::Client;
 use crate::error::Error;
 use crate::waiting::Latch;
-use crate::wire::pack;
+use crate::wire::{pack, PROTOCOL};
 
 extern "C" {
     fn fork() -> i32;
@@ -55,7 +55,8 @@ fn expect_request(node: &zmq::Socket, name: &str, result: Option<Vec<Value>>) ->
         if let Some(result) = result {
             let results = Value::Array(vec![result.into()]);
             let reply = vec![id.clone(), 0.into(), Value::Nil, 5.into(), results];
-            node.send_multipart([&frames[0], &pack(vec![2.into(), reply.into()])], 0).unwrap();
+            node.send_multipart([&frames[0], &pack(vec![PROTOCOL.into(), reply.into()])], 0)
+                .unwrap();
         }
         return (id, operation);
     }

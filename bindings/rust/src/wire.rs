@@ -6,7 +6,7 @@ use rmpv::Value;
 
 use crate::error::{Applied, Failure, Retry};
 
-const PROTOCOL: u64 = 3;
+pub const PROTOCOL: u64 = 3;
 const DEPTH_MAX: usize = 64;
 
 /// Encodes an operation: its name followed by its arguments, where nil selects the default.
