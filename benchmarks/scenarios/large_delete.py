@@ -13,7 +13,6 @@ from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 
 from benchmarks.harness import cleanup
-from benchmarks.scenarios.common import print_result
 from dkv.client import Client
 from dkv.protocol.ranges import end_of_prefix
 from tests.support.processes.cluster import Cluster
@@ -67,8 +66,8 @@ def _measure(protocol: str, delete: Callable[[Cluster], int], key_count: int) ->
             longest_s = max(longest_s, time.perf_counter() - put_start_s)
         duration_s = time.perf_counter() - start_s
         assert deletion.result() == key_count
-    print_result(f"{protocol}, deleting {key_count:,} keys", f"{duration_s:.1f} s")
-    print_result(f"{protocol}, longest put meanwhile", f"{longest_s:.3f} s", "1 s")
+    print(f"{protocol}, deleting {key_count:,} keys: {duration_s:.1f} s")
+    print(f"{protocol}, longest put meanwhile: {longest_s:.3f} s (goal: 1 s)")
 
 
 def main() -> None:

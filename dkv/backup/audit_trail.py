@@ -13,7 +13,7 @@ from typing import NamedTuple
 from dkv.backup.catalog import BackupObject, Timeline
 from dkv.backup.coverage import Span, Status, absent_spans
 from dkv.backup.repository import ObjectError, Repository
-from dkv.kv.version import Version, continues_write
+from dkv.kv.version import Version
 
 
 class EventKind(StrEnum):
@@ -32,18 +32,6 @@ def event_kind(version: Version) -> EventKind:
     if not version.lease:
         return EventKind.DELETE
     return EventKind.REVOKE if version.author else EventKind.EXPIRE
-
-
-class Change(NamedTuple):
-    """A change to one key.
-
-    Attributes:
-        version: The key's new version.
-        undo_revision: The revision before the write, which may itself span several revisions.
-    """
-
-    version: Version
-    undo_revision: int
 
 
 class ChangeFilter(NamedTuple):
@@ -109,7 +97,7 @@ class AuditTrail:
         self._reached = wanted.since_revision or 0
         self._reached_ms = 0
 
-    def read(self) -> Iterator[Change | Span]:
+    def read(self) -> Iterator[Version | Span]:
         """Yield the matching changes, and a `Span` wherever changes that could match are absent.
 
         Raises:
@@ -145,7 +133,7 @@ class AuditTrail:
             if self._wanted.overlaps(first_ms, segment.time_ms):
                 yield segment
 
-    def _read_segment(self, segment: BackupObject) -> Iterator[Change]:
+    def _read_segment(self, segment: BackupObject) -> Iterator[Version]:
         if segment.revision <= self._reached:
             return
         try:
@@ -154,7 +142,7 @@ class AuditTrail:
         except ObjectError as error:
             self._warn(str(error))
 
-    def _fill(self, revision: int, latest_ms: float) -> Iterator[Change | Span]:
+    def _fill(self, revision: int, latest_ms: float) -> Iterator[Version | Span]:
         """Use bases to reach a revision that was written no later than `latest_ms`."""
         if not self._wanted.overlaps(min(self._reached_ms, latest_ms), latest_ms):
             self._reached = max(self._reached, revision)
@@ -171,9 +159,9 @@ class AuditTrail:
                 yield from self._skip_damaged(last)
         yield from self._skip_absent(revision)
 
-    def _read_base(self, base: BackupObject, revision: int) -> Iterator[Change | Span]:
+    def _read_base(self, base: BackupObject, revision: int) -> Iterator[Version | Span]:
         with self._repository.open_base(base) as reader:
-            yield from self._skip_absent(min(reader.header.compacted, revision))
+            yield from self._skip_absent(min(reader.header.compact_revision, revision))
             if self._reached < revision:
                 yield from self._changes(reader.versions(), revision)
 
@@ -193,19 +181,13 @@ class AuditTrail:
             yield from absent_spans(self._timeline, self._reached, revision)
         self._reached = revision
 
-    def _changes(self, batches: Iterable[list[Version]], last: int) -> Iterator[Change]:
-        previous: Version | None = None
-        undo_revision = 0
+    def _changes(self, batches: Iterable[list[Version]], last: int) -> Iterator[Version]:
         for revision, group in groupby(chain.from_iterable(batches), attrgetter("revision")):
             # Yield only whole revisions, so that another object can take over from a damaged one.
             versions = list(group)
-            if previous is None or not continues_write(previous, versions[-1]):
-                undo_revision = revision - 1
-            previous = versions[-1]
             if self._reached < revision <= last:
                 self._reached = revision
-                for version in filter(self._wanted.matches, versions):
-                    yield Change(version, undo_revision)
+                yield from filter(self._wanted.matches, versions)
 
     def _advance(self, revision: int, item: BackupObject) -> None:
         self._reached = max(self._reached, revision)

@@ -144,8 +144,6 @@ class _ChainReader:
     initial value works that they share.
     """
 
-    has_leases_field = True
-
     def __init__(
         self,
         repository: Repository,
@@ -198,8 +196,10 @@ class _ChainReader:
         with self._repository.open_segment(item) as segment:
             # A key that is recreated after its tombstone was compacted does not link to the
             # tombstone. That is valid only if the restored store counts it as compacted too.
-            compacted = max(self.header.compacted, min(segment.header.compacted, last))
-            self.header = self.header._replace(compacted=compacted)
+            compacted = max(
+                self.header.compact_revision, min(segment.header.compact_revision, last)
+            )
+            self.header = self.header._replace(compact_revision=compacted)
             self._leases.begin_object(segment.header.leases)
             for batch in segment.versions():
                 if wanted := _between(batch, after, last):
@@ -213,12 +213,12 @@ class _ChainReader:
 
     def _advance(self, versions: list[Version]) -> None:
         revision = self.header.revision
-        row_sum = self.header.row_sum
+        id_sum = self.header.id_sum
         for version in versions:
             _check_complete(revision, version.revision - 1)
             revision = version.revision
-            row_sum += version.id
-        self.header = self.header._replace(revision=revision, row_sum=row_sum & SUM_MASK)
+            id_sum += version.id
+        self.header = self.header._replace(revision=revision, id_sum=id_sum & SUM_MASK)
         self.time_ms = versions[-1].timestamp_ms
         self._leases.apply(versions)
 

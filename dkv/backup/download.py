@@ -14,11 +14,11 @@ from dkv.backup.file_format import BackupSummary, parse_header, save_backup
 from dkv.client import Client
 from dkv.client.calls import SERIALIZABLE
 from dkv.client.results import parse_record
-from dkv.errors import Code, DkvError, Misconfigured, RequestError
+from dkv.errors import Code, DkvError, RequestError
 from dkv.host.clock import now_ms
 from dkv.kv.reads.backup import BackupLease, ChangesMetadata, access_rules_tag
 from dkv.kv.revision_gaps import gaps_from_pairs
-from dkv.kv.version import Version, is_same_write, version_bytes
+from dkv.kv.version import Version, version_bytes
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MIB
 from dkv.protocol import ops
 
@@ -37,7 +37,7 @@ class RolledBackError(DkvError):
 
 
 class Changes(NamedTuple):
-    """The complete writes in a range of revisions.
+    """The changes in a range of revisions.
 
     Attributes:
         since: The revision before the range.
@@ -101,7 +101,7 @@ class SnapshotDownload:
         self._is_finished = not self._first_part.versions
         metadata = self._first_part.metadata
         self.header = parse_header(metadata, now_ms())
-        self.last_write_ms: int = metadata.get("last_write_ms", 0)
+        self.last_write_ms: int = metadata["last_write_ms"]
         self.access_tag = access_rules_tag(self.header.access)
 
     def save(
@@ -152,10 +152,13 @@ def fetch_versions(
     """Yield the versions of the first part, then request and yield each remaining part."""
     metadata = first_part.metadata
     # Every request identifies the snapshot, so another node can take over from a failed one.
-    snapshot_id = {name: metadata[name] for name in ("cluster", "index", "revision", "compacted")}
+    snapshot_id = {
+        name: metadata[name]
+        for name in ("cluster_id", "applied_index", "revision", "compact_revision")
+    }
     # Restoring a cluster skips a range of revisions, a "gap". Gaps do not count as progress:
     # `count_through` counts only the revisions outside them, up to the given revision.
-    gaps = gaps_from_pairs(metadata.get("gaps", ()))
+    gaps = gaps_from_pairs(metadata["gaps"])
     total_revisions = gaps.count_through(metadata["revision"])
     version_count = 0
     serializable = kv.consistency == SERIALIZABLE
@@ -178,7 +181,6 @@ def fetch_head(kv: Client, access_tag: str = "") -> ChangesMetadata:
         access_tag: The tag of the access rules that the caller has, which are not sent again.
 
     Raises:
-        Misconfigured: The cluster does not support incremental backups yet.
         RequestError: The request failed.
     """
     _versions, head = _request_changes(kv, since=INT_MAX, access_tag=access_tag)
@@ -202,13 +204,12 @@ def fetch_changes(
         cluster: The id of the cluster that `since` came from.
         since_timestamp_ms: The `timestamp_ms` of that revision's versions, or 0 if unknown.
         access_tag: The tag of the access rules that the caller has, which are not sent again.
-        max_bytes: Stop after the write with which the versions reach this size.
+        max_bytes: Stop after the revision with which the versions reach this size.
 
     Raises:
         ClusterChangedError: The cluster's id is not `cluster`.
         RolledBackError: The cluster has not reached `since`, or wrote it at a different time.
         Compacted: Some of the changes are no longer available.
-        Misconfigured: The cluster does not support incremental backups yet.
         RequestError: A request failed.
     """
     part, head = _request_changes_of(kv, cluster, since=since, access_tag=access_tag)
@@ -218,7 +219,7 @@ def fetch_changes(
     size = 0
     while part:
         for version in part:
-            if size >= max_bytes and versions and not is_same_write(versions[-1], version):
+            if size >= max_bytes and versions and version.revision != versions[-1].revision:
                 revision = versions[-1].revision
                 return Changes(since, revision, versions, tuple(leases.values()), head)
             versions.append(version)
@@ -248,23 +249,15 @@ def _request_changes_of(
     kv: Client, cluster: bytes, **fields: Any
 ) -> tuple[list[Version], ChangesMetadata]:
     try:
-        return _request_changes(kv, cluster=cluster, **fields)
+        return _request_changes(kv, cluster_id=cluster, **fields)
     except RequestError as error:
-        if error.code is Code.BAD_REQUEST and (current := fetch_head(kv).cluster) != cluster:
+        if error.code is Code.BAD_REQUEST and (current := fetch_head(kv).cluster_id) != cluster:
             message = f"the cluster id has changed from {cluster.hex()} to {current.hex()}"
             raise ClusterChangedError(message) from error
         raise
 
 
 def _request_changes(kv: Client, **fields: Any) -> tuple[list[Version], ChangesMetadata]:
-    try:
-        # With a serializable read, a partitioned node would report that nothing has changed.
-        part = _fetch_part(kv, ops.Snapshot(**fields))
-    except RequestError as error:
-        if error.code is not Code.UNSUPPORTED:
-            raise
-        raise Misconfigured(
-            "continuous backup requires feature level 4; upgrade all members to dkv 0.5 or newer, "
-            "and remove --feature-level-max wherever it is set"
-        ) from error
+    # With a serializable read, a partitioned node would report that nothing has changed.
+    part = _fetch_part(kv, ops.Snapshot(**fields))
     return [Version(*row) for row in part.versions], convert(part.metadata, ChangesMetadata)

@@ -14,8 +14,7 @@ kind (1 byte), length (4 bytes), content, and a CRC-32 of all three. Integers ar
 The CRCs locate corruption, and the hash detects changed, reordered or missing records. The sum of
 the version ids detects a backup that does not match the store it was taken from.
 
-Formats 2 to 4 have the same layout. A backup is marked as format 3 if it has leases, and as 4 if it
-has access rules, so that older releases reject it rather than silently dropping that data.
+The header of an older format is converted as it is read (`dkv.backup.legacy`).
 """
 
 import struct
@@ -24,13 +23,14 @@ from hashlib import blake2b
 from typing import IO, Any, NamedTuple, Protocol, cast
 from zlib import crc32
 
+from dkv.backup import legacy
 from dkv.backup.batches import decode_batch
 from dkv.errors import Misconfigured
 from dkv.ids import BACKUP_DIGEST_BYTES
 from dkv.kv.access import unpack_access
 from dkv.kv.key_index import is_live
 from dkv.kv.keys import Keys, VersionChainError
-from dkv.kv.reads.backup import BackupLease
+from dkv.kv.reads.backup import BackupLease, access_rules_tag
 from dkv.kv.revision_gaps import Gap, merge_gaps
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Version, last_compacted_id, pack_versions
@@ -38,10 +38,8 @@ from dkv.limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB
 from dkv.packing import pack, unpack
 
 OTHER_BACKUP_ADVICE = "Use another backup"
+FORMAT = 5
 
-_LATEST_FORMAT = 4
-_FORMAT_WITHOUT_ACCESS_RULES = 3
-_FORMAT_WITHOUT_LEASES = 2
 _MAGIC = b"dkv-backup "
 _MAX_FIRST_LINE_BYTES = 32
 _MAX_RECORD_BYTES = 64 * MIB
@@ -60,62 +58,55 @@ class BackupHeader(NamedTuple):
     """Everything in a backup other than key versions. The field names are part of the format.
 
     Attributes:
-        cluster: The id of the source cluster.
-        index: The index of the last applied log entry.
+        cluster_id: The id of the source cluster.
+        applied_index: The index of the last applied log entry.
         term: The term of that entry.
         revision: The store's revision after that entry.
-        compacted: The compacted revision.
-        row_sum: The sum of all version ids (each version is a database row), as a checksum.
+        compact_revision: The compacted revision.
+        id_sum: The sum of all version ids, which reveals missing versions.
         state_hash: The state machine's hash after that entry.
-        sessions: The number of client sessions. The sessions themselves are not saved.
-        wall: When the backup started, in Unix milliseconds.
+        session_count: The number of client sessions. The sessions themselves are not saved.
+        timestamp_ms: When the backup started, in Unix milliseconds.
         leases: The leases that have keys attached.
-        access: The serialized grants and revocations, or empty if there are none.
+        access: The serialized access rules, or empty if there are none.
         gaps: The ranges of revisions that earlier restores skipped, because the lost cluster may
-            already have used them (`dkv.kv.revision_gaps`). dkv 0.4 does not know this field.
+            already have used them (`dkv.kv.revision_gaps`).
     """
 
-    cluster: bytes
-    index: int
+    cluster_id: bytes
+    applied_index: int
     term: int
     revision: int
-    compacted: int
-    row_sum: int
+    compact_revision: int
+    id_sum: int
     state_hash: int
-    sessions: int
-    wall: int
+    session_count: int
+    timestamp_ms: int
     leases: tuple[BackupLease, ...] = ()
     access: bytes = b""
     gaps: tuple[Gap, ...] = ()
-
-    @property
-    def format(self) -> int:
-        """The oldest format that can represent this backup."""
-        if self.access:
-            return _LATEST_FORMAT
-        return _FORMAT_WITHOUT_ACCESS_RULES if self.leases else _FORMAT_WITHOUT_LEASES
 
     def pack(self) -> bytes:
         """Serialize the header as a msgpack map."""
         return pack(self._asdict())
 
 
-def parse_header(fields: Mapping[str, Any], wall: int = 0) -> BackupHeader:
+def parse_header(fields: Mapping[str, Any], timestamp_ms: int = 0) -> BackupHeader:
     """Validate and convert a header that was read from a file or received from a node.
 
     Unknown fields are ignored, for forward compatibility.
 
     Args:
         fields: The decoded msgpack map.
-        wall: The start time in Unix milliseconds, which a node's response does not include.
+        timestamp_ms: The start time in Unix milliseconds, which a node's response does not include.
 
     Raises:
         KeyError, TypeError, ValueError: The header is malformed.
     """
-    values: dict[str, Any] = {"wall": wall}
+    values: dict[str, Any] = {"timestamp_ms": timestamp_ms}
     values |= {name: fields[name] for name in BackupHeader._fields if name in fields}
-    values["leases"] = tuple(parse_lease(*lease) for lease in fields.get("leases", ()))
-    values["gaps"] = tuple(Gap(*pair) for pair in fields.get("gaps", ()))
+    values["leases"] = tuple(parse_lease(*lease) for lease in fields["leases"])
+    values["gaps"] = tuple(Gap(*pair) for pair in fields["gaps"])
     header = BackupHeader(**values)
     for value, (name, kind) in zip(header, BackupHeader.__annotations__.items(), strict=True):
         if name not in ("leases", "gaps") and type(value) is not kind:
@@ -127,6 +118,15 @@ def parse_header(fields: Mapping[str, Any], wall: int = 0) -> BackupHeader:
             raise ValueError("the backup contains an invalid revision range")
     unpack_access(header.access)
     return header
+
+
+def parse_stored_header(fields: Mapping[str, Any], format_number: int) -> BackupHeader:
+    """Like `parse_header`, for a header in any supported format."""
+    if format_number in legacy.SNAPSHOT_FORMATS:
+        return parse_header(legacy.convert_snapshot_header(fields))
+    if format_number != FORMAT:
+        raise ValueError(f"unsupported format {format_number}")
+    return parse_header(fields)
 
 
 def parse_lease(lease: Any, ttl_ms: Any, owner: Any, *_future_fields: Any) -> BackupLease:
@@ -142,20 +142,20 @@ class BackupSummary(NamedTuple):
 
     Attributes:
         header: The backup's header.
-        row_sum: The sum of all version ids.
+        id_sum: The sum of all version ids.
         versions: The number of key versions.
         keys: The number of live keys.
         cluster_time_ms: The time of the last version, by the clock that leaders record in the log.
         size: The file size in bytes.
         digest: The hash in the trailer.
         orphans: Keys whose lease is not in the backup. A restored cluster deletes them.
-        gaps: The uncompacted revision gaps, from the header and inferred from the versions.
+        gaps: The uncompacted revision gaps.
         warnings: What the conversion from etcd's format has omitted or changed.
         largest_value_bytes: The size of the largest value in any version.
     """
 
     header: BackupHeader
-    row_sum: int
+    id_sum: int
     versions: int
     keys: int
     cluster_time_ms: int
@@ -174,7 +174,6 @@ class BackupSource(Protocol):
     """
 
     header: BackupHeader
-    has_leases_field: bool
     offset: int
     digest: bytes
     warnings: list[str]
@@ -185,7 +184,7 @@ class BackupSource(Protocol):
 
 def pack_backup(header: BackupHeader, parts: Iterable[list[Version]]) -> Iterator[bytes]:
     """Yield a backup's first line and then each record. Every part must be non-empty."""
-    return pack_records(_MAGIC + b"%d\n" % header.format, header.pack(), parts)
+    return pack_records(_MAGIC + b"%d\n" % FORMAT, header.pack(), parts)
 
 
 def pack_records(
@@ -223,7 +222,7 @@ class RecordReader:
         self._hash = blake2b(digest_size=BACKUP_DIGEST_BYTES)
         self.offset = 0
         self.digest = b""
-        self._row_sum = 0
+        self._id_sum = 0
 
     def _read_line(self) -> bytes:
         line = self._file.readline(_MAX_FIRST_LINE_BYTES)
@@ -249,7 +248,7 @@ class RecordReader:
                     trailer = dict(unpack(content))
                     break
                 versions = decode_batch(content)
-                self._row_sum += sum(version.id for version in versions)
+                self._id_sum += sum(version.id for version in versions)
             except (ValueError, TypeError, LookupError) as error:
                 raise self._error(
                     f"cannot decode the backup record before byte {self.offset}"
@@ -306,7 +305,7 @@ class BackupReader(RecordReader):
 
     Attributes:
         header: The backup's header.
-        has_leases_field: Whether the header has the field `leases`, which format 2 may omit.
+        access_tag: The fingerprint of the access rules as they are stored, before any conversion.
         offset: The number of bytes read so far.
         digest: The verified hash, once `versions` is exhausted.
         warnings: What cannot be restored as it is. Always empty for dkv's own format.
@@ -315,69 +314,39 @@ class BackupReader(RecordReader):
     def __init__(self, file: IO[bytes], name: str) -> None:
         super().__init__(file, name)
         self.warnings: list[str] = []
-        self._read_first_line()
+        format_number = self._read_format()
         content = self._read_header()
         try:
             fields = unpack(content)
-            self.header = parse_header(fields)
-            self.has_leases_field = "leases" in fields
+            self.header = parse_stored_header(fields, format_number)
+            self.access_tag = access_rules_tag(fields["access"])
         except (ValueError, TypeError, KeyError) as error:
             message = (
-                f"cannot parse the backup header ({error}); it may have been written by a newer "
+                f"cannot parse the backup header ({error}); it may have been written by another "
                 "version of dkv"
             )
             raise self._error(message) from error
 
-    def _read_first_line(self) -> None:
+    def _read_format(self) -> int:
         line = self._read_line()
         number = line.removeprefix(_MAGIC).removesuffix(b"\n")
         if not line.startswith(_MAGIC) or not line.endswith(b"\n") or not number.isdigit():
             raise BackupError(f"{self._name} is not a dkv backup, or its header is corrupt")
-        if int(number) == 1:
+        if int(number) not in (*legacy.SNAPSHOT_FORMATS, FORMAT):
             raise BackupError(
-                f"{self._name} uses backup format 1, which is no longer supported; to convert it, "
-                "restore it with dkv 0.4, start that node, and run `dkvctl snapshot save`"
+                f"{self._name} uses backup format {int(number)}, which this version of dkv cannot "
+                "read; restore it with the version that saved it"
             )
-        if not _FORMAT_WITHOUT_LEASES <= int(number) <= _LATEST_FORMAT:
-            raise BackupError(
-                f"{self._name} uses backup format {int(number)}, but this version of dkv supports "
-                f"only formats up to {_LATEST_FORMAT}; use the version of dkv that saved it, or a "
-                "newer one"
-            )
+        return int(number)
 
     def versions(self) -> Iterator[list[Version]]:
         """Yield the versions in batches, and verify all checksums after the last batch."""
         yield from super().versions()
-        if self._row_sum & SUM_MASK != self.header.row_sum:
+        if self._id_sum & SUM_MASK != self.header.id_sum:
             raise BackupError(
                 f"{self._name} does not match the cluster's checksum at log index "
-                f"{self.header.index}; some key versions are missing or have been modified"
+                f"{self.header.applied_index}; some key versions are missing or have been modified"
             )
-
-
-class _GapFinder:
-    """Finds the revisions that earlier restores skipped, even if dkv 0.4 did not record them.
-
-    Every uncompacted revision has a version, except for those in a gap and the revision directly
-    after a gap, at which the restored cluster started.
-    """
-
-    def __init__(self, header: BackupHeader) -> None:
-        # A watch may be rejected if the revision just before its start lies in a gap. The earliest
-        # possible start is the compacted revision, so gaps matter from `compacted - 1` on.
-        self._expected = max(header.compacted - 1, 1)
-        self._gaps = [gap for gap in header.gaps if gap.last >= self._expected]
-
-    def add(self, revision: int) -> None:
-        """Process the revision of the next version."""
-        if revision > self._expected + 1:
-            self._gaps.append(Gap(self._expected, revision - 2))
-        if revision >= self._expected:
-            self._expected = revision + 1
-
-    def finish(self, revision: int) -> tuple[Gap, ...]:
-        self.add(revision + 1)
-        return merge_gaps(self._gaps)
 
 
 def verify_backup(reader: BackupSource) -> BackupSummary:
@@ -391,15 +360,13 @@ def verify_backup(reader: BackupSource) -> BackupSummary:
     version_count = 0
     cluster_time_ms = 0
     largest_value_bytes = 0
-    gap_finder = _GapFinder(reader.header)
     try:
         for batch in reader.versions():
-            keys.load(batch, last_compacted_id(reader.header.compacted))
+            keys.load(batch, last_compacted_id(reader.header.compact_revision))
             version_count += len(batch)
             cluster_time_ms = batch[-1].cluster_time_ms
             for version in batch:
                 largest_value_bytes = max(largest_value_bytes, len(version.value or b""))
-                gap_finder.add(version.id // MAX_SUB_REVISIONS)
     except (VersionChainError, ValueError, TypeError, OverflowError) as error:
         raise BackupError(f"the backup contains an inconsistent key history: {error}") from error
     header = reader.header
@@ -412,21 +379,19 @@ def verify_backup(reader: BackupSource) -> BackupSummary:
     orphans = tuple(
         sorted(key for key, lease in keys.leased.lease_by_key.items() if lease not in leases)
     )
-    if orphans and not reader.has_leases_field:
-        raise BackupError(
-            "the backup contains keys with leases, but not the leases themselves; save a new "
-            "backup with dkvctl 0.3 or newer"
-        )
+    # A watch is rejected if the revision just before its start lies in a gap, and the earliest
+    # possible start is the compacted revision.
+    gaps = [gap for gap in header.gaps if gap.last >= header.compact_revision - 1]
     return BackupSummary(
         header=header,
-        row_sum=keys.id_sum,
+        id_sum=keys.id_sum,
         versions=version_count,
         keys=sum(is_live(latest) for _key, latest in keys.index.items()),
         cluster_time_ms=cluster_time_ms,
         size=reader.offset,
         digest=reader.digest,
         orphans=orphans,
-        gaps=gap_finder.finish(header.revision),
+        gaps=merge_gaps(gaps),
         warnings=tuple(reader.warnings),
         largest_value_bytes=largest_value_bytes,
     )

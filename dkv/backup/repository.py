@@ -20,7 +20,6 @@ from dkv.backup.file_format import OTHER_BACKUP_ADVICE, BackupError, BackupReade
 from dkv.backup.object_store import ObjectNotFoundError, ObjectStore
 from dkv.backup.segments import SegmentReader
 from dkv.errors import Misconfigured
-from dkv.kv.reads.backup import access_rules_tag
 from dkv.kv.version import Version
 from dkv.limits import MIB
 
@@ -105,7 +104,7 @@ class Repository:
         with self._open_content(item) as stream:
             reader = BackupReader(stream, item.name)
             header = reader.header
-            position = (header.cluster, header.revision, header.index)
+            position = (header.cluster_id, header.revision, header.applied_index)
             if position != (item.cluster, item.revision, item.log_index):
                 raise ObjectError(item, "the snapshot does not match its name")
             yield reader
@@ -136,7 +135,7 @@ class Repository:
         with self.open(item) as reader:
             for _batch in reader.versions():
                 pass  # The hash that covers the header is at the end.
-            if access_rules_tag(reader.header.access) != item.access_tag:
+            if reader.access_tag != item.access_tag:
                 raise ObjectError(item, "the access rules do not match the object's name")
             return reader.header.access
 

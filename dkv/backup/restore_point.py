@@ -9,7 +9,7 @@ from dkv.backup.coverage import Status, describe_missing_changes, find_spans
 from dkv.backup.file_format import BackupError
 from dkv.backup.repository import IdentityError, ObjectError, Repository
 from dkv.formatting.text import format_timestamp_ms
-from dkv.kv.version import Version, continues_write
+from dkv.kv.version import Version
 
 _Result = TypeVar("_Result")
 
@@ -33,7 +33,7 @@ class RestorePlan(NamedTuple):
         base: The base snapshot.
         segments: The segments to apply, in order. The last may extend beyond `revision`.
         access: The object that has the timeline's newest access rules.
-        revision: The last revision to restore, which is the end of a write.
+        revision: The last revision to restore.
     """
 
     base: BackupObject
@@ -168,11 +168,6 @@ def read_point(
 def _plan_warnings(timeline: Timeline, target: Target, plan: RestorePlan) -> Iterator[str]:
     if plan.access.kind is Kind.SNAPSHOT:
         yield f"no access object is usable, so the same rules were read from {plan.access.name}"
-    if target.revision not in (None, plan.revision):
-        yield (
-            f"revision {target.revision} is in the middle of a write that spans several revisions; "
-            f"stopping before that write, at revision {plan.revision}"
-        )
     if target.time_ms is None:
         return
     in_time = [item for item in timeline.objects if 0 < item.last_write_ms <= target.time_ms]
@@ -192,7 +187,7 @@ def plan_restore(
 ) -> RestorePlan:
     """Choose the objects for a target, avoiding the `unreadable` ones.
 
-    Only the segment in which the target lies is read.
+    Only the segment in which a target time lies is read.
 
     Raises:
         NotRestorableError: The target cannot be reached.
@@ -210,7 +205,7 @@ def plan_restore(
     if target.time_ms is not None:
         revision = _revision_at(repository, intact, target.time_ms)
     elif target.revision is not None:
-        revision = _round_to_write(repository, intact, target.revision)
+        revision = target.revision
     else:
         revision = timeline.revision
     found = intact.chain_to(revision)
@@ -265,21 +260,6 @@ def _search_range(
         if first_later := min(later_revisions, default=0):
             return first_later - 1
     return span.last_revision
-
-
-def _round_to_write(repository: Repository, timeline: Timeline, revision: int) -> int:
-    """Return `revision`, or the revision before its write if that write continues after it."""
-    found = timeline.chain_to(revision)
-    if found is None or found.revision == revision:  # Every object ends with a complete write.
-        return revision
-    last_versions = {item.revision: item for item in _versions(repository, found.segments[-1])}
-    while revision > found.base.revision:
-        earlier = last_versions.get(revision)
-        later = last_versions.get(revision + 1)
-        if not (earlier and later and continues_write(earlier, later)):
-            break
-        revision -= 1
-    return revision
 
 
 def _unreachable(timeline: Timeline, target: str, passed_ranges: int) -> NotRestorableError:

@@ -10,14 +10,17 @@ from typing import IO
 
 import msgspec
 
+from dkv.backup import legacy
 from dkv.backup.catalog import BackupObject
-from dkv.backup.file_format import BackupError, RecordReader, pack_records, parse_lease
+from dkv.backup.file_format import FORMAT, BackupError, RecordReader, pack_records, parse_lease
 from dkv.kv.access import unpack_access
-from dkv.kv.reads.backup import BackupLease
+from dkv.kv.reads.backup import BackupLease, access_rules_tag
 from dkv.kv.version import Version
+from dkv.packing import unpack
 
 _MAGIC = b"dkv-changes "
-_FIRST_LINE = _MAGIC + b"1\n"
+_FIRST_LINE = _MAGIC + b"%d\n" % FORMAT
+_LEGACY_FIRST_LINE = _MAGIC + b"%d\n" % legacy.SEGMENT_FORMAT
 
 
 class SegmentHeader(msgspec.Struct, frozen=True):
@@ -25,13 +28,13 @@ class SegmentHeader(msgspec.Struct, frozen=True):
 
     Attributes:
         name: The name under which the object was stored.
-        compacted: The cluster's compacted revision when the segment was read.
+        compact_revision: The cluster's compacted revision when the segment was read.
         leases: The leases that the versions use, except for those that had already ended.
         access: The serialized access rules, in an object of the kind `access`.
     """
 
     name: str
-    compacted: int = 0
+    compact_revision: int = 0
     leases: tuple[BackupLease, ...] = ()
     access: bytes = b""
 
@@ -50,23 +53,27 @@ class SegmentReader(RecordReader):
 
     Attributes:
         header: The object's header.
+        access_tag: The fingerprint of the access rules as they are stored, before any conversion.
     """
 
     def __init__(self, file: IO[bytes], item: BackupObject) -> None:
         super().__init__(file, item.name)
         self._item = item
         line = self._read_line()
-        if line != _FIRST_LINE:
+        if line not in (_FIRST_LINE, _LEGACY_FIRST_LINE):
             if line.startswith(_MAGIC):
                 raise self._error("unknown format; use the version of dkv that wrote it")
             raise self._error("the object is corrupt, or was not written by the backup agent")
         content = self._read_header()
         try:
-            self.header = msgspec.msgpack.decode(content, type=SegmentHeader)
+            stored = unpack(content)
+            fields = stored if line == _FIRST_LINE else legacy.convert_segment_header(stored)
+            self.header = msgspec.convert(fields, SegmentHeader, builtin_types=[bytes])
+            self.access_tag = access_rules_tag(stored["access"])
             unpack_access(self.header.access)
             for lease in self.header.leases:
                 parse_lease(*lease)
-        except (ValueError, TypeError, RecursionError) as error:
+        except (ValueError, TypeError, KeyError, RecursionError) as error:
             raise self._error(f"cannot parse the header ({error})") from error
         if self.header.name != item.name:
             raise self._error(f"the object was stored as {self.header.name!r} and later renamed")

@@ -372,10 +372,10 @@ def access(consistency: str) -> CallSpec[AccessList]:
             version=rules["version"],
             roles={
                 name: tuple(parse_record(RangePermission, row) for row in rows)
-                for name, rows, *_ in rules.get("roles", ())
+                for name, rows, *_ in rules["roles"]
             },
-            user_roles={user: tuple(roles) for user, roles, *_ in rules.get("user_roles", ())},
-            auth_enabled=rules.get("auth_enabled", False),
+            user_roles={user: tuple(roles) for user, roles, *_ in rules["user_roles"]},
+            auth_enabled=rules["auth_enabled"],
         )
 
     return CallSpec(encode(ops.Access(serializable_flag(consistency))), parse)

@@ -16,7 +16,7 @@ from dkv.formatting.text import format_count
 from dkv.host.text import quote_key
 from dkv.import_export.export_format import ExportWriter
 from dkv.import_export.exporter import ExportResult
-from dkv.kv.version import Version, continues_write
+from dkv.kv.version import Version
 
 
 class PrefixState:
@@ -24,18 +24,15 @@ class PrefixState:
 
     Attributes:
         revision: The revision.
-        splits_write: Whether the write at that revision continues in the next one.
         last_deletions: How many of the last changes under the prefix were deletions by a client.
     """
 
     def __init__(self, prefix: bytes, revision: int) -> None:
         self.revision = revision
-        self.splits_write = False
         self.last_deletions = 0
         self._prefix = prefix
         self._values: dict[bytes, bytes] = {}
         self._leased_keys: set[bytes] = set()
-        self._last: Version | None = None
 
     @property
     def is_empty(self) -> bool:
@@ -45,11 +42,7 @@ class PrefixState:
     def apply(self, versions: list[Version]) -> None:
         """Replay the next versions of the history."""
         for version in versions:
-            if version.revision > self.revision:
-                self.splits_write |= self._last is not None and continues_write(self._last, version)
-                continue
-            self._last = version
-            if version.key.startswith(self._prefix):
+            if version.revision <= self.revision and version.key.startswith(self._prefix):
                 self._replace(version)
 
     def _replace(self, version: Version) -> None:
@@ -110,8 +103,6 @@ def read_prefix(
         if base is None:
             raise
         state = replay(RestorePlan(base, (), base, base.revision), target.revision)
-        if state.splits_write:
-            raise
     if state.last_deletions:
         warn(
             f"the last changes to this prefix deleted {format_count(state.last_deletions, 'key')}, "
@@ -135,4 +126,4 @@ def _find_base_with_history(
     with repository.open_base(base) as reader:
         header = reader.header
     is_lost = any(gap.first <= revision <= gap.last for gap in header.gaps)
-    return None if is_lost or revision < header.compacted else base
+    return None if is_lost or revision < header.compact_revision else base

@@ -104,6 +104,8 @@ class User(NamedTuple):
             certificate's serial number.
         author: The admin who last changed the user.
         timestamp_ms: When the user was last changed, in Unix milliseconds.
+        token_key: The public key that verifies the user's auth tokens. It is empty until the first
+            login with the current password.
     """
 
     name: str
@@ -112,6 +114,7 @@ class User(NamedTuple):
     serial: int
     author: str
     timestamp_ms: int
+    token_key: bytes = b""
 
     @property
     def password_id(self) -> bytes:
@@ -301,8 +304,6 @@ class Access:
         principals: The principals that are restricted to their grants. Admins are exempt.
         revoked: The revocations, oldest first.
         users: The etcd users by name.
-        token_keys: The public key that verifies each user's auth tokens. It is stored at the first
-            login with the current password.
         roles: The permissions of each named role, sorted by their start.
         user_roles: The sorted named roles of each etcd user. A listed user is restricted to its
             roles and grants, even if it has none.
@@ -315,7 +316,6 @@ class Access:
         principals: dict[str, Permissions],
         revoked: tuple[Revocation, ...],
         users: Iterable[User] = (),
-        token_keys: Mapping[str, bytes] = _EMPTY,
         *,
         roles: Roles = _EMPTY,
         user_roles: UserRoles = _EMPTY,
@@ -325,7 +325,6 @@ class Access:
         self.principals = MappingProxyType(principals)
         self.revoked = revoked
         self.users = MappingProxyType({user.name: user for user in users})
-        self.token_keys = MappingProxyType(dict(token_keys))
         self.roles = MappingProxyType(dict(roles))
         self.user_roles = MappingProxyType(dict(user_roles))
         self.auth_enabled = auth_enabled
@@ -521,24 +520,23 @@ class Access:
             password = old.password
             serial = old.serial
         if role:
-            users[name] = User(name, role, password or "", serial, author, timestamp_ms)
-        token_keys = self.token_keys.copy()
-        keeps_password = role and old and users[name].password_id == old.password_id
-        if not keeps_password:
-            token_keys.pop(name, None)
+            user = User(name, role, password or "", serial, author, timestamp_ms)
+            if old is not None and old.password_id == user.password_id:
+                user = user._replace(token_key=old.token_key)
+            users[name] = user
         user_roles = self.user_roles.copy()
         if not role:
             user_roles.pop(name, None)
-        return self.replace(users=users.values(), token_keys=token_keys, user_roles=user_roles)
+        return self.replace(users=users.values(), user_roles=user_roles)
 
     def set_token_key(self, name: str, password_id: bytes, key: bytes) -> "Access":
         """Store a token key, unless the password from which it was derived has changed since."""
         user = self.users.get(name)
         if user is None or not user.password or user.password_id != password_id:
             raise OperationRejectedError(Code.CONDITION_FAILED)
-        if self.token_keys.get(name) == key:
+        if user.token_key == key:
             return self
-        return self.replace(token_keys=self.token_keys | {name: key})
+        return self.replace(users=(self.users | {name: user._replace(token_key=key)}).values())
 
     def _with_permissions(self, name: str, permissions: Permissions) -> "Access":
         if not is_valid_user_name(name):
@@ -559,7 +557,6 @@ class Access:
         principals: dict[str, Permissions] | None = None,
         revoked: tuple[Revocation, ...] | None = None,
         users: Iterable[User] | None = None,
-        token_keys: Mapping[str, bytes] | None = None,
         roles: Roles | None = None,
         user_roles: UserRoles | None = None,
         auth_enabled: bool | None = None,
@@ -570,7 +567,6 @@ class Access:
             self.principals.copy() if principals is None else principals,
             self.revoked if revoked is None else revoked,
             self.users.values() if users is None else users,
-            self.token_keys if token_keys is None else token_keys,
             roles=self.roles if roles is None else roles,
             user_roles=self.user_roles if user_roles is None else user_roles,
             auth_enabled=self.auth_enabled if auth_enabled is None else auth_enabled,
@@ -582,7 +578,7 @@ class Access:
 
         Args:
             caller: The client that reads the rules, if any. Unless it is an admin, it sees only
-                the rules for its own principal, without the password hash.
+                the rules for its own principal, without the password hash and token key.
         """
         names = list(self.principals)
         revocations = list(self.revoked)
@@ -591,16 +587,17 @@ class Access:
         if only_name:
             names = [only_name] if only_name in self.principals else []
             revocations = [revocation for revocation in revocations if revocation.name == only_name]
-            users = [user._replace(password="") for user in users if user.name == only_name]
+            users = [
+                user._replace(password="", token_key=b"")
+                for user in users
+                if user.name == only_name
+            ]
         data = {
             "required": self.required,
             "names": [(name, self.principals[name].grants) for name in sorted(names)],
             "revoked": revocations,
             "users": sorted(users),
         }
-        # Token keys are stored apart from `User`, because dkv 0.4 cannot read longer user rows.
-        if self.token_keys and not only_name:
-            data["token_keys"] = sorted(self.token_keys.items())
         return data | self._roles_to_dict(caller)
 
     def _roles_to_dict(self, caller: Caller | None) -> dict[str, Any]:
@@ -610,13 +607,11 @@ class Access:
             own = user_roles.get(caller.name) if caller.user_role else None
             user_roles = {} if own is None else {caller.name: own}
             roles = {name: roles[name] for name in own or ()}
-        data = {
+        return {
             "roles": sorted(roles.items()),
             "user_roles": sorted(user_roles.items()),
             "auth_enabled": self.auth_enabled,
         }
-        # Without roles, the rules must be serialized exactly as by dkv 0.4.
-        return {field: value for field, value in data.items() if value}
 
     @property
     def version(self) -> int:
@@ -631,14 +626,7 @@ class Access:
 
     def pack(self) -> bytes:
         """Serialize the rules."""
-        data = self.to_dict()
-        if self.user_roles:
-            # dkv 0.4 ignores roles when it restores a backup. Hide their users from it, or they
-            # would be unrestricted.
-            users = data["users"]
-            data["users"] = [user for user in users if user.name not in self.user_roles]
-            data["role_users"] = [user for user in users if user.name in self.user_roles]
-        return pack(data)
+        return pack(self.to_dict())
 
 
 # The rules of a new cluster, in which only roles limit what clients can do.
@@ -664,19 +652,18 @@ def access_from_dict(data: Mapping[str, Any], previous: Access = UNRESTRICTED) -
         if permissions is None or permissions.grants != grants:
             permissions = Permissions(map(Grant._make, grants))
         principals[name] = permissions
-    roles = {name: tuple(map(RangePermission._make, rows)) for name, rows in data.get("roles", ())}
-    user_roles = {user: tuple(names) for user, names in data.get("user_roles", ())}
+    roles = {name: tuple(map(RangePermission._make, rows)) for name, rows in data["roles"]}
+    user_roles = {user: tuple(names) for user, names in data["user_roles"]}
     if not all(name in roles for names in user_roles.values() for name in names):
         raise ValueError("a user has a role that does not exist")
     return Access(
         required=data["required"],
         principals=principals,
         revoked=tuple(map(Revocation._make, data["revoked"])),
-        users=map(User._make, (*data["users"], *data.get("role_users", ()))),
-        token_keys=dict(data.get("token_keys", ())),
+        users=map(User._make, data["users"]),
         roles=roles,
         user_roles=user_roles,
-        auth_enabled=data.get("auth_enabled", False),
+        auth_enabled=data["auth_enabled"],
     )
 
 

@@ -87,34 +87,6 @@ def last_id_in(revision: int) -> int:
     return id_at(revision, MAX_SUB_REVISIONS - 1)
 
 
-def is_same_write(earlier: Version, later: Version) -> bool:
-    """Return whether two adjacent versions of the history may belong to one write.
-
-    A write that ends with a full revision cannot be told from its author's next write in the same
-    millisecond, so the two count as one. `continues_write` is more precise, but has to look ahead.
-    """
-    return earlier.revision == later.revision or (
-        earlier.id + 1 == later.id and _have_same_origin(earlier, later)
-    )
-
-
-def continues_write(earlier: Version, later: Version) -> bool:
-    """Return whether two versions end consecutive revisions that may belong to one write."""
-    return (
-        earlier.id == last_id_in(earlier.revision)
-        and later.id == last_id_in(earlier.revision + 1)
-        and _have_same_origin(earlier, later)
-    )
-
-
-def _have_same_origin(earlier: Version, later: Version) -> bool:
-    return (
-        earlier.author == later.author
-        and earlier.cluster_time_ms == later.cluster_time_ms
-        and earlier.timestamp_ms == later.timestamp_ms
-    )
-
-
 def last_compacted_id(compacted_revision: int) -> int:
     """Return the highest version id that a compaction covers, or 0 if nothing is compacted."""
     return last_id_in(compacted_revision) if compacted_revision else 0

@@ -625,8 +625,8 @@ class Hash(Operation, frozen=True):
 class Snapshot(Operation, frozen=True):
     """Read one page of a backup, starting after the version id `after`.
 
-    Requests for later pages repeat `revision`, `index`, `compacted` and `cluster` from the first
-    response, so that all pages describe the same state. The result's field `of` holds these values.
+    Requests for later pages repeat `revision`, `applied_index`, `compact_revision` and `cluster_id`
+    from the first result's `metadata`, so that all pages describe the same state.
 
     With `since`, read only the changes after that revision. The access rules are then included
     unless `access_tag` shows that the client has them.
@@ -636,7 +636,7 @@ class Snapshot(Operation, frozen=True):
 
     kind = replace(
         _READ,
-        returns="[versions array, next int, of map]",
+        returns="[versions array, next int, metadata map]",
         role=Role.ADMIN,
         allows_backup=True,
         scope=Scope.NOTHING,
@@ -644,9 +644,9 @@ class Snapshot(Operation, frozen=True):
 
     revision: int = 0
     after: int = 0
-    index: int = 0
-    compacted: int = 0
-    cluster: Annotated[bytes, Rules(0, 16, scope=Scope.NOTHING)] = b""
+    applied_index: int = 0
+    compact_revision: int = 0
+    cluster_id: Annotated[bytes, Rules(0, 16, scope=Scope.NOTHING)] = b""
     serializable: bool = False
     since: int | None = None
     access_tag: Annotated[str, Rules(0, 64)] = ""

@@ -218,7 +218,7 @@ def base_position(seed: ClusterSeed, summary: BackupSummary) -> LogPosition:
     """Return the position after which the new cluster's log starts on every member."""
     header = summary.header
     genesis_entry = _genesis(seed, summary)
-    return LogPosition(header.index, header.term, genesis_entry.checksum)
+    return LogPosition(header.applied_index, header.term, genesis_entry.checksum)
 
 
 def write_state(
@@ -263,9 +263,8 @@ def _restored_meta(disk_id: int, seed: ClusterSeed, summary: BackupSummary) -> M
         term=base.term,
         checksum=base.checksum,
         revision=_provisional_revision(seed, summary),
-        compacted_revision=header.compacted,
-        # The sum of all version ids serves as a checksum. The backup format calls it `row_sum`.
-        id_sum=summary.row_sum,
+        compacted_revision=header.compact_revision,
+        id_sum=summary.id_sum,
         state_hash=header.state_hash,
         last_session_id=_session_id_base(seed),
     )

@@ -2,7 +2,7 @@
 
 import click
 
-from dkv.backup.audit_trail import Change, event_kind
+from dkv.backup.audit_trail import event_kind
 from dkv.backup.catalog import RestorableRange, Timeline
 from dkv.backup.coverage import Problem, Span, find_missing_objects, find_spans
 from dkv.backup.verification import Verification
@@ -14,6 +14,7 @@ from dkv.formatting.text import (
     format_size,
     format_timestamp_ms,
 )
+from dkv.kv.version import Version
 from dkv_cli.output import print_rows
 
 
@@ -99,7 +100,7 @@ def _print_problem(problem: JsonObject) -> None:
         click.echo(f"  last restorable point before it: revision {revision} ({time})")
 
 
-def log_entry_to_json(entry: Change | Span, with_value: bool) -> JsonObject:
+def log_entry_to_json(entry: Version | Span, with_value: bool) -> JsonObject:
     """Return the fields of one line of `dkvctl backup log`."""
     if isinstance(entry, Span):
         # Every line has a revision, so that a script can resume from whichever was the last.
@@ -108,14 +109,13 @@ def log_entry_to_json(entry: Change | Span, with_value: bool) -> JsonObject:
             "first_revision": entry.first_revision,
             "revision": entry.last_revision,
         }
-    version = entry.version
     record: JsonObject = {
-        "time": format_timestamp_ms(version.timestamp_ms),
-        "revision": version.revision,
-        "undo_revision": entry.undo_revision,
-        "author": version.author,
-        "event": event_kind(version),
-        "key": version.key,
-        "lease": format_lease_id(version.lease),
+        "time": format_timestamp_ms(entry.timestamp_ms),
+        "revision": entry.revision,
+        "undo_revision": entry.revision - 1,
+        "author": entry.author,
+        "event": event_kind(entry),
+        "key": entry.key,
+        "lease": format_lease_id(entry.lease),
     }
-    return record | {"value": version.value} if with_value else record
+    return record | {"value": entry.value} if with_value else record

@@ -217,11 +217,11 @@ class BackupAgent:
 
     def _resume(self) -> Shipper:
         head = fetch_head(self._kv)
-        timeline = self._uploader.list_timeline(head.cluster)
+        timeline = self._uploader.list_timeline(head.cluster_id)
         shipper = Shipper(self._kv, self._uploader, self.status, timeline, head)
         verb = "resuming" if timeline.objects else "starting"
         revision = shipper.position.tip.revision
-        logger.info("%s timeline %s at revision %d", verb, head.cluster.hex(), revision)
+        logger.info("%s timeline %s at revision %d", verb, head.cluster_id.hex(), revision)
         self.status.load(timeline)
         # Retention comes before the first upload, because the storage may be full.
         self._record_retention(self._apply_retention(timeline, self._cutoff_ms(shipper)))
@@ -264,8 +264,8 @@ class BackupAgent:
         with ExitStack() as cleanup:
             cleanup.callback(download.close)
             header = download.header
-            if header.cluster == position.tip.cluster:
-                shipper.ship_access(header.access, download.access_tag, header.index)
+            if header.cluster_id == position.tip.cluster:
+                shipper.ship_access(header.access, download.access_tag, header.applied_index)
             # A base that appeared before the segments leading up to it would look like damage.
             shipper.ship()
             if shipper.position is not position:
@@ -276,14 +276,14 @@ class BackupAgent:
         self._job = _Job(self._bases, future, finish)
 
     def _upload_base(self, download: SnapshotDownload) -> BackupObject:
-        header = download.header._replace(wall=self._clock.wall_ms())
+        header = download.header._replace(timestamp_ms=self._clock.wall_ms())
         item = BackupObject(
-            cluster=header.cluster,
+            cluster=header.cluster_id,
             kind=Kind.SNAPSHOT,
             after=0,
             revision=header.revision,
-            log_index=header.index,
-            created_ms=header.wall,
+            log_index=header.applied_index,
+            created_ms=header.timestamp_ms,
             last_write_ms=download.last_write_ms,
             max_write_ms=download.last_write_ms,
             access_tag=download.access_tag,

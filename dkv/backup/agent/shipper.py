@@ -56,7 +56,7 @@ class Shipper:
         if timeline.objects:
             self.position = find_position(timeline, uploader.recipients_tag)
         else:
-            self.position = Position(self._describe(Kind.ACCESS, head), head.index)
+            self.position = Position(self._describe(Kind.ACCESS, head), head.applied_index)
         self.last_write_ms = head.last_write_ms or self.position.tip.max_write_ms
 
     def ship(self) -> None:
@@ -97,9 +97,9 @@ class Shipper:
         changes = self._fetch()
         head = changes.head
         self.last_write_ms = head.last_write_ms or self.last_write_ms
-        self.position.log_index = max(self.position.log_index, head.index)
+        self.position.log_index = max(self.position.log_index, head.applied_index)
         if head.access is not None:
-            self.ship_access(head.access, head.access_tag, head.index)
+            self.ship_access(head.access, head.access_tag, head.applied_index)
         if changes.revision > changes.since:
             write_times_ms = [version.timestamp_ms for version in changes.versions] or [0]
             item = self._describe(Kind.CHANGES, head)._replace(
@@ -156,17 +156,17 @@ class Shipper:
 
     def _fetch_head(self) -> ChangesMetadata:
         head = fetch_head(self._kv, self.position.access_tag)
-        if head.cluster != self.position.tip.cluster:
-            raise ClusterChangedError(f"the cluster id has changed to {head.cluster.hex()}")
+        if head.cluster_id != self.position.tip.cluster:
+            raise ClusterChangedError(f"the cluster id has changed to {head.cluster_id.hex()}")
         return head
 
     def _describe(self, kind: Kind, head: ChangesMetadata) -> BackupObject:
         return BackupObject(
-            cluster=head.cluster,
+            cluster=head.cluster_id,
             kind=kind,
             after=0,
             revision=head.revision,
-            log_index=head.index,
+            log_index=head.applied_index,
             created_ms=self._status.clock.wall_ms(),
             last_write_ms=head.last_write_ms,
             max_write_ms=head.last_write_ms,

@@ -55,7 +55,7 @@ class Uploader:
 
     def write_segment(self, item: BackupObject, changes: Changes) -> int:
         """Store a segment."""
-        header = SegmentHeader(item.name, changes.head.compacted, changes.leases)
+        header = SegmentHeader(item.name, changes.head.compact_revision, changes.leases)
         return self._write(item, pack_segment(header, list(_split(changes.versions))))
 
     def write_base(
@@ -78,7 +78,7 @@ class Uploader:
 
 
 def _split(versions: list[Version]) -> Iterator[list[Version]]:
-    """Yield batches of bounded size, because one write may exceed the size limit of a record."""
+    """Yield batches of bounded size, because a reader decodes a whole record at once."""
     start = 0
     size = 0
     for end, version_size in enumerate(map(version_bytes, versions), 1):
@@ -95,7 +95,7 @@ def _check_sum(header: BackupHeader, parts: Iterable[list[Version]]) -> Iterator
     for versions in parts:
         id_sum += sum(version.id for version in versions)
         yield versions
-    if id_sum & SUM_MASK != header.row_sum:
+    if id_sum & SUM_MASK != header.id_sum:
         raise BackupError(
             "the downloaded snapshot does not match the cluster's checksum, which can happen if a "
             "node fails during the download; if it recurs, compare the nodes with "

@@ -191,11 +191,10 @@ class Authenticator:
     async def _issue_token(self, user: User, password: str, login: Login) -> str | None:
         """Return None if the password is wrong, revoked, or was changed during the check."""
         credential = _Credential(user.name, user.serial, user.password_id)
-        token_key = self._access.token_keys.get(user.name)
-        key = await self._passwords.derive_signing_key(password, user, token_key, login)
+        key = await self._passwords.derive_signing_key(password, user, login)
         if key is None or not self._is_valid(credential):
             return None
-        if user.name not in self._access.token_keys:
+        if not self._access.users[user.name].token_key:
             public_key = bytes(key.verify_key)
             try:
                 await self._node.kv.execute(

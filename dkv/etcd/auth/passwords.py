@@ -113,14 +113,13 @@ class PasswordChecker:
         )
 
     async def derive_signing_key(
-        self, password: str, user: User, token_key: bytes | None, login: Login = _DEFAULT_LOGIN
+        self, password: str, user: User, login: Login = _DEFAULT_LOGIN
     ) -> SigningKey | None:
         """Check a user's password, and derive from it the key that signs the user's tokens.
 
         Args:
             password: What the client has sent.
             user: The user as which the client logs in.
-            token_key: The public key that an earlier login has stored, if any.
             login: Determines the position in the queue.
 
         Returns:
@@ -130,7 +129,7 @@ class PasswordChecker:
             EtcdError: Too many logins are waiting.
         """
         return await self._run(
-            lambda password_bytes: _derive_signing_key(password_bytes, user, token_key),
+            lambda password_bytes: _derive_signing_key(password_bytes, user),
             password,
             login,
         )
@@ -216,9 +215,7 @@ def _verify(password_bytes: bytes, password_hash: str) -> bool:
         return False
 
 
-def _derive_signing_key(
-    password_bytes: bytes, user: User, token_key: bytes | None
-) -> SigningKey | None:
+def _derive_signing_key(password_bytes: bytes, user: User) -> SigningKey | None:
     """Derive the signing key from the password, or return None if the password is wrong.
 
     The key is derived with argon2id, like the stored password hash `user.password`. It uses a
@@ -229,7 +226,7 @@ def _derive_signing_key(
     attacking the hash. Once `token_key` is stored, deriving a matching key proves that the password
     is right, so the hash check is skipped. For a bcrypt hash, the default costs apply.
     """
-    if token_key is None and not _verify(password_bytes, user.password):
+    if not user.token_key and not _verify(password_bytes, user.password):
         return None
     if is_bcrypt_hash(user.password):
         password_bytes = password_bytes[:_BCRYPT_MAX_BYTES]
@@ -244,4 +241,6 @@ def _derive_signing_key(
     salt = user.password_id[: argon2id.SALTBYTES]
     seed = argon2id.kdf(_SEED_BYTES, password_bytes, salt, passes, memory_bytes)
     key = SigningKey(seed)
-    return key if token_key is None or compare_digest(bytes(key.verify_key), token_key) else None
+    return (
+        key if not user.token_key or compare_digest(bytes(key.verify_key), user.token_key) else None
+    )

@@ -34,11 +34,11 @@ class Tokens:
         """Return whose token this is, or None if it is invalid or has expired."""
         parts = _TOKEN.fullmatch(token)
         user = access.users.get(parts["name"]) if parts else None
-        if parts is None or user is None or not user.password:
+        if parts is None or user is None or not user.token_key:
             return None
         try:
-            _check_signature(token, access.token_keys[user.name])
-        except (KeyError, CryptoError):
+            _check_signature(token, user.token_key)
+        except CryptoError:
             return None
         if now_s > max(int(parts["expiry"]), self._last_used_s.pop(token, 0) + ETCD_TOKEN_IDLE_S):
             return None

@@ -101,9 +101,9 @@ async def _build(call: Call, file: IO[bytes]) -> int:
         next_part = ops.Snapshot(
             revision=header.revision,
             after=last_id,
-            index=header.index,
-            compacted=header.compacted,
-            cluster=header.cluster,
+            applied_index=header.applied_index,
+            compact_revision=header.compact_revision,
+            cluster_id=header.cluster_id,
         )
         rows, last_id, _ = (await call.execute(next_part)).result
     meta_pages = writer.finish()

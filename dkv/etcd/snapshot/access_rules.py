@@ -126,7 +126,6 @@ def _replace_users_and_roles(access: Access, auth: EtcdAuth, warnings: list[str]
         roles=roles,
         user_roles=user_roles,
         principals=principals,
-        token_keys={},
     )
 
 
@@ -186,7 +185,6 @@ def check_saved_access(packed: bytes) -> None:
         ({name: access.grants_of(name) for name in access.principals}, dict[str, list[Grant]]),
         (access.revoked, list[Revocation]),
         (access.users, dict[str, User]),
-        (access.token_keys, dict[str, bytes]),
         (access.roles, dict[str, list[RangePermission]]),
         (access.user_roles, dict[str, list[str]]),
     ):

@@ -21,13 +21,14 @@ USERS = b"authUsers"  # Maps a name to a `StoredUser`.
 ROLES = b"authRoles"  # Maps a name to a `StoredRole`.
 ALARMS = b"alarm"  # The keys are `AlarmMember` messages.
 MEMBERS = b"members"
-DKV = b"dkv"  # Holds the `BackupHeader`.
+DKV = b"dkv"  # Holds the `BackupHeader` and its format number.
 DKV_VERSIONS = b"dkv_versions"  # Maps a version id to a list of `VersionDetails` that starts there.
 BUCKETS = (
     *(KEYS, LEASES, META, AUTH, USERS, ROLES, ALARMS, MEMBERS, b"members_removed", b"cluster"),
     *(DKV, DKV_VERSIONS),
 )
 
+FORMAT_KEY = b"format"
 HEADER_KEY = b"header"
 # The two differ while a compaction is running.
 COMPACTION_KEYS = (b"finishedCompactRev", b"scheduledCompactRev")

@@ -14,7 +14,8 @@ from typing import IO
 import msgspec
 from google.protobuf.message import DecodeError
 
-from dkv.backup.file_format import BackupError, BackupHeader, parse_header
+from dkv.backup import legacy
+from dkv.backup.file_format import BackupError, BackupHeader, parse_stored_header
 from dkv.errors import Misconfigured
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.snapshot import layout
@@ -44,15 +45,15 @@ _BATCH_BYTES = MIB // 4
 _MAX_HEADER_BYTES = 16 * MIB
 # etcd's log position means nothing to dkv, so the new log starts just after the genesis entry.
 _DEFAULT_HEADER = BackupHeader(
-    cluster=bytes(CLUSTER_ID_BYTES),
-    index=2,
+    cluster_id=bytes(CLUSTER_ID_BYTES),
+    applied_index=2,
     term=1,
     revision=1,
-    compacted=0,
-    row_sum=0,
+    compact_revision=0,
+    id_sum=0,
     state_hash=0,
-    sessions=0,
-    wall=0,
+    session_count=0,
+    timestamp_ms=0,
 )
 
 
@@ -64,8 +65,6 @@ class SnapshotReader:
         name: How error messages refer to the file.
         skip_hash_check: Accept a file without a hash, such as etcd's member/snap/db.
     """
-
-    has_leases_field = True
 
     def __init__(self, file: IO[bytes], name: str, skip_hash_check: bool = False) -> None:
         self._name = name
@@ -149,8 +148,10 @@ class SnapshotReader:
             return _DEFAULT_HEADER
         if len(packed) > _MAX_HEADER_BYTES:
             raise CorruptFileError("dkv's header is too large")
+        stored_format = self._database.get(layout.DKV, layout.FORMAT_KEY)
         try:
-            header = parse_header(unpack(packed))
+            format_number = int(stored_format or legacy.ETCD_SNAPSHOT_FORMAT)
+            header = parse_stored_header(unpack(packed), format_number)
             check_saved_access(header.access)
         except (ValueError, TypeError, LookupError, AttributeError, Misconfigured):
             raise CorruptFileError("dkv's header is malformed, or from a newer version") from None
@@ -174,7 +175,7 @@ class SnapshotReader:
     def _build_header(self, saved: BackupHeader) -> BackupHeader:
         header = _DEFAULT_HEADER._replace(
             revision=self._history.revision,
-            compacted=self._history.compacted,
+            compact_revision=self._history.compacted,
             leases=self._read_leases(saved),
             gaps=saved.gaps,
         )
@@ -183,14 +184,17 @@ class SnapshotReader:
         if is_from_etcd:
             access = import_access(read_auth(self._database), saved.access, self.warnings)
             return header._replace(access=access)
-        if self._history.id_sum & SUM_MASK != saved.row_sum:
+        if self._history.id_sum & SUM_MASK != saved.id_sum:
             raise CorruptFileError("some key versions are missing")
         # As in dkv's own format, leases without keys expire. A client may have acquired a lock with
         # such a lease after the snapshot, and must find out that the lock is gone.
         if (unused_count := len(header.leases) - len(saved.leases)) > 0:
             self.warnings.append(f"{format_count(unused_count, 'lease')} without keys will expire")
         return header._replace(
-            cluster=saved.cluster, wall=saved.wall, leases=saved.leases, access=saved.access
+            cluster_id=saved.cluster_id,
+            timestamp_ms=saved.timestamp_ms,
+            leases=saved.leases,
+            access=saved.access,
         )
 
     def _read_leases(self, saved: BackupHeader) -> tuple[BackupLease, ...]:

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.msgpack import encode
 
-from dkv.backup.file_format import BackupError, BackupHeader
+from dkv.backup.file_format import FORMAT, BackupError, BackupHeader
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.snapshot import layout
 from dkv.etcd.snapshot.access_rules import EtcdAuth, write_auth
@@ -30,10 +30,11 @@ class SnapshotWriter(BoltWriter):
         self._id_sum = 0
         for name in layout.BUCKETS:
             self.bucket(name)
+        self.bucket(layout.DKV).add(layout.FORMAT_KEY, b"%d" % FORMAT)
         self.bucket(layout.DKV).add(layout.HEADER_KEY, header.pack())
-        if header.compacted:
+        if header.compact_revision:
             for key in layout.COMPACTION_KEYS:
-                self.bucket(layout.META).add(key, layout.pack_revision(header.compacted))
+                self.bucket(layout.META).add(key, layout.pack_revision(header.compact_revision))
         write_auth(self, auth)
 
     def add_leases(self, leases: Iterable[BackupLease]) -> None:
@@ -58,7 +59,7 @@ class SnapshotWriter(BoltWriter):
         Raises:
             BackupError: The versions do not match the checksum in the header.
         """
-        if self._id_sum & SUM_MASK != self._header.row_sum:
+        if self._id_sum & SUM_MASK != self._header.id_sum:
             raise BackupError(
                 "the node's keys do not match its checksum; run `dkvctl check hash`, and save the "
                 "snapshot from a healthy node"

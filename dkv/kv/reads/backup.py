@@ -46,14 +46,14 @@ class BackupLease(NamedTuple):
 class BackupMetadata(TypedDict):
     """The wire form of a backup's header. `dkv.backup.file_format` documents the fields."""
 
-    cluster: bytes
-    index: int
+    cluster_id: bytes
+    applied_index: int
     term: int
     revision: int
-    compacted: int
-    row_sum: int
+    compact_revision: int
+    id_sum: int
     state_hash: int
-    sessions: int
+    session_count: int
     access: bytes
     gaps: tuple[Gap, ...]
     leases: list[BackupLease]
@@ -65,10 +65,10 @@ class ChangesMetadata(Struct, frozen=True):
     """The map that accompanies every part of an incremental backup.
 
     Attributes:
-        cluster: The cluster id.
-        index: The index of the last applied log entry.
+        cluster_id: The cluster id.
+        applied_index: The index of the last applied log entry.
         revision: The store's current revision.
-        compacted: The compacted revision.
+        compact_revision: The compacted revision.
         last_write_ms: The Unix time in milliseconds at which `revision` was written, or 0 if the
             store has no version of that revision.
         since_timestamp_ms: Likewise for the revision `since`.
@@ -77,10 +77,10 @@ class ChangesMetadata(Struct, frozen=True):
         access: The serialized rules, or None if the request carried their tag.
     """
 
-    cluster: bytes
-    index: int
+    cluster_id: bytes
+    applied_index: int
     revision: int
-    compacted: int
+    compact_revision: int
     last_write_ms: int
     since_timestamp_ms: int
     leases: list[BackupLease]
@@ -105,13 +105,13 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
     revision = op.revision
     after_id = op.after
     metadata = None
-    # A request for a later part repeats `cluster`, `index`, `revision` and `compacted` from the
-    # backup's metadata. `after` is the id of the last version received. Ids ascend in write order.
-    if op.cluster not in (b"", state.incarnation.cluster_id):
+    # A request for a later part repeats the fields of the metadata that identify the backup.
+    # `after` is the id of the last version received. Ids ascend in write order.
+    if op.cluster_id not in (b"", state.incarnation.cluster_id):
         raise InvalidRequestError(
             Code.BAD_REQUEST, "cannot continue a backup that was started on a different cluster"
         )
-    if op.index > state.applied_index or revision > state.revision:
+    if op.applied_index > state.applied_index or revision > state.revision:
         message = (
             "this node is too far behind to continue the backup (applied index "
             f"{state.applied_index}, revision {state.revision})"
@@ -126,7 +126,7 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
         metadata["last_write_ms"] = _write_time_ms(state, revision)
         # Collecting the metadata is slow, so count it as a full time slice of the event loop.
         state.budget.charge(TURN_WORK_US)
-    elif state.purging_id > max(last_compacted_id(op.compacted), after_id):
+    elif state.purging_id > max(last_compacted_id(op.compact_revision), after_id):
         # Since the backup began, compaction has started deleting versions that are not sent yet:
         # `purging_id` is the highest version id that it may have deleted.
         message = (
@@ -157,10 +157,10 @@ def _read_changes(state: State, op: ops.Snapshot, since: int) -> bytes:
     access = state.records.get(ACCESS_RECORD)
     tag = access_rules_tag(access)
     metadata = ChangesMetadata(
-        cluster=state.incarnation.cluster_id,
-        index=state.applied_index,
+        cluster_id=state.incarnation.cluster_id,
+        applied_index=state.applied_index,
         revision=state.revision,
-        compacted=state.compacted_revision,
+        compact_revision=state.compacted_revision,
         last_write_ms=_write_time_ms(state, state.revision),
         since_timestamp_ms=_write_time_ms(state, since),
         leases=_leases_used_by(state, versions),
@@ -215,16 +215,14 @@ def backup_metadata(state: State) -> BackupMetadata:
         group = leases if state.leased_keys.count(lease) else unused_leases
         group.append(BackupLease(lease, record.ttl_ms, record.owner))
     return {
-        "cluster": state.incarnation.cluster_id,
-        "index": state.applied_index,
+        "cluster_id": state.incarnation.cluster_id,
+        "applied_index": state.applied_index,
         "term": state.term,
         "revision": state.revision,
-        "compacted": state.compacted_revision,
-        # "row_sum" is the backup format's name for the sum of all version ids, which reveals
-        # missing versions.
-        "row_sum": state.id_sum & SUM_MASK,
+        "compact_revision": state.compacted_revision,
+        "id_sum": state.id_sum & SUM_MASK,
         "state_hash": state.state_hash & SUM_MASK,
-        "sessions": len(state.sessions),
+        "session_count": len(state.sessions),
         "access": access,
         "gaps": state.incarnation.gaps.ranges,
         "leases": leases,

@@ -26,10 +26,10 @@ BACKUP = (
         (Edit(download, "_request_changes", "Snapshot(", "Snapshot(serializable=True, "),),
     ),
     Mutant(
-        "backup_splits_large_write",
-        "An incremental backup ends between the revisions of one write.",
-        scenarios.large_write_is_not_split,
-        (Edit(download, "is_same_write", "earlier.id + 1 == later.id", "False"),),
+        "backup_splits_revision",
+        "An incremental backup ends inside a revision.",
+        scenarios.changes_end_with_the_revision_that_reaches_the_size,
+        (Edit(download, "fetch_changes", "version.revision != versions[-1].revision", "True"),),
     ),
     Mutant(
         "backup_poll_prevents_purging",

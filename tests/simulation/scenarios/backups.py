@@ -44,7 +44,8 @@ def take_backup(
         choose_node(0), "snapshot", serializable=serializable
     ).result
     snapshot_fields = {
-        field: metadata[field] for field in ("cluster", "index", "revision", "compacted")
+        field: metadata[field]
+        for field in ("cluster_id", "applied_index", "revision", "compact_revision")
     }
     snapshot_fields["serializable"] = serializable
     while versions:

@@ -74,7 +74,8 @@ def collect_follow_ups(world: World) -> dict[str, RawOp]:
         follow_ups[kind] = operation(name, **fields, token=token)
     _versions, after, metadata = world.call("n1", "snapshot").result
     snapshot_fields = {
-        name: metadata[name] for name in ("cluster", "index", "revision", "compacted")
+        name: metadata[name]
+        for name in ("cluster_id", "applied_index", "revision", "compact_revision")
     }
     return follow_ups | {"backup": operation("snapshot", **snapshot_fields, after=after)}
 

@@ -118,14 +118,14 @@ def base_and_changes_equal_the_store(seed: int) -> None:
     rng = Random(seed)
     workload = _Workload(world, rng)
     kv = connect(world, workload.step)
-    cluster = fetch_head(kv).cluster
+    cluster = fetch_head(kv).cluster_id
     revision, versions = download_base(connect(world))
     for _ in range(20):
         workload.write()
         try:
             changes = fetch_changes(kv, revision, cluster=cluster, max_bytes=rng.choice([1, 10**7]))
         except Compacted:
-            assert fetch_head(kv).compacted > revision + 1, "nothing was compacted"
+            assert fetch_head(kv).compact_revision > revision + 1, "nothing was compacted"
             revision, versions = download_base(connect(world))
             continue
         expected = [row for row in workload.changes if revision < row[0] <= changes.revision]
@@ -134,7 +134,7 @@ def base_and_changes_equal_the_store(seed: int) -> None:
         assert is_complete, "the changes differ from the writes"
         revision = changes.revision
         versions += changes.versions
-    if fetch_head(connect(world)).compacted <= revision + 1:
+    if fetch_head(connect(world)).compact_revision <= revision + 1:
         versions += fetch_changes(connect(world), revision, cluster=cluster).versions
         for key, value in {version.key: version.value for version in versions}.items():
             outcome = world.get("n1", key)
@@ -154,7 +154,7 @@ def partitioned_leader_fails_the_poll(seed: int) -> None:
     head = fetch_head(kv)
     world.partition(leader)
     try:
-        fetch_changes(kv, head.revision, cluster=head.cluster)
+        fetch_changes(kv, head.revision, cluster=head.cluster_id)
     except RequestError:
         return
     raise AssertionError("a partitioned node claimed that the backup is up to date")
@@ -164,22 +164,19 @@ def test_partitioned_leader_does_not_confirm_that_the_backup_is_current() -> Non
     partitioned_leader_fails_the_poll(1)
 
 
-def large_write_is_not_split(seed: int) -> None:
+@with_tiny_parts
+def changes_end_with_the_revision_that_reaches_the_size(seed: int) -> None:
     world = single_node(seed)
-    world.call_many("n1", *[("put", b"seed/%d" % number, b"") for number in range(700)])
-    for number in range(6):
-        assert world.call("n1", "copy", prefix=b"seed/", to=b"k/%d/" % number).ok
     head = fetch_head(connect(world))
-    world.call_many("n1", txn(("delete_range", b"k/", b"k0")))
-    world.run(SECOND)
-    world.put("n1", b"later", b"")
-    changes = fetch_changes(connect(world), head.revision, cluster=head.cluster, max_bytes=1)
-    assert (changes.revision, len(changes.versions)) == (head.revision + 2, 4_200)
+    write = txn(*[("put", b"%d" % number, b"") for number in range(5)])
+    world.call_many("n1", write, write)
+    changes = fetch_changes(connect(world), head.revision, cluster=head.cluster_id, max_bytes=1)
+    assert (changes.revision, len(changes.versions)) == (head.revision + 1, 5)
     assert not changes.is_caught_up
 
 
-def test_changes_do_not_end_inside_a_write_of_several_revisions() -> None:
-    large_write_is_not_split(1)
+def test_changes_end_with_the_revision_that_reaches_the_size() -> None:
+    changes_end_with_the_revision_that_reaches_the_size(1)
 
 
 def polling_does_not_prevent_purging(seed: int) -> None:
@@ -187,7 +184,7 @@ def polling_does_not_prevent_purging(seed: int) -> None:
     for _ in range(8):
         world.put("n1", b"k", b"v")
     head = fetch_head(connect(world))
-    fetch_changes(connect(world), head.revision, cluster=head.cluster)
+    fetch_changes(connect(world), head.revision, cluster=head.cluster_id)
     world.call("n1", "compact")
     world.run(SECOND)
     assert is_purged(world), "polling for changes keeps compacted versions"
@@ -252,12 +249,12 @@ def test_changes_continue_after_the_revisions_that_a_restore_skipped() -> None:
     world.reset_history()
     world.serve()
     with pytest.raises(ClusterChangedError):
-        fetch_changes(kv, old.revision, cluster=old.cluster)
+        fetch_changes(kv, old.revision, cluster=old.cluster_id)
     new = fetch_head(kv)
     with pytest.raises(Compacted):
-        fetch_changes(kv, old.revision + 1, cluster=new.cluster)
+        fetch_changes(kv, old.revision + 1, cluster=new.cluster_id)
     world.put("n1", b"new", b"v")
-    [version] = fetch_changes(kv, new.revision, cluster=new.cluster).versions
+    [version] = fetch_changes(kv, new.revision, cluster=new.cluster_id).versions
     assert (version.key, version.revision) == (b"new", new.revision + 1)
 
 
@@ -266,7 +263,7 @@ def test_rolled_back_history_is_detected() -> None:
     kv = connect(world)
     world.put("n1", b"k", b"v")
     base = SnapshotDownload(kv)
-    cluster = base.header.cluster
+    cluster = base.header.cluster_id
     assert fetch_changes(kv, 1, cluster=cluster, since_timestamp_ms=base.last_write_ms).is_caught_up
     with pytest.raises(RolledBackError):
         fetch_changes(kv, 1, cluster=cluster, since_timestamp_ms=base.last_write_ms - 1)
@@ -281,9 +278,9 @@ def test_changes_include_only_used_leases_and_changed_access_rules() -> None:
     world.call_many(
         "n1", ("lease_grant", 1, 9_000), ("lease_grant", 2, 8_000), ("put", b"k", b"", None, 2)
     )
-    changes = fetch_changes(kv, 0, cluster=head.cluster, access_tag=head.access_tag)
+    changes = fetch_changes(kv, 0, cluster=head.cluster_id, access_tag=head.access_tag)
     assert [(record.lease, record.ttl_ms) for record in changes.leases] == [(2, 8_000)]
     assert changes.head.access is None
     world.call("n1", "access_require", on=True)
-    changes = fetch_changes(kv, 1, cluster=head.cluster, access_tag=head.access_tag)
+    changes = fetch_changes(kv, 1, cluster=head.cluster_id, access_tag=head.access_tag)
     assert changes.head.access == SnapshotDownload(kv).header.access != b""

@@ -61,11 +61,10 @@ def test_no_client_continues_from_lost_revision(seed: int) -> None:
     check_lost_revisions(seed)
 
 
-def test_gaps_are_inferred_when_backup_does_not_record_them(world: World) -> None:
+def test_gap_survives_a_second_restore(world: World) -> None:
     start = restore_cluster(world, back_up(world))
     new_revisions = write(world, 1)
-    # dkv 0.4 records no gaps in its backups.
-    restore_cluster(world, with_recorded_gaps(back_up(world)))
+    restore_cluster(world, back_up(world))
     check_refused(world, "n1", 6)
     assert world.call("n1", "list", revision=start).ok
     assert watched_revisions(world, "n1", 6) == new_revisions

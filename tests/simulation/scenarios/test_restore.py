@@ -40,7 +40,7 @@ def test_restored_cluster_has_keys_revisions_and_hash_of_backup(seed: int) -> No
     data = take_backup(world, lambda _: "n2")
     summaries = {restore_node(world, name, data) for name in world.names}
     assert len(summaries) == 1
-    assert {summary.header.index for summary in summaries} == {index}
+    assert {summary.header.applied_index for summary in summaries} == {index}
     # The disks were replaced, so the simulator's invariant checks must forget the old log.
     world.reset_history()
     world.serve()
@@ -218,7 +218,7 @@ def test_restore_drops_sessions_and_does_not_reuse_their_ids() -> None:
     data = take_backup(world, lambda _: "n1")
     for name in world.names:
         summary = restore_node(world, name, data)
-    assert summary.header.sessions == 1
+    assert summary.header.session_count == 1
     world.reset_history()
     world.serve()
     retry = world.call("n2", "put", header, key=b"once", value=b"v")

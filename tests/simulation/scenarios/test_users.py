@@ -93,7 +93,7 @@ def test_token_key_requires_etcd_server_and_current_password() -> None:
         world.call_as(ETCD_SERVER, world.initial_leader, "access_token_key", **fields).code
         == "condition_failed"
     )
-    assert "token_keys" not in world.call_as(ROOT, world.initial_leader, "access").result
+    assert not world.nodes[world.initial_leader].state.access.users["pg"].token_key
 
 
 def test_begin_moves_empty_store_to_revision_one_without_creating_key() -> None:

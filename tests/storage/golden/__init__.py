@@ -9,11 +9,12 @@ those of the release that introduced them.
     expected.json      The expected contents of that directory.
     backup.dkv         That node's data, from `dkvctl snapshot save`.
     export.jsonl       That node's data, from `dkvctl export`.
-    repository.zip     An encrypted continuous backup, from 0.5 on (see sample_repository.py).
+    repository.zip     An encrypted continuous backup (see sample_repository.py).
     repository.json    Its expected contents. repository.identity is the key that decrypts it.
+    released           An empty file that keeps the directory from being recorded again.
 
-Of 0.5, only backups and exports are still read. Its data directory is kept to test that it is
-refused. `python -m tests.storage.golden` records the current release.
+The data directory of 0.5 is kept to test that it is refused. Its backups are in
+`tests.storage.backups_0_5`. `python -m tests.storage.golden` records the current release.
 """
 
 from pathlib import Path

@@ -1,7 +1,7 @@
 """`python -m tests.storage.golden`: record the golden files of the current release.
 
 A development version replaces its files, and also records the outputs in `tests/golden/*.jsonl`
-again. It records no backups. The files of a released version are never overwritten.
+again. The files of a released version are never overwritten.
 
 Golden files are samples of the disk and wire formats, which every later release must be able to
 read.
@@ -23,21 +23,20 @@ def main() -> None:
     major, minor, *_ = __version__.split(".")
     release = f"{major}.{minor}"
     directory = RELEASES / release
-    if (directory / "backup.dkv").exists():
+    if (directory / "released").exists():
         sys.exit(f"{release} has been released, and its golden files are never changed")
     with tempfile.TemporaryDirectory() as scratch:
         staging = Path(scratch, release)
         staging.mkdir()
         _write_json(staging / "expected.json", sample_node.record_node(Path(scratch), staging))
         _write_json(staging / "messages.json", peer_messages.generate_records())
+        with tempfile.TemporaryDirectory() as node_directory:
+            contents = sample_repository.record_repository(Path(node_directory), staging)
+        _write_json(staging / "repository.json", contents)
         if ".dev" in __version__:
-            (staging / "backup.dkv").unlink()
-            (staging / "export.jsonl").unlink()
             behaviour.record_outputs()
         else:
-            with tempfile.TemporaryDirectory() as node_directory:
-                contents = sample_repository.record_repository(Path(node_directory), staging)
-            _write_json(staging / "repository.json", contents)
+            (staging / "released").touch()
         lines = (json.dumps(record, ensure_ascii=False) + "\n" for record in log.generate_records())
         (staging / "log.jsonl").write_text("".join(lines))
         # Copy last, so that a failure leaves nothing behind.

@@ -232,8 +232,8 @@ def test_message_fields_keep_their_positions(release: Path) -> None:
 def test_the_golden_files_exist() -> None:
     """If the files were missing, the parametrized tests would silently not run."""
     for name in (
-        "0.5/backup.dkv",
-        "0.5/repository.json",
+        "1.0/backup.dkv",
+        "1.0/repository.json",
         "1.0/log.jsonl",
         "1.0/messages.json",
         "1.0/directory.tar.gz",

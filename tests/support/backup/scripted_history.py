@@ -9,7 +9,6 @@ from dkv.backup.object_store import ObjectStore
 from dkv.backup.segments import SegmentHeader, pack_segment
 from dkv.kv.reads.backup import BackupLease, access_rules_tag
 from dkv.kv.version import Version, id_at
-from dkv.limits import MAX_SUB_REVISIONS
 
 
 class ScriptedHistory:
@@ -40,10 +39,8 @@ class ScriptedHistory:
         self, *keys: bytes, value: bytes | None = b"v", lease: int = 0, timestamp_ms: int = 0
     ) -> None:
         """Put or delete keys in one write by alice. Its default time is a second per revision."""
-        self.revision += -(-len(keys) // MAX_SUB_REVISIONS)
-        for version_id, key in enumerate(
-            keys, id_at(self.revision, min(MAX_SUB_REVISIONS - len(keys), 0))
-        ):
+        self.revision += 1
+        for version_id, key in enumerate(keys, id_at(self.revision, 0)):
             old = self.latest.get(key, Version(0, key, None, 0, 0, 0, "", 0, 0))
             self.latest[key] = Version(
                 id=version_id,
@@ -87,15 +84,15 @@ class ScriptedHistory:
         """Upload a base snapshot of the current revision."""
         item = self._describe(Kind.SNAPSHOT)
         header = BackupHeader(
-            cluster=self._cluster,
-            index=item.log_index,
+            cluster_id=self._cluster,
+            applied_index=item.log_index,
             term=1,
             revision=self.revision,
-            compacted=0,
-            row_sum=sum(version.id for version in self.versions),
+            compact_revision=0,
+            id_sum=sum(version.id for version in self.versions),
             state_hash=0,
-            sessions=0,
-            wall=item.created_ms,
+            session_count=0,
+            timestamp_ms=item.created_ms,
             leases=leases,
             access=self._access,
         )

@@ -115,9 +115,8 @@ def _warn_about_orphans(summary: BackupSummary) -> None:
     if summary.orphans:
         print_note(
             f"warning: the backup contains {format_count(len(summary.orphans), 'key')} whose "
-            "lease no longer exists, due to a bug in dkv 0.3.0. A restore or upgrade deletes "
-            "such keys. To list them, run `dkvctl snapshot inspect FILE -o json`; see "
-            "docs/operations/upgrade.md for details"
+            "lease no longer exists. A restore deletes such keys. To list them, run "
+            "`dkvctl snapshot inspect FILE -o json`"
         )
 
 
@@ -158,17 +157,17 @@ def inspect(global_options: GlobalOptions, file: str, identities: tuple[Identity
 def _to_json(summary: BackupSummary) -> JsonObject:
     header = summary.header
     return {
-        "cluster": header.cluster.hex(),
-        "index": header.index,
+        "cluster_id": header.cluster_id.hex(),
+        "applied_index": header.applied_index,
         "term": header.term,
         "revision": header.revision,
         "keys": summary.keys,
         "versions": summary.versions,
-        "sessions": header.sessions,
+        "sessions": header.session_count,
         "leases": len(header.leases),
         **access_summary(header.access),
         "state_hash": f"{header.state_hash:016x}",
-        "timestamp_ms": header.wall,
+        "timestamp_ms": header.timestamp_ms,
         "bytes": summary.size,
         "hash": summary.digest.hex(),
     }

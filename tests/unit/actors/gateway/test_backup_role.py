@@ -54,7 +54,7 @@ def test_backup_role_ignores_grants_but_can_be_revoked() -> None:
         agent = cluster.client(name="agent", role="backup")
         summary = SnapshotDownload(agent).save(io.BytesIO())
         assert summary.keys == 1
-        assert len(fetch_changes(agent, 0, cluster=summary.header.cluster).versions) == 1
+        assert len(fetch_changes(agent, 0, cluster=summary.header.cluster_id).versions) == 1
         cluster.revoke("agent")
         with pytest.raises(Denied, match="revoked"):
             fetch_head(agent)

@@ -17,7 +17,6 @@ from dkv.backup.repository import Repository
 from dkv.backup.segments import SegmentHeader, pack_segment
 from dkv.import_export.exporter import write_export
 from dkv.kv.version import Version, id_at
-from dkv.limits import MAX_SUB_REVISIONS
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.commands import backup_inspect
 from dkv_cli.ctl.main import cli
@@ -236,14 +235,9 @@ def test_log_continues_after_damage_and_fills_in_from_a_base(backup: Backup) -> 
     assert backup.log() == list(range(1, 11))
 
 
-def test_undo_revision_precedes_a_write_of_several_revisions(backup: Backup) -> None:
-    count = MAX_SUB_REVISIONS + 1
-    first_id = id_at(12, 0) - 1
-    backup.append_segment(
-        [Version(first_id + n, b"%04d" % n, None, 0, 0, 0, "eve", 0, 0) for n in range(count)]
-    )
-    [line] = backup.records("log --prefix 4000 --since-revision 11")
-    assert (line["revision"], line["undo_revision"]) == (12, 10)
+def test_undo_revision_precedes_the_write(backup: Backup) -> None:
+    [line] = backup.records("log --since-revision 9")
+    assert (line["revision"], line["undo_revision"]) == (10, 9)
 
 
 @pytest.mark.ci

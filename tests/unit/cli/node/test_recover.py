@@ -250,9 +250,9 @@ def test_backup_includes_uncommitted_entries(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     assert "includes 3 entries from the end of the Raft log" in result.output
     summary = verify_backup(open_backup(file.read_bytes()))
-    assert (summary.header.index, summary.header.term) == (6, 2)
+    assert (summary.header.applied_index, summary.header.term) == (6, 2)
     assert (summary.header.revision, summary.keys) == (5, 3)
-    assert summary.header.cluster == SEED.cluster_id()
+    assert summary.header.cluster_id == SEED.cluster_id()
     assert isinstance(run_recover(dir_a, dir_b, "--save", file).exception, Misconfigured)
     result = run_recover(dir_a, dir_b, "--from", dir_a, "--save", tmp_path / "g")
     assert result.exit_code == 0, result.output
@@ -420,7 +420,7 @@ def test_unapplied_access_rules_are_recovered(tmp_path: Path) -> None:
         "access      1 grant, 1 revocation"
         in run_recover(old, "--save", file, "--new-data-dir", new, *cluster_options).output
     )
-    assert file.read_bytes().startswith(b"dkv-backup 4\n")
+    assert file.read_bytes().startswith(b"dkv-backup 5\n")
     for command, args in ((cli, ["snapshot", "inspect", str(file)]), (inspect, [str(new)])):
         report = json.loads(CliRunner().invoke(command, [*args, "-o", "json"]).stdout)
         assert (report["grants"], report["grants_required"], report["revocations"]) == (1, True, 1)

@@ -94,7 +94,7 @@ def test_two_failing_agents_keep_the_history_restorable(seed: int) -> None:
     with agent_harness() as harness:
         run = Run(harness)
         foreign = {
-            f"{fetch_head(harness.kv).cluster.hex()}/notes.txt": b"notes",
+            f"{fetch_head(harness.kv).cluster_id.hex()}/notes.txt": b"notes",
             BackupObject(b"other", Kind.CHANGES, 0, 1, 1, 1).name: b"changes",
         }
         harness.store.objects |= foreign

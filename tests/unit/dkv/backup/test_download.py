@@ -12,7 +12,12 @@ def test_progress_excludes_revisions_skipped_by_a_restore() -> None:
     # A restored cluster skips a range of revisions, called a gap. Here 40 revisions precede the gap
     # and 60 follow it, so the total is 100.
     gap_end = 10**14
-    metadata = {"cluster": b"", "index": 1, "revision": gap_end + 60, "compacted": 0}
+    metadata = {
+        "cluster_id": b"",
+        "applied_index": 1,
+        "revision": gap_end + 60,
+        "compact_revision": 0,
+    }
     metadata["gaps"] = [(41, gap_end)]
     version = (0,) * len(Version.__struct_fields__)
     # A position is a revision times MAX_SUB_REVISIONS, plus an index within that revision.

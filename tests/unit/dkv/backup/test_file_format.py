@@ -1,7 +1,7 @@
 """Tests for writing backup files and detecting corruption in them.
 
 A backup consists of a format line, a header, batches of key versions, and a trailer with a hash.
-The header's `row_sum` is the sum of all version ids, and reveals missing versions. Cluster time is
+The header's `id_sum` is the sum of all version ids, and reveals missing versions. Cluster time is
 the replicated clock in log entries, by which leases and sessions expire.
 """
 
@@ -26,10 +26,10 @@ from dkv.backup.file_format import (
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.reads.backup import backup_metadata
 from dkv.kv.version import Version
-from dkv.packing import pack, unpack
+from dkv.packing import pack
 from tests.support.replica import Replica
 
-FIRST_LINE_BYTES = len(b"dkv-backup 2\n")
+FIRST_LINE_BYTES = len(b"dkv-backup 5\n")
 CLUSTER_ID = bytes(range(16))
 
 
@@ -51,7 +51,7 @@ def build_replica() -> Replica:
 
 
 def build_header(replica: Replica) -> BackupHeader:
-    return parse_header(backup_metadata(replica.state), wall=1_700_000_000_000)
+    return parse_header(backup_metadata(replica.state), timestamp_ms=1_700_000_000_000)
 
 
 def build_backup(batch_count: int = 3) -> bytes:
@@ -74,8 +74,8 @@ def test_backup_round_trip() -> None:
     summary = verify(BACKUP)
     replica = build_replica()
     assert summary.header == build_header(replica)
-    assert (summary.header.cluster, summary.header.sessions) == (CLUSTER_ID, 1)
-    assert (summary.header.index, summary.header.revision) == (8, 7)
+    assert (summary.header.cluster_id, summary.header.session_count) == (CLUSTER_ID, 1)
+    assert (summary.header.applied_index, summary.header.revision) == (8, 7)
     assert (summary.versions, summary.keys, summary.cluster_time_ms, summary.size) == (
         8,
         3,
@@ -86,7 +86,7 @@ def test_backup_round_trip() -> None:
     versions = [v for batch in reader.versions() for v in batch]
     assert versions == replica.state.store.scan(0, through=2**62)
     assert reader.digest == summary.digest
-    assert sum(v.id for v in versions) == summary.header.row_sum == summary.row_sum
+    assert sum(v.id for v in versions) == summary.header.id_sum == summary.id_sum
 
 
 def test_empty_store_round_trip() -> None:
@@ -153,8 +153,8 @@ def test_malformed_access_rules_are_rejected() -> None:
 
 
 def test_newer_format_is_rejected() -> None:
-    newer = BACKUP.replace(b"dkv-backup 2\n", b"dkv-backup 5\n")
-    with pytest.raises(BackupError, match=r"uses backup format 5, but .* only formats up to 4"):
+    newer = BACKUP.replace(b"dkv-backup 5\n", b"dkv-backup 6\n")
+    with pytest.raises(BackupError, match=r"uses backup format 6, which"):
         verify(newer)
 
 
@@ -207,9 +207,9 @@ def forge_backup(
     """Build a backup with modified versions or header fields, but valid checksums."""
     replica = build_replica()
     versions = change(replica.state.store.scan(0, through=2**62))
-    row_sum = sum(v.id for v in versions)
+    id_sum = sum(v.id for v in versions)
     return b"".join(
-        pack_backup(build_header(replica)._replace(**{"row_sum": row_sum, **header}), [versions])
+        pack_backup(build_header(replica)._replace(**{"id_sum": id_sum, **header}), [versions])
     )
 
 
@@ -239,17 +239,13 @@ def test_versions_beyond_header_revision_are_rejected() -> None:
         verify(forge_backup(lambda v: v, {"revision": 6}))
 
 
-@pytest.mark.parametrize("header", [{"index": "x"}, {"cluster": 7}, {"term": None}])
+@pytest.mark.parametrize("header", [{"applied_index": "x"}, {"cluster_id": 7}, {"term": None}])
 def test_malformed_header_is_rejected(header: dict[str, object]) -> None:
     with pytest.raises(BackupError, match="cannot parse the backup header"):
         verify(forge_backup(lambda v: v, header))
 
 
-def test_leased_keys_require_leases_field_in_header() -> None:
-    class HeaderWithoutLeases(BackupHeader):
-        def pack(self) -> bytes:
-            return pack({k: v for k, v in unpack(super().pack()).items() if k != "leases"})
-
+def test_keys_without_their_lease_are_reported() -> None:
     replica = build_replica()
     versions = [replace(v, lease=7) for v in replica.state.store.scan(0)]
     # Orphans are keys whose lease is not in the backup.
@@ -258,8 +254,6 @@ def test_leased_keys_require_leases_field_in_header() -> None:
         b"b",
         b"\xff",
     )
-    with pytest.raises(BackupError, match="but not the leases themselves"):
-        save_backup(io.BytesIO(), HeaderWithoutLeases(*build_header(replica)), [versions])
 
 
 def test_save_fails_if_a_version_is_missing() -> None:

@@ -18,7 +18,7 @@ from dkv.backup.repository import IdentityError, Repository
 from dkv.backup.restore_point import NotRestorableError, Target, read_point, select_timeline
 from dkv.kv.reads.backup import BackupLease
 from dkv.kv.version import Version
-from dkv.limits import MAX_SUB_REVISIONS, MIB
+from dkv.limits import MIB
 from dkv.packing import pack
 from dkv.testing import MemoryCluster
 from tests.support.backup.memory_store import MemoryStore
@@ -44,7 +44,7 @@ class Backup(ScriptedHistory):
         point = read_point(repository, timeline, Target(**target), verify, self.warnings.append)
         expected = [item for item in self.versions if item.revision <= point.plan.revision]
         assert [item for part in read_versions(repository, point.plan) for item in part] == expected
-        assert point.summary.header.row_sum == point.summary.row_sum
+        assert point.summary.header.id_sum == point.summary.id_sum
         assert point.summary.header.revision == point.plan.revision
         assert len(point.summary.orphans) == orphan_count
         return point
@@ -100,15 +100,6 @@ def test_time_stops_at_first_later_write_when_clock_steps_back() -> None:
     assert backup.restore(time_ms=5_000).plan.revision == 2
     [warning] = backup.warnings
     assert "revision 4 " in warning
-
-
-def test_write_of_several_revisions_is_not_split() -> None:
-    backup = Backup()
-    backup.write(b"before")
-    backup.write(*(b"%d" % number for number in range(2 * MAX_SUB_REVISIONS + 1)))
-    backup.append_segment(1)
-    assert [backup.restore(revision=n).plan.revision for n in (2, 3, 4, 5)] == [2, 2, 2, 5]
-    assert len(backup.warnings) == 2
 
 
 def test_unreachable_target_names_the_nearest_points() -> None:
@@ -186,7 +177,7 @@ def test_compaction_is_kept_but_never_passes_the_target() -> None:
     backup.write(b"first")
     backup.write(b"k")
     backup.upload_segment(compacted=4)
-    assert backup.restore(revision=3).summary.header.compacted == 3
+    assert backup.restore(revision=3).summary.header.compact_revision == 3
 
 
 def test_lease_is_not_confused_with_a_later_one_that_has_its_id() -> None:
@@ -292,15 +283,6 @@ def test_later_access_object_reveals_the_loss_of_the_last_segment() -> None:
     backup.upload_access(b"")
     backup.store.delete([segment.name])
     assert "revisions 2 to 3" in backup.failure()
-
-
-def test_large_write_is_told_from_the_next_write_in_its_log_entry() -> None:
-    backup = Backup()
-    backup.write(*(b"%d" % number for number in range(MAX_SUB_REVISIONS + 1)))
-    backup.write(b"next", timestamp_ms=3_000)
-    backup.versions[-1] = replace(backup.versions[-1], cluster_time_ms=3)
-    backup.upload_segment()
-    assert [backup.restore(revision=n).plan.revision for n in (2, 3)] == [1, 3]
 
 
 def test_fast_agent_clock_does_not_hide_the_first_writes_of_a_cluster() -> None:

@@ -11,7 +11,7 @@ from dkv.kv.reads.backup import BackupLease
 from dkv.kv.version import Version, id_at
 
 ITEM = BackupObject(b"c", Kind.CHANGES, after=1, revision=2, log_index=3, created_ms=4)
-HEADER = SegmentHeader(ITEM.name, compacted=1, leases=(BackupLease(7, 5_000, "alice"),))
+HEADER = SegmentHeader(ITEM.name, compact_revision=1, leases=(BackupLease(7, 5_000, "alice"),))
 PARTS = [[Version(id_at(2, 0), b"key", b"value", 2, 1, 7, "alice", 5, 6)]]
 DATA = b"".join(pack_segment(HEADER, PARTS))
 

@@ -37,15 +37,14 @@ from dkv.limits import (
 from tests.support.etcd.handlers import PortFixture, expect_error, with_port
 from tests.support.etcd.passwords import cheap_hash
 
-WEB_USER = User("web.1", "writer", "a hash", 7, "admin", 7)
 KEY = SigningKey(bytes(32))
 PUBLIC_KEY = bytes(KEY.verify_key)
+WEB_USER = User("web.1", "writer", "a hash", 7, "admin", 7, PUBLIC_KEY)
 ACCESS = Access(
     False,
     {},
     (),
     [WEB_USER, WEB_USER._replace(name="root")],
-    dict.fromkeys((WEB_USER.name, "root"), PUBLIC_KEY),
 )
 
 
@@ -140,15 +139,17 @@ def test_least_recently_used_token_loses_its_extension() -> None:
 def test_signing_key_requires_correct_password() -> None:
     user = WEB_USER._replace(password=cheap_hash("sesame"))
 
-    def derive(password: str, token_key: bytes | None) -> SigningKey | None:
-        return asyncio.run(PasswordChecker().derive_signing_key(password, user, token_key))
+    def derive(password: str, token_key: bytes) -> SigningKey | None:
+        return asyncio.run(
+            PasswordChecker().derive_signing_key(password, user._replace(token_key=token_key))
+        )
 
-    key = derive("sesame", None)
+    key = derive("sesame", b"")
     assert key is not None
     assert b64encode(bytes(key)).decode().rstrip("=") not in user.password
     assert derive("sesame", bytes(key.verify_key)) == key
     for wrong in ("", "sesam", user.password):
-        assert derive(wrong, None) is None
+        assert derive(wrong, b"") is None
         assert derive(wrong, bytes(key.verify_key)) is None
 
 

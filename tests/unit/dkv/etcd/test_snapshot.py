@@ -41,15 +41,15 @@ VERSIONS = [
     Version(id_at(3, 0), b"a", b"again", 3, 1, 0, "ben", 30, 3_000, id_at(2, 0)),
 ]
 HEADER = BackupHeader(
-    cluster=b"c" * 16,
-    index=2,
+    cluster_id=b"c" * 16,
+    applied_index=2,
     term=1,
     revision=10**9,
-    compacted=1,
-    row_sum=sum(version.id for version in VERSIONS),
+    compact_revision=1,
+    id_sum=sum(version.id for version in VERSIONS),
     state_hash=0,
-    sessions=0,
-    wall=5,
+    session_count=0,
+    timestamp_ms=5,
     leases=(BackupLease(9, 2_500, "anna"),),
     access=ACCESS.pack(),
 )
@@ -102,7 +102,7 @@ def tree_database() -> bytearray:
 def test_dkv_gets_back_what_it_saved() -> None:
     reader = open_backup(io.BytesIO(with_hash(dkv_database())), "f")
     assert list(reader.versions()) == [VERSIONS]
-    assert reader.header == HEADER._replace(row_sum=0)
+    assert reader.header == HEADER._replace(id_sum=0)
     assert reader.warnings == ["1 lease without keys will expire"]
 
 
@@ -136,7 +136,7 @@ def test_a_put_at_the_end_of_an_oversized_revision_keeps_its_revision() -> None:
     database = finish(etcd_writer([put(2, b"a", sub=MAX_SUB_REVISIONS), put(3, b"b")]))
     reader = open_backup(io.BytesIO(with_hash(database)), "f")
     assert [version.revision for version in next(reader.versions())] == [2, 3]
-    assert reader.header.compacted == 3
+    assert reader.header.compact_revision == 3
     assert "history before revision 3 is not restored" in reader.warnings[0]
 
 

@@ -27,7 +27,6 @@ from dkv.limits import (
     MAX_USERS,
 )
 from dkv.messages.entries import TRUSTED_CALLER, Caller
-from dkv.packing import unpack
 from dkv.protocol import ops
 from dkv.protocol.ops import Put
 
@@ -190,7 +189,7 @@ def test_password_hashes_are_persisted_and_visible_only_to_admins() -> None:
     assert access.to_dict(Caller("web"))["users"] == []
 
 
-def test_roles_are_stored_but_hidden_from_other_users_and_version_0_4() -> None:
+def test_roles_are_stored_but_hidden_from_other_users() -> None:
     permissions = (RangePermission(b"\0", b"", False, "admin", 1),)
     access = UNRESTRICTED.set_user("pg", "writer", "hash", "admin", 1).replace(
         roles={"own": permissions, "other": ()}, user_roles={"pg": ("own",)}, auth_enabled=True
@@ -201,8 +200,7 @@ def test_roles_are_stored_but_hidden_from_other_users_and_version_0_4() -> None:
     assert restored.auth_enabled
     assert restored.check(user, ops.List()) is None
     assert restored.to_dict(user)["roles"] == [("own", permissions)]
-    assert "roles" not in restored.to_dict(Caller("pg"))
-    assert not unpack(access.pack())["users"]
+    assert restored.to_dict(Caller("pg"))["roles"] == []
 
 
 def test_role_limit_counts_permissions_once_per_user() -> None:
@@ -213,3 +211,10 @@ def test_role_limit_counts_permissions_once_per_user() -> None:
     with pytest.raises(OperationRejectedError) as raised:
         apply_role_change(access, ops.AccessAssign("pg", "app"), "admin", 1)
     assert raised.value.code is Code.TOO_LARGE
+
+
+def test_only_admins_see_a_token_key() -> None:
+    access = UNRESTRICTED.set_user("pg", "writer", "hash", "admin", 1)
+    access = access.set_token_key("pg", access.users["pg"].password_id, b"key")
+    assert access.to_dict(TRUSTED_CALLER)["users"][0].token_key == b"key"
+    assert access.to_dict(Caller("pg"))["users"][0].token_key == b""

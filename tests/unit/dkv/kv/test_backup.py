@@ -50,7 +50,10 @@ def fill(replica: Replica, start: int, stop: int, size: int = 40) -> None:
 
 def resume_arguments(metadata: dict[str, Any]) -> dict[str, Any]:
     """Return the request arguments that identify a backup in progress."""
-    return {name: metadata[name] for name in ("cluster", "index", "revision", "compacted")}
+    return {
+        name: metadata[name]
+        for name in ("cluster_id", "applied_index", "revision", "compact_revision")
+    }
 
 
 def start_backup(replica: Replica) -> dict[str, Any]:
@@ -116,10 +119,12 @@ def test_foreign_or_lagging_replica_rejects_request() -> None:
     fill(replica, 0, 10)
     backup = start_backup(replica)
     assert replica.read("snapshot", **backup, after=4096).code is Code.OK
-    wrong_cluster = replica.read("snapshot", **{**backup, "cluster": b"d" * 16})
+    wrong_cluster = replica.read("snapshot", **{**backup, "cluster_id": b"d" * 16})
     assert wrong_cluster.code is Code.BAD_REQUEST
     assert "a different cluster" in wrong_cluster.message
-    future_index = replica.read("snapshot", **{**backup, "index": replica.state.applied_index + 1})
+    future_index = replica.read(
+        "snapshot", **{**backup, "applied_index": replica.state.applied_index + 1}
+    )
     assert future_index.code is Code.FUTURE_REVISION
     future_revision = replica.read("snapshot", **{**backup, "revision": replica.state.revision + 1})
     assert future_revision.code is Code.FUTURE_REVISION
@@ -128,10 +133,15 @@ def test_foreign_or_lagging_replica_rejects_request() -> None:
 def test_maximum_argument_values_are_handled(tmp_path: Path) -> None:
     replica = SqliteReplica(tmp_path)
     fill(replica, 1, 10)
-    extremes = {"after": INT_MAX, "index": 0, "compacted": INT_MAX, "cluster": CLUSTER_ID}
+    extremes = {
+        "after": INT_MAX,
+        "applied_index": 0,
+        "compact_revision": INT_MAX,
+        "cluster_id": CLUSTER_ID,
+    }
     assert replica.read("snapshot", **extremes, revision=9).result == ((), 0, None)
     assert replica.read("snapshot", **extremes, revision=INT_MAX).code is Code.FUTURE_REVISION
-    assert replica.read("snapshot", index=INT_MAX).code is Code.FUTURE_REVISION
+    assert replica.read("snapshot", applied_index=INT_MAX).code is Code.FUTURE_REVISION
     # Without a revision, the request starts a new backup.
     versions, _after, _metadata = replica.read("snapshot", after=INT_MAX).result
     assert versions
@@ -150,7 +160,7 @@ def test_backup_fails_if_its_remaining_versions_are_purged() -> None:
         response = replica.read("snapshot", **backup, after=id_at(revision, 0))
         assert response.code is code, revision
     new_backup = start_backup(replica)
-    assert new_backup["compacted"] == 20
+    assert new_backup["compact_revision"] == 20
     assert replica.read("snapshot", **new_backup, after=id_at(5, 0)).code is Code.OK
 
 
