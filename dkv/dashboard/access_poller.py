@@ -2,8 +2,7 @@
 
 An admin certificate receives all access rules. Any other certificate receives only its own.
 
-In the JSON for the frontend, "why" is an error message, and "required" is whether clients without
-grants are denied.
+In the JSON for the frontend, "required" is whether clients without grants are denied.
 """
 
 import asyncio
@@ -40,7 +39,7 @@ async def read_access(kv: AsyncClient) -> AccessTables:
     try:
         access = await kv.access.rules(consistency="linearizable")
     except RequestError as error:
-        return {"why": str(error)}
+        return {"problem": str(error)}
     grant_rows: list[GrantRow] = []
     for principal, grants in sorted(access.names.items()):
         if grants:

@@ -75,7 +75,7 @@ class LeasePoller:
             await self._refresh_locks()
         except RequestError as error:
             self._invalidate()
-            return {"why": str(error)}  # The frontend shows this message instead of the tables.
+            return {"problem": str(error)}  # The frontend shows this message instead of the tables.
         leases.sort(key=lambda lease: (not lease.keys, lease.keys))
         return {
             "rows": [_build_lease_row(lease) for lease in leases[:MAX_LEASES_SHOWN]],

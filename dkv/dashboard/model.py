@@ -131,13 +131,14 @@ class NodeView:
             "role": self.role,
             "term": self.term,
             "applied": self.applied_index,
-            "behind": self.lag_entries,
+            "lag_entries": self.lag_entries,
             "log_bytes": self.log_bytes,
             "state_bytes": self.state_bytes,
             "leases": self.lease_count,
             "actors": [round(fraction, 3) for fraction in self.actor_utilization],
-            # The frontend displays "why" as the node's problem.
-            "why": (self.problem_seen_by_leader or self.problem) if self.is_up else self.problem,
+            "problem": (self.problem_seen_by_leader or self.problem)
+            if self.is_up
+            else self.problem,
             "uncommitted": max(self.last_index - self.commit_index, 0),
             "unapplied": self.unapplied_entries,
             "warnings": warnings if self.is_up else [],

@@ -4,7 +4,7 @@ A `TypedDict` is serialized as an object. A `NamedTuple` is serialized as an arr
 order matters. Three field names recur:
 
 - `author`: the principal that made a change.
-- `why`: an error message. If a table cannot be read, this is its only field.
+- `problem`: an error message. If a table cannot be read, this is its only field.
 """
 
 from typing import NamedTuple, NotRequired, TypedDict
@@ -35,12 +35,12 @@ class NodeSummary(TypedDict):
     role: str
     term: int
     applied: int  # The applied index.
-    behind: int | None  # The lag behind the leader, in entries.
+    lag_entries: int | None
     log_bytes: int | None
     state_bytes: int | None
     leases: int
     actors: list[float]  # The fraction of time that each of the node's four actors was busy.
-    why: str
+    problem: str
     uncommitted: int  # The number of entries after the commit index.
     unapplied: int  # The number of committed entries after the applied index.
     warnings: list[str]  # The options in which this node differs from another.
@@ -109,7 +109,7 @@ class TreeListing(TypedDict, total=False):
     rows: list[KeyRow | FolderRow]
     next: str | None  # The name of the next page's first row.
     partial: bool  # Whether the certificate's grants may hide keys.
-    why: str
+    problem: str
 
 
 class LeaseRow(TypedDict):
@@ -149,7 +149,7 @@ class LeaseTables(TypedDict, total=False):
     locks: list[LockRow]
     more_leases: bool
     more_locks: bool
-    why: str
+    problem: str
 
 
 class GrantRow(TypedDict):
@@ -205,7 +205,7 @@ class AccessTables(TypedDict, total=False):
     role_count: int
     revoked: list[RevocationRow]
     revoked_count: int
-    why: str
+    problem: str
 
 
 class Update(TypedDict, total=False):

@@ -49,7 +49,7 @@ class Tree:
                 await asyncio.sleep(_MIN_REFRESH_INTERVAL_S + duration_s)
                 await self._wait_for_change(prefixes)
             except RequestError as error:
-                self.listing = {"why": str(error)}  # The frontend displays this error.
+                self.listing = {"problem": str(error)}  # The frontend displays this error.
                 await asyncio.sleep(_RETRY_DELAY_S)
 
     async def refresh(self) -> list[bytes]:

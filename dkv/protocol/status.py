@@ -16,7 +16,10 @@ class MapResult(Struct):
 
     @classmethod
     def from_wire(cls, result: object) -> Self:
-        """Convert a decoded map. Raises `msgspec.ValidationError` if a field has the wrong type."""
+        """Convert a decoded map. Raises `msgspec.ValidationError` if a field has the wrong type.
+
+        :meta private:
+        """
         return convert(result, cls)
 
 

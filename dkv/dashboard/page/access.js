@@ -6,7 +6,7 @@ import { updateTable } from './tables.js'
 import { escapeBytes, formatDateTime, formatNumber } from './format.js'
 
 export function renderAccess () {
-  const { grants = [], revoked = [], required, why: errorMessage, grant_count: grantCount, revoked_count: revokedCount } = store.access
+  const { grants = [], revoked = [], required, problem: errorMessage, grant_count: grantCount, revoked_count: revokedCount } = store.access
   const { users = [], user_count: userCount, roles = [], role_count: roleCount } = store.access
   updateTable($('users'), users.map(userCells), 2)
   updateTable($('roles'), roles.map(roleCells), 3)

@@ -6,7 +6,7 @@ import { updateTable } from './tables.js'
 import { escapeBytes, formatDuration, formatNumber, formatSize } from './format.js'
 
 export function renderLeases () {
-  const { rows = [], locks = [], why: errorMessage, more_leases: moreLeases, more_locks: moreLocks } = store.leases
+  const { rows = [], locks = [], problem: errorMessage, more_leases: moreLeases, more_locks: moreLocks } = store.leases
   updateTable($('locks'), locks.map(lockCells))
   updateTable($('leases'), rows.map(leaseCells))
   const total = Math.max(rows.length, store.nodes.find(n => n.up && n.role === 'leader')?.leases ?? 0)

@@ -70,7 +70,7 @@ function describeHealth () {
   if (rejectingNode) return [`${rejectingNode.name} rejected the dashboard's certificate: ${rejectingNode.denied}`, true]
   if (!nodes.length) return ['Connecting to the cluster…', false]
   if (downNames.length === nodes.length) return ['All nodes are unreachable', true]
-  const unhealthyNames = nodes.filter(n => n.up && n.why).map(n => n.name)
+  const unhealthyNames = nodes.filter(n => n.up && n.problem).map(n => n.name)
   const healthyCount = nodes.length - downNames.length - unhealthyNames.length
   const parts = leader
     ? [`${healthyCount} of ${pluralize(nodes.length, 'node', 'nodes')} healthy`, `Leader: ${leader}`]
@@ -152,7 +152,7 @@ async function connect () {
 
 function handleUpdate (update) {
   wasAuthenticated = true
-  if (connectionError || (update.tree && update.tree.why !== store.tree.why)) invalidateKey()
+  if (connectionError || (update.tree && update.tree.problem !== store.tree.problem)) invalidateKey()
   setConnectionError('')
   applyUpdate(update)
   // Background tabs get no animation frames, but their titles are visible.

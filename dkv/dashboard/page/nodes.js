@@ -30,7 +30,7 @@ function appendCard (root) {
 
 // The last status of an unreachable node may be stale, so only its name and address are shown.
 function updateCard (card, node) {
-  const problem = node.denied || (node.up && node.why ? `${node.name} ${node.why}` : node.why)
+  const problem = node.denied || (node.up && node.problem ? `${node.name} ${node.problem}` : node.problem)
   card.element.classList.toggle('leader', node.up && node.role === 'leader')
   card.element.classList.toggle('down', !node.up)
   card.problem.hidden = !problem
@@ -50,12 +50,12 @@ const field = (name, value, title = '') => createElement('div', [createElement('
 function describeHealth (node) {
   if (node.denied) return 'Access denied'
   if (!node.up) return 'Unreachable'
-  return node.why ? 'Unhealthy' : 'Healthy'
+  return node.problem ? 'Unhealthy' : 'Healthy'
 }
 
 function headerItems (node) {
   const health = createElement('span.health', [createElement('span.indicator'), describeHealth(node)])
-  health.classList.toggle('has-error', !node.up || Boolean(node.why))
+  health.classList.toggle('has-error', !node.up || Boolean(node.problem))
   const role = node.role.replace(/^./, initial => initial.toUpperCase())
   return [createElement('h3', node.name), createElement('span.tag.role', role, { hidden: !node.up }), health]
 }
@@ -84,7 +84,7 @@ const statisticsFields = node => [
   field('Applied', formatNumber(node.applied), 'Index of the last log entry applied to the database'),
   field('DB size', formatSize(node.state_bytes)),
   field('Log size', formatSize(node.log_bytes)),
-  field('Lag', formatNumber(node.behind), 'Number of log entries by which this node trails the leader'),
+  field('Lag', formatNumber(node.lag_entries), 'Number of log entries by which this node trails the leader'),
   field('Unapplied', formatNumber(node.unapplied), 'Committed log entries waiting to be applied'),
   field('Uncommitted', formatNumber(node.uncommitted), 'Log entries waiting to be acknowledged by a quorum')
 ]

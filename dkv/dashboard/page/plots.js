@@ -122,7 +122,7 @@ export function createPlots (figures) {
 }
 
 function lagDetail () {
-  const laggingNodes = store.nodes.filter(n => n.up && n.behind > 0).sort((a, b) => b.behind - a.behind)
+  const laggingNodes = store.nodes.filter(n => n.up && n.lag_entries > 0).sort((a, b) => b.lag_entries - a.lag_entries)
   const downCount = store.nodes.filter(n => !n.up).length
   if (laggingNodes.length) return ` (${laggingNodes[0].name})`
   return downCount ? ` (${pluralize(downCount, 'node', 'nodes')} down)` : ''

@@ -41,7 +41,7 @@ export function findRevision (key) {
 
 export function renderTree () {
   const route = treeRoute()
-  const { rows, next, why: errorMessage } = store.tree
+  const { rows, next, problem: errorMessage } = store.tree
   if (document.activeElement !== $('tree-prefix')) $('tree-prefix').value = formatKey(route.prefix)
   $('tree').ariaBusy = String(!rows && !errorMessage)
   if (!rows && !errorMessage) return // Keep the old rows while the new page loads.

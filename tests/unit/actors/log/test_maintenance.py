@@ -95,7 +95,7 @@ def test_only_small_writes_to_fast_disk_are_predicted_fast() -> None:
 
 
 def test_status_reports_start_time_of_blocked_write() -> None:
-    """`turn_began_us` is when the actor began its current batch of messages, or 0 if it is idle."""
+    """`busy_since_us` is when the actor began its current batch of messages, or 0 if it is idle."""
     start_times = []
 
     class ObservingStore(MemoryLogStore):
