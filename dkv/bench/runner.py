@@ -196,7 +196,7 @@ class Benchmark:
         ):
             if size > limits[name]:
                 message = f"{subject} of {size} bytes is too large"
-                raise Misconfigured(f"{message}; this cluster's limit is {limits[name]} bytes")
+                raise Misconfigured(f"{message}; the node's limit is {limits[name]} bytes")
 
     def _key(self, number: int) -> bytes:
         return format_key(self._prefix, number)

@@ -5,7 +5,7 @@ A node is identified by its name, its disk id (the random id of its data directo
 (the random id of its current process). The filter never looks at terms, because a node that is not
 a member must not be able to change the term. It checks that:
 
-1. The sender belongs to the same cluster, with the same size limits for keys, values and so on.
+1. The sender belongs to the same cluster.
 2. The sender's name, connection key and disk id are all those of one member.
 3. The frame is not addressed to an earlier disk or process of this node.
 4. No other process is currently using the sender's disk id.

@@ -11,7 +11,8 @@ for the checks that nested data needs.
 from collections.abc import Iterator
 from typing import Annotated, Any
 
-from msgspec import Meta, Struct, ValidationError, convert
+from msgspec import Meta, Raw, Struct, ValidationError, convert
+from msgspec.msgpack import decode
 
 from dkv.errors import Code
 from dkv.limits import (
@@ -219,6 +220,24 @@ def decode_txn(body: bytes, validator: Validator) -> TxnBody:
     return _Parser(validator).parse(body, depth=1)
 
 
+def check_txn_length(body: bytes, max_length: int) -> None:
+    """Check the lengths of a body's outermost arrays, without the cost of decoding their items.
+
+    Raises:
+        InvalidRequestError: An array is too long.
+    """
+    # `_has_oversized_array` visits each item in Python, which is too slow for every read.
+    try:
+        arrays = decode(body, type=tuple[Raw, Raw, Raw])
+    except (ValueError, RecursionError):
+        return  # `decode_txn` rejects the body.
+    for array in map(memoryview, arrays):
+        # These are msgpack's markers for the arrays that can have more than 15 items.
+        length_bytes = {0xDC: 2, 0xDD: 4}.get(array[0], 0)
+        if int.from_bytes(array[1 : 1 + length_bytes]) > max_length:
+            raise _too_long_error(max_length)
+
+
 class _Parser:
     """Parses one transaction, and limits its total size across all nested transactions."""
 
@@ -284,15 +303,19 @@ def _unpack_body(body: bytes, max_length: int) -> tuple[tuple[Any, ...], ...]:
         )
     except UnpackError as error:
         if _has_oversized_array(body, max_length):
-            message = (
-                f"transaction has more than {max_length} conditions, or more than "
-                f"{max_length} operations in one branch"
-            )
-            raise InvalidRequestError(Code.TXN_TOO_LARGE, message) from error
+            raise _too_long_error(max_length) from error
         raise _wrong_shape_error(max_length) from error
     if type(arrays) is not tuple or list(map(type, arrays)) != [tuple, tuple, tuple]:
         raise _wrong_shape_error(max_length)
     return arrays
+
+
+def _too_long_error(max_length: int) -> InvalidRequestError:
+    return InvalidRequestError(
+        Code.TXN_TOO_LARGE,
+        f"transaction has more than {max_length} conditions, or more than "
+        f"{max_length} operations in one branch",
+    )
 
 
 def _wrong_shape_error(max_length: int) -> InvalidRequestError:

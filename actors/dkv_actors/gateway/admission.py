@@ -43,7 +43,7 @@ from dkv.protocol.frames import (
 )
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Operation, OperationKind, RawOp, Role
-from dkv.protocol.txn import WriteFlags, copies_values, decode_txn
+from dkv.protocol.txn import WriteFlags, check_txn_length, copies_values
 from dkv.protocol.validation import Validator
 from dkv.protocol.writes import classify_writes
 from dkv.release import BOOTSTRAP_LEVEL
@@ -71,7 +71,6 @@ _RAW_OPEN_SESSION = ops.OpenSession().to_wire()
 # Each new session may evict another session of the same principal. Without this limit, a single
 # message could evict a large number of them.
 _MAX_NEW_SESSIONS_PER_MESSAGE = 16
-_MIN_PART_BYTES = 6  # The shortest part of a transaction is a `list` without arguments.
 _SCALAR_TYPES = frozenset((bytes, int, str, bool, type(None)))
 
 
@@ -340,8 +339,8 @@ class Admission:
         op = self.validator.parse(raw_op)
         _check_role(principal, op.kind)
         # The state machine validates a read-only transaction, but does not know --txn-ops-max.
-        if type(op) is ops.ReadTxn and len(op.body) > _MIN_PART_BYTES * self._limits.txn_ops_max:
-            decode_txn(op.body, self.validator)
+        if type(op) is ops.ReadTxn:
+            check_txn_length(op.body, self._limits.txn_ops_max)
         if principal.is_node and isinstance(op, ops.Join) and op.name != principal.name:
             reason = (
                 "permission denied: this certificate can only be used to join as node "

@@ -146,18 +146,18 @@ def _read_value(value: bytes | None, path: Path | None) -> bytes:
 
 
 def check_value_size(client: Client, value: bytes) -> None:
-    """Reject a value above the cluster's size limit.
+    """Reject a value above the node's size limit.
 
-    A node closes the connection on an oversized message, so the user would not learn the reason.
+    A node closes the connection on a very large message, so the user would not learn the reason.
     """
     if len(value) <= _SIZE_CHECK_THRESHOLD:
         return
     limit = client.members().limits["value_bytes_max"]
     if len(value) > limit:
-        message = f"value is too large ({len(value)} bytes; this cluster's limit is {limit})"
+        message = f"value is too large ({len(value)} bytes; the node's limit is {limit})"
         hint = (
-            "split the value across several keys. The limit can only be raised when a cluster is "
-            "created or restored"
+            "split the value across several keys. To raise the limit, restart each node with a "
+            "higher --value-bytes-max"
         )
         raise CommandError(f"{message}; {hint}", Exit.USAGE)
 

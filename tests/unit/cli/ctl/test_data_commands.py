@@ -416,7 +416,7 @@ def test_df_names_keys_without_prefix_and_start_of_history(ctl: Ctl) -> None:
         (
             "bench put --outstanding 1 --value-size 2000000",
             Exit.USAGE,
-            "a value of 2000000 bytes is too large; this cluster's limit is 1572864 bytes",
+            "a value of 2000000 bytes is too large; the node's limit is 1572864 bytes",
         ),
         ("tail --node n9", Exit.NOT_FOUND, "cannot find a client address for node n9"),
     ],
