@@ -104,7 +104,7 @@ def test_errors_and_unknown_outcomes_are_printed_at_the_end() -> None:
         moved_connections=1,
     )
     assert render(measurement).splitlines()[-5:] == [
-        "errors: lost 2,000, no_leader 1",
+        "errors: connection_lost 2,000, no_leader 1",
         "3 puts may or may not have been applied",
         "4 responses arrived after their request had timed out",
         "reconnections to a different node: 1",

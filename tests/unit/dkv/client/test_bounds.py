@@ -49,7 +49,7 @@ def test_watch_does_not_join_poll_more_than_1000_revisions_behind() -> None:
 
     async def joins_poll(lag: int) -> bool:
         polls = SharedPolls()
-        spec = WatchSpec(b"", b"", None, previous=False, wait_ms=1)
+        spec = WatchSpec(b"", b"", None, prev_kv=False, wait_ms=1)
         async with AsyncClient("127.0.0.1:1", insecure=True) as kv:
             # A cursor is a position in the history. It advances by MAX_SUB_REVISIONS per revision.
             poll = _SharedPoll(kv, spec, Cursor(b"cluster", MAX_SUB_REVISIONS), credit_bytes=0)

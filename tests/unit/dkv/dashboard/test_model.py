@@ -359,7 +359,7 @@ def test_lease_renewals_and_periodic_noops_are_not_cached(log: FakeLog) -> None:
     model = build_model("n1")
     receive_status(model, "n1", role="leader", term=1, leader="n1")
     poller = LogPoller(model, model.nodes["n1"])
-    for term, ops in ((1, "put txn noop renew noop"), (2, "noop noop renew put")):
+    for term, ops in ((1, "put txn noop lease_renew noop"), (2, "noop noop lease_renew put")):
         for op in ops.split():
             log.write(term, op)
     run_polls(log, poller, 2)
