@@ -231,7 +231,7 @@ def check_txn_length(body: bytes, max_length: int) -> None:
         arrays = decode(body, type=tuple[Raw, Raw, Raw])
     except (ValueError, RecursionError):
         return  # `decode_txn` rejects the body.
-    for array in map(memoryview, arrays):
+    for array in map(bytes, arrays):
         # These are msgpack's markers for the arrays that can have more than 15 items.
         length_bytes = {0xDC: 2, 0xDD: 4}.get(array[0], 0)
         if int.from_bytes(array[1 : 1 + length_bytes]) > max_length:
