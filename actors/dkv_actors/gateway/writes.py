@@ -61,6 +61,15 @@ _KEY_WRITES = frozenset(
 )
 
 
+def _writes_keys(request: PendingRequest) -> bool:
+    return not _KEY_WRITES.isdisjoint(request.op_names)
+
+
+def _disk_needs(request: PendingRequest) -> tuple[bool, bool, int]:
+    """Return a value that is equal for requests that a low disk treats alike."""
+    return request.flags.needs_space, _writes_keys(request), request.flags.implicit_bytes
+
+
 class _InFlightBatch(Struct, frozen=True):
     cost: int
     proposed_us: int
@@ -207,7 +216,7 @@ class ClientWrites:
         """
         requests = self._replies.fail_expired(requests)
         while requests:
-            flags = requests[0].flags
+            disk_needs = _disk_needs(requests[0])
             batch: list[PendingRequest] = []
             remainder = []
             is_full = False
@@ -220,11 +229,7 @@ class ClientWrites:
                         or cost + request.cost > MAX_COMMANDS_PER_ENTRY
                         or size + request.size > MAX_ENTRY_BYTES
                     )
-                if (
-                    is_full
-                    or request.flags.needs_space != flags.needs_space
-                    or request.flags.implicit_bytes != flags.implicit_bytes
-                ):
+                if is_full or _disk_needs(request) != disk_needs:
                     remainder.append(request)
                 else:
                     batch.append(request)
@@ -247,7 +252,7 @@ class ClientWrites:
             payloads.append(request.payload)
             op_count += request.op_count
             deadline_us = max(deadline_us, request.deadline_us)
-            if not _KEY_WRITES.isdisjoint(request.op_names):
+            if _writes_keys(request):
                 key_count = request.op_count + request.flags.parts
                 # The keys and values are stored both in the log and in the state.
                 max_write_bytes += 2 * request.size + key_count * VERSION_METADATA_BYTES

@@ -69,11 +69,12 @@ def test_concurrent_writes_through_all_nodes_and_expiry_fit_on_disk(way: str) ->
     world.run_until(lambda: not world.nodes[leader].state.leases.by_id)
 
 
-def test_renewal_is_not_rejected_with_concurrent_range_delete() -> None:
+@pytest.mark.parametrize("delete", [("delete_range",), ("delete", b"k")])
+def test_renewal_is_not_rejected_with_concurrent_delete(delete: RawOp) -> None:
     world = World(seed=1)
     leader = world.serve()
-    leave_available(world, MIB)
-    outcomes = world.call_many(leader, ("delete_range",), ("lease_renew", 1))
+    leave_available(world, 0)
+    outcomes = world.call_many(leader, delete, ("lease_renew", 1))
     assert [outcome.code for outcome in outcomes] == ["disk_low", "ok"]
 
 
