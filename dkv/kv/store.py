@@ -202,6 +202,9 @@ class Store(Protocol):
         """
 
     # -- commits ---------------------------------------------------------------------------------
+    def must_commit_early(self) -> bool:
+        """Return whether the disk is too low to add more calls of `drop` to the next commit."""
+
     def has_space_to_commit(self) -> bool:
         """Return whether the disk has room for the uncommitted changes."""
 

@@ -71,6 +71,10 @@ class DictStore:
     def merge(self) -> None:
         """Do nothing, because a dictionary needs no defragmentation."""
 
+    def must_commit_early(self) -> bool:
+        """Return False, because there is no disk."""
+        return False
+
     def has_space_to_commit(self) -> bool:
         """Return True, because there is no disk."""
         return True

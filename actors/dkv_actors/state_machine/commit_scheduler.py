@@ -48,10 +48,14 @@ class CommitScheduler:
         """Account for a change of about `size` bytes."""
         self._pending_bytes += size
         if self._pending_bytes >= STATE_COMMIT_BYTES:
-            self.has_capacity = False
-            self._due_us = 0
+            self.pause_until_commit()
         elif self._due_us == NEVER_US:
             self._due_us = now_us + STATE_COMMIT_US
+
+    def pause_until_commit(self) -> None:
+        """Commit as soon as possible, and allow no changes until that commit has begun."""
+        self.has_capacity = False
+        self._due_us = 0
 
     def expedite(self) -> None:
         """Commit any pending changes as soon as possible."""

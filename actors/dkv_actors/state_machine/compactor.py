@@ -140,6 +140,9 @@ class Compactor:
             # The state is committed to disk once enough writes have accumulated. For that purpose,
             # each change counts as a quarter of a client's write.
             self._commits.add(changes * NOMINAL_OPERATION_BYTES // 4, runner.now_us)
+            if state.store.must_commit_early():
+                # A commit that does not fit would wait forever for the space that it frees.
+                self._commits.pause_until_commit()
             is_idle = state.applied_index == last_applied_index
             last_applied_index = state.applied_index
             yield runner.now_us + (STEP_US if is_idle else TURN_WORK_US)

@@ -324,11 +324,18 @@ class Database:
 
     # -- closing -----------------------------------------------------------------------------------
     def close(self, *, orderly: bool = True) -> None:
-        """Close the file. If `orderly`, first free all unused pages and empty the WAL."""
+        """Close the file. If `orderly`, first vacuum it and empty the WAL, as space permits."""
         if orderly and self.can_checkpoint():
-            if self.free_pages():
-                self.vacuum(self.free_pages())
+            free_pages = self.free_pages()
+            # Each page that moves into a free one is written to the WAL, and so is its parent.
+            wal_bytes = 2 * min(free_pages, self.pages() - free_pages) * PAGE_BYTES
+            if free_pages and self.can_grow(self.growth_bytes(self.pages()) + wal_bytes):
+                self.vacuum(free_pages)
             self.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        elif orderly:
+            # SQLite checkpoints when it closes, and would take the space that the next start needs.
+            # An interrupt prevents that. SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE needs Python 3.12.
+            self.connection.interrupt()
         self._exit_stack.close()
 
 

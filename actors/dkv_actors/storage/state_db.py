@@ -45,7 +45,13 @@ from dkv_actors.storage.chunks import (
 )
 from dkv_actors.storage.file_guard import FileGuard
 from dkv_actors.storage.sqlite import PAGE_BYTES, Database, storage_error
-from dkv_actors.storage.state_writer import Changes, StateWriter, Transaction, WrittenChunk
+from dkv_actors.storage.state_writer import (
+    LOW_DISK_WAL_PAGES,
+    Changes,
+    StateWriter,
+    Transaction,
+    WrittenChunk,
+)
 
 FORMAT = 5
 
@@ -378,6 +384,10 @@ class SqliteStateStore:
         return run, read_bytes
 
     # -- commits ---------------------------------------------------------------------------------
+    def must_commit_early(self) -> bool:
+        """Return whether the modified chunks are as many as a low disk's WAL should take."""
+        return len(self._new.chunks) >= LOW_DISK_WAL_PAGES and self._writer.is_disk_low()
+
     def has_space_to_commit(self) -> bool:
         """Return whether the disk can hold the buffered changes, and the checkpoint after them."""
         return self._db.can_grow(self.pending_bytes)

@@ -30,6 +30,7 @@ from dkv_actors.storage.chunks import (
 from dkv_actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database
 
 STATE_CHECKPOINT_PAGES = 1_000  # Small checkpoints interfere less with the syncs of the Raft log.
+LOW_DISK_WAL_PAGES = 64  # On a low disk, checkpoints and the commits of a purge are this small.
 _FREE_PAGES_DIVISOR = 4  # Up to a quarter of the pages stay free for later writes.
 _CHUNKS_PER_INSERT = 32
 # The thread reports progress after deleting this many rows, so that it does not appear to hang.
@@ -128,12 +129,17 @@ class StateWriter:
             self._thread.join()
         return not self._has_failed
 
+    def is_disk_low(self) -> bool:
+        """Return whether to save space at the expense of speed. Thread-safe."""
+        return not self._db.can_grow(MAX_LOW_WATER_BYTES)
+
     # -- the thread ------------------------------------------------------------------------------
     def _run(self) -> None:
         try:
             while (transaction := self._next_transaction()) is not None:
                 written_chunks = self._write(transaction)
-                self._maybe_checkpoint(STATE_CHECKPOINT_PAGES)
+                max_pages = LOW_DISK_WAL_PAGES if self.is_disk_low() else STATE_CHECKPOINT_PAGES
+                self._maybe_checkpoint(max_pages)
                 self.results.put(written_chunks)
                 self._wake()
         except BaseException as error:
@@ -231,8 +237,7 @@ class StateWriter:
     def _vacuum(self) -> bool:
         """Release some free pages if there are many, and return whether any were released."""
         # Writes are admitted by the file system's free space, so a low disk needs the pages back.
-        is_disk_low = not self._db.can_grow(MAX_LOW_WATER_BYTES)
-        kept_pages = 0 if is_disk_low else self.pages // _FREE_PAGES_DIVISOR
+        kept_pages = 0 if self.is_disk_low() else self.pages // _FREE_PAGES_DIVISOR
         if self.free_pages <= kept_pages + VACUUM_PAGES:
             return False
         dirty_pages = self.dirty_pages + 2 * VACUUM_PAGES

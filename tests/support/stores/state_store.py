@@ -119,6 +119,9 @@ class MemoryStateStore(MemoryStoreBase):
         return [version for version in versions if first_key <= version.key <= last_key]
 
     # -- commits ---------------------------------------------------------------------------------
+    def must_commit_early(self) -> bool:
+        return False
+
     def has_space_to_commit(self) -> bool:
         return self.disk.available_bytes >= 0
 

@@ -1,7 +1,9 @@
 """A node whose disk fills up rejects writes, but can restart and serve reads."""
 
+import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -9,6 +11,7 @@ import pytest
 from dkv.client import Do, Unavailable
 from dkv.errors import Code
 from dkv.limits import MIB
+from dkv_actors.storage.sqlite import Database
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.disk import Disk
 from tests.support.processes.namespaces import sandbox_skip_reason
@@ -94,3 +97,38 @@ def test_concurrent_deletes_leave_room_to_restart_and_compact(cluster: Cluster, 
     with cluster.client() as kv:
         kv.compact()
         assert kv.count("") < 250 * len(prefixes)
+
+
+def test_large_compaction_frees_a_low_disk(cluster: Cluster, disk: Disk) -> None:
+    cluster.serve()
+    with cluster.client() as kv:
+        for _ in range(40):
+            kv.txn(then=[Do.put(str(number), bytes(3_000)) for number in range(100)])
+    # Stopping empties the WALs. A low disk makes the node trim its log, so fill that space too.
+    for _ in range(2):
+        cluster.stop("n1")
+        disk.fill(3 * MIB)
+        cluster.serve()
+        wait_until(lambda: (disk.data / "log.db").stat().st_size < 3 * MIB, "the log is trimmed")
+    state_db = disk.data / "state.db"
+    size = state_db.stat().st_size
+    with cluster.client() as kv:
+        kv.compact()
+    wait_until(lambda: state_db.stat().st_size < size, "the database shrinks")
+
+
+@pytest.mark.parametrize("step", ["checkpoint", "vacuum"])
+def test_closing_a_database_skips_a_step_that_would_fill_the_disk(disk: Disk, step: str) -> None:
+    db = Database(disk.mount_point / "test.db", cache_kib=1_024)
+    for table in ("dropped", "kept"):
+        db.execute(f"CREATE TABLE {table} AS SELECT zeroblob({4 * MIB})")
+    db.execute("DROP TABLE dropped")
+    if step == "vacuum":
+        db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        db.checkpoint()
+    disk.fill(MIB)
+    db.close()
+    assert shutil.disk_usage(disk.mount_point).free >= MIB
+    disk.free()
+    with closing(Database(db.path, cache_kib=1_024)) as db:
+        assert db.execute("SELECT * FROM kept").fetchone() == (bytes(4 * MIB),)
