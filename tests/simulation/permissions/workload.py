@@ -162,7 +162,10 @@ def run_workload(seed: int) -> Counter[str]:
 
 def find_coverage_gaps(counts: Counter[str]) -> list[str]:
     """Return the events that the workload should produce but that never occurred."""
-    names = "put add delete delete_range copy txn grant renew revoke get list read watch history"
+    names = (
+        "put add delete delete_range copy txn lease_grant lease_renew lease_revoke "
+        "get list read_txn watch history"
+    )
     expected = [f"{name} {code}" for name in (*names.split(), "space") for code in ("ok", "denied")]
     expected += ["leases ok", "access ok", "hash denied", "revoked", "retries"]
     return [event for event in (*expected, "snapshots", "new_leaders") if not counts[event]]

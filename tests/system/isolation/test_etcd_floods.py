@@ -128,7 +128,7 @@ def test_mixed_flood(node: Cluster) -> None:
     ("methods", "arrivals"),
     [
         pytest.param(["KV.Put"], ["Put OK"], id="writes"),
-        pytest.param(["Lease.LeaseKeepAlive"], ["renew ok"], id="renewals"),
+        pytest.param(["Lease.LeaseKeepAlive"], ["lease_renew ok"], id="renewals"),
         pytest.param(["KV.Range", "KV.Txn"], ["list ok", "Txn started"], id="scans"),
         pytest.param(["Watch.Watch"], ["Watch started", "watch ok"], id="watches"),
     ],
