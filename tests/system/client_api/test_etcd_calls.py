@@ -136,10 +136,11 @@ def test_lease_keep_alive(kv: Client) -> None:
         kv.lease(existing=lease.id)
 
 
-def test_lease_time_to_live(kv: Client) -> None:
-    # These keys are too large for one page of the response.
+def test_lease_time_to_live(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Only a lease from a backup can exceed a page, so give the in-memory cluster smaller pages.
+    monkeypatch.setattr("dkv.kv.reads.list_leases.MAX_LIST_LIMIT", 128)
     lease = kv.lease_grant(600)
-    keys = [b"%4000d" % number for number in range(300)]
+    keys = [b"%3000d" % number for number in range(300)]
     for offset in range(0, 300, 100):
         kv.txn(then=[Do.put(key, "", lease=lease) for key in keys[offset : offset + 100]])
     info = kv.lease_info(lease)
