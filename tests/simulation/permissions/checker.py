@@ -210,7 +210,7 @@ class PermissionChecker:
         if op[0] == "put" and outcome.code == "invalid":
             fields = named_arguments(op)
             # A put is invalid if it both keeps and sets the lease, or the value.
-            return any(fields[f"keep_{field}"] and fields[field] for field in ("lease", "value"))
+            return any(fields[f"ignore_{field}"] and fields[field] for field in ("lease", "value"))
         executions = [
             execution
             for execution in self._executions[message]
