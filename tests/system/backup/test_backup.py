@@ -93,7 +93,7 @@ def test_backup_taken_under_load_restores_to_the_same_hash(
     cluster.start("n3")
     cluster.wait_serving("n3")
     with cluster.client("n1") as kv:  # Unlike the restarted n3, n1 still remembers the hash.
-        assert kv.execute(ops.Hash(metadata["index"])).result[1] == metadata["state_hash"]
+        assert kv.execute(ops.Hash(metadata["applied_index"])).result[1] == metadata["state_hash"]
         expected = summarize(kv.list(b"key/"))
         assert kv.page(b"load/", limit=1).revision > metadata["revision"]
         items_at_backup = summarize(kv.list(b"", revision=metadata["revision"]))
@@ -103,7 +103,10 @@ def test_backup_taken_under_load_restores_to_the_same_hash(
         new_cluster.wait_serving()
         for name in new_cluster.names:
             with new_cluster.client(name) as kv:
-                assert kv.execute(ops.Hash(metadata["index"])).result[1] == metadata["state_hash"]
+                assert (
+                    kv.execute(ops.Hash(metadata["applied_index"])).result[1]
+                    == metadata["state_hash"]
+                )
                 assert summarize(kv.list(b"key/")) == expected
                 assert summarize(kv.list(b"")) == items_at_backup
         with new_cluster.client() as kv:
