@@ -64,7 +64,7 @@ def send_invalid_op(*op: Any) -> tuple[str, str]:
     """Send a request with one operation, and return its error."""
     gateway = GatewayHarness()
     # Protocol version, request id, session, two sequence numbers, timeout in ms, operations.
-    gateway.send_frame(msgpack.packb((2, 1, 0, 0, 0, 5, [op])))
+    gateway.send_frame(msgpack.packb((3, 1, 0, 0, 0, 5, [op])))
     return gateway.error()
 
 
@@ -99,7 +99,7 @@ def test_nested_arrays_never_reach_log(depth: int) -> None:
     assert send_invalid_op("put", b"k", nested) == BAD_REQUEST
     gateway = GatewayHarness()
     gateway.send_frame(
-        msgpack.packb((2, 1, 3, 1, 1, 5, [("put", b"k", b"v"), ("put", b"k", nested)]))
+        msgpack.packb((3, 1, 3, 1, 1, 5, [("put", b"k", b"v"), ("put", b"k", nested)]))
     )
     assert gateway.error() == BAD_REQUEST
 
@@ -114,7 +114,7 @@ def test_text_must_be_utf8_but_keys_may_be_any_bytes() -> None:
         gateway = GatewayHarness()
         # Pack the operation name by hand, because msgpack would not encode invalid UTF-8.
         name = bytes((0xA0 | len(text),)) + text
-        gateway.send_frame(b"\x97\x02\1\0\0\0\5\x91\x91" + name)
+        gateway.send_frame(b"\x97\x03\1\0\0\0\5\x91\x91" + name)
         assert gateway.error() == ("bad_request", "no")
     for key in (b"\0", b"\xff\xfe", b"\xed\xa0\x80"):
         gateway = GatewayHarness()

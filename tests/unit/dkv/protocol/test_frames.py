@@ -30,7 +30,7 @@ from dkv.protocol.frames import (
 
 OP = ("get", b"k")
 # Protocol version, request id, session, first and lowest sequence number, TTL in ms, operations.
-VALID_REQUEST = [2, 7, 1, 2, 3, 4, [["get", b"k"]]]
+VALID_REQUEST = [3, 7, 1, 2, 3, 4, [["get", b"k"]]]
 
 BOUNDARY_INTEGERS = st.sampled_from(
     (0, 1, 127, 128, 255, 256, 65_535, 65_536, 2**32 - 1, 2**32, INT_MAX)
@@ -61,16 +61,16 @@ def test_request_round_trips(
         b"",
         b"\xc1",
         b"DKV1\1x",
-        b"\x92\x02",
+        b"\x92\x03",
         b"\xdd\xff\xff\xff\xff",
         b"\x91" * 5_000,
         *map(
             msgpack.packb,
-            (2, [], [2], [1, *VALID_REQUEST[1:]], [2, -1, *VALID_REQUEST[2:]], {2: 7}),
+            (3, [], [3], [1, *VALID_REQUEST[1:]], [3, -1, *VALID_REQUEST[3:]], {3: 7}),
         ),
         *map(
             msgpack.packb,
-            ([2, "7", *VALID_REQUEST[2:]], [2, 2**63, *VALID_REQUEST[2:]], [2, None], ["2", 7]),
+            ([3, "7", *VALID_REQUEST[3:]], [3, 2**63, *VALID_REQUEST[3:]], [3, None], ["3", 7]),
         ),
     ],
 )
@@ -84,9 +84,9 @@ def test_frame_without_valid_version_and_id_is_unreadable(frame: bytes) -> None:
     [
         msgpack.packb(VALID_REQUEST) + b"\0",
         msgpack.packb(VALID_REQUEST)[:-1],
-        msgpack.packb([2, 7, 0, 0, 0, 4, [["put", b"k", msgpack.ExtType(5, b"")]]]),
-        msgpack.packb([2, 7, 0, 0, 0, 4, [["put", b"k", {"a": 1}]]]),
-        msgpack.packb([2, 7, 0, 0, 0, 4, [OP] * (MAX_OPERATIONS_PER_MESSAGE + 1)]),
+        msgpack.packb([3, 7, 0, 0, 0, 4, [["put", b"k", msgpack.ExtType(5, b"")]]]),
+        msgpack.packb([3, 7, 0, 0, 0, 4, [["put", b"k", {"a": 1}]]]),
+        msgpack.packb([3, 7, 0, 0, 0, 4, [OP] * (MAX_OPERATIONS_PER_MESSAGE + 1)]),
     ],
 )
 def test_malformed_request_is_rejected_with_its_id(frame: bytes) -> None:
@@ -117,7 +117,7 @@ def test_request_with_wrong_field_count_is_rejected(count: int) -> None:
 def test_many_small_arrays_are_rejected_with_bounded_memory(item: bytes) -> None:
     # The frame has a valid header, followed by 1,024 arrays of 1,024 items each.
     inner = b"\xdc\x04\x00" + item * 1_024
-    frame = b"\x97\x02\x07\0\0\0\x04\xdc\x04\x00" + inner * 1_024
+    frame = b"\x97\x03\x07\0\0\0\x04\xdc\x04\x00" + inner * 1_024
     tracemalloc.start()
     try:
         request_id, error = read_message(frame)
@@ -142,7 +142,7 @@ def test_reply_round_trips_with_and_without_lag(
     reply_with_lag = append_lag(reply, 7)
     expected = Reply(request_id, index, None, revision, results)
     # The prefix is the header of a three-element array, followed by the protocol version.
-    assert [*read_replies(b"\x93\x02" + reply + reply_with_lag)] == [
+    assert [*read_replies(b"\x93\x03" + reply + reply_with_lag)] == [
         expected,
         expected._replace(lag_ms=7),
     ]
@@ -153,7 +153,7 @@ def test_reply_round_trips_with_and_without_lag(
     [
         b"",
         b"\xc1",
-        *map(msgpack.packb, (2, [], [1, [7, 0, None, 5, []]], {2: [7, 0, None, 5, []]})),
+        *map(msgpack.packb, (3, [], [1, [7, 0, None, 5, []]], {3: [7, 0, None, 5, []]})),
     ],
 )
 def test_malformed_frame_yields_no_replies(frame: bytes) -> None:
@@ -162,7 +162,7 @@ def test_malformed_frame_yields_no_replies(frame: bytes) -> None:
 
 def test_extra_fields_and_malformed_replies_are_ignored() -> None:
     frame = [
-        2,
+        3,
         7,
         [7],
         [7, 0, None, 5, [1], None, "later"],
