@@ -66,11 +66,11 @@ def test_request_round_trips(
         b"\x91" * 5_000,
         *map(
             msgpack.packb,
-            (3, [], [3], [1, *VALID_REQUEST[1:]], [3, -1, *VALID_REQUEST[3:]], {3: 7}),
+            (3, [], [3], [1, *VALID_REQUEST[1:]], [3, -1, *VALID_REQUEST[2:]], {3: 7}),
         ),
         *map(
             msgpack.packb,
-            ([3, "7", *VALID_REQUEST[3:]], [3, 2**63, *VALID_REQUEST[3:]], [3, None], ["3", 7]),
+            ([3, "7", *VALID_REQUEST[2:]], [3, 2**63, *VALID_REQUEST[2:]], [3, None], ["3", 7]),
         ),
     ],
 )
