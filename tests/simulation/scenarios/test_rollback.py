@@ -348,7 +348,7 @@ def test_state_newer_than_its_log_is_rejected() -> None:
     scenario = create_scenario(13)
     disk = scenario.old_disk  # Log and watermark of an earlier moment.
     disk.meta = scenario.current_disk.meta
-    disk.sessions = scenario.current_disk.sessions
+    disk.records = scenario.current_disk.records
     disk.versions = scenario.current_disk.versions
     assert "one of the two files may be an old copy" in expect_storage_fault(scenario, disk)
 

@@ -6,11 +6,11 @@ The feature level is dkv's equivalent of etcd's cluster version.
 import time
 from collections.abc import Iterator
 from contextlib import closing
-from typing import Any
 
 import pytest
 
 from dkv.monitoring.member_list import fetch_member_list
+from dkv.protocol.status import MemberList
 from dkv.release import CURRENT_RELEASE
 from dkv.security.identity import load_identity
 from tests.support.processes.cluster import Cluster
@@ -18,7 +18,7 @@ from tests.support.raw_client import RawClient, RawConnection
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 
-def _is_fully_upgraded(member_list: dict[str, Any]) -> bool:
+def _is_fully_upgraded(member_list: MemberList) -> bool:
     """Return whether the cluster has enabled all features of this release."""
     return member_list.feature_level == CURRENT_RELEASE.level and not member_list.change_pending
 

@@ -47,7 +47,7 @@ def test_mixed_flood(node: Cluster) -> None:
     ]
     store_data(node)
     messages = cycle(build_messages(["put", "list", "space"]))
-    arrivals = ["put ok", "list ok", "space ok", "refused_certificate_needed"]
+    arrivals = ["put ok", "list ok", "space ok", "refused_certificate_required"]
     assert_isolated(node, flood(node, messages, attackers), arrivals, duration_s=SHORT_FLOOD_S)
 
 
@@ -91,7 +91,7 @@ def test_flood_of_tiny_messages(node: Cluster, authenticated: bool) -> None:
         Attacker(authenticated, reads, connections=100, burst=1_000) for reads in (True, False)
     ]
     messages = repeat(pack_message(1, (("get", ATTACKER_PREFIX),)))
-    arrivals = ["get ok" if authenticated else "refused_certificate_needed"]
+    arrivals = ["get ok" if authenticated else "refused_certificate_required"]
     assert_isolated(node, flood(node, messages, attackers), arrivals)
 
 

@@ -17,6 +17,7 @@ from dkv.client import Client, Do
 from dkv.errors import ExitCode
 from dkv.monitoring.member_list import fetch_member_list
 from dkv.protocol import ops
+from dkv.protocol.status import NodeStatus
 from dkv.release import CURRENT_RELEASE, MIN_SUPPORTED_LEVEL
 from dkv.security.identity import load_identity
 from tests.support.next_release import NEXT, copy_source
@@ -101,7 +102,7 @@ class Scenario:
         self.wait_for_writes()
         self.compare_hashes()
 
-    def status(self, name: str) -> dict[str, dict[str, object]]:
+    def status(self, name: str) -> NodeStatus:
         with self.cluster.client(name) as kv:
             return kv.status()
 

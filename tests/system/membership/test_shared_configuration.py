@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.client import Client
+from dkv.client.sync_client import NodeClient
 from dkv.errors import ExitCode
 from dkv.protocol import ops
 from dkv.release import CURRENT_RELEASE
@@ -166,8 +166,8 @@ def test_node_removed_before_its_first_entry_rejoins_with_new_disk_id(
     run_admin_op(cluster, "member_add", "4")
     certs = cluster.certs
     files = {"cert": certs / "4.cert", "key": certs / "4.key", "cacert": certs / "trust"}
-    with Client(
-        cluster.endpoints(*INITIAL_MEMBERS), role="node", timeout=cluster.wait_timeout_s, **files
+    with NodeClient(
+        cluster.endpoints(*INITIAL_MEMBERS), timeout=cluster.wait_timeout_s, **files
     ) as kv:
         # Join on behalf of the stopped node. `level` is the newest cluster version that it
         # supports.
