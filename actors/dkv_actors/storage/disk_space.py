@@ -23,7 +23,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from dkv.host.disk import allocate
-from dkv.limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES, MIB
+from dkv.limits import (
+    LOW_WATER_DIVISOR,
+    MAX_IMPLICIT_DELETE_BYTES,
+    MAX_LOW_WATER_BYTES,
+    MIB,
+    SPACE_AMPLIFICATION,
+)
 from dkv.messages.messages import DiskPressure, LogLine
 
 # Free space may hover around a threshold, so warnings are at least this far apart.
@@ -84,6 +90,17 @@ class FileDiskSpace:
     def _reserve_bytes(self) -> int:
         return max(self.mark // 4, 1)
 
+    @property
+    def _headroom_bytes(self) -> int:
+        # Writes of keys must stop well before CRITICAL, also on followers with a little less space.
+        # Otherwise the compaction that frees the space of deleted keys would be rejected too.
+        return 3 * self._reserve_bytes // 2
+
+    @property
+    def _expiry_bytes(self) -> int:
+        """The free space without which no lease can end. On a tiny disk, it exceeds the mark."""
+        return self._headroom_bytes + SPACE_AMPLIFICATION * MAX_IMPLICIT_DELETE_BYTES
+
     def measure(self) -> DiskPressure:
         """Return the disk pressure. While there is enough space, this costs one system call."""
         try:
@@ -93,16 +110,14 @@ class FileDiskSpace:
             return DiskPressure.CRITICAL
         self.free_bytes = stats.f_bavail * stats.f_frsize
         free = self.free_bytes - self._pending_bytes()
-        # Writes of keys must stop well before CRITICAL, also on followers with a little less space.
-        # Otherwise the compaction that frees the space of deleted keys would be rejected too.
-        self.available_bytes = free - 3 * self._reserve_bytes // 2
+        self.available_bytes = free - self._headroom_bytes
         if free < self._reserve_bytes:
             self._release_reserve()
             pressure = DiskPressure.CRITICAL
         else:
             if not self._has_reserve and free > 3 * self._reserve_bytes:
                 self._allocate_reserve()
-            is_low = free + self._preallocated_bytes() < self.mark
+            is_low = free + self._preallocated_bytes() < self.mark or free < self._expiry_bytes
             pressure = DiskPressure.LOW if is_low else DiskPressure.NONE
         if pressure != self._logged_pressure:
             self._log_pressure(pressure, free)
@@ -123,8 +138,9 @@ class FileDiskSpace:
                 if pressure == DiskPressure.LOW
                 else "disk is full, so this node cannot store writes"
             )
+            required_bytes = max(self.mark, self._expiry_bytes)
             message = (
-                f"{problem} ({available}, {self.mark / MIB:,.1f} MiB required); "
+                f"{problem} ({available}, {required_bytes / MIB:,.1f} MiB required); "
                 "free up space or enlarge the volume"
             )
             self._log(LogLine(severity="warning", reason="disk_low", message=message))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
+from dkv.limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES, MIB
 from dkv.messages.messages import DiskPressure, LogLine
 from dkv_actors.storage.disk_space import FileDiskSpace, low_water_mark
 from dkv_actors.storage.interfaces import DiskSpace
@@ -88,6 +88,15 @@ def test_space_below_the_mark_is_low_and_the_reserve_stays(tmp_path: Path) -> No
     space.mark = _free_bytes(tmp_path) * 2
     assert space.measure() == DiskPressure.LOW
     assert (tmp_path / "reserve").exists()
+
+
+def test_tiny_disk_is_low_when_leases_cannot_expire(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stats = os.statvfs_result((MIB, MIB, 40, 4, 4, 0, 0, 0, 0, 255))
+    monkeypatch.setattr("os.statvfs", lambda _path: stats)
+    space = FileDiskSpace(tmp_path)
+    assert (space.mark, space.measure()) == (2 * MIB, DiskPressure.LOW)
 
 
 def test_critical_pressure_releases_reserve(tmp_path: Path) -> None:

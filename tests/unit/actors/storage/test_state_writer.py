@@ -116,5 +116,5 @@ def test_unwritten_versions_count_as_pending_bytes(store: SqliteStateStore) -> N
     assert store.pending_bytes - before >= 200_000
     store.commit(META, (), ())
     assert store.poll_commit(wait=True)
-    assert 200_000 <= store.pending_bytes - before < 250_000
+    assert 100_000 <= store.pending_bytes < 200_000  # Only the checkpoint remains.
     store.close()
