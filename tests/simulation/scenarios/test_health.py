@@ -57,7 +57,9 @@ def test_may_stop_check_predicts_write_availability(size: int) -> None:
     world = World(seed=size, names=[f"n{number}" for number in range(size)])
     leader = world.serve()
     for name in sorted(set(world.names) - {leader}):
-        quorum, problems = check_may_stop(world.call_admin(leader, "member_list"), {name})
+        quorum, problems, _warnings = check_may_stop(
+            world.call_admin(leader, "member_list"), {name}
+        )
         world.crash(name)
         is_written = world.call(leader, "put", {"ttl_ms": 500}, key=b"k", value=b"v").ok
         assert (quorum.margin >= 0, not problems) == (is_written, is_written)
@@ -109,7 +111,7 @@ def no_check_relies_on_an_unhealthy_voter(seed: int, fault: str = "low disk") ->
     world.run(200 * MS)
     member_list = fetch_member_list(world, leader)
     for name in (leader, other):
-        quorum, problems = check_may_stop(member_list, {name})
+        quorum, problems, _warnings = check_may_stop(member_list, {name})
         assert quorum.margin < 0
         assert unhealthy in problems[-1]
         steps = preview.plan_removal(member_list, name)

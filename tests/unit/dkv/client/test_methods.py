@@ -18,4 +18,4 @@ def test_delete_range_continues_after_short_and_empty_batches() -> None:
 
 def test_execute_rejects_the_name_of_an_operation() -> None:
     with Client("n1:3000", insecure=True) as kv, pytest.raises(TypeError, match=r"protocol\.ops"):
-        kv.execute(ops.Members())
+        kv.execute("members")

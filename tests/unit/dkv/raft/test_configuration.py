@@ -16,7 +16,7 @@ from dkv.raft.configuration import (
     pack_change,
     pack_members,
 )
-from dkv.release import CURRENT_RELEASE
+from dkv.release import BOOTSTRAP_LEVEL, CURRENT_RELEASE
 
 DISK_IDS = {"n1": 11, "n2": 12, "n3": 13}
 INITIAL_CONFIG_ENTRY = create_entry(
@@ -122,7 +122,7 @@ def test_truncation_restores_previous_configuration() -> None:
     assert config_history.truncate(5).index == 4
     assert config_history.truncate(4) == bootstrapped_config()
     assert config_history.truncate(3) == replace(
-        bootstrapped_config(), bootstrapped_index=0, index=2
+        bootstrapped_config(), bootstrapped_index=0, index=2, feature_level=BOOTSTRAP_LEVEL
     )
     assert config_history.truncate(1) == NAMES_ONLY_CONFIG
 
