@@ -4,7 +4,7 @@ A backup consists of all retained versions of all keys, and is downloaded in par
 backup consists of the versions after a given revision.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from typing import IO, Any, NamedTuple
 
@@ -13,7 +13,6 @@ from msgspec import convert
 from dkv.backup.file_format import BackupSummary, parse_header, save_backup
 from dkv.client import Client
 from dkv.client.calls import SERIALIZABLE
-from dkv.client.results import parse_record
 from dkv.errors import Code, DkvError, RequestError
 from dkv.host.clock import now_ms
 from dkv.kv.reads.backup import BackupLease, ChangesMetadata, access_rules_tag
@@ -21,6 +20,7 @@ from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.kv.version import Version, version_bytes
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MIB
 from dkv.protocol import ops
+from dkv.protocol.results import SnapshotResult
 
 ProgressCallback = Callable[[int, int, int], None]
 
@@ -59,22 +59,8 @@ class Changes(NamedTuple):
         return self.revision == self.head.revision
 
 
-class SnapshotPart(NamedTuple):
-    """The result of the `snapshot` operation.
-
-    Attributes:
-        versions: Stored versions of keys, as the arrays that docs/protocol.md describes.
-        next: The argument `after` for the next part, or 0 if the snapshot is complete.
-        metadata: In the first part, the description of the snapshot.
-    """
-
-    versions: Sequence[Any]
-    next: int
-    metadata: dict[str, Any]
-
-
-def _fetch_part(kv: Client, op: ops.Snapshot) -> SnapshotPart:
-    return parse_record(SnapshotPart, kv.execute(op).result)
+def _fetch_part(kv: Client, op: ops.Snapshot) -> SnapshotResult:
+    return SnapshotResult.from_wire(kv.execute(op).result)
 
 
 class SnapshotDownload:
@@ -147,7 +133,7 @@ def download_backup(kv: Client, file: IO[bytes], on_progress: ProgressCallback) 
 
 
 def fetch_versions(
-    kv: Client, first_part: SnapshotPart, on_progress: ProgressCallback
+    kv: Client, first_part: SnapshotResult, on_progress: ProgressCallback
 ) -> Iterator[list[Version]]:
     """Yield the versions of the first part, then request and yield each remaining part."""
     metadata = first_part.metadata
@@ -166,10 +152,10 @@ def fetch_versions(
     while part.versions:
         yield [Version(*fields) for fields in part.versions]
         version_count += len(part.versions)
-        # `next` is a version id: revision * MAX_SUB_REVISIONS + sub-revision.
-        saved_revisions = gaps.count_through(part.next // MAX_SUB_REVISIONS)
+        # `last_id` is a version id: revision * MAX_SUB_REVISIONS + sub-revision.
+        saved_revisions = gaps.count_through(part.last_id // MAX_SUB_REVISIONS)
         on_progress(version_count, saved_revisions, total_revisions)
-        op = ops.Snapshot(**snapshot_id, after=part.next, serializable=serializable)
+        op = ops.Snapshot(**snapshot_id, after=part.last_id, serializable=serializable)
         part = _fetch_part(kv, op)
 
 

@@ -41,13 +41,11 @@ from dkv.client.results import (
     Difference,
     Event,
     Grant,
-    Item,
     LeaseInfo,
     Page,
     RangePermission,
     Response,
     Revocation,
-    SpaceRow,
     User,
     Written,
 )
@@ -71,6 +69,7 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
+from dkv.protocol.results import Item, SpaceRow
 from dkv.protocol.status import ClusterInfo, MemberInfo, NodeStatus
 from dkv.security.errors import CertificateError
 

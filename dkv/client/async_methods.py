@@ -28,11 +28,9 @@ from dkv.client.results import (
     Deleted,
     Difference,
     Event,
-    Item,
     LeaseInfo,
     Page,
     Response,
-    SpaceRow,
     Written,
 )
 from dkv.client.txn import Compare, Do, Outcome
@@ -41,6 +39,7 @@ from dkv.host.text import quote_key
 from dkv.limits import MAX_TXN_KEYS
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.results import DeleteRangeResult, Item, SpaceRow
 from dkv.protocol.status import ClusterInfo, NodeStatus
 from dkv.protocol.txn import TxnBody
 
@@ -170,8 +169,9 @@ class AsyncMethods(ABC):
         has_more = True
         while has_more:
             response = await self.execute(op, timeout=timeout)
-            count, has_more, *_ = response.result
-            total += count
+            batch = DeleteRangeResult.from_wire(response.result)
+            total += batch.deleted
+            has_more = batch.more
         return total
 
     async def delete_prefix(self, prefix: Key, *, timeout: float | None = None) -> int:
@@ -669,14 +669,11 @@ class AsyncMethods(ABC):
         totals: dict[bytes, SpaceRow] = {}
         # The same prefix may occur in several pages.
         async for row in rows:
-            total = totals.get(row.name, SpaceRow(row.name, keys=0, live_bytes=0, history_bytes=0))
-            totals[row.name] = SpaceRow(
-                name=row.name,
-                keys=total.keys + row.keys,
-                live_bytes=total.live_bytes + row.live_bytes,
-                history_bytes=total.history_bytes + row.history_bytes,
-            )
-        return tuple(sorted(totals.values()))
+            total = totals.setdefault(row.prefix, SpaceRow(row.prefix))
+            total.key_count += row.key_count
+            total.live_bytes += row.live_bytes
+            total.history_bytes += row.history_bytes
+        return tuple(totals[name] for name in sorted(totals))
 
     # -- access ----------------------------------------------------------------------------------
     @property

@@ -18,23 +18,32 @@ from dkv.client.results import (
     Deleted,
     Event,
     Grant,
-    Item,
     LeaseInfo,
     Page,
     RangePermission,
     Revocation,
-    SpaceRow,
     User,
     Written,
-    parse_event,
-    parse_items,
     parse_record,
+    to_event,
 )
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.host.text import quote_key
 from dkv.limits import MAX_LEASE_TTL_MS, MAX_TXN_KEYS
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.results import (
+    BriefListResult,
+    CompactResult,
+    HistoryResult,
+    Item,
+    LeasesResult,
+    LeaseStatus,
+    ListResult,
+    SpaceResult,
+    SpaceRow,
+    item_from_get,
+)
 from dkv.protocol.schema import RawOp
 from dkv.protocol.status import ClusterInfo, NodeStatus
 from dkv.redaction import redact
@@ -223,20 +232,15 @@ def parse_item(key: bytes, response: CallResult) -> Item | None:
     """Parse the result of a `get` operation, which does not repeat the key."""
     if response.result is None:
         return None
-    return parse_record(Item, (key, *response.result))
+    return item_from_get(key, response.result)
 
 
 def parse_page(response: CallResult) -> Page:
     """Parse the result of a `list` operation."""
-    rows, count, token, *optional_fields = response.result
-    items = parse_items(rows)
-    total = next(iter(optional_fields), None)
-    return Page(items, count, response.revision, token, total)
-
-
-def _parse_rows(parse_row: Callable[[Any], T], response: CallResult) -> RowPage[T]:
-    rows, token, *_ = response.result
-    return RowPage([parse_row(row) for row in rows], token)
+    result = ListResult.from_wire(response.result)
+    has_total = len(response.result) > len(BriefListResult.__struct_fields__)
+    total = result.total if has_total else None
+    return Page(tuple(result.items), result.count, response.revision, result.token, total)
 
 
 # -- writes --------------------------------------------------------------------------------------
@@ -289,8 +293,7 @@ def compact(revision: int | None, keep: int | None) -> CallSpec[int]:
     """Build a compaction up to `revision`, or of all but the last `keep` revisions."""
 
     def parse(response: CallResult) -> int:
-        oldest_revision, *_ = response.result
-        return int(oldest_revision)
+        return CompactResult.from_wire(response.result).compact_revision
 
     return CallSpec(encode(ops.Compact(revision, keep)), parse)
 
@@ -329,28 +332,41 @@ def keys_after(previous: Page | None, start: bytes, end: bytes) -> CallSpec[Page
 
 def history(key: Key, consistency: str, token: bytes) -> CallSpec[RowPage[Event]]:
     """Build a read of one page of a key's history."""
+
+    def parse(response: CallResult) -> RowPage[Event]:
+        result = HistoryResult.from_wire(response.result)
+        return RowPage([to_event(item) for item in result.versions], result.token)
+
     op = ops.operation(
         "history", key=as_bytes(key), token=token, serializable=serializable_flag(consistency)
     )
-    return CallSpec(op, partial(_parse_rows, parse_event))
+    return CallSpec(op, parse)
 
 
 def leases(lease: int, consistency: str, token: bytes) -> CallSpec[RowPage[LeaseInfo]]:
     """Build a read of one page of a lease's keys, or of all leases if `lease` is 0."""
 
-    def parse_row(row: tuple[Any, ...]) -> LeaseInfo:
-        info = parse_record(LeaseInfo, row)
-        # The node reports the TTL and the remaining time (`left`) in milliseconds.
-        return info._replace(ttl=info.ttl / 1_000, left=info.left / 1_000)
+    def to_info(row: LeaseStatus) -> LeaseInfo:
+        ttl, remaining = row.ttl_ms / 1_000, row.remaining_ms / 1_000
+        return LeaseInfo(row.id, ttl, remaining, row.owner, row.key_count, row.keys)
+
+    def parse(response: CallResult) -> RowPage[LeaseInfo]:
+        result = LeasesResult.from_wire(response.result)
+        return RowPage([to_info(row) for row in result.leases], result.token)
 
     op = ops.Leases(lease, token, serializable_flag(consistency))
-    return CallSpec(encode(op), partial(_parse_rows, parse_row))
+    return CallSpec(encode(op), parse)
 
 
 def space(prefix: Key, depth: int, consistency: str, token: bytes) -> CallSpec[RowPage[SpaceRow]]:
     """Build a read of one page of storage statistics."""
+
+    def parse(response: CallResult) -> RowPage[SpaceRow]:
+        result = SpaceResult.from_wire(response.result)
+        return RowPage(result.rows, result.token)
+
     op = ops.Space(as_bytes(prefix), depth, token, serializable_flag(consistency))
-    return CallSpec(encode(op), partial(_parse_rows, lambda row: parse_record(SpaceRow, row)))
+    return CallSpec(encode(op), parse)
 
 
 # -- access control ------------------------------------------------------------------------------

@@ -25,7 +25,6 @@ from dkv.client.lease import AsyncLease, HeldLeases
 from dkv.client.lock_contenders import QueuePosition, contender_key, sort_contenders
 from dkv.client.lock_queue import LockQueue
 from dkv.client.loop_client import LoopClient
-from dkv.client.results import Item
 from dkv.client.tracing import trace_acquisition
 from dkv.client.txn import Compare, Do, If, Outcome
 from dkv.client.watch import RETRY_DELAY_S, AsyncWatch, SharedPolls, start_task
@@ -40,6 +39,7 @@ from dkv.errors import (
     Uncertain,
 )
 from dkv.host.text import quote_key
+from dkv.protocol.results import Item
 
 # How long a failed attempt waits for its lease to be revoked.
 _REVOKE_TIMEOUT_S = 1.0

@@ -12,8 +12,9 @@ interruption.
 
 from collections.abc import Iterable
 
-from dkv.client.results import Event, Item
+from dkv.client.results import Event
 from dkv.client.txn import Compare
+from dkv.protocol.results import Item
 from dkv.protocol.txn import Compare as ProtocolCompare
 
 

@@ -7,10 +7,10 @@ from typing import NamedTuple
 from dkv.client.calls import LINEARIZABLE
 from dkv.client.lock_contenders import contender_key
 from dkv.client.loop_client import LoopClient
-from dkv.client.results import Item, QueueSummary, parse_record
 from dkv.client.txn import Compare, Do, Outcome
 from dkv.errors import Compacted
 from dkv.protocol import ops
+from dkv.protocol.results import Item, LockQueueResult
 
 
 class LockQueue(NamedTuple):
@@ -24,14 +24,14 @@ class LockQueue(NamedTuple):
     timeout: float | None = None
 
     def summary(self, before: int = 0) -> Do:
-        """Return the operation that reads a `QueueSummary` in a transaction.
+        """Return the operation that reads a `LockQueueResult` in a transaction.
 
         Args:
             before: The create revision of the contender whose predecessor is wanted, or 0 for a
                 contender that the same transaction creates.
         """
         op = ops.LockQueue(self.name, before)
-        return Do(op, lambda reply: parse_record(QueueSummary, reply.result))
+        return Do(op, lambda reply: LockQueueResult.from_wire(reply.result))
 
     async def read(
         self, when: Sequence[Compare] = (), then: Sequence[Do] = (), before: int = 0

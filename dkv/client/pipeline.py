@@ -6,9 +6,10 @@ from typing import Any, Generic, Self, TypeVar
 from dkv.client import calls
 from dkv.client.calls import CallSpec, Key
 from dkv.client.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS, CallResult, DoneCallback
-from dkv.client.results import Deleted, Item, Written
+from dkv.client.results import Deleted, Written
 from dkv.client.txn import Compare, Do, Outcome, transact
 from dkv.errors import RequestError
+from dkv.protocol.results import Item
 
 T = TypeVar("T")
 # Stay well below a node's limit of 32,768 concurrent requests from all clients.

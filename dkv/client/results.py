@@ -1,14 +1,10 @@
-"""The types that client methods return.
-
-Most results are named tuples. The results that describe nodes and the cluster are typed
-dictionaries, which also keep any keys that a newer node adds.
-"""
+"""The types that client methods build from the results in `dkv.protocol.results`."""
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, TypedDict, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
-from msgspec import ValidationError, convert
+from dkv.protocol.results import Item
 
 RecordT = TypeVar("RecordT", bound=NamedTuple)
 
@@ -42,54 +38,6 @@ class Deleted(NamedTuple):
     node: str
 
 
-class Item(NamedTuple):
-    """A key with its value and metadata.
-
-    Attributes:
-        key: The key.
-        value: The value, or None if only keys were requested.
-        mod_revision: The revision of the last put.
-        create_revision: The revision that created the key.
-        version: The number of puts since the key was created.
-        author: The certificate name of the client that wrote the value. A `list` operation
-            returns it only with the option `full`.
-        timestamp_ms: The Unix time of the put. A `list` operation returns it
-            only with the option `full`.
-        lease: The id of the key's lease, or 0.
-    """
-
-    key: bytes
-    value: bytes | None
-    mod_revision: int
-    create_revision: int
-    version: int
-    author: str = ""
-    timestamp_ms: int = 0
-    lease: int = 0
-
-    @property
-    def text(self) -> str:
-        """The value, decoded as UTF-8.
-
-        Raises:
-            ValueError: The value is not valid UTF-8, or only keys were requested.
-        """
-        if self.value is None:
-            raise ValueError("the item has no value; read it without `keys_only`")
-        return self.value.decode()
-
-    def json(self) -> Any:
-        """Parse the value as JSON.
-
-        Returns:
-            The result of `json.loads`.
-
-        Raises:
-            ValueError: The value is not valid JSON, or only keys were requested.
-        """
-        return json.loads(self.text)
-
-
 class Difference(NamedTuple):
     """The states of one key at two revisions.
 
@@ -100,20 +48,6 @@ class Difference(NamedTuple):
 
     old: Item | None
     new: Item | None
-
-
-class QueueSummary(NamedTuple):
-    """The result of the `lock_queue` operation.
-
-    Attributes:
-        length: The number of the lock's contenders.
-        first: The lease id of the holder, or 0.
-        predecessor: The lease id of the contender ahead of the given one, or 0.
-    """
-
-    length: int
-    first: int
-    predecessor: int
 
 
 class Page(NamedTuple):
@@ -140,7 +74,7 @@ class LeaseInfo(NamedTuple):
     Attributes:
         id: The lease id.
         ttl: The granted time to live, in seconds.
-        left: Seconds until the lease expires. It may be a second too high, so only display it.
+        remaining: Seconds until it expires. This may be a second too high, so only display it.
         owner: The certificate name of the client that was granted the lease. It is empty if the
             lease was imported from etcd.
         count: The number of attached keys.
@@ -149,26 +83,10 @@ class LeaseInfo(NamedTuple):
 
     id: int
     ttl: float
-    left: float
+    remaining: float
     owner: str
     count: int
     keys: tuple[bytes, ...]
-
-
-class SpaceRow(NamedTuple):
-    """The storage that the keys under one prefix use.
-
-    Attributes:
-        name: The prefix.
-        keys: The number of keys.
-        live_bytes: The size of their current versions.
-        history_bytes: The size of their old versions.
-    """
-
-    name: bytes
-    keys: int
-    live_bytes: int
-    history_bytes: int
 
 
 class Grant(NamedTuple):
@@ -342,67 +260,25 @@ class Event(NamedTuple):
         return None if text is None else json.loads(text)
 
 
-class TailPage(TypedDict):
-    """The result of the `tail` operation. It is a diagnostic, and may change in any release.
-
-    Attributes:
-        items: Descriptions of applied log entries, oldest first.
-        after: The argument `after` for the next call.
-        first_index: The oldest index that the node can still describe. If it is above the
-            requested `after` plus 1, entries were skipped.
-        cluster_id: The cluster id. If it changes, start over.
-        role: The node's Raft role.
-        leader: The leader's name, or an empty string if unknown.
-        term: The Raft term.
-        last_index: The node's last log index.
-        persisted_index: Its last persisted index.
-        commit_index: Its commit index.
-        applied_index: Its last applied index.
-    """
-
-    items: Sequence[Any]
-    after: int
-    first_index: int
-    cluster_id: bytes
-    role: str
-    leader: str
-    term: int
-    last_index: int
-    persisted_index: int
-    commit_index: int
-    applied_index: int
-
-
 def parse_record(record_type: type[RecordT], fields: Sequence[Any]) -> RecordT:
     """Convert a protocol array to a named tuple, ignoring fields that a newer node has appended."""
     return record_type(*fields[: len(record_type._fields)])
 
 
-def parse_items(rows: Sequence[Sequence[Any]]) -> tuple[Item, ...]:
-    """Convert protocol arrays to items, several times faster than `parse_record` does."""
-    try:
-        return convert(rows, tuple[Item, ...], builtin_types=(bytes,))
-    except ValidationError:  # A newer node has appended fields.
-        return tuple(parse_record(Item, row) for row in rows)
-
-
-def parse_event(fields: Sequence[Any], last: bool = True) -> Event:
-    """Build a put or delete event.
-
-    Args:
-        fields: An array that starts with the fields of an `Item`. A delete has the value None.
-        last: See `Event`.
-    """
-    item = parse_record(Item, fields)
+def to_event(item: Item, last: bool = True, previous: Item | None = None) -> Event:
+    """Build a put event, or a delete event if the item has no value."""
+    kind = "delete" if item.value is None else "put"
+    # Positional arguments are faster, and this runs for every event of a watch.
     return Event(
-        kind="delete" if item.value is None else "put",
-        key=item.key,
-        value=item.value,
-        revision=item.mod_revision,
-        create_revision=item.create_revision,
-        version=item.version,
-        author=item.author,
-        timestamp_ms=item.timestamp_ms,
-        lease=item.lease,
-        last=last,
+        kind,
+        item.key,
+        item.value,
+        item.mod_revision,
+        item.create_revision,
+        item.version,
+        item.author,
+        item.timestamp_ms,
+        item.lease,
+        previous,
+        last,
     )

@@ -62,6 +62,7 @@ from dkv.errors import (
 from dkv.limits import MIB, MS, NEVER_US, SECOND
 from dkv.protocol import ops
 from dkv.protocol.frames import Reply, pack_message, read_replies
+from dkv.protocol.results import OpenSessionResult
 from dkv.protocol.schema import RawOp
 from dkv.protocol.status import ClusterInfo
 
@@ -389,8 +390,8 @@ class RetryEngine:
     ) -> None:
         self._is_opening_session = False
         if response is not None:
-            session, ttl_ms, *_ = response.result
-            self._session.begin(session, ttl_ms * MS, self.now_us)
+            opened = OpenSessionResult.from_wire(response.result)
+            self._session.begin(opened.session, opened.ttl_ms * MS, self.now_us)
             self._resume_queued_writes()
             return
         assert error is not None

@@ -2,6 +2,7 @@
 
 # ruff: noqa: I001, UP028
 
+
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Callable, Iterable, Sequence
@@ -26,11 +27,9 @@ from dkv.client.results import (
     Deleted,
     Difference,
     Event,
-    Item,
     LeaseInfo,
     Page,
     Response,
-    SpaceRow,
     Written,
 )
 from dkv.client.txn import Compare, Do, Outcome
@@ -39,6 +38,7 @@ from dkv.host.text import quote_key
 from dkv.limits import MAX_TXN_KEYS
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.results import DeleteRangeResult, Item, SpaceRow
 from dkv.protocol.status import ClusterInfo, NodeStatus
 from dkv.protocol.txn import TxnBody
 
@@ -147,7 +147,9 @@ class SyncMethods(ABC):
         """
         return self._call(calls.delete(key, expected), timeout)
 
-    def delete_range(self, start: Key, end: Key = b"", *, timeout: float | None = None) -> int:
+    def delete_range(
+        self, start: Key, end: Key = b"", *, timeout: float | None = None
+    ) -> int:
         """Delete all keys in a range. Many keys take several batches, so this is not atomic.
 
         If a batch fails, the earlier ones remain applied. `Do.delete_range` in a transaction is
@@ -166,8 +168,9 @@ class SyncMethods(ABC):
         has_more = True
         while has_more:
             response = self.execute(op, timeout=timeout)
-            count, has_more, *_ = response.result
-            total += count
+            batch = DeleteRangeResult.from_wire(response.result)
+            total += batch.deleted
+            has_more = batch.more
         return total
 
     def delete_prefix(self, prefix: Key, *, timeout: float | None = None) -> int:
@@ -215,7 +218,9 @@ class SyncMethods(ABC):
         Raises:
             Compacted: The requested revision, or the token's revision, has been compacted.
         """
-        return self._call(calls.page(prefix, consistency or self.consistency, options), timeout)
+        return self._call(
+            calls.page(prefix, consistency or self.consistency, options), timeout
+        )
 
     def list(
         self,
@@ -499,7 +504,9 @@ class SyncMethods(ABC):
             "check its value and retry",
         )
 
-    def revert_prefix(self, prefix: Key, revision: int, *, timeout: float | None = None) -> int:
+    def revert_prefix(
+        self, prefix: Key, revision: int, *, timeout: float | None = None
+    ) -> int:
         """Restore the keys under a prefix to their state at an earlier revision.
 
         Keys that had or have a lease are skipped. The keys are written in atomic batches of up to
@@ -589,7 +596,9 @@ class SyncMethods(ABC):
         """
         return self._paginate(partial(calls.leases, 0, self.consistency), timeout)
 
-    def lease_info(self, lease: HasId | int, *, timeout: float | None = None) -> LeaseInfo | None:
+    def lease_info(
+        self, lease: HasId | int, *, timeout: float | None = None
+    ) -> LeaseInfo | None:
         """Look up one lease.
 
         Args:
@@ -659,14 +668,11 @@ class SyncMethods(ABC):
         totals: dict[bytes, SpaceRow] = {}
         # The same prefix may occur in several pages.
         for row in rows:
-            total = totals.get(row.name, SpaceRow(row.name, keys=0, live_bytes=0, history_bytes=0))
-            totals[row.name] = SpaceRow(
-                name=row.name,
-                keys=total.keys + row.keys,
-                live_bytes=total.live_bytes + row.live_bytes,
-                history_bytes=total.history_bytes + row.history_bytes,
-            )
-        return tuple(sorted(totals.values()))
+            total = totals.setdefault(row.prefix, SpaceRow(row.prefix))
+            total.key_count += row.key_count
+            total.live_bytes += row.live_bytes
+            total.history_bytes += row.history_bytes
+        return tuple(totals[name] for name in sorted(totals))
 
     # -- access ----------------------------------------------------------------------------------
     @property
@@ -686,7 +692,9 @@ class SyncMethods(ABC):
         """
         return self._call(calls.members(), timeout)
 
-    def status(self, endpoint: int | None = None, *, timeout: float | None = None) -> NodeStatus:
+    def status(
+        self, endpoint: int | None = None, *, timeout: float | None = None
+    ) -> NodeStatus:
         """Read one node's diagnostics.
 
         Args:
@@ -698,7 +706,9 @@ class SyncMethods(ABC):
         """
         return self._call(calls.status(endpoint), timeout)
 
-    def execute(self, op: ops.Operation | TxnBody, *, timeout: float | None = None) -> Response:
+    def execute(
+        self, op: ops.Operation | TxnBody, *, timeout: float | None = None
+    ) -> Response:
         """Execute any protocol operation, as in `execute(ops.MemberAdd("n4", learner=True))`.
 
         Args:
@@ -723,7 +733,9 @@ class SyncMethods(ABC):
                 return
             token = page.token
 
-    def _call_batch(self, requests: Sequence[CallSpec[T]], timeout: float | None) -> Sequence[T]:
+    def _call_batch(
+        self, requests: Sequence[CallSpec[T]], timeout: float | None
+    ) -> Sequence[T]:
         """Execute several calls and return their results. Subclasses batch them into a message."""
         return [self._call(request, timeout) for request in requests]
 
@@ -738,7 +750,9 @@ class AccessControl:
     def __init__(self, kv: SyncMethods) -> None:
         self._kv = kv
 
-    def rules(self, *, consistency: str | None = None, timeout: float | None = None) -> AccessList:
+    def rules(
+        self, *, consistency: str | None = None, timeout: float | None = None
+    ) -> AccessList:
         """Read the access control rules.
 
         Args:
@@ -811,7 +825,9 @@ class AccessControl:
         read = () if read is None else read
         write = () if write is None else write
         return any(
-            self._kv._call_batch(calls.change_grants(ops.AccessRemove, name, read, write), timeout)
+            self._kv._call_batch(
+                calls.change_grants(ops.AccessRemove, name, read, write), timeout
+            )
         )
 
     def forget(self, name: str, *, timeout: float | None = None) -> bool:
@@ -962,7 +978,9 @@ class AccessControl:
         op = ops.AccessRoleGrant(role, as_bytes(start), as_bytes(end), write)
         return self._kv._call(calls.change_access(op), timeout)
 
-    def role_remove(self, role: str, start: Key, end: Key, *, timeout: float | None = None) -> bool:
+    def role_remove(
+        self, role: str, start: Key, end: Key, *, timeout: float | None = None
+    ) -> bool:
         """Remove a named role's permission for exactly this range.
 
         Args:

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from dkv.client.calls import Key, check_on_lost
 from dkv.client.gevent_compat import SharedEvent, callback_starter
-from dkv.client.results import Event, Item
+from dkv.client.results import Event
 from dkv.client.txn import Compare
 from dkv.errors import DkvError
+from dkv.protocol.results import Item
 
 if TYPE_CHECKING:
     from dkv.client.background_thread import BackgroundRunner

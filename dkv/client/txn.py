@@ -20,11 +20,12 @@ from typing import Any, NamedTuple, NoReturn, TypeVar, Unpack
 from dkv.client import calls
 from dkv.client.calls import CallSpec, HasId, Key, PageOptions, as_bytes, encode, lease_id
 from dkv.client.grouping import PUTS, UNBATCHED, WRITES, CallResult
-from dkv.client.results import Difference, Item, Response, Written
+from dkv.client.results import Difference, Response, Written
 from dkv.errors import Code, Invalid
 from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, MS, take_within_size
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.results import BranchResult, Item, TxnResult
 from dkv.protocol.txn import Compare as ProtocolCompare
 from dkv.protocol.txn import TxnBody, WriteFlags, classify_txn, pack_txn
 
@@ -424,13 +425,13 @@ class Do:
         otherwise = _validate_list(otherwise, Do, "otherwise")
 
         def parse(response: CallResult) -> Outcome:
-            succeeded, raw_results, *_ = response.result
-            branch = then if succeeded else otherwise
+            executed = BranchResult.from_wire(response.result)
+            branch = then if executed.succeeded else otherwise
             results = tuple(
                 step._parse(CallResult(result, response.revision, response.node))
-                for step, result in zip(branch, raw_results, strict=True)
+                for step, result in zip(branch, executed.results, strict=True)
             )
-            return Outcome(succeeded, results, response.revision)
+            return Outcome(executed.succeeded, results, response.revision)
 
         body = TxnBody(
             compares=tuple(part for condition in conditions for part in condition._parts()),
@@ -458,7 +459,7 @@ def transact(transaction: Do, consistency: str = calls.LINEARIZABLE) -> CallSpec
 
     def parse(response: CallResult) -> Outcome:
         # Use the transaction's own revision. The response's may be that of a later write.
-        _succeeded, _results, revision, *_ = response.result
+        revision = TxnResult.from_wire(response.result).revision
         outcome: Outcome = transaction._parse(CallResult(response.result, revision, response.node))
         return outcome
 

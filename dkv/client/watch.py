@@ -21,13 +21,13 @@ from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, NamedTuple, Self
 
-from msgspec import Struct
+from msgspec import Struct, convert
 
 from dkv.client.calls import LINEARIZABLE, Key, as_bytes, as_seconds
 from dkv.client.forks import keep_for_parent
 from dkv.client.grouping import CallResult
 from dkv.client.loop_client import LoopClient
-from dkv.client.results import Event, Item, parse_event, parse_record
+from dkv.client.results import Event, to_event
 from dkv.client.tracing import background_work
 from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES, WatchStream
 from dkv.errors import Code, Compacted, Invalid, Rejected, Unavailable
@@ -35,6 +35,7 @@ from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol import ops
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.results import Item, WatchEvent, WatchResult
 
 # The pause before retrying a call to which no node has responded.
 RETRY_DELAY_S = 0.1
@@ -79,45 +80,19 @@ class _PollResult(Struct, frozen=True):
 
 
 def _parse_poll(result: tuple[Any, ...]) -> _PollResult:
-    """Parse the result of a `watch` operation. docs/protocol.md lists the fields of an event."""
-    rows, cursor, *_ = result
+    """Parse the result of a `watch` operation."""
+    poll = WatchResult.from_wire(result)
     entries = []
     next_revision = 0
     # An event is the last of its revision if the next event has another, so work backwards.
-    for row in reversed(rows):
-        (
-            key,
-            value,
-            revision,
-            create_revision,
-            version,
-            author,
-            timestamp_ms,
-            lease,
-            sub,
-            replaced,
-            *_,
-        ) = row
-        kind = "delete" if value is None else "put"
-        previous = parse_record(Item, replaced) if replaced else None
-        is_last = revision != next_revision
-        event = Event(
-            kind,
-            key,
-            value,
-            revision,
-            create_revision,
-            version,
-            author,
-            timestamp_ms,
-            lease,
-            previous,
-            is_last,
-        )
-        entries.append(_BufferedEvent(revision * MAX_SUB_REVISIONS + sub - 1, event))
+    for change in reversed(convert(poll.events, list[WatchEvent])):
+        revision = change.mod_revision
+        event = to_event(change, revision != next_revision, change.prev_kv)
+        version_id = revision * MAX_SUB_REVISIONS + change.sub_revision
+        entries.append(_BufferedEvent(version_id - 1, event))
         next_revision = revision
     entries.reverse()
-    return _PollResult(entries, read_cursor(cursor))
+    return _PollResult(entries, read_cursor(poll.cursor))
 
 
 class _Fetch(ABC):
@@ -513,8 +488,7 @@ class AsyncWatch:
             self._events += entries
             self._position = cursor
             return
-        # This is the last revision whose changes have all been received.
-        complete_revision = cursor.through
+        complete_revision = cursor.complete_revision
         if self._partial and entries:
             tail = self._partial[-1]
             if tail.event.revision == entries[0].event.revision:
@@ -534,12 +508,12 @@ class AsyncWatch:
         """Queue `events` and a snapshot of the watched keys, and resume after that snapshot."""
         while True:
             cursor = (await self._poll(wait_ms=0)).cursor
-            revision = cursor.through
+            revision = cursor.complete_revision
             try:
                 # At revision 0 the store is empty, and a read would take 0 to mean "latest".
                 if revision:
                     items = await self._read_items(revision)
-                    events += [parse_event(item, last=False) for item in items]
+                    events += [to_event(item, last=False) for item in items]
                 break
             except Rejected as error:
                 # Retry with a fresh revision if this one was compacted after the poll. Do the same

@@ -9,40 +9,17 @@ the next one resumes from the last cursor.
 """
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
 
 from dkv.client import txn
 from dkv.client.grouping import CallResult
 from dkv.client.loop_client import LoopClient
-from dkv.client.results import parse_record
 from dkv.errors import RequestError
 from dkv.limits import KIB
 from dkv.protocol import ops
+from dkv.protocol.results import WatchResult
 
 # This is enough for over a hundred small events, which makes the cost of the request negligible.
 DEFAULT_CREDIT_BYTES = 64 * KIB
-
-
-class StreamResult(NamedTuple):
-    """The result of a `watch` operation with a credit.
-
-    Attributes:
-        events: The changes, in wire format.
-        cursor: The position after these events.
-        through: The last revision whose events have all been sent.
-        is_at_revision_end: False if the events stop in the middle of a revision.
-        access_version: The version of the access rules if the request tracks it, otherwise 0.
-        start_cursor: The position before these events.
-        has_more: Whether another response to the same request follows.
-    """
-
-    events: tuple[Any, ...]
-    cursor: bytes
-    through: int
-    is_at_revision_end: bool
-    access_version: int
-    start_cursor: bytes
-    has_more: bool
 
 
 class WatchStream:
@@ -79,13 +56,13 @@ class WatchStream:
         self._kv._cancel_call(self._call)
 
     def _handle_push(self, response: CallResult) -> bool:
-        result = parse_record(StreamResult, response.result)
-        if result.has_more and not self._deliver_if_consecutive(response, result):
+        result = WatchResult.from_wire(response.result)
+        if result.more and not self._deliver_if_consecutive(response, result):
             self.cancel()
             self._on_end(None)
-        return result.has_more
+        return result.more
 
-    def _deliver_if_consecutive(self, response: CallResult, result: StreamResult) -> bool:
+    def _deliver_if_consecutive(self, response: CallResult, result: WatchResult) -> bool:
         # A node drops replies when a connection's queue is full, and two nodes may both respond to
         # a request that was retried.
         if result.start_cursor != self._cursor:
@@ -97,7 +74,7 @@ class WatchStream:
 
     def _handle_outcome(self, response: CallResult | None, error: RequestError | None) -> None:
         if response is not None and self._has_credit:
-            self._deliver_if_consecutive(response, parse_record(StreamResult, response.result))
+            self._deliver_if_consecutive(response, WatchResult.from_wire(response.result))
         elif response is not None:
             self._on_response(response)
         # After a response, an error may concern the request's outdated cursor. If it still applies

@@ -33,6 +33,7 @@ from dkv.errors import Code
 from dkv.limits import MS
 from dkv.messages.address import GATEWAY, Peer
 from dkv.messages.messages import AdminCall, AdminResponse
+from dkv.protocol.results import LeaderTransferResult
 from dkv.protocol.status import JoinResult
 from dkv.raft import member_health, membership, transfer
 from dkv.raft.configuration import MemberRecord, pack_configuration
@@ -142,7 +143,9 @@ class Admin:
             message = f"leader transfer timed out; {raft.name} is still the leader"
             self._respond(pending.origin, Code.BAD_LEADER_TRANSFEREE, message)
         elif state.timeout_now_sent and raft.term > pending.term:
-            self._respond(pending.origin, Code.OK, {"leader": state.target}, applied="yes")
+            self._respond(
+                pending.origin, Code.OK, LeaderTransferResult(state.target), applied="yes"
+            )
         else:
             message = "leader transfer failed: the target member did not become the leader"
             self._respond(pending.origin, Code.BAD_LEADER_TRANSFEREE, message)
@@ -216,7 +219,7 @@ class Admin:
         raft = self._raft
         membership.check_ready_for_change(raft, leader)
         if name == raft.name:
-            self._respond(origin, Code.OK, {"leader": raft.name}, applied="yes")
+            self._respond(origin, Code.OK, LeaderTransferResult(raft.name), applied="yes")
         else:
             transfer.start(raft, leader, self._choose_transfer_target(leader, name))
             self.pending = _PendingTransfer(origin, leader, raft.term)

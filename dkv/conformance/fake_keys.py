@@ -8,11 +8,13 @@ import operator
 from typing import Any, NamedTuple
 
 import msgpack
+from msgspec.structs import astuple
 
 from dkv.limits import MAX_SUB_REVISIONS, MIN_LEASE_TTL_MS
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import named_arguments
+from dkv.protocol.results import WatchResult
 from dkv.protocol.schema import RawOp
 
 # Every write is attributed to this principal and this wall-clock time.
@@ -247,14 +249,18 @@ class FakeKeys:
         cursor = Cursor(_CLUSTER, last)
         # An event ends with the key's previous version, which this store never reports.
         events = [(c.key, *c.after.fields, c.sub, None) for c in matches[:limit]]
-        # The third field is the last revision that the watch has covered completely.
-        result = events, cursor.pack(), cursor.through, cursor.is_at_revision_end
-        if not arguments["credit"]:
-            return result
         # This store never pushes: its first reply to a poll with a credit is also the last.
-        access_version = 0
-        has_more = False
-        return *result, access_version, Cursor(_CLUSTER, position).pack(), has_more
+        return astuple(
+            WatchResult(
+                events,
+                cursor.pack(),
+                cursor.complete_revision,
+                cursor.is_at_revision_end,
+                access_version=0,
+                start_cursor=Cursor(_CLUSTER, position).pack(),
+                more=False,
+            )
+        )
 
 
 def _lock_queue(keys: dict[bytes, KeyVersion], name: bytes, before: int) -> tuple[int, int, int]:

@@ -9,17 +9,15 @@ contender is displayed, and is not read again until it changes.
 """
 
 import asyncio
-from collections.abc import Sequence
-from typing import NamedTuple
 
 from dkv.client import AsyncClient, Denied, Item, RequestError
 from dkv.client.lock_contenders import parse_lock_name, sort_contenders
-from dkv.client.results import parse_record
 from dkv.dashboard.model import ClusterModel
 from dkv.dashboard.payloads import Contender, LeaseRow, LeaseTables, LockRow
 from dkv.formatting.json_values import to_json_value
 from dkv.formatting.text import format_lease_id
 from dkv.protocol import ops
+from dkv.protocol.results import LeasesResult, LeaseStatus
 
 MAX_LEASES_SHOWN = 100
 MAX_LOCKS_SHOWN = 50
@@ -31,17 +29,6 @@ MAX_VALUE_CHARACTERS = 100
 _VALUE_BYTES_PER_POLL = 1024 * 1024
 _LOCKS_PER_POLL = 20
 _POLL_INTERVAL_S = 1.0
-
-
-class LeaseRecord(NamedTuple):
-    """A lease in the response to a `leases` request. `keys` may be truncated."""
-
-    id: int
-    ttl_ms: int
-    remaining_ms: int
-    owner: str
-    key_count: int
-    keys: Sequence[bytes]
 
 
 class LeasePoller:
@@ -90,10 +77,10 @@ class LeasePoller:
         # Restart the scan, because a cluster that has been recreated would reject the page token.
         self._next_page_token = b""
 
-    async def _scan_leases(self) -> list[LeaseRecord]:
+    async def _scan_leases(self) -> list[LeaseStatus]:
         """Discover lock names in up to two pages of leases, and return the first page."""
         first_page, token = await self._read_page(b"")
-        later_page: list[LeaseRecord] = []
+        later_page: list[LeaseStatus] = []
         self._has_multiple_pages = bool(token)
         if token:
             later_page, self._next_page_token = await self._read_page(
@@ -105,9 +92,9 @@ class LeasePoller:
                     self._locks.setdefault(name, None)
         return first_page
 
-    async def _read_page(self, token: bytes) -> tuple[list[LeaseRecord], bytes]:
-        rows, next_token, *_ = (await self._kv.execute(ops.Leases(token=token))).result
-        return [parse_record(LeaseRecord, row) for row in rows], next_token
+    async def _read_page(self, token: bytes) -> tuple[list[LeaseStatus], bytes]:
+        page = LeasesResult.from_wire((await self._kv.execute(ops.Leases(token=token))).result)
+        return page.leases, page.token
 
     async def _refresh_locks(self) -> None:
         self._key_budget = MAX_CONTENDER_KEYS
@@ -166,7 +153,7 @@ def _preview_value(value: bytes) -> str | None:
     return text if len(text) <= MAX_VALUE_CHARACTERS else f"{text[:MAX_VALUE_CHARACTERS]}…"
 
 
-def _build_lease_row(lease: LeaseRecord) -> LeaseRow:
+def _build_lease_row(lease: LeaseStatus) -> LeaseRow:
     return {
         "lease": format_lease_id(lease.id),
         "ttl_ms": lease.ttl_ms,

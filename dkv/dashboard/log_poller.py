@@ -12,13 +12,14 @@ from typing import Any
 
 from dkv.client import AsyncClient, Denied, RequestError
 from dkv.client.caller_identity import load_caller_identity
-from dkv.client.results import TailPage, parse_record
+from dkv.client.results import parse_record
 from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.dashboard.recent_log import CommandView, EntryTiming, EntryView
 from dkv.errors import Code, Misconfigured
 from dkv.host.clock import now_ms
 from dkv.kv.reads.tail import CommandSummary, EntrySummary
 from dkv.protocol import ops
+from dkv.protocol.results import TailResult
 
 _LONG_POLL_MS = 1_500  # Must be less than the client's timeout.
 _POLL_INTERVAL_S = 0.05  # Lets a busy node batch many entries into each response.
@@ -114,18 +115,18 @@ class LogPoller:
         # A brief page omits the commands. A page's "after" is the cursor for the next request, and
         # its "applied" is the node's applied index.
         op = ops.Tail(after=self._cursor, wait_ms=wait_ms, brief=not is_source)
-        page: TailPage = (await kv.execute(op)).result
+        page = TailResult.from_wire((await kv.execute(op)).result)
         self._node.update_from_tail(page)
         self._model.mark_up(self._node, now_ms())
-        if self._detect_cluster_change(page["cluster_id"]):
+        if self._detect_cluster_change(page.cluster_id):
             self._cursor = 0
             return 0.0
         # The first response (cursor 0) is not stored. The next request goes back by
         # `_BACKFILL_ENTRIES`, and those older entries must be stored first to keep the log order.
         if self._cursor:
-            for entry in page["items"]:
+            for entry in page.items:
                 self._store_entry(entry, page, is_source)
-            if is_source and page["after"] >= page["applied_index"]:
+            if is_source and page.after >= page.applied_index:
                 self._model.is_log_loaded = True
         return self._advance_cursor(page)
 
@@ -146,16 +147,16 @@ class LogPoller:
         if last_index and 0 < self._cursor - last_index <= _MAX_LAG_ENTRIES:
             self._cursor = last_index
 
-    def _advance_cursor(self, page: TailPage) -> float:
+    def _advance_cursor(self, page: TailResult) -> float:
         """Position the cursor, and return the seconds to wait before the next request."""
-        lag = page["applied_index"] - page["after"]
+        lag = page.applied_index - page.after
         if not self._cursor or lag > _MAX_LAG_ENTRIES:
-            self._cursor = max(page["applied_index"] - _BACKFILL_ENTRIES, 1)
+            self._cursor = max(page.applied_index - _BACKFILL_ENTRIES, 1)
             return 0.0
-        self._cursor = page["after"]
+        self._cursor = page.after
         return 0.0 if lag > 0 else _POLL_INTERVAL_S
 
-    def _store_entry(self, entry: EntrySummary, page: TailPage, is_source: bool) -> None:
+    def _store_entry(self, entry: EntrySummary, page: TailResult, is_source: bool) -> None:
         recent_log = self._model.recent_log
         index = entry["index"]
         term = entry["term"]
@@ -170,7 +171,7 @@ class LogPoller:
             commands = _describe_entry(entry) if is_visible else []
             # Only on the leader that proposed the entry does the time to apply it measure how
             # long the clients waited.
-            is_proposer = page["role"] == "leader" and page["term"] == term
+            is_proposer = page.role == "leader" and page.term == term
             latency_ms = timing.applied_ms if is_proposer else None
             # "proposed" is when the leader proposed the entry, in Unix milliseconds.
             is_new = recent_log.add(EntryView(index, term, entry["proposed"], commands, latency_ms))

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from statistics import quantiles
 
 from dkv.client import NodeStatus
-from dkv.client.results import TailPage
 from dkv.dashboard.leader_history import LeaderHistory
 from dkv.dashboard.payloads import (
     AccessTables,
@@ -25,6 +24,7 @@ from dkv.messages.address import ACTOR_NAMES
 from dkv.monitoring.health_rules import self_reported_problem
 from dkv.monitoring.rates import Rates
 from dkv.monitoring.settings_drift import describe_drift
+from dkv.protocol.results import TailResult
 from dkv.security.dates import EXPIRY_WARNING_S
 
 MAX_SAMPLES = 300
@@ -106,16 +106,16 @@ class NodeView:
         self.actor_utilization = [actor["busy"] or 0.0 for actor in rates["actors"].values()]
         self.commands_per_s = rates["commands_per_s"] or 0.0
 
-    def update_from_tail(self, page: TailPage) -> None:
+    def update_from_tail(self, page: TailResult) -> None:
         """Store the Raft state from a response to `tail`, which reads the latest log entries."""
         self.is_log_denied = False
-        self.role = page["role"]
-        self.term = page["term"]
-        self.leader = page["leader"]
-        self.last_index = page["last_index"]
-        self.persisted_index = page["persisted_index"]
-        self.commit_index = page["commit_index"]
-        self.applied_index = page["applied_index"]
+        self.role = page.role
+        self.term = page.term
+        self.leader = page.leader
+        self.last_index = page.last_index
+        self.persisted_index = page.persisted_index
+        self.commit_index = page.commit_index
+        self.applied_index = page.applied_index
 
     def summarize(self, warnings: list[str]) -> NodeSummary:
         """Return the JSON representation for the frontend."""

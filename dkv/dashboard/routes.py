@@ -17,10 +17,9 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from dkv.client import AsyncClient, Item
-from dkv.client.results import Event, parse_event, parse_record
+from dkv.client.results import Event, to_event
 from dkv.dashboard.auth import Auth, HttpError
 from dkv.dashboard.feed import Feed
-from dkv.dashboard.lease_poller import LeaseRecord
 from dkv.dashboard.listener import Handler, mark_authenticated
 from dkv.dashboard.model import ClusterModel
 from dkv.dashboard.recent_log import EntryFilter
@@ -42,6 +41,7 @@ from dkv.host.clock import now_ms
 from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.limits import INT_MAX
 from dkv.protocol import ops
+from dkv.protocol.results import HistoryResult, LeasesResult
 
 MAX_STREAMS = 32
 _MAX_BODY_BYTES = 10 * 1024 * 1024  # Values are base64-encoded, and up to 1.5 MiB by default.
@@ -288,9 +288,8 @@ class Routes:
         """Return a lease's id, plus its owner and TTL if the lease exists and may be read."""
         description: JsonObject = {"id": format_lease_id(lease_id)}
         with suppress(Denied):
-            rows, *_ = (await self._kv.execute(ops.Leases(lease_id))).result
-            if rows:
-                lease = parse_record(LeaseRecord, rows[0])
+            response = await self._kv.execute(ops.Leases(lease_id))
+            for lease in LeasesResult.from_wire(response.result).leases:
                 description |= {"ttl_ms": lease.ttl_ms, "owner": lease.owner}
         return description
 
@@ -298,12 +297,11 @@ class Routes:
         """Return one page of a key's versions, newest first and without values."""
         key = _decode_base64(request.query.get("key"))
         token = _decode_base64(request.query.get("token", ""))
-        rows, token, *_ = (
-            await self._kv.execute(ops.History(key, _HISTORY_PAGE_SIZE, token))
-        ).result
+        response = await self._kv.execute(ops.History(key, _HISTORY_PAGE_SIZE, token))
+        page = HistoryResult.from_wire(response.result)
         return {
-            "versions": [_describe_version(parse_event(row)) for row in rows],
-            "token": b64encode(token).decode(),
+            "versions": [_describe_version(to_event(item)) for item in page.versions],
+            "token": b64encode(page.token).decode(),
         }
 
     # Writes. Each is conditional on the key's `expected` revision, where 0 means "does not exist".

@@ -36,7 +36,6 @@ from dkv.kv.response import (
     pack_response,
     unpack_response,
 )
-from dkv.kv.results import CompactResult, DeleteRangeResult, OpenSessionResult, TxnResult
 from dkv.kv.revision_gaps import final_gaps
 from dkv.kv.role_changes import RoleChange, apply_role_change
 from dkv.kv.roles import count_rows
@@ -64,6 +63,7 @@ from dkv.messages.entries import (
 from dkv.packing import pack
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.results import CompactResult, DeleteRangeResult, OpenSessionResult, TxnResult
 from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.txn import TxnBody, decode_txn
 

@@ -12,9 +12,9 @@ that their keys need.
 from hashlib import sha256
 
 from dkv.kv.key_index import unpack_latest
-from dkv.kv.results import LockQueueResult
 from dkv.kv.sorted_set import SortedSet
 from dkv.limits import INT_MAX
+from dkv.protocol.results import LockQueueResult
 
 
 class LockQueues:

@@ -7,12 +7,12 @@ have most elements in common, so each of them is assembled from the same bytes.
 from msgspec import Raw, Struct
 from msgspec.msgpack import decode, encode
 
-from dkv.kv.results import FullListItem, ListItem
 from dkv.kv.version import Version, version_bytes
 from dkv.packing import pack_array_header
+from dkv.protocol.results import BriefItem, GetResult, Item
 
-_FULL_ITEM_HEADER = pack_array_header(len(FullListItem.__struct_fields__))
-_GET_RESULT_HEADER = pack_array_header(len(FullListItem.__struct_fields__) - 1)
+_FULL_ITEM_HEADER = pack_array_header(len(Item.__struct_fields__))
+_GET_RESULT_HEADER = pack_array_header(len(GetResult.__struct_fields__))
 # The header of an array with at most 15 elements.
 _HEADER_BYTES = 1
 
@@ -24,9 +24,9 @@ class PackedItem(Struct, frozen=True, gc=False):
         version_id: The id of the version.
         size_bytes: How much the item, with its value, counts towards the size limit of a page.
         is_leased: Whether the key has a lease.
-        list_item: The serialized `ListItem`.
+        list_item: The serialized `BriefItem`.
         value_offset: Where the key ends and the value begins in `list_item`.
-        metadata: The serialized fields that `FullListItem` adds, without an array header.
+        metadata: The serialized fields that `Item` adds, without an array header.
     """
 
     version_id: int
@@ -37,11 +37,11 @@ class PackedItem(Struct, frozen=True, gc=False):
     metadata: bytes
 
     def to_get_result(self) -> bytes:
-        """Return the serialized result of a `get`, which is a `FullListItem` without its key."""
+        """Return the serialized result of a `get`, which is an `Item` without its key."""
         return b"".join((_GET_RESULT_HEADER, self.list_item[self.value_offset :], self.metadata))
 
     def to_list_item(self, full: bool) -> Raw:
-        """Return a serialized `FullListItem` on request or for a leased key, else a `ListItem`."""
+        """Return a serialized `Item` on request or for a leased key, else a `BriefItem`."""
         if full or self.is_leased:
             return Raw(b"".join((_FULL_ITEM_HEADER, self.list_item[_HEADER_BYTES:], self.metadata)))
         return Raw(self.list_item)
@@ -54,7 +54,7 @@ class PackedItem(Struct, frozen=True, gc=False):
 
 def pack_item(version: Version) -> PackedItem:
     """Serialize a version that is not a tombstone."""
-    item = ListItem(
+    item = BriefItem(
         version.key, version.value, version.revision, version.create_revision, version.version
     )
     metadata = version.author, version.timestamp_ms, version.lease

@@ -19,6 +19,7 @@ from msgspec.structs import astuple
 
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack_fast
+from dkv.protocol.results import Item
 
 # The approximate serialized size of a version without its key and value.
 VERSION_OVERHEAD_BYTES = 32
@@ -60,9 +61,9 @@ class Version(Struct, frozen=True, gc=False):
         """The revision that wrote this version."""
         return self.id // MAX_SUB_REVISIONS
 
-    def to_item(self) -> tuple[object, ...]:
-        """Return the array that represents this version in the client protocol, called an item."""
-        return (
+    def to_item(self) -> Item:
+        """Return this version as the client protocol represents it."""
+        return Item(
             self.key,
             self.value,
             self.revision,

@@ -2,9 +2,6 @@
 
 Every node is long-polled for the entries after the last one that was reported. Applied entries are
 identical on all nodes, so the first response wins, and a slow or failed node causes no gap.
-
-In a node's response (`TailPage`), "first" is the oldest index that the node can provide, "applied"
-is its applied index, and "after" is the index after which the next request should continue.
 """
 
 import asyncio
@@ -12,10 +9,10 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, Protocol, TypedDict
 
 from dkv.client import AsyncClient, Denied, RequestError, Unavailable
-from dkv.client.results import TailPage
 from dkv.errors import Code
 from dkv.monitoring.node_set import NodeSet, query_nodes, select_nodes
 from dkv.protocol import ops
+from dkv.protocol.results import TailResult
 
 _TIMEOUT_S = 2.5
 # A pause between polls makes a busy node send fewer, larger responses.
@@ -138,7 +135,7 @@ class LogMerger:
         self._term = 0
         self._leader = ""
 
-    def check_cluster_id(self, name: str, page: TailPage) -> None:
+    def check_cluster_id(self, name: str, page: TailResult) -> None:
         """Start over if a node of the followed cluster now belongs to a new cluster.
 
         This happens when the cluster is recreated or restored at the same addresses.
@@ -146,7 +143,7 @@ class LogMerger:
         Raises:
             Unavailable: The node belongs to another cluster, and did not just leave this one.
         """
-        cluster_id = page["cluster_id"]
+        cluster_id = page.cluster_id
         if not cluster_id:
             return
         previous_id = self._cluster_id_by_node.get(name)
@@ -158,40 +155,40 @@ class LogMerger:
             self._term = 0
             self._leader = ""
             self.available_ranges = {}
-            self.last_index = max(page["first_index"] - 1, _GENESIS_INDEX)
+            self.last_index = max(page.first_index - 1, _GENESIS_INDEX)
             self._listener.on_event(
                 "reset", f"{name} now belongs to a new cluster; switching to its log", node=name
             )
         else:
             raise Unavailable(Code.NOT_READY, "the node belongs to a different cluster")
 
-    def add_page(self, name: str, page: TailPage) -> None:
+    def add_page(self, name: str, page: TailResult) -> None:
         """Report whatever is new in a page from the named node."""
         if name in self._unreachable_nodes:
             self._unreachable_nodes.discard(name)
             self._listener.on_event("reachable", f"{name} is reachable again", node=name)
-        if page["leader"] and (page["term"], page["leader"]) > (self._term, self._leader):
-            self._term = page["term"]
-            self._leader = page["leader"]
+        if page.leader and (page.term, page.leader) > (self._term, self._leader):
+            self._term = page.term
+            self._leader = page.leader
             message = f"{self._leader} is the leader (term {self._term})"
             self._listener.on_event("leader", message, leader=self._leader, term=self._term)
-        self.available_ranges[name] = IndexRange(page["first_index"], page["applied_index"])
-        if page["first_index"] - 1 > self.last_index:
+        self.available_ranges[name] = IndexRange(page.first_index, page.applied_index)
+        if page.first_index - 1 > self.last_index:
             if any(
-                other.first < page["first_index"] and other.last > self.last_index
+                other.first < page.first_index and other.last > self.last_index
                 for other in self.available_ranges.values()
             ):
                 return  # Another node can fill part of the gap, so wait for its page.
-            gap = f"entries {self.last_index + 1} to {page['first_index'] - 1}"
+            gap = f"entries {self.last_index + 1} to {page.first_index - 1}"
             message = f"skipped {gap}: none of the queried nodes still has them in memory"
             self._listener.on_event("compacted", message, node=name)
         commands = [
             AppliedCommand(name, entry, command)
-            for entry in page["items"]
+            for entry in page.items
             if entry["index"] > self.last_index
             for command in self._parse_commands(entry)
         ]
-        self.last_index = max(self.last_index, page["after"])
+        self.last_index = max(self.last_index, page.after)
         self._listener.on_commands(commands)
 
     def mark_unreachable(self, name: str, reason: str) -> None:
@@ -256,11 +253,11 @@ async def follow_log(
     merger.members = set(names.values())
     for address, page in pages.items():
         name = names[address] or address
-        merger.available_ranges[name] = IndexRange(page["first_index"], page["applied_index"])
+        merger.available_ranges[name] = IndexRange(page.first_index, page.applied_index)
     if first_index:
         merger.last_index = max(first_index - 1, _GENESIS_INDEX)
     else:
-        merger.last_index = max(page["after"] for page in pages.values())
+        merger.last_index = max(page.after for page in pages.values())
 
     async with NodeSet(client_options, names, _TIMEOUT_S, only=nodes) as node_set:
         await node_set.follow(
@@ -293,10 +290,9 @@ async def _poll_node(
         if cluster_id in (b"", merger.cluster_id):
             merger.add_page(name, page)
         # Poll again at once only if the node has more entries and the merger has used this page.
-        if page["after"] >= page["applied_index"] or merger.last_index < page["after"]:
+        if page.after >= page.applied_index or merger.last_index < page.after:
             await asyncio.sleep(_POLL_INTERVAL_S)
 
 
-async def _fetch_page(client: AsyncClient, **arguments: Any) -> TailPage:
-    page: TailPage = (await client.execute(ops.Tail(**arguments))).result
-    return page
+async def _fetch_page(client: AsyncClient, **arguments: Any) -> TailResult:
+    return TailResult.from_wire((await client.execute(ops.Tail(**arguments))).result)

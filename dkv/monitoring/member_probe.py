@@ -14,6 +14,7 @@ from dkv.client.caller_identity import load_caller_identity
 from dkv.health import REPLICATION, MemberHealth
 from dkv.monitoring.member_list import fetch_member_list
 from dkv.protocol import ops
+from dkv.protocol.results import OpenSessionResult
 from dkv.protocol.status import MemberList
 
 _POLL_INTERVAL_S = 0.05
@@ -35,7 +36,7 @@ def send_probe_write(client: Client, client_options: dict[str, Any]) -> None:
     if identity is not None and identity.certificate.role in ("reader", "backup"):
         return
     with suppress(RequestError):
-        session, *_ = client.execute(ops.OpenSession()).result
+        session = OpenSessionResult.from_wire(client.execute(ops.OpenSession()).result).session
         client.execute(ops.CloseSession(session=session))
 
 

@@ -12,6 +12,7 @@ from dkv.client import AsyncClient, RequestError
 from dkv.errors import Code
 from dkv.monitoring.node_set import discover_nodes, query_nodes
 from dkv.protocol import ops
+from dkv.protocol.results import HashResult
 from dkv.tool_errors import UnhealthyError, UnreachableError
 
 _MAX_ATTEMPTS = 5
@@ -55,7 +56,7 @@ async def collect_hashes(options: dict[str, Any]) -> list[NodeHash]:
     names = await discover_nodes(options)
     for _ in range(_MAX_ATTEMPTS):
         async with AsyncClient(**options) as kv:
-            index, *_ = (await kv.execute(ops.Hash())).result
+            index = HashResult.from_wire((await kv.execute(ops.Hash())).result).index
         responses = await _query_hashes(options, list(names), index)
         errors = [response for response in responses.values() if isinstance(response, RequestError)]
         if all(error.code is not Code.COMPACTED for error in errors):
@@ -73,8 +74,7 @@ async def _query_hashes(
     options: dict[str, Any], addresses: list[str], index: int
 ) -> dict[str, str | RequestError]:
     async def fetch_hash(kv: AsyncClient) -> str:
-        _index, state_hash, *_ = (await kv.execute(ops.Hash(index))).result
-        return str(state_hash)
+        return HashResult.from_wire((await kv.execute(ops.Hash(index))).result).hash
 
     return await query_nodes(options, addresses, fetch_hash)
 

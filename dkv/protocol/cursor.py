@@ -22,7 +22,7 @@ class Cursor(NamedTuple):
     version_id: int
 
     @property
-    def through(self) -> int:
+    def complete_revision(self) -> int:
         """The last revision that the watch has covered completely."""
         return (self.version_id + 1) // MAX_SUB_REVISIONS - 1
 

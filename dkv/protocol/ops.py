@@ -12,7 +12,7 @@ value or length of an argument. `dkv.protocol.schema` defines their fields, in p
     is_sequenced  whether a client session can deduplicate retries by sequence number
     needs_space   whether it is rejected while disk space is low
     allows_nodes  whether a node's certificate may request it
-    returns       the shape of the result, with the field names of docs/protocol.md
+    returns       the type of the result
     level         the feature level that enables it, once all members support that level
 
 A new operation or argument needs a new feature level (see `dkv.release`). Add arguments at the end.
@@ -38,7 +38,7 @@ from dkv.limits import (
     MAX_WATCH_EVENTS,
     MAX_WATCH_WAIT_MS,
 )
-from dkv.protocol import status
+from dkv.protocol import results, status
 from dkv.protocol.schema import Operation as Operation
 from dkv.protocol.schema import (
     OperationKind,
@@ -87,18 +87,15 @@ _PositiveInt = Annotated[int, Rules(minimum=1)]
 
 # The weight of operations that occupy the leader or have a large response.
 _HEAVY_WEIGHT = 255
-_TXN_RESULT = "[succeeded bool, results array, revision int, changes int]"
-_PAGE_RESULT = "[rows array, token bin]"
-_MEMBER_LIST_RESULT = status.describe_result(status.MemberList)
 
-_WRITE = OperationKind("write", Role.WRITER, returns="int", is_sequenced=True)
-_SESSION = OperationKind("write", Role.WRITER, returns="nil", scope=Scope.NOTHING)
+_WRITE = OperationKind("write", Role.WRITER, returns=int, is_sequenced=True)
+_SESSION = OperationKind("write", Role.WRITER, returns=None, scope=Scope.NOTHING)
 _ADMIN_WRITE = replace(_WRITE, role=Role.ADMIN, scope=Scope.NOTHING)
-_ACCESS = replace(_ADMIN_WRITE, returns="bool")
-_READ = OperationKind("read", Role.READER, returns="nil")
-_LOCAL = OperationKind("local", Role.READER, returns="nil", scope=Scope.NOTHING)
+_ACCESS = replace(_ADMIN_WRITE, returns=bool)
+_READ = OperationKind("read", Role.READER, returns=None)
+_LOCAL = OperationKind("local", Role.READER, returns=None, scope=Scope.NOTHING)
 _LEADER = OperationKind(
-    "leader", Role.ADMIN, _MEMBER_LIST_RESULT, weight=_HEAVY_WEIGHT, scope=Scope.NOTHING
+    "leader", Role.ADMIN, status.MemberList, weight=_HEAVY_WEIGHT, scope=Scope.NOTHING
 )
 
 
@@ -143,7 +140,7 @@ class Delete(Operation, frozen=True):
 class DeleteRange(Operation, frozen=True):
     """Delete up to `limit` keys in a range."""
 
-    kind = replace(_WRITE, returns="[deleted int, more bool]", weight=3)
+    kind = replace(_WRITE, returns=results.DeleteRangeResult, weight=3)
 
     start: _RangeStart = b""
     end: _RangeEnd = b""
@@ -158,7 +155,7 @@ class Compact(Operation, frozen=True):
     whose permissions could be checked.
     """
 
-    kind = replace(_ADMIN_WRITE, returns="[compacted int]")
+    kind = replace(_ADMIN_WRITE, returns=results.CompactResult)
 
     revision: int | None = None
     keep: int | None = None
@@ -168,7 +165,7 @@ class Compact(Operation, frozen=True):
 class Txn(Operation, frozen=True):
     """Execute a transaction. `dkv.protocol.txn` encodes and parses the body."""
 
-    kind = replace(_WRITE, returns=_TXN_RESULT)
+    kind = replace(_WRITE, returns=results.TxnResult)
 
     body: _EncodedTxn
 
@@ -226,7 +223,7 @@ class LeaseRenew(Operation, frozen=True):
 class OpenSession(Operation, frozen=True):
     """Open a client session, which deduplicates retried writes (Raft thesis, section 6.3)."""
 
-    kind = replace(_SESSION, returns="[session int, ttl_ms int]")
+    kind = replace(_SESSION, returns=results.OpenSessionResult)
 
 
 @register
@@ -344,7 +341,7 @@ class AccessTokenKey(Operation, frozen=True):
     password has changed in the meantime.
     """
 
-    kind = replace(_ACCESS, returns="nil", is_sequenced=False)
+    kind = replace(_ACCESS, returns=None, is_sequenced=False)
 
     name: _Name
     password_id: _Bytes32
@@ -454,7 +451,7 @@ class AccessAuth(Operation, frozen=True):
 class Begin(Operation, frozen=True):
     """Advance an empty store to revision 1, where etcd clients expect it to start."""
 
-    kind = replace(_ADMIN_WRITE, returns="nil")
+    kind = replace(_ADMIN_WRITE, returns=None)
 
 
 # -- Reads -----------------------------------------------------------------------------------------
@@ -462,11 +459,7 @@ class Begin(Operation, frozen=True):
 class Access(Operation, frozen=True):
     """Read the grants, certificate revocations and users."""
 
-    kind = replace(
-        _READ,
-        returns="{required bool, names array, revoked array, users array, version int}",
-        scope=Scope.NOTHING,
-    )
+    kind = replace(_READ, returns=dict, scope=Scope.NOTHING)
 
     serializable: bool = False
 
@@ -475,11 +468,7 @@ class Access(Operation, frozen=True):
 class Get(Operation, frozen=True):
     """Read one key, as of `revision` unless that is 0."""
 
-    kind = replace(
-        _READ,
-        returns="[value bin, mod_revision int, create_revision int, version int, author str, "
-        "timestamp_ms int, lease int]",
-    )
+    kind = replace(_READ, returns=results.GetResult)
 
     key: _Key
     serializable: bool = False
@@ -494,8 +483,7 @@ class List(Operation, frozen=True):
     lease. `total` also counts the keys beyond this page.
     """
 
-    # `newest` is the store's current revision.
-    kind = replace(_READ, returns="[items array, count int, token bin, total int, newest int]")
+    kind = replace(_READ, returns=results.ListResult)
 
     start: _RangeStart = b""
     end: _RangeEnd = b""
@@ -513,7 +501,7 @@ class List(Operation, frozen=True):
 class ReadTxn(Operation, frozen=True):
     """Execute a read-only transaction, without writing to the Raft log."""
 
-    kind = replace(_READ, returns=_TXN_RESULT)
+    kind = replace(_READ, returns=results.TxnResult)
 
     body: _EncodedTxn
     serializable: bool = False
@@ -540,13 +528,7 @@ class Watch(Operation, frozen=True):
         credit: How many bytes the node may push in responses that leave the request pending.
     """
 
-    kind = replace(
-        _READ,
-        # All events up to the revision `through` have been returned. `whole` is false if the result
-        # ends in the middle of a revision's events.
-        returns="[events array, cursor bin, through int, whole bool]",
-        is_long_poll=True,
-    )
+    kind = replace(_READ, returns=results.WatchResult, is_long_poll=True)
 
     start: _RangeStart = b""
     end: Annotated[bytes, Rules(0, 4096 + 1, scope=Scope.NOTHING)] = b""
@@ -565,7 +547,7 @@ class Watch(Operation, frozen=True):
 class WatchCancel(Operation, frozen=True):
     """Cancel the pending watch that this connection sent in the message `id`."""
 
-    kind = replace(_LOCAL, returns="bool")
+    kind = replace(_LOCAL, returns=bool)
 
     id: int
 
@@ -574,7 +556,7 @@ class WatchCancel(Operation, frozen=True):
 class History(Operation, frozen=True):
     """Read one page of the versions of a key."""
 
-    kind = replace(_READ, returns="[versions array, token bin]")
+    kind = replace(_READ, returns=results.HistoryResult)
 
     key: _Key
     limit: Annotated[int, Rules(1, MAX_HISTORY_LIMIT)] = 100
@@ -586,7 +568,7 @@ class History(Operation, frozen=True):
 class Leases(Operation, frozen=True):
     """List the leases, or the keys of one lease. Keys that the caller may not read are omitted."""
 
-    kind = replace(_READ, returns=_PAGE_RESULT, scope=Scope.NOTHING)
+    kind = replace(_READ, returns=results.LeasesResult, scope=Scope.NOTHING)
 
     lease: Annotated[int, Rules(0, MAX_LEASE_ID, scope=Scope.NOTHING)] = 0
     token: _PageToken = b""
@@ -600,7 +582,7 @@ class LockQueue(Operation, frozen=True):
     Both are identified by their lease ids. If `before` is 0, the latter is the last contender.
     """
 
-    kind = replace(_READ, returns="[length int, first int, predecessor int]")
+    kind = replace(_READ, returns=results.LockQueueResult)
 
     name: Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.LOCK)]
     before: int = 0
@@ -615,7 +597,7 @@ class Hash(Operation, frozen=True):
     another client's write, and try out short values until one explains the difference.
     """
 
-    kind = replace(_READ, returns="[index int, hash str]", scope=Scope.ALL)
+    kind = replace(_READ, returns=results.HashResult, scope=Scope.ALL)
 
     index: int = 0
     serializable: bool = False
@@ -636,7 +618,7 @@ class Snapshot(Operation, frozen=True):
 
     kind = replace(
         _READ,
-        returns="[versions array, next int, metadata map]",
+        returns=results.SnapshotResult,
         role=Role.ADMIN,
         allows_backup=True,
         scope=Scope.NOTHING,
@@ -656,7 +638,7 @@ class Snapshot(Operation, frozen=True):
 class Space(Operation, frozen=True):
     """Report the space used under a prefix, grouped by the next `depth` path segments."""
 
-    kind = replace(_READ, returns=_PAGE_RESULT)
+    kind = replace(_READ, returns=results.SpaceResult)
 
     prefix: Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.PREFIX)] = b""
     depth: Annotated[int, Rules(0, MAX_SPACE_DEPTH)] = 1
@@ -671,7 +653,7 @@ class Members(Operation, frozen=True):
 
     kind = replace(
         _LOCAL,
-        returns=status.describe_result(status.ClusterInfo),
+        returns=status.ClusterInfo,
         allows_backup=True,
     )
 
@@ -682,7 +664,7 @@ class Status(Operation, frozen=True):
 
     kind = replace(
         _LOCAL,
-        returns=status.describe_result(status.NodeStatus),
+        returns=status.NodeStatus,
         allows_backup=True,
         weight=_HEAVY_WEIGHT,
     )
@@ -697,9 +679,7 @@ class Tail(Operation, frozen=True):
 
     kind = replace(
         _LOCAL,
-        returns="{items array, after int, first_index int, applied_index int, cluster_id bin, "
-        "role str, leader str, term int, last_index int, persisted_index int, "
-        "commit_index int}",
+        returns=results.TailResult,
         role=Role.ADMIN,
         is_long_poll=True,
         weight=_HEAVY_WEIGHT,
@@ -778,7 +758,7 @@ class MemberUpdate(Operation, frozen=True):
 class LeaderTransfer(Operation, frozen=True):
     """Transfer leadership to the member `name`, or let the leader choose if `name` is empty."""
 
-    kind = replace(_LEADER, returns="{leader str}")
+    kind = replace(_LEADER, returns=results.LeaderTransferResult)
 
     name: Annotated[str, Rules(0, MAX_NAME_BYTES)] = ""
 
@@ -806,11 +786,7 @@ class JoinInfo(Operation, frozen=True):
 
     kind = replace(
         _LOCAL,
-        # The cluster is identified by the CA's key (`authority`), the cluster token and the initial
-        # members' names. For a restored cluster, `salt` and `backup` also identify the restore.
-        # `open` says whether the cluster has been bootstrapped.
-        returns="{authority bin, token str, names array, salt bin, members array, "
-        "open bool, backup bin}",
+        returns=results.JoinInfoResult,
         role=Role.NONE,
         allows_nodes=True,
     )
@@ -820,7 +796,7 @@ class JoinInfo(Operation, frozen=True):
 class Authenticate(Operation, frozen=True):
     """Authenticate with a certificate. The weight reflects the cost of verifying its signature."""
 
-    kind = replace(_LOCAL, returns="{name str, role str, not_after int}", role=Role.NONE, weight=31)
+    kind = replace(_LOCAL, returns=results.AuthenticateResult, role=Role.NONE, weight=31)
 
     certificate: Annotated[bytes, Rules(1, 4096, scope=Scope.NOTHING)]
 

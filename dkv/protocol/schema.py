@@ -95,8 +95,7 @@ class OperationKind(Struct, frozen=True):
     Attributes:
         route: Where the operation is executed.
         role: The lowest role that may use the operation.
-        returns: The shape of the result: a single value (`int`), an array (`[deleted int, more
-            bool]`) or a map (`{leader str, term int}`).
+        returns: The type of the result, or None if it is always nil.
         needs_space: Whether the operation is rejected while disk space is low.
         is_sequenced: Whether it can have a sequence number in a client session, which ensures
             that it is executed at most once.
@@ -112,7 +111,7 @@ class OperationKind(Struct, frozen=True):
 
     route: Route
     role: Role
-    returns: str
+    returns: type | None
     needs_space: bool = False
     is_sequenced: bool = False
     allows_nodes: bool = False

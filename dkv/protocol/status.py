@@ -4,32 +4,9 @@ They are maps on the wire. A reader ignores unknown fields and gives missing fie
 so nodes, clients and tools of neighbouring releases work together during a rolling upgrade.
 """
 
-from typing import Self, get_origin
+from msgspec import Struct, field, structs
 
-from msgspec import Struct, convert, field, structs
-
-_WIRE_TYPES = {str: "str", int: "int", bool: "bool", bytes: "bin", list: "array"}
-
-
-class MapResult(Struct):
-    """The result of an operation that returns a map."""
-
-    @classmethod
-    def from_wire(cls, result: object) -> Self:
-        """Convert a decoded map. Raises `msgspec.ValidationError` if a field has the wrong type.
-
-        :meta private:
-        """
-        return convert(result, cls)
-
-
-def describe_result(result_type: type[MapResult]) -> str:
-    """Return the fields of a result in the notation of `OperationKind.returns`."""
-    parts = (
-        f"{part.name} {_WIRE_TYPES.get(get_origin(part.type) or part.type, 'map')}"
-        for part in structs.fields(result_type)
-    )
-    return f"{{{', '.join(parts)}}}"
+from dkv.protocol.results import MapResult
 
 
 # -- Members ---------------------------------------------------------------------------------------

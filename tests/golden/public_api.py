@@ -13,6 +13,7 @@ from io import StringIO
 from typing import Any, get_args
 
 import click
+from msgspec import Struct
 
 import dkv.client
 import dkv.recipes
@@ -21,11 +22,12 @@ from dkv.errors import RULES, Code, DkvError, ExitCode
 from dkv.etcd.metrics import ETCD_METRICS
 from dkv.messages.messages import Reason
 from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.status import MapResult, MemberInfo, NodeStatus
+from dkv.protocol.status import NodeStatus
 from dkv_actors.process import metrics
 from dkv_actors.process.logger import configure_logging, log_event
 from dkv_cli.exit_codes import Exit
 from tests.support.cli_commands import COMMANDS
+from tests.support.results import result_fields, wire_type
 
 
 def describe_exit_codes() -> Iterator[str]:
@@ -83,8 +85,8 @@ def describe_protocol() -> Iterator[str]:
         for position, argument in enumerate(operation.arguments, 1):
             default = "required" if argument.required else f"default {argument.default!r}"
             yield f"{name} argument {position}: {argument.name} {argument.type.__name__}, {default}"
-        parts = operation.returns.strip("[]{}").split(", ")
-        is_array = operation.returns.startswith("[")
+        parts = [" ".join(field).strip() for field in result_fields(operation.returns)]
+        is_array = wire_type(operation.returns) == "array"
         for position, part in enumerate(parts, 1):
             label = f"result {position}" if is_array else "result"
             yield f"{name} {label}: {part}"
@@ -106,12 +108,11 @@ def describe_python_client() -> Iterator[str]:
             yield from (f"{name} is a {base.__name__}" for base in cls.__bases__)
         elif issubclass(cls, tuple):
             yield from (f"{name} field {n}: {f}" for n, f in enumerate(cls._fields, 1))
-        elif issubclass(cls, MapResult | MemberInfo):
+        elif issubclass(cls, Struct):
             if cls is not NodeStatus:  # Diagnostics may change in any release.
                 yield from (f"{name}.{field}" for field in cls.__struct_fields__)
         elif issubclass(cls, dict):
-            if name != "TailPage":  # Diagnostics may change in any release.
-                yield from (f"{name} key {key}" for key in cls.__annotations__)
+            yield from (f"{name} key {key}" for key in cls.__annotations__)
         elif cls is not Code:
             # Only the constructors of clients and recipes are public.
             if name in ("Client", "AsyncClient") or _is_recipe(cls):

@@ -1,9 +1,25 @@
 """Named views of the positional results that nodes return (see docs/protocol.md)."""
 
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple, get_origin
 
+from msgspec import Struct, structs
+
+from dkv.protocol.results import ArrayResult, WatchResult
 from tests.support.model.interpreter import Item
 from tests.support.outcome import Outcome
+
+_WIRE_TYPES: dict[object, str] = {
+    None: "nil",
+    bool: "bool",
+    int: "int",
+    str: "str",
+    bytes: "bin",
+    bytes | None: "bin",
+    list: "array",
+    tuple: "array",
+    Sequence: "array",
+}
 
 
 class ListPage(NamedTuple):
@@ -40,34 +56,14 @@ class WatchPage(NamedTuple):
     Attributes:
         events: The changes, oldest first.
         cursor: The position from which the next poll continues.
-        through_revision: The last revision whose events have all been delivered.
-        is_complete: False if the page ends in the middle of a revision.
+        complete_revision: The last revision whose events have all been delivered.
+        is_at_revision_end: False if the page ends in the middle of a revision.
     """
 
     events: list[WatchEvent]
     cursor: bytes
-    through_revision: int
-    is_complete: bool
-
-
-class TxnResult(NamedTuple):
-    """The result of `txn`, with one result per operation of the executed branch."""
-
-    succeeded: bool
-    results: tuple[Any, ...]
-    revision: int
-    change_count: int
-
-
-class LeaseRow(NamedTuple):
-    """One lease in the result of `leases`."""
-
-    id: int
-    ttl_ms: int
-    remaining_ms: int
-    owner: str
-    key_count: int
-    keys: tuple[bytes, ...]
+    complete_revision: int
+    is_at_revision_end: bool
 
 
 def parse_list(outcome: Outcome) -> ListPage:
@@ -80,12 +76,24 @@ def parse_list(outcome: Outcome) -> ListPage:
 def parse_watch(outcome: Outcome) -> WatchPage:
     """Return the page of a successful `watch` poll."""
     assert outcome.ok, outcome.error
-    events, *position = outcome.result
-    return WatchPage([WatchEvent(*fields) for fields in events], *position)
+    result = WatchResult.from_wire(outcome.result)
+    return WatchPage(
+        [WatchEvent(*fields) for fields in result.events],
+        result.cursor,
+        result.complete_revision,
+        result.is_at_revision_end,
+    )
 
 
-def parse_result_type(returns: str) -> list[tuple[str, str]]:
-    """Split a result schema like "[id int, key bin]" into (name, type). A scalar has no name."""
-    if returns[0] not in "[{":
-        return [("", returns)]
-    return [(part.split()[0], part.split()[1]) for part in returns[1:-1].split(", ")]
+def wire_type(annotation: object) -> str:
+    """Return the name that docs/protocol.md uses for a type."""
+    if isinstance(annotation, type) and issubclass(annotation, ArrayResult):
+        return "array"
+    return _WIRE_TYPES.get(annotation) or _WIRE_TYPES.get(get_origin(annotation) or dict, "map")
+
+
+def result_fields(returns: type | None) -> list[tuple[str, str]]:
+    """Return the name and wire type of each field of a result. A single value has no name."""
+    if returns is None or not issubclass(returns, Struct):
+        return [("", wire_type(returns))]
+    return [(field.name, wire_type(field.type)) for field in structs.fields(returns)]

@@ -7,9 +7,9 @@ one at a time, because describing entries is expensive.
 """
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
@@ -27,6 +27,7 @@ from dkv.messages.messages import (
 )
 from dkv.packing import unpack
 from dkv.protocol import ops
+from dkv.protocol.results import AuthenticateResult, JoinInfoResult, TailResult
 from dkv.protocol.status import ClusterInfo, MemberInfo, NodeStatus, redact_status
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.context import GatewayContext
@@ -98,7 +99,7 @@ class LocalRequests:
                 self._add_tail(request, request.op)
             case ops.Authenticate():
                 role = principal.role.label
-                result = {"name": principal.name, "role": role, "not_after": principal.not_after}
+                result = AuthenticateResult(principal.name, role, principal.not_after)
                 self._replies.reply(request, pack_response(0, (result,)))
             case ops.JoinInfo() if not self._context.cluster.is_bootstrapped:
                 # This code makes the joining node try another
@@ -210,19 +211,19 @@ class LocalRequests:
             self._replies.fail(request, Code.DENIED, reason)
             return
         status = self._get_status()
-        page: dict[str, Any] = {
-            "items": unpack(msg.items),
-            "after": msg.after,
-            "first_index": msg.first_index,
-            "applied_index": msg.applied_index,
-            "cluster_id": self._cluster_id,
-            "role": status.consensus.role,
-            "leader": status.consensus.leader,
-            "term": status.consensus.term,
-            "last_index": status.consensus.last_index,
-            "persisted_index": status.consensus.persisted_index,
-            "commit_index": status.consensus.commit_index,
-        }
+        page = TailResult(
+            items=unpack(msg.items),
+            after=msg.after,
+            first_index=msg.first_index,
+            applied_index=msg.applied_index,
+            cluster_id=self._cluster_id,
+            role=status.consensus.role,
+            leader=status.consensus.leader,
+            term=status.consensus.term,
+            last_index=status.consensus.last_index,
+            persisted_index=status.consensus.persisted_index,
+            commit_index=status.consensus.commit_index,
+        )
         self._replies.complete(request, pack_response(status.state_machine.revision, (page,)))
 
     # -- Status and members. docs/protocol.md specifies the results. -------------------------------
@@ -255,21 +256,9 @@ class LocalRequests:
             feature_level=cluster.feature_level,
         )
 
-    def _build_join_info(self) -> dict[str, Any]:
-        """Return what a new node needs to create its data directory and join."""
-        members = self._list_current_members()
-        return {
-            "authority": self._seed.authority,  # The CA's public key.
-            "token": self._seed.token,  # The initial cluster token.
-            "names": list(self._seed.names),  # The initial members.
-            # These two fields identify the restore, if the cluster was restored from a backup.
-            "salt": self._seed.salt,
-            "backup": self._seed.backup,
-            "open": True,  # The cluster is bootstrapped.
-            "members": [
-                {**asdict(_describe_member(member)), "key": member.key} for member in members
-            ],
-        }
+    def _build_join_info(self) -> JoinInfoResult:
+        seed = self._seed
+        return JoinInfoResult(seed.authority, seed.token, seed.names, seed.salt, seed.backup)
 
     def _list_current_members(self) -> list[MemberAddress]:
         peer_list = self.peer_list

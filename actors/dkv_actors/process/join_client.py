@@ -11,6 +11,7 @@ from typing import Any
 from dkv.errors import Code, Denied, EvictedError, ExitCode, FatalError, Misconfigured, RequestError
 from dkv.ids import WILDCARD_HOSTS, Address, ClusterSeed
 from dkv.protocol import ops
+from dkv.protocol.results import JoinInfoResult
 from dkv.protocol.status import JoinResult
 from dkv.raft.configuration import Configuration, unpack_configuration
 from dkv_actors.process.joining import JoinPendingError
@@ -29,15 +30,13 @@ class NetworkJoinClient:
     def discover(self) -> ClusterSeed:
         """Fetch the cluster's identity. See `JoinClient.discover`."""
         self._own_addresses()  # Report a missing --host before any file is written.
-        response = self._request(ops.JoinInfo())
-        # These two fields identify the restore, if the cluster was restored from a backup.
-        salt = response["salt"]
-        backup = response["backup"]
-        return (
-            # The CA's public key, the initial cluster token and the initial members' names.
-            ClusterSeed(
-                response["authority"], response["token"], tuple(response["names"]), salt, backup
-            )
+        info = JoinInfoResult.from_wire(self._request(ops.JoinInfo()))
+        return ClusterSeed(
+            info.ca_public_key,
+            info.cluster_token,
+            info.initial_members,
+            info.restore_salt,
+            info.backup_id,
         )
 
     def join(self, disk_id: int) -> Configuration:

@@ -17,6 +17,7 @@ from dkv.client import Client, RequestError
 from dkv.errors import Code
 from dkv.monitoring.member_list import VOTING_ROLES, fetch_member_list, find_member
 from dkv.protocol import ops
+from dkv.protocol.results import LeaderTransferResult
 from dkv.protocol.status import MemberList, MemberReport
 from dkv.tool_errors import PreconditionError, UnreachableError
 
@@ -168,7 +169,8 @@ def transfer_leadership(client: Client, name: str, timeout_s: float) -> MemberLi
         PreconditionError: A different member is the leader afterwards.
     """
     before = fetch_member_list(client)
-    transferee = client.execute(ops.LeaderTransfer(name=name)).result["leader"]
+    response = client.execute(ops.LeaderTransfer(name=name))
+    transferee = LeaderTransferResult.from_wire(response.result).leader
     if transferee != before.leader:
         _wait_for_later_term(client, before.term, timeout_s)
     after = fetch_member_list(client)

@@ -28,6 +28,7 @@ from dkv.monitoring import health_rules
 from dkv.monitoring.member_list import find_member, get_voters
 from dkv.monitoring.member_probe import poll_member_list
 from dkv.protocol import ops
+from dkv.protocol.results import LeaderTransferResult
 from dkv.protocol.status import MemberList
 from dkv.tool_errors import PreconditionError, ToolError, UnreachableError
 
@@ -225,7 +226,8 @@ class MembershipReconciler:
         """Apply or prepare a change. Return the reason to wait, or "" if progress was made."""
         name = change.name
         if change.op == "member_remove" and name == member_list.leader:
-            new_leader = self._execute(ops.LeaderTransfer()).result["leader"]
+            response = self._execute(ops.LeaderTransfer())
+            new_leader = LeaderTransferResult.from_wire(response.result).leader
             self._log(f"transferring leadership from {name} to {new_leader}")
             return ""
         if change.op == "member_promote" and (member := find_member(member_list, name)):

@@ -33,13 +33,13 @@ from dkv.etcd.errors import (
 )
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto.methods import METHODS
-from dkv.etcd.results import UNKNOWN_ACCESS_VERSION, WatchResult
 from dkv.etcd.scheduler import create_shared_task
 from dkv.ids import ETCD_PORT_NAME, is_valid_user_name
 from dkv.kv.access import ANONYMOUS_KEY, UNRESTRICTED, User, access_from_dict
 from dkv.limits import ETCD_MAX_CONNECTIONS, MAX_NAME_BYTES
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
+from dkv.protocol.results import UNKNOWN_ACCESS_VERSION, WatchResult
 
 logger = logging.getLogger(__name__)
 
@@ -417,7 +417,7 @@ class Authenticator:
             ),
             timeout=wait_s + _READ_TIMEOUT_S,
         )
-        result = WatchResult(*reply.result)
+        result = WatchResult.from_wire(reply.result)
         return result.access_version, result.cursor
 
     async def _read(self) -> None:

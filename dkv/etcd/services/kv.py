@@ -12,8 +12,8 @@ from contextlib import suppress
 from dkv.errors import Compacted, ConditionFailed, RequestError
 from dkv.etcd.call import Call
 from dkv.etcd.errors import OUT_OF_RANGE, EtcdError, invalid_argument
+from dkv.etcd.key_values import fill_key_value
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.results import ListResult, fill_key_value, parse_item
 from dkv.etcd.services.compare_and_swap import try_compare_and_swap
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.etcd.services.ranges import RangeReader, clamp_range, move_items, read_previous_items
@@ -27,6 +27,7 @@ from dkv.etcd.services.txn import (
 from dkv.etcd.services.validation import KEY_NOT_FOUND, check_key, check_put, check_range, check_txn
 from dkv.limits import MAX_IMPLICIT_KEY_BYTES, MAX_TXN_KEYS, take_within_size
 from dkv.protocol import ops
+from dkv.protocol.results import CompactResult, ListResult, item_from_get
 
 _MAX_RANGE_ATTEMPTS = 3
 
@@ -41,7 +42,7 @@ async def range_(call: Call, request: pb.RangeRequest) -> pb.RangeResponse:
         response = pb.RangeResponse()
         call.node.fill_header(response.header, reply.revision)
         if reply.result:
-            fill_key_value(response.kvs.add(), parse_item((key, *reply.result)))
+            fill_key_value(response.kvs.add(), item_from_get(key, reply.result))
             response.count = 1
         return response
     reader = RangeReader(request, call.node.max_key_bytes)
@@ -111,8 +112,8 @@ async def _delete_atomically(
     deletion = pb.RequestOp(request_delete_range=request)
     result = await commit_txn(call, pb.TxnRequest(success=[deletion]))
     response.header.CopyFrom(call.header(result.revision))
-    response.deleted += result.changes
-    if request.prev_kv and result.changes:
+    response.deleted += result.change_count
+    if request.prev_kv and result.change_count:
         try:
             items = await read_previous_items(call, result.revision, request.key, request.range_end)
         except (RequestError, EtcdError) as error:
@@ -145,8 +146,8 @@ async def _delete_in_batches(
 async def _find_split_key(call: Call, keys: KeyRange, batch_size: int) -> bytes | None:
     """Return the exclusive end of a range's first batch, or None if there is only one batch."""
     op = ops.List(start=keys.start, end=keys.end, limit=batch_size, keys_only=True)
-    page = ListResult(*(await call.execute(op)).result)
-    listed = [parse_item(row).key for row in page.rows]
+    page = ListResult.from_wire((await call.execute(op)).result)
+    listed = [item.key for item in page.items]
     batch = take_within_size(MAX_IMPLICIT_KEY_BYTES, listed, len)
     # A page has a continuation token only if more keys follow.
     has_more = page.token or len(batch) < len(listed)
@@ -166,7 +167,8 @@ async def compact(call: Call, request: pb.CompactionRequest) -> pb.CompactionRes
     """Compact the history. `physical` is ignored: nodes delete old versions in the background."""
     # Unlike etcd, dkv accepts an already compacted revision, so check for that here. Compacting
     # to revision 0 changes nothing, and returns the current compact revision.
-    (compact_revision,) = (await call.execute(ops.Compact(revision=0))).result
+    reply = await call.execute(ops.Compact(revision=0))
+    compact_revision = CompactResult.from_wire(reply.result).compact_revision
     if request.revision < 0 or (compact_revision and request.revision <= compact_revision):
         raise EtcdError(OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted")
     reply = await call.execute(ops.Compact(revision=request.revision))

@@ -10,7 +10,6 @@ from dkv.etcd.call import Call
 from dkv.etcd.errors import FAILED_PRECONDITION, OUT_OF_RANGE, EtcdError, invalid_argument
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.results import LeaseRow
 from dkv.etcd.services.validation import check_lease
 from dkv.limits import (
     ETCD_MAX_RENEWALS,
@@ -20,6 +19,7 @@ from dkv.limits import (
     MAX_LEASE_TTL_MS,
 )
 from dkv.protocol import ops
+from dkv.protocol.results import LeasesResult, LeaseStatus
 
 # Each user has a memory budget, to which `call.account` charges this much per pending renewal. It
 # is twice the size of the renewal's task and request, to allow for fragmentation: a few surviving
@@ -62,8 +62,8 @@ async def grant(call: Call, request: pb.LeaseGrantRequest) -> pb.LeaseGrantRespo
             )
         except Denied:
             # The node denies any use of another user's lease, but here the ID is merely taken.
-            (rows, _token), _revision = await call.execute(ops.Leases(lease=lease))
-            if not rows:
+            existing = await call.execute(ops.Leases(lease=lease))
+            if not LeasesResult.from_wire(existing.result).leases:
                 raise
             if request.ID:
                 raise EtcdError(FAILED_PRECONDITION, "etcdserver: lease already exists") from None
@@ -151,11 +151,13 @@ async def time_to_live(
     keys: list[bytes] = []
     token = b""
     while True:
-        (rows, token), revision = await call.execute(ops.Leases(lease=lease, token=token))
+        result, revision = await call.execute(ops.Leases(lease=lease, token=token))
+        page = LeasesResult.from_wire(result)
+        token = page.token
         header = call.header(revision)
-        if not rows:
+        if not page.leases:
             return pb.LeaseTimeToLiveResponse(header=header, ID=lease, TTL=-1)
-        row = LeaseRow(*rows[0])
+        row = page.leases[0]
         if request.keys:
             keys += row.keys
         if not (token and keys):
@@ -169,11 +171,13 @@ async def time_to_live(
 
 async def list_leases(call: Call, _request: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:
     """List the leases in order of expiry, as etcd does."""
-    leases: list[LeaseRow] = []
+    leases: list[LeaseStatus] = []
     token = b""
     while True:
-        (rows, token), revision = await call.execute(ops.Leases(token=token))
-        leases += [LeaseRow(*row) for row in rows]
+        result, revision = await call.execute(ops.Leases(token=token))
+        page = LeasesResult.from_wire(result)
+        token = page.token
+        leases += page.leases
         if not token:
             break
     leases.sort(key=lambda lease: (lease.remaining_ms, lease.id))

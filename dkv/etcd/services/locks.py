@@ -17,20 +17,20 @@ from copy import copy
 from typing import Any, NamedTuple
 
 from dkv.client import Compacted, Item, RequestError, Response, Unavailable
-from dkv.client.results import QueueSummary, parse_record
 from dkv.etcd.budgets import RequestKind
 from dkv.etcd.call import Call
 from dkv.etcd.errors import UNAVAILABLE, UNKNOWN, EtcdError
+from dkv.etcd.key_values import to_key_value
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.reflection import estimate_message_bytes
-from dkv.etcd.results import ListResult, TxnResult, parse_item, to_key_value
 from dkv.etcd.services import leases
 from dkv.etcd.services.validation import check_key, check_put
 from dkv.etcd.services.watch import watch
 from dkv.limits import DEFAULT_REQUEST_TTL_MS
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.results import ListResult, LockQueueResult, TxnResult, item_from_get
 from dkv.protocol.txn import Compare, TxnBody, pack_txn
 
 _DEFAULT_LEASE_TTL_S = 60  # For requests without a lease, as in etcd.
@@ -275,11 +275,11 @@ async def _enqueue(call: Call, key: bytes, lease: int, value: bytes | None) -> _
         then=(ops.Put(key=key, value=value or b"", lease=lease),),
         otherwise=(ops.Get(key),),
     )
-    result = TxnResult(*(await call.kv.execute(txn, timeout=call.timeout)).result)
+    result = TxnResult.from_wire((await call.kv.execute(txn, timeout=call.timeout)).result)
     if result.succeeded:
         return _Contender(result.revision, result.revision, is_new=True)
     (get_result,) = result.results
-    item = parse_item((key, *get_result))
+    item = item_from_get(key, get_result)
     mod_revision = item.mod_revision
     value = item.value if value is None else value
     # The earlier call may still be running, possibly on another node. Rewriting the key changes
@@ -334,10 +334,10 @@ async def _look_up_queue(
     look_up = ops.LockQueue(prefix.removesuffix(b"/"), before)
     count = ops.List(start=prefix, end=end_of_prefix(prefix), count_only=True)
     reply = await execute(ops.ReadTxn(pack_txn(TxnBody(then=(look_up, count, *reads)))))
-    result = TxnResult(*reply.result)
+    result = TxnResult.from_wire(reply.result)
     raw_queue, raw_count, *other_results = result.results
-    queue = parse_record(QueueSummary, raw_queue)
-    if queue.length != ListResult(*raw_count).key_count:
+    queue = LockQueueResult.from_wire(raw_queue)
+    if queue.length != ListResult.from_wire(raw_count).count:
         return None
     first = b"%b%x" % (prefix, queue.first) if queue.first else None
     predecessor = b"%b%x" % (prefix, queue.predecessor) if queue.predecessor else None
@@ -353,7 +353,7 @@ async def _read_position(
     if queue is None:
         return await _list_position(call, prefix, key, create_revision)
     (page,) = queue.other_results
-    for item in map(parse_item, ListResult(*page).rows):
+    for item in ListResult.from_wire(page).items:
         if item.key == key and item.create_revision == create_revision:
             return _QueuePosition(item, queue.predecessor, queue.revision)
     return _QueuePosition(None, queue.predecessor, queue.revision)
@@ -389,7 +389,7 @@ async def _read_leader(call: Call, prefix: bytes) -> tuple[Item | None, int]:
             if key is None:
                 return None, revision
             reply = await call.execute(ops.Get(key=key, revision=revision))
-            return parse_item((key, *reply.result)), revision
+            return item_from_get(key, reply.result), revision
 
 
 async def _find_oldest_key(call: Call, prefix: bytes) -> tuple[bytes | None, int]:
@@ -404,8 +404,8 @@ async def _find_oldest_key(call: Call, prefix: bytes) -> tuple[bytes | None, int
     while True:
         op = ops.List(start=prefix, end=end_of_prefix(prefix), token=token, keys_only=True)
         reply = await call.execute(op)
-        page = ListResult(*reply.result)
-        for item in map(parse_item, page.rows):
+        page = ListResult.from_wire(reply.result)
+        for item in page.items:
             if oldest is None or item.create_revision < oldest.create_revision:
                 oldest = item
         if not (token := page.token):
@@ -422,7 +422,7 @@ async def _write_if_created_at(
         Compare("version", ">", 0, op.key),
     )
     reply = await call.execute(TxnBody(compares=compares, then=(op,), otherwise=()))
-    return TxnResult(*reply.result)
+    return TxnResult.from_wire(reply.result)
 
 
 def _check_leader_key(request: pb.ProclaimRequest | pb.ResignRequest) -> None:

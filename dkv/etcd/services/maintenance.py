@@ -6,6 +6,7 @@ from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.cluster import fetch_members_from_leader
 from dkv.health import lacks_space, read_problem
 from dkv.protocol import ops
+from dkv.protocol.results import HashResult
 from dkv.protocol.status import NodeStatus
 
 
@@ -68,7 +69,7 @@ async def defragment(call: Call, _request: pb.DefragmentRequest) -> pb.Defragmen
 async def hash_(call: Call, _request: pb.HashRequest) -> pb.HashResponse:
     """Return 32 bits of the state hash, which is equal on members with the same applied index."""
     reply = await call.execute(ops.Hash(serializable=True))
-    _applied_index, hex_hash = reply.result
+    hex_hash = HashResult.from_wire(reply.result).hash
     return pb.HashResponse(header=call.header(reply.revision), hash=int(hex_hash, 16) & 0xFFFF_FFFF)
 
 

@@ -17,12 +17,13 @@ from msgspec.structs import replace
 from dkv.client import Item
 from dkv.etcd.call import Call
 from dkv.etcd.errors import RESOURCE_EXHAUSTED, UNIMPLEMENTED, EtcdError
+from dkv.etcd.key_values import fill_key_value
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.results import ListResult, fill_key_value, parse_item
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.limits import ETCD_MAX_RANGES_BYTES, MAX_LIST_LIMIT, MIB
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.results import ListResult
 
 _SORT_KEYS = {
     pb.RangeRequest.KEY: attrgetter("key"),
@@ -123,7 +124,7 @@ class RangeReader:
         summary = pb.RangeResponse(header=header, more=has_more, count=total)
         item_count = 0
         while True:
-            items = [parse_item(row) for row in page.rows]
+            items = list(page.items)
             item_count += len(items)
             token = page.token
             # While the client reads, only the encoded response is charged. No variable may
@@ -141,7 +142,7 @@ class RangeReader:
         """Read the remaining pages, and set all fields of `response` except its header."""
         items, has_more = await self.read_items(call, first_page)
         if self._request.keys_only and not self.first_op.keys_only:
-            items = [item._replace(value=None) for item in items]  # Only read for sorting.
+            items = [replace(item, value=None) for item in items]  # Only read for sorting.
         await move_items(items, response.kvs)
         response.more = has_more
         response.count = 0 if self._is_empty else first_page.total
@@ -153,7 +154,7 @@ class RangeReader:
         limit = self._limit
         has_more = False
         while True:
-            new_items = [parse_item(row) for row in page.rows]
+            new_items = list(page.items)
             if self._is_filtered:
                 new_items = [item for item in new_items if self._matches(item)]
             token = page.token
@@ -181,7 +182,7 @@ class RangeReader:
 
     async def _read_first_page(self, call: Call) -> tuple[ListResult, pb.ResponseHeader]:
         reply = await call.execute(replace(self.first_op, serializable=self._request.serializable))
-        page = ListResult(*reply.result)
+        page = ListResult.from_wire(reply.result)
         # Clients start watches from the header's revision, so unless the request is for a specific
         # revision, the header must have exactly the revision that was read.
         revision = page.current_revision if self._request.revision > 0 else reply.revision
@@ -191,7 +192,7 @@ class RangeReader:
         limit = self._page_limit(item_count)
         # This node served the first page, so it has the revision without asking the leader.
         op = replace(self.first_op, token=token, total=False, limit=limit, serializable=True)
-        return ListResult(*(await call.execute(op)).result)
+        return ListResult.from_wire((await call.execute(op)).result)
 
     def _page_limit(self, item_count: int) -> int:
         if self._node_applies_limit:
@@ -228,7 +229,7 @@ async def read_previous_items(
     request = pb.RangeRequest(key=key, range_end=range_end, revision=revision - 1)
     reader = RangeReader(request, call.node.max_key_bytes)
     reply = await call.execute(replace(reader.first_op, serializable=True))
-    items, _has_more = await reader.read_items(call, ListResult(*reply.result))
+    items, _has_more = await reader.read_items(call, ListResult.from_wire(reply.result))
     return items
 
 

@@ -31,6 +31,7 @@ from dkv.kv.reads.backup import BackupLease
 from dkv.kv.version import Version
 from dkv.limits import INT_MAX, KIB, LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
 from dkv.protocol import ops
+from dkv.protocol.results import SnapshotResult
 
 logger = logging.getLogger(__name__)
 
@@ -90,22 +91,22 @@ async def snapshot(call: Call, _request: pb.SnapshotRequest) -> AsyncIterator[pb
 async def _build(call: Call, file: IO[bytes]) -> int:
     """Write the database into an empty file, and return its revision."""
     spool = call.node.singleton(_Spool)
-    rows, last_id, metadata = (await call.execute(ops.Snapshot())).result
-    header = await asyncio.to_thread(parse_header, metadata, now_ms())
-    writer = await asyncio.to_thread(_create_writer, call, header, metadata)
-    while rows:
+    part = SnapshotResult.from_wire((await call.execute(ops.Snapshot())).result)
+    header = await asyncio.to_thread(parse_header, part.metadata, now_ms())
+    writer = await asyncio.to_thread(_create_writer, call, header, part.metadata)
+    while rows := part.versions:
         for start in range(0, len(rows), _VERSIONS_PER_STEP):
             writer.add_versions([Version(*row) for row in rows[start : start + _VERSIONS_PER_STEP]])
             await asyncio.sleep(0)
         await asyncio.to_thread(spool.write, file, writer.take_output())
         next_part = ops.Snapshot(
             revision=header.revision,
-            after=last_id,
+            after=part.last_id,
             applied_index=header.applied_index,
             compact_revision=header.compact_revision,
             cluster_id=header.cluster_id,
         )
-        rows, last_id, _ = (await call.execute(next_part)).result
+        part = SnapshotResult.from_wire((await call.execute(next_part)).result)
     meta_pages = writer.finish()
     await asyncio.to_thread(spool.write, file, writer.take_output())
     file.seek(0)

@@ -15,8 +15,8 @@ from typing import Any
 from dkv.errors import Code, Rejected, RequestError
 from dkv.etcd.call import Call
 from dkv.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, EtcdError, invalid_argument
+from dkv.etcd.key_values import to_key_value
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.results import ListResult, TxnResult, to_key_value
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.etcd.services.ranges import RangeReader, clamp_range, move_items, read_previous_items
 from dkv.etcd.services.validation import DUPLICATE_KEY, KEY_NOT_FOUND
@@ -30,6 +30,7 @@ from dkv.limits import (
     MIB,
 )
 from dkv.protocol import ops
+from dkv.protocol.results import BranchResult, ListResult, TxnResult
 from dkv.protocol.txn import Compare, TxnBody, classify_txn, pack_txn
 
 _TARGETS = {
@@ -90,7 +91,7 @@ async def execute_txn(call: Call, request: pb.TxnRequest) -> pb.TxnResponse:
         await _ResponseBuilder(call, result).fill_txn(request, result, response)
     except (RequestError, EtcdError) as error:
         # If the transaction changed any keys, the client must not assume that it was rejected.
-        if result.changes:
+        if result.change_count:
             raise error_after_write(error) from error
         raise
     response.header.CopyFrom(call.header(result.revision))
@@ -120,7 +121,7 @@ async def commit_txn(call: Call, request: pb.TxnRequest) -> TxnResult:
         if error.code == Code.INVALID:
             raise invalid_argument(DUPLICATE_KEY) from error
         raise
-    return TxnResult(*reply.result)
+    return TxnResult.from_wire(reply.result)
 
 
 def _is_serializable(request: pb.TxnRequest) -> bool:
@@ -199,13 +200,13 @@ class _ResponseBuilder:
 
     def __init__(self, call: Call, result: TxnResult) -> None:
         self._call = call
-        self._revision = result.revision - 1 if result.changes else result.revision
+        self._revision = result.revision - 1 if result.change_count else result.revision
         self._new_revision = result.revision
         self._max_key_bytes = call.node.max_key_bytes
         self._deleted_ranges: list[KeyRange] = []
 
     async def fill_txn(
-        self, request: pb.TxnRequest, result: TxnResult, response: pb.TxnResponse
+        self, request: pb.TxnRequest, result: BranchResult, response: pb.TxnResponse
     ) -> None:
         response.header.SetInParent()  # etcd gives nested transactions an empty header.
         response.succeeded = result.succeeded
@@ -216,7 +217,7 @@ class _ResponseBuilder:
                 next(results)
                 await self._fill_put(op.request_put, response_op.response_put)
             elif op.HasField("request_range"):
-                page = ListResult(*next(results))
+                page = ListResult.from_wire(next(results))
                 reader = RangeReader(op.request_range, self._max_key_bytes)
                 response_op.response_range.header.revision = self._revision
                 await reader.fill_response(self._call, page, response_op.response_range)
@@ -225,7 +226,7 @@ class _ResponseBuilder:
                     op.request_delete_range, results, response_op.response_delete_range
                 )
             else:
-                nested_result = TxnResult(*next(results))
+                nested_result = BranchResult.from_wire(next(results))
                 await self.fill_txn(op.request_txn, nested_result, response_op.response_txn)
 
     async def _fill_put(self, request: pb.PutRequest, response: pb.PutResponse) -> None:

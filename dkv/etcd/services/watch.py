@@ -26,7 +26,6 @@ from dkv.etcd.budgets import RequestKind, estimate_result_bytes
 from dkv.etcd.call import Call
 from dkv.etcd.errors import UNAVAILABLE, EtcdError, to_etcd_error, too_many_requests
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.results import UNKNOWN_ACCESS_VERSION
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.etcd.services.watch_feed import Feed, watch_weight
 from dkv.etcd.services.watch_history import (
@@ -41,6 +40,7 @@ from dkv.etcd.services.watch_history import (
 from dkv.etcd.services.watch_permissions import authorize_ranges
 from dkv.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS, MIB
 from dkv.protocol import ops
+from dkv.protocol.results import UNKNOWN_ACCESS_VERSION
 
 _NO_WATCH = -1  # The watch ID in rejections and in stream-wide progress notifications.
 # Like etcd, the port normally sends a response per revision. If a batch could take more responses

@@ -20,7 +20,6 @@ from dkv import limits
 from dkv.client import Compacted
 from dkv.etcd.budgets import Budget
 from dkv.etcd.node_view import NodeView
-from dkv.etcd.results import UNKNOWN_ACCESS_VERSION
 from dkv.etcd.scheduler import create_shared_task
 from dkv.etcd.services.range_tree import (
     KeyRange,
@@ -40,6 +39,7 @@ from dkv.etcd.services.watch_history import (
     read_changes,
     read_current_position,
 )
+from dkv.protocol.results import UNKNOWN_ACCESS_VERSION
 
 _LONG_POLL_MS = 10_000
 # The feed serves all users, so these limits bound what one user may cost it per batch. Beyond

@@ -6,17 +6,17 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.client import Item, RequestError, Response
+from dkv.client import RequestError, Response
 from dkv.client.grouping import CallResult
-from dkv.client.results import parse_record
 from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES, WatchStream
+from dkv.etcd.key_values import fill_key_value
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.results import UNKNOWN_ACCESS_VERSION, WatchResult, fill_key_value, parse_item
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol import ops
 from dkv.protocol.cursor import Cursor, read_cursor
+from dkv.protocol.results import UNKNOWN_ACCESS_VERSION, WatchEvent, WatchResult
 
 SendRequest = Callable[[ops.Watch], Awaitable[Response]]  # Such as `Call.execute`.
 OVERHEAD_BYTES = 400  # Approximate memory of an event or response, excluding keys and values.
@@ -51,8 +51,7 @@ class KeyChange:
     __slots__ = ("_encoded", "_encoded_previous", "is_deletion", "key", "revision")
 
     def __init__(self, event: Sequence[Any]) -> None:
-        _sub_revision, previous, *_rest = event[len(Item._fields) :]
-        item = parse_item(event)
+        item = WatchEvent.from_wire(event)
         self.key = item.key
         self.revision = item.mod_revision
         self.is_deletion = item.value is None
@@ -65,9 +64,9 @@ class KeyChange:
             fill_key_value(message.kv, item)
         self._encoded = message.SerializeToString()
         self._encoded_previous = b""
-        if previous:
+        if item.prev_kv:
             message.Clear()
-            fill_key_value(message.prev_kv, parse_item(previous))
+            fill_key_value(message.prev_kv, item.prev_kv)
             self._encoded_previous = message.SerializeToString()
 
     def size(self, prev_kv: bool = True) -> int:
@@ -132,7 +131,7 @@ class PushedPolls:
                 )
             outcome = await self._outcomes.get()
             if isinstance(outcome, CallResult):
-                cursor = parse_record(WatchResult, outcome.result).cursor
+                cursor = WatchResult.from_wire(outcome.result).cursor
                 self._expected = replace(op, cursor=cursor)
                 return Response(outcome.result, outcome.revision)
             self._stream = None
@@ -153,9 +152,9 @@ async def read_current_position(send: SendRequest, keys: KeyRange = _ALL_KEYS) -
         Denied: The caller may not watch `keys`.
     """
     reply = await send(ops.Watch(start=keys.start, end=keys.end, access=UNKNOWN_ACCESS_VERSION))
-    result = WatchResult(*reply.result)
+    result = WatchResult.from_wire(reply.result)
     cluster = read_cursor(result.cursor).cluster
-    return WatchPosition(cluster, result.through_revision, result.access_version)
+    return WatchPosition(cluster, result.complete_revision, result.access_version)
 
 
 async def read_changes(
@@ -194,23 +193,23 @@ async def read_changes(
     size = 0
     while True:
         reply = await send(ops.Watch(access=after.access_version, **origin, **arguments))
-        result = parse_record(WatchResult, reply.result)
+        result = WatchResult.from_wire(reply.result)
         new_changes = [KeyChange(event) for event in result.events]
         changes += new_changes
         size += sum(change.size() for change in new_changes)
-        # All events up to `through_revision` have been returned. `is_complete` is false if the
-        # events stop in the middle of a revision.
-        if result.through_revision >= reply.revision or (result.is_complete and not new_changes):
+        if result.complete_revision >= reply.revision or (
+            result.is_at_revision_end and not new_changes
+        ):
             break
-        has_complete_revision = result.through_revision > after.revision
+        has_complete_revision = result.complete_revision > after.revision
         if has_complete_revision and size >= min_bytes:
             break
         if not has_complete_revision and size > max_revision_bytes:
             raise RevisionTooLargeError
         origin = {"cursor": result.cursor}
     # Drop a trailing partial revision. The next read returns it again.
-    while changes and changes[-1].revision > result.through_revision:
+    while changes and changes[-1].revision > result.complete_revision:
         changes.pop()
     return Batch(
-        changes, WatchPosition(after.cluster, result.through_revision, result.access_version)
+        changes, WatchPosition(after.cluster, result.complete_revision, result.access_version)
     )

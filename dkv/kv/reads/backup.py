@@ -24,7 +24,6 @@ from msgspec.structs import astuple
 from dkv.errors import Code
 from dkv.kv.records import ACCESS_RECORD
 from dkv.kv.response import pack_response
-from dkv.kv.results import Result
 from dkv.kv.revision_gaps import Gap
 from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US
@@ -33,6 +32,7 @@ from dkv.kv.version import Version, last_compacted_id, last_id_in
 from dkv.messages.messages import CHUNK_BYTES
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.results import SnapshotResult
 
 
 class BackupLease(NamedTuple):
@@ -86,14 +86,6 @@ class ChangesMetadata(Struct, frozen=True):
     leases: list[BackupLease]
     access_tag: str
     access: bytes | None
-
-
-class _BackupPart(Result):
-    """A batch of versions, which is empty at the end."""
-
-    versions: list[tuple[object, ...]]
-    last_id: int
-    metadata: BackupMetadata | ChangesMetadata | None
 
 
 def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
@@ -198,7 +190,7 @@ def _pack_part(
 ) -> bytes:
     # The budget counts estimated CPU time. Each version takes about a microsecond.
     state.budget.charge(len(versions))
-    part = _BackupPart(
+    part = SnapshotResult(
         versions=[astuple(version) for version in versions],
         last_id=versions[-1].id if versions else 0,
         metadata=metadata,

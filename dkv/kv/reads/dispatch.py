@@ -30,7 +30,6 @@ from dkv.kv.reads.txn import (
 )
 from dkv.kv.reads.watch_poll import watch_from_now
 from dkv.kv.response import OperationRejectedError, pack_rejection, pack_response
-from dkv.kv.results import HashResult
 from dkv.kv.roles import count_rows
 from dkv.kv.state import State
 from dkv.kv.steps import Steps
@@ -38,6 +37,7 @@ from dkv.messages.entries import Caller
 from dkv.packing import unpack_fast
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.results import HashResult
 from dkv.protocol.schema import Operation
 from dkv.protocol.txn import TxnBody
 

@@ -4,10 +4,12 @@ from typing import NamedTuple
 
 from msgspec import Raw
 from msgspec.msgpack import encode
+from msgspec.structs import astuple
 
 from dkv.kv.state import State
 from dkv.kv.version import version_bytes
 from dkv.limits import MAX_SUB_REVISIONS, WATCH_RESPONSE_BYTES
+from dkv.protocol.results import WatchEvent
 
 # Watches that keep up all want the newest events, so a few responses' worth is enough.
 _MAX_BYTES = 8 * WATCH_RESPONSE_BYTES
@@ -61,5 +63,6 @@ def _encode_event(state: State, version_id: int, with_previous: bool) -> Encoded
         size += version_bytes(previous)
         previous_item = previous.to_item()
     sub_revision = version_id % MAX_SUB_REVISIONS
-    packed = encode((*version.to_item(), sub_revision, previous_item))
+    fields = *astuple(version.to_item()), sub_revision, previous_item
+    packed = encode(WatchEvent(*fields))
     return EncodedEvent(Raw(packed), version.value is None, size)

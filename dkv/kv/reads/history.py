@@ -14,7 +14,6 @@ from dkv.errors import Code
 from dkv.ids import NONCE_BYTES
 from dkv.kv.key_index import is_live, latest_id
 from dkv.kv.response import pack_response
-from dkv.kv.results import PageResult
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.version import Version, version_bytes
@@ -22,6 +21,7 @@ from dkv.limits import MAX_LIST_BYTES
 from dkv.protocol import ops
 from dkv.protocol.cursor import VERSION_ID_BYTES
 from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.results import HistoryResult, Item
 
 
 def read_history(state: State, op: ops.History) -> Steps[bytes]:
@@ -33,7 +33,7 @@ def read_history(state: State, op: ops.History) -> Steps[bytes]:
     key = op.key
     token = b""
     last_version = _resolve_token(state, key, op.token) if op.token else None
-    items: list[tuple[object, ...]] = []
+    items: list[Item] = []
     remaining_bytes = MAX_LIST_BYTES
     yield_at_us = state.budget.spent_us + STEP_US
     while version_id := _next_id(state, key, last_version):
@@ -46,7 +46,7 @@ def read_history(state: State, op: ops.History) -> Steps[bytes]:
         if state.budget.spent_us >= yield_at_us:
             yield
             yield_at_us = state.budget.spent_us + STEP_US
-    return pack_response(state.revision, [PageResult(items, token)])
+    return pack_response(state.revision, [HistoryResult(items, token)])
 
 
 def _resolve_token(state: State, key: bytes, token: bytes) -> Version:

@@ -19,7 +19,7 @@ concurrent compaction therefore fails the read instead of silently shortening th
 from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import islice
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec import Raw
 
@@ -28,7 +28,6 @@ from dkv.kv.key_index import is_live, latest_id, unpack_latest
 from dkv.kv.packed_item import PackedItem, pack_item
 from dkv.kv.reads.get import load_item
 from dkv.kv.response import pack_response
-from dkv.kv.results import ListItem, ListResult, ListResultWithTotal
 from dkv.kv.state import State
 from dkv.kv.steps import KEYS_PER_STEP, OPERATION_US, STEP_US, Steps
 from dkv.kv.store import READ_AHEAD_VERSIONS
@@ -38,6 +37,7 @@ from dkv.packing import pack, unpack
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ranges import check_range
+from dkv.protocol.results import BriefItem, BriefListResult, ListResult
 
 _KEYS_PER_SEEK = STEP_US // OPERATION_US
 _KEY_LOOKUP_US = 2
@@ -51,7 +51,7 @@ class Page(NamedTuple):
     """A page of keys, the revision at which it was read, and the unused part of the size limit."""
 
     revision: int
-    result: ListResult
+    result: BriefListResult
     remaining_bytes: int
 
 
@@ -118,9 +118,9 @@ def read_page(state: State, op: ops.List, snapshot_id: int, remaining_bytes: int
         total = yield from _count_keys(state, start, end, snapshot_id)
     count = total if op.count_only else len(items)
     if op.total:
-        result: ListResult = ListResultWithTotal(items, count, next_token, total, state.revision)
+        result: BriefListResult = ListResult(items, count, next_token, total, state.revision)
     else:
-        result = ListResult(items, count, next_token)
+        result = BriefListResult(items, count, next_token)
     return Page(revision, result, reader.remaining_bytes)
 
 
@@ -133,7 +133,7 @@ class _PageReader:
     """
 
     def __init__(self, state: State, op: ops.List, snapshot_id: int, remaining_bytes: int) -> None:
-        self.items: list[ListItem | Raw] = []
+        self.items: list[Any] = []  # Each is a `BriefItem`, or is already serialized.
         self.remaining_bytes = remaining_bytes
         self._state = state
         self._op = op
@@ -204,7 +204,7 @@ class _PageReader:
             self._add_packed(version.key, pack_item(version))
         else:
             self.items.append(
-                ListItem(
+                BriefItem(
                     version.key,
                     version.value,
                     version.revision,
@@ -232,11 +232,11 @@ class _PageReader:
         needs_metadata = self._op.full or key in self._state.leased_keys.lease_by_key
         if needs_metadata or not put_count or version_id > self._snapshot_id:
             return False
-        item = ListItem(key, None, version_id // MAX_SUB_REVISIONS, create_revision, put_count)
+        item = BriefItem(key, None, version_id // MAX_SUB_REVISIONS, create_revision, put_count)
         self._add_key(key, item)
         return True
 
-    def _add_key(self, key: bytes, item: ListItem | Raw) -> None:
+    def _add_key(self, key: bytes, item: BriefItem | Raw) -> None:
         self.items.append(item)
         self.remaining_bytes -= len(key) + VERSION_OVERHEAD_BYTES
 

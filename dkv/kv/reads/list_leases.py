@@ -13,12 +13,12 @@ from collections.abc import Iterator
 from itertools import islice
 
 from dkv.kv.response import pack_response
-from dkv.kv.results import LeaseRow, PageResult
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US
 from dkv.limits import MAX_LIST_BYTES, MAX_LIST_LIMIT, take_within_size
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
+from dkv.protocol.results import LeasesResult, LeaseStatus
 
 # The list of all leases shows this many keys of each lease.
 _PREVIEW_KEY_COUNT = 4
@@ -43,21 +43,21 @@ def list_leases(state: State, op: ops.Leases, caller: Caller) -> bytes:
     else:
         page = _read_all_leases(state, caller, int.from_bytes(position))
     if page.token:
-        page.token += nonce
+        page = LeasesResult(page.leases, page.token + nonce)
     return pack_response(state.revision, [page])
 
 
-def _read_lease(state: State, caller: Caller, lease: int, start_key: bytes) -> PageResult:
+def _read_lease(state: State, caller: Caller, lease: int, start_key: bytes) -> LeasesResult:
     if lease not in state.leases.by_id:
-        return PageResult([], token=b"")
+        return LeasesResult([], token=b"")
     keys = tuple(islice(_visible_keys(state, caller, lease, start_key), MAX_LIST_LIMIT + 1))
     count = len(take_within_size(MAX_LIST_BYTES, keys[:MAX_LIST_LIMIT], len))
     next_key = keys[count] if count < len(keys) else b""
-    return PageResult([_build_row(state, lease, keys[:count])], token=next_key)
+    return LeasesResult([_build_row(state, lease, keys[:count])], token=next_key)
 
 
-def _read_all_leases(state: State, caller: Caller, start_lease: int) -> PageResult:
-    rows: list[LeaseRow] = []
+def _read_all_leases(state: State, caller: Caller, start_lease: int) -> LeasesResult:
+    rows: list[LeaseStatus] = []
     size = 0
     limit_us = state.budget.spent_us + _PAGE_BUDGET_US
     permissions = state.access.permissions_for(caller)
@@ -67,11 +67,11 @@ def _read_all_leases(state: State, caller: Caller, start_lease: int) -> PageResu
             state.budget.charge(1)
             continue
         if state.budget.spent_us >= limit_us or size >= MAX_LIST_BYTES:
-            return PageResult(rows, token=lease.to_bytes(_LEASE_ID_BYTES))
+            return LeasesResult(rows, token=lease.to_bytes(_LEASE_ID_BYTES))
         keys = tuple(islice(_visible_keys(state, caller, lease), _PREVIEW_KEY_COUNT))
         rows.append(_build_row(state, lease, keys))
         size += sum(map(len, keys))
-    return PageResult(rows, token=b"")
+    return LeasesResult(rows, token=b"")
 
 
 def _visible_keys(state: State, caller: Caller, lease: int, start: bytes = b"") -> Iterator[bytes]:
@@ -90,10 +90,10 @@ def _visible_keys(state: State, caller: Caller, lease: int, start: bytes = b"") 
             return
 
 
-def _build_row(state: State, lease: int, keys: tuple[bytes, ...]) -> LeaseRow:
+def _build_row(state: State, lease: int, keys: tuple[bytes, ...]) -> LeaseStatus:
     record = state.leases.by_id[lease]
     key_count = state.leased_keys.count(lease)
     state.budget.charge(OPERATION_US + min(key_count, MAX_LIST_LIMIT))
     # Deadlines are in cluster time, the clock that leaders record in log entries.
     remaining_ms = max(record.deadline - state.cluster_time_ms, 0)
-    return LeaseRow(lease, record.ttl_ms, remaining_ms, record.owner, key_count, keys)
+    return LeaseStatus(lease, record.ttl_ms, remaining_ms, record.owner, key_count, keys)

@@ -13,7 +13,6 @@ from typing import NamedTuple
 from dkv.errors import Code
 from dkv.kv.key_index import latest_id
 from dkv.kv.response import pack_response
-from dkv.kv.results import PageResult, SpaceRow
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.store import SLICE_BYTES
@@ -22,6 +21,7 @@ from dkv.limits import INT_MAX, MAX_LIST_BYTES, MAX_SPACE_PREFIXES
 from dkv.packing import pack, unpack
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.results import SpaceResult, SpaceRow
 
 _SEPARATOR = b"/"
 _SCANNED_BYTES_PER_PAGE = 2 * MAX_LIST_BYTES
@@ -70,7 +70,7 @@ def read_space_usage(state: State, op: ops.Space) -> Steps[bytes]:
             next_token = _PageToken(after_id, through_id, state.incarnation.nonce).pack()
             break
         yield
-    page = PageResult([rows[prefix] for prefix in sorted(rows)], next_token)
+    page = SpaceResult([rows[prefix] for prefix in sorted(rows)], next_token)
     return pack_response(state.revision, [page])
 
 

@@ -22,7 +22,6 @@ from msgspec.msgpack import decode, encode
 from dkv.errors import Code
 from dkv.kv.reads.list_keys import Page, read_page
 from dkv.kv.response import pack_response
-from dkv.kv.results import BranchResult, TxnResult
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.txn import TxnEvaluator
@@ -32,6 +31,7 @@ from dkv.messages.entries import TRUSTED_CALLER, Caller
 from dkv.packing import unpack_fast
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.results import BranchResult, TxnResult
 from dkv.protocol.txn import TxnBody, classify_txn, decode_txn
 
 # The gateway, the actor that serves clients, sends a `Fill` under this operation name. Clients

@@ -20,7 +20,6 @@ from dkv.kv.key_index import latest_id
 from dkv.kv.reads.event_cache import EventCache
 from dkv.kv.reads.range_index import KeyRange
 from dkv.kv.response import OperationRejectedError, pack_response
-from dkv.kv.results import WatchResult, WatchResultWithAccess, WatchResultWithCredit
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US
 from dkv.kv.version import last_id_in
@@ -29,6 +28,7 @@ from dkv.protocol import ops
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ranges import check_range
+from dkv.protocol.results import WatchResult
 
 # Searching up to this many keys or changes in memory is cheaper than scanning the store.
 MAX_DIRECT_LOOKUPS = 256
@@ -193,17 +193,15 @@ class WatchPoll:
         """Serialize the next response, with a cursor at `position`. `has_more` marks a push."""
         cluster_id = state.incarnation.cluster_id
         cursor = Cursor(cluster_id, self.position)
-        # `through` is the last revision whose changes have all been delivered.
-        fields = (events, cursor.pack(), cursor.through, cursor.is_at_revision_end)
-        access_version = state.access.version if self.op.access else 0
-        result: WatchResult
-        if self.op.credit:
-            start_cursor = Cursor(cluster_id, self._reported_position).pack()
-            result = WatchResultWithCredit(*fields, access_version, start_cursor, has_more)
-        elif self.op.access:
-            result = WatchResultWithAccess(*fields, access_version)
-        else:
-            result = WatchResult(*fields)
+        result = WatchResult(
+            events=events,
+            cursor=cursor.pack(),
+            complete_revision=cursor.complete_revision,
+            is_at_revision_end=cursor.is_at_revision_end,
+            access_version=state.access.version if self.op.access else 0,
+            start_cursor=Cursor(cluster_id, self._reported_position).pack(),
+            more=has_more,
+        )
         self._reported_position = self.position
         return pack_response(state.revision, [result])
 

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import msgpack
+from msgspec.structs import astuple
 
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.messages.entries import Caller, Entry, EntryKind, read_batch
@@ -95,7 +96,7 @@ class PermissionChecker:
         for version_id, version in self._world.all_versions.items():
             # A version id combines a revision and the position of the change within it.
             changes = self.model.changes[version_id // MAX_SUB_REVISIONS]
-            assert changes[version_id % MAX_SUB_REVISIONS] == version.to_item(), (
+            assert changes[version_id % MAX_SUB_REVISIONS] == astuple(version.to_item()), (
                 f"{version} is not in {changes}"
             )
         assert len(self._world.all_versions) == sum(map(len, self.model.changes)), (

@@ -10,9 +10,11 @@ from collections import Counter
 from typing import Any, NamedTuple
 
 import msgpack
+from msgspec.structs import replace
 
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.ops import named_arguments, operation
+from dkv.protocol.results import LeaseStatus
 from dkv.protocol.schema import RawOp
 from tests.support.model.interpreter import (
     Interpreter,
@@ -23,7 +25,6 @@ from tests.support.model.interpreter import (
 )
 from tests.support.model.permissions import AccessControlledStore, Identity, Rules
 from tests.support.outcome import Outcome
-from tests.support.results import LeaseRow
 
 _MAX_LISTED_KEYS = 4  # When all leases are listed, each shows at most this many keys.
 
@@ -146,12 +147,12 @@ class ReadModel:
                 )
                 visible_keys = visible_keys if lease else visible_keys[:_MAX_LISTED_KEYS]
                 ttl_ms = self._state.ttls[lease_id]
-                rows.append(LeaseRow(lease_id, ttl_ms, 0, owner, len(keys), visible_keys))
+                rows.append(LeaseStatus(lease_id, ttl_ms, 0, owner, len(keys), visible_keys))
         if not actual:
             return False
         actual_rows, _token = actual
         # The remaining time is not modelled.
-        return [LeaseRow(*row)._replace(remaining_ms=0) for row in actual_rows] == rows
+        return [replace(LeaseStatus(*row), remaining_ms=0) for row in actual_rows] == rows
 
     def _access(self, actual: Any, **_ignored: bool) -> bool:
         """Compare the access rules. A revocation that another one covers may be omitted."""

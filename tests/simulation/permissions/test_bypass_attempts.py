@@ -17,13 +17,14 @@ import pytest
 from dkv.limits import KIB, MAX_SUB_REVISIONS, MS, SECOND
 from dkv.protocol.cursor import read_cursor
 from dkv.protocol.ops import operation
+from dkv.protocol.results import LeaseStatus
 from dkv.protocol.schema import RawOp
 from tests.simulation.permissions.authenticated_world import ROOT, AuthenticatedWorld
 from tests.simulation.permissions.request_generator import FAR_FUTURE_S
 from tests.support.model.permissions import Identity
 from tests.support.outcome import Outcome
 from tests.support.requests import event_keys, leased_put, session_header, txn
-from tests.support.results import LeaseRow, parse_list, parse_watch
+from tests.support.results import parse_list, parse_watch
 
 WEB = Identity("web")
 BANK = Identity("bank")
@@ -75,7 +76,7 @@ def list_lease_keys(
 ) -> dict[int, Any]:
     """Return the attached keys that `identity` can see, by lease id."""
     rows, _token = world.call_as(identity, ("leases", lease)).result
-    return {row.id: row.keys for row in map(LeaseRow._make, rows)}
+    return {row.id: row.keys for row in map(LeaseStatus.from_wire, rows)}
 
 
 def start_watch(world: AuthenticatedWorld, node: str = "n1") -> int:

@@ -11,7 +11,7 @@ import pytest
 
 from dkv.limits import MS, SECOND
 from dkv.protocol import ops
-from tests.support.results import LeaseRow
+from dkv.protocol.results import LeaseStatus
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 
@@ -49,7 +49,7 @@ async def _close(kv: Any) -> None:
 
 def _list_lease_ids(process: ClientProcess) -> list[int]:
     rows, _token = process.run(process.kv.execute(ops.Leases())).result
-    return [LeaseRow(*row).id for row in rows]
+    return [LeaseStatus(*row).id for row in rows]
 
 
 def _cancel_repeatedly(task: "asyncio.Future[None]") -> None:

@@ -166,7 +166,7 @@ def test_lease_keys_are_deleted_in_order_in_one_revision() -> None:
     outcome = world.wait_for_outcome(poll(world, "n1", revision=last_revision + 1, limit=10_000))
     assert event_keys(outcome) == [*sorted(keys), b"k"]
     page = parse_watch(outcome)
-    assert (page.through_revision, page.is_complete) == (last_revision + 1, True)
+    assert (page.complete_revision, page.is_at_revision_end) == (last_revision + 1, True)
 
 
 def test_plain_put_detaches_key_from_lease_even_after_restart() -> None:

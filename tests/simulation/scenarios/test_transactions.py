@@ -12,12 +12,13 @@ from dkv.kv.reads.tail import CommandSummary
 from dkv.limits import KIB, SECOND
 from dkv.messages.messages import DiskPressure
 from dkv.protocol.ops import operation
+from dkv.protocol.results import TxnResult
 from dkv.protocol.schema import RawOp
 from tests.support.next_release import NEXT
 from tests.support.outcome import GetResult
 from tests.support.replica import create_bootstrapped_replica
 from tests.support.requests import execute_op, execute_writes, leased_put, session_header, txn
-from tests.support.results import TxnResult, parse_list
+from tests.support.results import parse_list
 from tests.support.simulator.world import World
 
 PUT = ("put", b"k", b"v")
@@ -68,7 +69,7 @@ def test_deleted_keys_do_not_count_against_txn_limit() -> None:
     assert purged_replica.run_compaction()
     for replica in (purged_replica, unpurged_replica):
         (response,) = replica.request(txn(("delete_range",)))
-        assert TxnResult(*response.result).results == (4_096,)
+        assert TxnResult.from_wire(response.result).results == [4_096]
     assert purged_replica.state.state_hash == unpurged_replica.state.state_hash
 
 

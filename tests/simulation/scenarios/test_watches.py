@@ -6,8 +6,8 @@ docs/decisions/data-model.md lists the failure modes that these tests cover.
 The gateway is the part of a node that serves clients. It accepts polls only while `LeaderAlive`
 messages show contact with a leader. `world` is a simulated cluster that runs in virtual time.
 
-A response's `through_revision` is the last revision whose events have all been delivered.
-`is_complete` is false if the response ends in the middle of a revision.
+A response's `complete_revision` is the last revision whose events have all been delivered.
+`is_at_revision_end` is false if the response ends in the middle of a revision.
 """
 
 from cProfile import Profile
@@ -133,7 +133,7 @@ def test_lagging_node_does_not_repeat_events() -> None:
     world.put(leader, b"seen", b"")
     cursor = parse_watch(world.call(leader, "watch")).cursor
     page = parse_watch(world.call(lagging, "watch", cursor=cursor))
-    assert page == WatchPage(events=[], cursor=cursor, through_revision=1, is_complete=True)
+    assert page == WatchPage(events=[], cursor=cursor, complete_revision=1, is_at_revision_end=True)
     request_id = poll(world, lagging, cursor=cursor)
     world.put(leader, b"new", b"")
     world.heal()
@@ -145,10 +145,10 @@ def test_progress_reaches_idle_watch_and_never_overtakes_events() -> None:
     idle_poll = poll(world, "n1", revision=1, wait_ms=5_000, **prefix_range(b"quiet"))
     execute_writes(world, "n1", [("put", b"%d" % number, b"") for number in range(40 * 128)])
     page = parse_watch(world.call("n1", "watch", revision=1, limit=200))
-    assert (page.through_revision, page.is_complete) == (1, False)
+    assert (page.complete_revision, page.is_at_revision_end) == (1, False)
     assert world.call("n1", "compact").ok
     page = parse_watch(world.wait_for_outcome(idle_poll))
-    assert (page.events, page.through_revision) == ([], 40)
+    assert (page.events, page.complete_revision) == ([], 40)
 
 
 def test_deletion_at_compacted_revision_is_delivered() -> None:
@@ -201,7 +201,7 @@ def test_response_with_large_values_splits_a_revision() -> None:
         cursor = page.cursor
         (event,) = page.events
         previous_size = len(Item(*event.previous).value)
-        pages.append((event.key, previous_size, page.through_revision, page.is_complete))
+        pages.append((event.key, previous_size, page.complete_revision, page.is_at_revision_end))
     assert pages == [(b"a", MIB, 3, False), (b"b", MIB, 3, False), (b"c", MIB, 4, True)]
 
 
@@ -269,8 +269,8 @@ def test_watch_of_all_keys_keeps_up_with_few_polls() -> None:
         rest = world.call("n1", "watch", cursor=parse_watch(first).cursor, limit=10_000)
         assert event_keys(first) + event_keys(rest) == keys
         page = parse_watch(rest)
-        assert page.through_revision == world.nodes["n1"].state.revision
-        assert page.is_complete
+        assert page.complete_revision == world.nodes["n1"].state.revision
+        assert page.is_at_revision_end
         cursor = page.cursor
 
 

@@ -14,6 +14,9 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
+from msgspec import Struct
+from msgspec.structs import asdict
+
 from dkv.client import Client
 from dkv.protocol import ops
 from dkv.protocol.ops import operation
@@ -184,7 +187,8 @@ def read_contents(kv: Client) -> dict[str, Any]:
 
 
 def _items_to_json(results: Any) -> list[dict[str, Any]]:
-    return [{k: _decode_bytes(v) for k, v in item._asdict().items()} for item in results]
+    rows = [asdict(item) if isinstance(item, Struct) else item._asdict() for item in results]
+    return [{k: _decode_bytes(v) for k, v in row.items()} for row in rows]
 
 
 def _decode_bytes(value: Any) -> Any:

@@ -9,6 +9,8 @@ client requests, and an EXPIRE entry expires the leases that are due.
 
 from typing import Any
 
+from msgspec.structs import astuple
+
 from dkv.errors import Code
 from dkv.kv.apply import EntryResults
 from dkv.kv.response import is_rejection, unpack_response
@@ -95,6 +97,6 @@ class Comparison:
             while version := replica.disk.all_versions.get(
                 revision * MAX_SUB_REVISIONS + len(stored_items)
             ):
-                stored_items.append(version.to_item())
+                stored_items.append(astuple(version.to_item()))
             changes = model.changes[revision]
             assert stored_items == changes, f"the model writes {changes}, dkv {stored_items}"

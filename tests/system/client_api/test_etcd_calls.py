@@ -146,7 +146,7 @@ def test_lease_time_to_live(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None
     info = kv.lease_info(lease)
     assert (info.ttl, info.count, [*info.keys]) == (600, 300, keys)
     # `left` is the remaining TTL in seconds.
-    assert 0 < info.left <= 600
+    assert 0 < info.remaining <= 600
     assert kv.lease_info(lease ^ 1) is None
 
 

@@ -85,4 +85,4 @@ def test_space_merges_a_paginated_response(kv: Client) -> None:
         for name in names:
             pipeline.put(name + b"k", "v")
     # `space` reports the storage usage of each child prefix.
-    assert [(row.name, row.keys) for row in kv.space("s/")] == [(name, 1) for name in names]
+    assert [(row.prefix, row.key_count) for row in kv.space("s/")] == [(name, 1) for name in names]

@@ -85,7 +85,10 @@ async def execute(kv: AsyncClient, command: JsonObject) -> JsonObject:
         item = await kv.get(key)
         if item is None:
             return {"found": False}
-        return {"found": True, **{f: to_json(getattr(item, f)) for f in item._fields if f != "key"}}
+        return {
+            "found": True,
+            **{f: to_json(getattr(item, f)) for f in item.__struct_fields__ if f != "key"},
+        }
     if op == "list":
         options: dict[str, Any] = {
             "start": read_bytes("start"),

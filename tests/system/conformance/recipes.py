@@ -51,7 +51,7 @@ def watch(prefix: bytes, revision: int, count: int) -> Recipe[list[Any]]:
     while len(events) < count:
         try:
             poll = "watch", prefix, prefix_end(prefix), revision, cursor, WAIT_MS
-            batch, cursor, progress_revision, _ = yield poll
+            batch, cursor, progress_revision, *_ = yield poll
         except OperationError as failure:
             if failure.error["code"] != "compacted" or not has_fault("skips_compacted_events"):
                 raise

@@ -29,7 +29,7 @@ from tests.support.raw_client import (
     open_session,
 )
 from tests.support.requests import txn
-from tests.support.results import parse_result_type
+from tests.support.results import result_fields
 
 _TYPES = {"int": int, "bool": bool, "str": str, "bin": bytes, "map": dict, "array": list}
 _WRONG_TYPE_VALUES = {bytes: 7, int: b"7", str: 7, bool: 1}
@@ -112,7 +112,7 @@ def test_results_match_declared_types(connection: RawConnection) -> None:
     )
     for name, arguments in requests:
         result = expect_ok(connection.request(name, **arguments))
-        for index, (part, kind) in enumerate(parse_result_type(OPERATIONS[name].returns)):
+        for index, (part, kind) in enumerate(result_fields(OPERATIONS[name].returns)):
             value = result
             if part:
                 value = result.get(part) if type(result) is dict else result[index]

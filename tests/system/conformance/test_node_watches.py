@@ -61,7 +61,7 @@ def test_watch_resumes_in_order_within_a_revision(connection: RawConnection) -> 
         ([keys[2], b"v", revision, 2], True),
         ([keys[0], None, later, 0], True),
     ):
-        events, cursor, progress_revision, is_revision_complete = _next_events(
+        events, cursor, progress_revision, is_revision_complete, *_ = _next_events(
             connection, prefix, limit=1, **position
         )[:4]
         assert [[*event[:3], event[8]] for event in events] == [expected]

@@ -21,7 +21,7 @@ import msgpack
 from dkv.errors import Code
 from dkv.protocol.frames import PROTOCOL_VERSION, build_error
 from dkv.protocol.ops import OPERATIONS
-from tests.support.results import parse_result_type
+from tests.support.results import result_fields, wire_type
 
 DIRECTORY = Path(__file__).parents[3] / "docs" / "vectors"
 _SAMPLE_ARGUMENTS: dict[Any, Any] = {bytes: b"\x00key\xff", int: 255, str: "n4", bool: True}
@@ -107,8 +107,9 @@ def sample_messages() -> Iterator[tuple[str, Any]]:
 
 def sample_replies() -> Iterator[tuple[str, Any]]:
     for name, op_kind in OPERATIONS.items():
-        parts = {part: _SAMPLE_RESULTS[kind] for part, kind in parse_result_type(op_kind.returns)}
-        result = {"[": [*parts.values()], "{": parts}.get(op_kind.returns[0], parts.get(""))
+        parts = {part: _SAMPLE_RESULTS[kind] for part, kind in result_fields(op_kind.returns)}
+        is_array = wire_type(op_kind.returns) == "array"
+        result = [*parts.values()] if is_array else parts.get("", parts)
         yield name, (PROTOCOL_VERSION, (1, 0, None, 300, (result,)))
     yield "items of a list", (PROTOCOL_VERSION, (1, 0, None, 7, ((_ITEMS, 2, b""),)))
     yield "serializable gets", (PROTOCOL_VERSION, (1, 2, None, 7, (None, None), 40))
@@ -132,7 +133,15 @@ def _txn_lease_and_watch_replies() -> Iterator[tuple[str, Any]]:
         "a nested transaction": (True, (1, (True, (-1,)), _KEY_VERSION[1:]), 8, 2),
         "a get with a lease": _KEY_VERSION[1:],
         "a full list with its total": ((_KEY_VERSION,), 1, b"", 1, 9),
-        "events of a watch": (((*_EXPIRY_TOMBSTONE, 0, _KEY_VERSION),), _CURSOR, 9, True),
+        "events of a watch": (
+            ((*_EXPIRY_TOMBSTONE, 0, _KEY_VERSION),),
+            _CURSOR,
+            9,
+            True,
+            0,
+            _EARLIER_CURSOR,
+            False,
+        ),
         "pushed events": (
             ((*_EXPIRY_TOMBSTONE, 0, None),),
             _CURSOR,

@@ -36,7 +36,7 @@ def test_compaction_deletes_history_keeps_keys_and_survives_a_restart(tmp_path: 
             assert exc_info.value.code is Code.COMPACTED
             # `space` reports the storage usage of each top-level prefix.
             rows = kv.space()
-            assert [(row.name, row.keys, row.history_bytes) for row in rows] == [
+            assert [(row.prefix, row.key_count, row.history_bytes) for row in rows] == [
                 (b"", 1, 0),
                 (b"tree/", 39, 0),
             ]

@@ -383,7 +383,7 @@ def test_revoked_node_needs_new_key(ctl: InProcessCtl, cluster: Cluster, name: s
     with pytest.raises(Denied, match="revoked"):
         join_info()
     ctl.run("certs renew --new-key NAME-node --dir DIR")
-    assert join_info()["members"]
+    assert join_info()["initial_members"]
 
 
 def test_a_refused_revocation_changes_nothing(ctl: InProcessCtl, admin: Client, name: str) -> None:

@@ -66,7 +66,7 @@ def test_table_is_aligned_and_has_one_header(capsys: pytest.CaptureFixture[str])
     table.add([{"key": "漢漢漢".encode(), "mod_revision": 1}])  # These are double-width characters.
     table.add([{"key": b"a", "mod_revision": None}, {"key": b"b", "mod_revision": True}])
     lines = capsys.readouterr().out.splitlines()
-    assert lines == ["KEY     KEY REVISION", "漢漢漢  1", "a", "b       yes"]
+    assert lines == ["KEY     MOD REVISION", "漢漢漢  1", "a", "b       yes"]
 
 
 def test_piped_output_is_not_truncated(capsys: pytest.CaptureFixture[str]) -> None:

@@ -11,7 +11,7 @@ from dkv.conformance import rules
 from dkv.limits import INT_MAX, MIB, RequestLimits
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Argument, OperationKind, Role
-from tests.support.results import parse_result_type
+from tests.support.results import result_fields, wire_type
 
 DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "protocol.md").read_text()
@@ -53,13 +53,9 @@ def format_argument(argument: Argument) -> str:
 
 
 def format_result(operation: OperationKind) -> str:
-    if operation.returns[0] == "{":
-        return "map"
-    if operation.returns[0] != "[":
-        return operation.returns
-    return (
-        f"[{', '.join(f'`{name}` {kind}' for name, kind in parse_result_type(operation.returns))}]"
-    )
+    if wire_type(operation.returns) != "array":
+        return wire_type(operation.returns)
+    return f"[{', '.join(f'`{name}` {kind}' for name, kind in result_fields(operation.returns))}]"
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
@@ -67,7 +63,7 @@ def test_operation_arguments_and_result_are_documented(name: str) -> None:
     assert PAGE.count(f"\n{format_row_start(name)}") == 1, (
         f"expected a row that starts with {format_row_start(name)}"
     )
-    parts = [part for part, _kind in parse_result_type(OPERATIONS[name].returns)]
+    parts = [part for part, _kind in result_fields(OPERATIONS[name].returns)]
     assert [part for part in parts if part and f"`{part}`" not in PAGE] == []
 
 

@@ -16,6 +16,7 @@ from dkv.host.files import input_name, open_input
 from dkv.limits import MIB
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.results import DeleteRangeResult
 from dkv_cli.ctl.argument_parsing import NegativeNumberCommand
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
@@ -252,7 +253,7 @@ def _delete_prefix(client: Client, prefix: bytes, yes: bool) -> int:
     has_more = True
     while has_more:
         try:
-            count, has_more, *_ = client.execute(op).result
+            batch = DeleteRangeResult.from_wire(client.execute(op).result)
         except RequestError as error:
             if not deleted_count:
                 raise
@@ -260,7 +261,8 @@ def _delete_prefix(client: Client, prefix: bytes, yes: bool) -> int:
             raise CommandError(
                 f"failed after deleting {format_count(deleted_count, 'key')}: {error}", exit_code
             ) from None
-        deleted_count += count
+        deleted_count += batch.deleted
+        has_more = batch.more
     return deleted_count
 
 

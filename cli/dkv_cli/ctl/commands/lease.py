@@ -128,8 +128,7 @@ def _make_not_found_error(lease_id: int) -> CommandError:
 
 
 def _lease_to_json(info: LeaseInfo, contenders: list[Contender]) -> JsonObject:
-    # `left` is the remaining TTL.
-    times = {"ttl_ms": round(info.ttl * 1_000), "remaining_ms": round(info.left * 1_000)}
+    times = {"ttl_ms": round(info.ttl * 1_000), "remaining_ms": round(info.remaining * 1_000)}
     return {
         "lease": format_lease_id(info.id),
         **times,

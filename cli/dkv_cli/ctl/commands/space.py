@@ -100,8 +100,8 @@ def df(global_options: GlobalOptions, prefix: bytes, depth: int) -> None:
             raise
     rows: list[JsonObject] = [
         {
-            "prefix": row.name,
-            "keys": row.keys,
+            "prefix": row.prefix,
+            "keys": row.key_count,
             "live_bytes": row.live_bytes,
             "history_bytes": row.history_bytes,
         }

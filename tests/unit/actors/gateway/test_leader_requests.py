@@ -21,8 +21,6 @@ from dkv.errors import Code
 from dkv.messages.messages import (
     AdminCall,
     AdminResponse,
-    MemberAddress,
-    PeerList,
     Propose,
     Read,
     ReadIndex,
@@ -138,21 +136,16 @@ def test_node_certificate_only_allows_joining_under_its_own_name(op: RawOp) -> N
     ("role", "is_allowed"), [("node", True), ("admin", True), ("writer", False)]
 )
 def test_only_nodes_and_admins_can_fetch_join_information(role: str, is_allowed: bool) -> None:
-    """The `join_info` operation returns the settings and addresses that a joining node needs."""
+    """The `join_info` operation returns the settings that a joining node needs."""
     harness = create_gateway(role)
-    members = (MemberAddress("n1", "h:1", b"K1", "h:2"), MemberAddress("n9", "h:9", b"K9", ""))
-    harness.handle(PeerList(members, ("n9",)))
     harness.send(("join_info",), user="k")
     if not is_allowed:
         assert harness.error() == ("denied", "no")
         return
     (response,) = harness.responses
     result = response.outcome.result
-    # These are the CA's public key and the names of the initial members.
-    assert (result["authority"], result["names"]) == (b"authority", ("n1", "n2", "n3"))
-    assert result["members"] == (
-        {"name": "n1", "peer_address": "h:1", "client_address": "h:2", "key": b"K1"},
-    )
+    assert result["ca_public_key"] == b"authority"
+    assert result["initial_members"] == ("n1", "n2", "n3")
 
 
 # -- Forwarded requests ----------------------------------------------------------------------------

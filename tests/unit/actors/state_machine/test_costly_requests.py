@@ -40,6 +40,7 @@ from dkv.messages.entries import (
 from dkv.messages.messages import Apply, AwaitChanges, ClientRead, Read
 from dkv.packing import pack
 from dkv.protocol.ops import operation
+from dkv.protocol.results import TxnResult
 from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.job_runner import JobRunner
@@ -47,7 +48,6 @@ from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.state_machine.watches import Watches
 from tests.support.replica import Replica
 from tests.support.requests import txn
-from tests.support.results import TxnResult
 from tests.support.stores import MemoryStateStore, MemoryStores
 
 

@@ -8,12 +8,14 @@ import json
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from rich.console import Console
 
 from dkv.errors import Unavailable
 from dkv.monitoring.load import compute_load
 from dkv.monitoring.log_tail import IndexRange, LogMerger, apply_latency_us
 from dkv.monitoring.rates import Sample
+from dkv.protocol.results import TailResult
 from dkv.protocol.status import (
     ConsensusStatus,
     CpuTime,
@@ -40,8 +42,19 @@ def make_entry(index: int, *keys: bytes, applied_us: int | None = 1_500, delay_m
 
 def make_page(*items: Any, after: int, first: int = 1, leader: str = "n1", term: int = 2) -> Any:
     """Build a `tail` response up to index `after`, from a node whose oldest entry is `first`."""
-    indexes = {"after": after, "first_index": first, "applied_index": after}
-    return {"items": [*items], **indexes, "leader": leader, "term": term}
+    return TailResult(
+        items=[*items],
+        after=after,
+        first_index=first,
+        cluster_id=b"",
+        role="follower",
+        leader=leader,
+        term=term,
+        last_index=after,
+        persisted_index=after,
+        commit_index=after,
+        applied_index=after,
+    )
 
 
 def read_records(capsys: pytest.CaptureFixture[str]) -> list[Any]:
@@ -70,7 +83,7 @@ def test_log_of_a_new_cluster_is_printed_from_its_beginning(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     merger = LogMerger(TailPrinter("jsonl"), include_internal=False)
-    old, new = ({**make_page(after=9), "cluster_id": cluster} for cluster in (b"old", b"new"))
+    old, new = (replace(make_page(after=9), cluster_id=cluster) for cluster in (b"old", b"new"))
     for name in ("n1", "n2"):
         merger.check_cluster_id(name, old)
     merger.add_page("n1", old)

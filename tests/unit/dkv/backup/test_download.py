@@ -2,10 +2,11 @@
 
 from unittest.mock import Mock
 
-from dkv.backup.download import SnapshotPart, fetch_versions
+from dkv.backup.download import fetch_versions
 from dkv.client import Response
 from dkv.kv.version import Version
 from dkv.limits import MAX_SUB_REVISIONS
+from dkv.protocol.results import SnapshotResult
 
 
 def test_progress_excludes_revisions_skipped_by_a_restore() -> None:
@@ -22,11 +23,13 @@ def test_progress_excludes_revisions_skipped_by_a_restore() -> None:
     version = (0,) * len(Version.__struct_fields__)
     # A position is a revision times MAX_SUB_REVISIONS, plus an index within that revision.
     first_part, *other_parts = [
-        SnapshotPart([version], revision * MAX_SUB_REVISIONS, metadata)
+        SnapshotResult([version], revision * MAX_SUB_REVISIONS, metadata)
         for revision in (20, gap_end + 10, gap_end + 60)
     ]
     kv = Mock()
-    kv.execute.side_effect = [Response(part, 1) for part in (*other_parts, SnapshotPart([], 0, {}))]
+    kv.execute.side_effect = [
+        Response(part, 1) for part in (*other_parts, SnapshotResult([], 0, {}))
+    ]
     on_progress = Mock()
     list(fetch_versions(kv, first_part, on_progress))
     assert [call.args[1:] for call in on_progress.call_args_list] == [

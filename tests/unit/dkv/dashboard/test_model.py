@@ -289,7 +289,7 @@ class FakeLog:
             "applied_index": self.applied,
             "cluster_id": self.cluster,
         }
-        return {**raft_state, "after": after + len(items), "items": items}
+        return {**raft_state, "first_index": 1, "after": after + len(items), "items": items}
 
 
 @pytest.fixture

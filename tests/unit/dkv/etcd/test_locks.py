@@ -24,6 +24,7 @@ from dkv.etcd.services import leases, locks
 from dkv.etcd.services.watch_feed import Feed, WatchLimits
 from dkv.limits import DEFAULT_LIST_LIMIT, ETCD_MAX_USER_READS
 from dkv.protocol import ops
+from dkv.protocol.results import ListResult
 from dkv.protocol.txn import TxnBody
 from tests.support.etcd.handlers import DENIED, NO_LEASE, PortFixture, expect_error, with_port
 
@@ -182,11 +183,12 @@ async def test_handover_does_not_read_the_other_waiters(port: PortFixture) -> No
     others = range(3, 60)
     await port.kv.txn(then=[Do.lease_grant(lease, 60) for lease in others])
     await port.kv.txn(then=[Do.put(f"a/{lease:x}", "", lease=lease) for lease in others])
-    with patch.object(locks, "parse_item", wraps=locks.parse_item) as parse_item:
+    with patch.object(ListResult, "from_wire", wraps=ListResult.from_wire) as parse_page:
         await locks.unlock(port.call, pb.UnlockRequest(key=b"a/1"))
         await successor
         assert (await locks.leader(port.call, pb.LeaderRequest(name=b"a"))).kv.key == b"a/2"
-    assert parse_item.call_count == 2
+    pages = [ListResult.from_wire(*call.args) for call in parse_page.call_args_list]
+    assert [item.key for page in pages for item in page.items] == [b"a/2"]
 
 
 @with_port

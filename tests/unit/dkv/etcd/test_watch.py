@@ -23,6 +23,7 @@ from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.watch import _Stream
 from dkv.kv.revision_gaps import Gap, RevisionGaps
 from dkv.protocol import ops
+from dkv.protocol.results import WatchResult
 from dkv.testing import MemoryCluster
 from tests.support.etcd.watch_streams import (
     WAIT_TIMEOUT_S,
@@ -346,7 +347,7 @@ async def test_poll_with_access_version_returns_when_permissions_change(port: Wa
     """A poll that passes a version of the access rules gets the current version as field 4."""
     kv = port.node.kv
     version = (await kv.access.rules()).version
-    assert len((await kv.execute(ops.Watch())).result) == 4
+    assert WatchResult.from_wire((await kv.execute(ops.Watch())).result).access_version == 0
     assert ((await kv.execute(ops.Watch(access=1))).result)[4] == version
     poll = asyncio.create_task(kv.execute(ops.Watch(revision=2, wait_ms=60_000, access=version)))
     while not await port.count_polls():

@@ -16,11 +16,11 @@ import pytest
 from dkv.backup.file_format import parse_header, save_backup
 from dkv.errors import Code
 from dkv.kv.incarnation import Incarnation
-from dkv.kv.results import ListResult
 from dkv.kv.state import State
 from dkv.kv.store import Store
 from dkv.kv.version import Version, id_at, version_bytes
 from dkv.limits import INT_MAX, KIB, StateLimits
+from dkv.protocol.results import ListResult
 from dkv_actors.storage.state_db import SqliteStateStore
 from tests.support.replica import Replica
 

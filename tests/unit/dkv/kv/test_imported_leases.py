@@ -6,6 +6,7 @@ from dkv.errors import Code
 from dkv.kv.leases import NO_OWNER
 from dkv.limits import MAX_LEASE_ID
 from dkv.messages.entries import TRUSTED_CALLER, EntryKind
+from dkv.protocol.results import LockQueueResult
 from tests.support.replica import create_bootstrapped_replica, write_as
 
 IDS = [1, 2**62, MAX_LEASE_ID]
@@ -22,7 +23,7 @@ def test_leases_with_63_bit_ids_survive_a_restart_and_expire() -> None:
     replica = replica.restart()
     rows, _token = replica.read("leases").result
     assert [row[0] for row in rows] == IDS
-    assert replica.state.lock_queue(b"lock", 0) == (len(IDS), 1, MAX_LEASE_ID)
+    assert replica.state.lock_queue(b"lock", 0) == LockQueueResult(len(IDS), 1, MAX_LEASE_ID)
     replica.cluster_time_ms = 5_000
     replica.apply_entry(EntryKind.EXPIRE)
     assert not replica.state.records.packed()

@@ -11,10 +11,10 @@ import msgpack
 import pytest
 
 from dkv.errors import Code
-from dkv.kv.results import ListResult
 from dkv.kv.version import Version
 from dkv.limits import MAX_LIST_BYTES
 from dkv.protocol.ops import operation
+from dkv.protocol.results import ListResult
 from tests.support.replica import (
     Replica,
     SteppedRead,

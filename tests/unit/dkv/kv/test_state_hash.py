@@ -7,10 +7,10 @@ for index 0 returns the latest hash.
 import pytest
 
 from dkv.errors import Code
-from dkv.kv.results import HashResult
 from dkv.kv.state import MAX_RECENT_HASHES
 from dkv.messages.entries import EntryKind
 from dkv.monitoring.state_hashes import NodeHash, compare_with_majority, require_agreement
+from dkv.protocol.results import HashResult
 from dkv.tool_errors import ToolError
 from dkv_cli.exit_codes import Exit, exit_code_for
 from tests.support.replica import OpResponse, Replica
@@ -21,7 +21,7 @@ def request_hash(replica: Replica, index: int = 0) -> OpResponse:
 
 
 def hash_at(replica: Replica, index: int) -> int:
-    return HashResult(*request_hash(replica, index).result).state_hash
+    return HashResult(*request_hash(replica, index).result).hash
 
 
 def test_equal_logs_give_equal_hashes_at_every_index() -> None:

@@ -74,7 +74,7 @@ def test_new_argument_without_scope_is_detected(argument: Argument) -> None:
 
 
 def test_new_operation_without_scope_is_detected_and_requires_access_to_all_keys() -> None:
-    kind = OperationKind("read", Role.READER, "array", name="dump")
+    kind = OperationKind("read", Role.READER, list, name="dump")
     assert find_undeclared(kind) == ["dump"]
     assert _argument_scopes(kind) == (("", Scope.ALL),)
 

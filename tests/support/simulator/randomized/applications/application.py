@@ -15,10 +15,10 @@ from typing import Any
 from dkv.client import AsyncClient
 from dkv.client.calls import CallSpec
 from dkv.client.grouping import Call, CallResult, DoneCallback, PushCallback
-from dkv.client.watch_stream import StreamResult
 from dkv.errors import RequestError, Unavailable, Uncertain
 from dkv.limits import KIB, MS
 from dkv.protocol.ops import explicit_arguments, operation
+from dkv.protocol.results import WatchResult
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.randomized.checks.oracle import Oracle
 
@@ -56,7 +56,7 @@ class CheckedClient(AsyncClient):
         def check_push(response: CallResult) -> bool:
             """Report a push, and sometimes lose or duplicate it."""
             assert on_push is not None
-            if not StreamResult(*response.result).has_more:
+            if not WatchResult(*response.result).more:
                 return on_push(response)
             report(response.result)
             copies = self._rng.choice(_PUSH_COPIES) if self.loses_pushes else 1

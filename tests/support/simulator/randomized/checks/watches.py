@@ -12,12 +12,15 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
+from msgspec.structs import astuple
+
 from dkv.client import Event
 from dkv.client.watch import RESET_CURSOR
 from dkv.errors import Compacted, RequestError
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import read_cursor
 from dkv.protocol.ops import named_arguments
+from dkv.protocol.results import WatchResult
 from tests.support.model.interpreter import Item, is_within, items_within
 from tests.support.model.store import ModelStore
 from tests.support.simulator.randomized.checks.transactions import CallRecord
@@ -65,18 +68,16 @@ def check_poll(model: ModelStore, call: CallRecord, result: Any, counts: Counter
         counts["watches_compacted"] += 1
     if isinstance(result, RequestError):
         return
+    page = WatchResult.from_wire(result)
     if fields["credit"]:
         # Each response must be correct for the position at which it claims to begin.
-        *result, _access_version, start_cursor, _has_more = result
-        after_id = read_cursor(start_cursor).version_id
-    # `through` is the last revision whose events have all been delivered.
-    events, next_cursor, through, is_revision_complete = result
-    end_id = read_cursor(next_cursor).version_id
+        after_id = read_cursor(page.start_cursor).version_id
+    end_id = read_cursor(page.cursor).version_id
     newest_id = max(after_id, last_id_before(model.revision + 1))
     assert after_id <= end_id <= newest_id, (
         f"a cursor at {end_id} is not within {after_id} to {newest_id}"
     )
-    assert (through + 1, is_revision_complete) == (
+    assert (page.complete_revision + 1, page.is_at_revision_end) == (
         (end_id + 1) // MAX_SUB_REVISIONS,
         (end_id + 1) % MAX_SUB_REVISIONS == 0,
     ), result
@@ -86,8 +87,8 @@ def check_poll(model: ModelStore, call: CallRecord, result: Any, counts: Counter
         for version_id, item, previous in changes
         if version_id <= end_id
     ]
-    assert [*events] == expected, f"a watch got {events}, expected {expected}"
-    counts["revisions_split"] += not is_revision_complete
+    assert [*page.events] == expected, f"a watch got {page.events}, expected {expected}"
+    counts["revisions_split"] += not page.is_at_revision_end
 
 
 class WatchCheck:
@@ -134,7 +135,8 @@ class WatchCheck:
         self.position, *expected = next(
             changes_after(self._model, self._fields, after_id), (after_id,)
         )
-        assert [_event_to_item(event), event.previous] == expected, (
+        previous = event.previous and astuple(event.previous)
+        assert [_event_to_item(event), previous] == expected, (
             f"a watch yields {event}, not {expected}"
         )
         next_item = self.next_change()
@@ -145,9 +147,9 @@ class WatchCheck:
         """Check the complete initial listing."""
         position = read_cursor(cursor)
         fields = self._fields
-        assert position.through >= self._min_revision, "the initial keys are stale"
+        assert position.complete_revision >= self._min_revision, "the initial keys are stale"
         expected = items_within(
-            self._model.snapshots[position.through], fields["start"], fields["end"]
+            self._model.snapshots[position.complete_revision], fields["start"], fields["end"]
         )
         assert self._initial == expected, f"the initial keys are {self._initial}, not {expected}"
         self.position = position.version_id

@@ -1,0 +1,349 @@
+"""The results of operations, shared by the node, the client, the etcd port and the tools.
+
+The field order of an `ArrayResult` and the field names of a `MapResult` are part of the client
+protocol (docs/protocol.md). Readers ignore fields that a newer node adds. In a paginated result,
+`token` requests the next page and is empty on the last page. See also `dkv.protocol.status`.
+"""
+
+import json
+from collections.abc import Sequence
+from typing import Any, Self
+
+from msgspec import Struct, convert, defstruct, structs
+
+
+class ArrayResult(Struct, array_like=True, gc=False, frozen=True):
+    """A result, or a part of one, that is an array on the wire."""
+
+    @classmethod
+    def from_wire(cls, result: object) -> Self:
+        """Convert a decoded array. Raises `msgspec.ValidationError` if it has the wrong shape.
+
+        :meta private:
+        """
+        return convert(result, cls)
+
+
+class MapResult(Struct):
+    """The result of an operation that returns a map."""
+
+    @classmethod
+    def from_wire(cls, result: object) -> Self:
+        """Convert a decoded map. Raises `msgspec.ValidationError` if a field has the wrong type.
+
+        :meta private:
+        """
+        return convert(result, cls)
+
+
+# -- Keys ------------------------------------------------------------------------------------------
+class BriefItem(ArrayResult, frozen=True):
+    """The part of an `Item` that `list` sends without `full`, unless the key has a lease."""
+
+    key: bytes
+    value: bytes | None
+    mod_revision: int
+    create_revision: int
+    version: int
+
+
+class Item(BriefItem, frozen=True):
+    """A key with its value and metadata.
+
+    Attributes:
+        key: The key.
+        value: The value, or None if only keys were requested.
+        mod_revision: The revision of the last put.
+        create_revision: The revision that created the key.
+        version: The number of puts since the key was created.
+        author: The certificate name of the client that wrote the value. A `list` operation
+            returns it only with the option `full`.
+        timestamp_ms: The time of the put, in Unix milliseconds. A `list` operation returns
+            it only with the option `full`.
+        lease: The id of the key's lease, or 0.
+    """
+
+    author: str = ""
+    timestamp_ms: int = 0
+    lease: int = 0
+
+    @property
+    def text(self) -> str:
+        """The value, decoded as UTF-8.
+
+        Raises:
+            ValueError: The value is not valid UTF-8, or only keys were requested.
+        """
+        if self.value is None:
+            raise ValueError("the item has no value; read it without `keys_only`")
+        return self.value.decode()
+
+    def json(self) -> Any:
+        """Parse the value as JSON.
+
+        Returns:
+            The result of `json.loads`.
+
+        Raises:
+            ValueError: The value is not valid JSON, or only keys were requested.
+        """
+        return json.loads(self.text)
+
+
+# A `get` returns an item without its key, which the caller knows.
+GetResult = defstruct(
+    "GetResult", [(part.name, part.type) for part in structs.fields(Item)[1:]], bases=(ArrayResult,)
+)
+_GET_FIELD_COUNT = len(GetResult.__struct_fields__)
+
+
+def item_from_get(key: bytes, result: Sequence[Any]) -> Item:
+    """Combine a key with the decoded result of a `get` that found it."""
+    return Item(key, *result[:_GET_FIELD_COUNT])
+
+
+class BriefListResult(ArrayResult, frozen=True):
+    """The part of a `ListResult` that a node sends without the argument `total`."""
+
+    items: Sequence[Item]
+    count: int
+    token: bytes
+
+
+class ListResult(BriefListResult, frozen=True):
+    """One page of the keys in a range.
+
+    Attributes:
+        items: The items, sorted by key.
+        count: The number of keys on the page, or in the whole range with `count_only`.
+        token: Requests the next page.
+        total: The number of keys on this and all later pages, if the request set `total`.
+        current_revision: The store's latest revision, if the request set `total`.
+    """
+
+    total: int = 0
+    current_revision: int = 0
+
+
+class HistoryResult(ArrayResult, frozen=True):
+    """One page of a key's versions, newest first. A deletion has no value."""
+
+    versions: Sequence[Item]
+    token: bytes
+
+
+class DeleteRangeResult(ArrayResult, frozen=True):
+    """The number of deleted keys, and whether the range still contains keys."""
+
+    deleted: int
+    more: bool
+
+
+class BranchResult(ArrayResult, frozen=True):
+    """Whether a transaction's compares held, and the results of the branch that was executed."""
+
+    succeeded: bool
+    results: list[Any]
+
+
+class TxnResult(BranchResult, frozen=True):
+    """A top-level transaction's result, with the new revision and the number of changed keys."""
+
+    revision: int
+    change_count: int
+
+
+# -- Watches ---------------------------------------------------------------------------------------
+# A `watch` reports the version of the access rules only to a caller that sends the version it
+# knows. A caller that knows none yet sends this placeholder, which never equals a real version.
+UNKNOWN_ACCESS_VERSION = 1
+
+
+class WatchEvent(Item, frozen=True):
+    """A change of a key. A deletion has no value.
+
+    Attributes:
+        sub_revision: The index of the change within its revision.
+        prev_kv: The item that it replaced, if there was one and the request set `prev_kv`.
+    """
+
+    sub_revision: int = 0
+    prev_kv: Item | None = None
+
+
+class WatchResult(ArrayResult, frozen=True):
+    """One response to a `watch` request.
+
+    Attributes:
+        events: The changes, in order. Each is a `WatchEvent` in wire format, so that code which
+            only follows the cursors does not pay for converting them.
+        cursor: The position after the events, at which the next poll continues.
+        complete_revision: The last revision whose events have all been delivered.
+        is_at_revision_end: False if the events stop in the middle of a revision.
+        access_version: The version of the access rules if the request tracks it, otherwise 0.
+        start_cursor: The position before the events, by which a client detects a lost response.
+        more: Whether another response to the same request follows.
+    """
+
+    events: Sequence[Any]
+    cursor: bytes
+    complete_revision: int
+    is_at_revision_end: bool
+    access_version: int
+    start_cursor: bytes
+    more: bool
+
+
+# -- Sessions, leases and locks --------------------------------------------------------------------
+class OpenSessionResult(ArrayResult, frozen=True):
+    """The id of a new session, and the idle time after which it expires."""
+
+    session: int
+    ttl_ms: int
+
+
+class LeaseStatus(ArrayResult, frozen=True):
+    """One lease. `keys` may be only a subset of its `key_count` keys."""
+
+    id: int
+    ttl_ms: int
+    remaining_ms: int
+    owner: str
+    key_count: int
+    keys: tuple[bytes, ...]
+
+
+class LeasesResult(ArrayResult, frozen=True):
+    """One page of all leases, or one lease with a page of its keys."""
+
+    leases: list[LeaseStatus]
+    token: bytes
+
+
+class LockQueueResult(ArrayResult, frozen=True):
+    """A summary of a lock's queue.
+
+    Attributes:
+        length: The number of contenders.
+        first: The lease id of the holder, or 0.
+        predecessor: The lease id of the contender ahead of the given one, or 0.
+    """
+
+    length: int
+    first: int
+    predecessor: int
+
+
+# -- Maintenance -----------------------------------------------------------------------------------
+class CompactResult(ArrayResult, frozen=True):
+    """The oldest revision that is still readable."""
+
+    compact_revision: int
+
+
+class HashResult(ArrayResult, frozen=True):
+    """The hexadecimal state hash after the log entry at `index`."""
+
+    index: int
+    hash: str
+
+
+class SpaceRow(Struct, array_like=True, gc=False):
+    """The storage that the keys under one prefix use.
+
+    Attributes:
+        prefix: The prefix.
+        key_count: The number of keys.
+        live_bytes: The size of their current versions.
+        history_bytes: The size of their old versions and tombstones.
+    """
+
+    prefix: bytes
+    key_count: int = 0
+    live_bytes: int = 0
+    history_bytes: int = 0
+
+
+class SpaceResult(ArrayResult, frozen=True):
+    """One page of storage statistics. A prefix may recur on later pages."""
+
+    rows: list[SpaceRow]
+    token: bytes
+
+
+class SnapshotResult(ArrayResult, frozen=True):
+    """One part of a backup.
+
+    Attributes:
+        versions: Stored versions of keys, as the arrays that docs/protocol.md describes.
+        last_id: The argument `after` for the next part, or 0 if the backup is complete.
+        metadata: A map that describes the backup. A full backup has it only in its first part.
+    """
+
+    versions: Sequence[Any]
+    last_id: int
+    metadata: Any
+
+
+class TailResult(MapResult):
+    """The result of the `tail` operation. It is a diagnostic, and may change in any release.
+
+    Attributes:
+        items: Descriptions of applied log entries, oldest first.
+        after: The argument `after` for the next call.
+        first_index: The oldest index that the node can still describe. If it is above the
+            requested `after` plus 1, entries were skipped.
+        cluster_id: The cluster id. If it changes, start over.
+        role: The node's Raft role.
+        leader: The leader's name, or an empty string if unknown.
+        term: The Raft term.
+        last_index: The node's last log index.
+        persisted_index: Its last persisted index.
+        commit_index: Its commit index.
+        applied_index: Its last applied index.
+    """
+
+    items: Sequence[Any]
+    after: int
+    first_index: int
+    cluster_id: bytes
+    role: str
+    leader: str
+    term: int
+    last_index: int
+    persisted_index: int
+    commit_index: int
+    applied_index: int
+
+
+# -- Membership and authentication -----------------------------------------------------------------
+class LeaderTransferResult(MapResult):
+    """The name of the new leader."""
+
+    leader: str
+
+
+class JoinInfoResult(MapResult):
+    """The cluster's identity, which a new node needs to create its data directory.
+
+    Attributes:
+        ca_public_key: The public key of the cluster's CA.
+        cluster_token: The initial cluster token.
+        initial_members: The names of the initial members.
+        restore_salt: Identifies the restore, if the cluster was restored from a backup.
+        backup_id: Identifies that backup.
+    """
+
+    ca_public_key: bytes
+    cluster_token: str
+    initial_members: tuple[str, ...]
+    restore_salt: bytes
+    backup_id: bytes
+
+
+class AuthenticateResult(MapResult):
+    """The name and role in the accepted certificate, and its expiry in Unix seconds."""
+
+    name: str
+    role: str
+    not_after: int
