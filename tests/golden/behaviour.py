@@ -7,8 +7,8 @@ file has an input and the `expected` output. Bytes are stored as hex, long ones 
     log.jsonl             log entries with state hashes and responses, and reads between them
     validation.jsonl      an operation, and whether it is valid
 
-`python -m tests.golden.behaviour` records the outputs again. Use it only after adding inputs or
-rewording an error message.
+`python -m tests.golden.behaviour` records the outputs again. Use it only after adding inputs,
+rewording an error message, or changing an unreleased format on purpose.
 
 A feature level is the counterpart of etcd's cluster version. A "poll" record is one long-poll
 request of a watch.
@@ -40,7 +40,7 @@ from dkv.protocol.ops import Get, Watch, named_arguments
 from dkv.protocol.txn import decode_txn
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
-from tests.storage.golden.log import LIMITS
+from tests.support.golden_limits import LIMITS
 from tests.support.replica import Replica
 
 Record = dict[str, Any]

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from dkv.limits import SECOND
 from dkv.protocol.ops import operation
-from tests.simulation.scenarios.backups import SALT, restore_node, take_backup
 from tests.support.requests import execute_op, poll, txn
 from tests.support.results import parse_watch
+from tests.support.simulator.backups import SALT, restore_node, take_backup
 from tests.support.simulator.world import World
 
 

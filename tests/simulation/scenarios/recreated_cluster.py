@@ -24,9 +24,9 @@ from dkv.protocol.ops import named_arguments, operation
 from dkv.protocol.schema import RawOp
 from dkv.protocol.status import ClusterInfo
 from dkv.release import CURRENT_RELEASE, Release
-from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.support.requests import execute_op, execute_writes, leased_put
 from tests.support.results import parse_watch
+from tests.support.simulator.backups import restore_node, take_backup
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 

@@ -23,9 +23,9 @@ from dkv.kv.version import Version
 from dkv.limits import MS, SECOND
 from dkv.protocol import ops
 from dkv_actors.state_machine.compactor import BACKUP_TIMEOUT_US
-from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.support.requests import txn
 from tests.support.seeds import seeds
+from tests.support.simulator.backups import restore_node, take_backup
 from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World
 

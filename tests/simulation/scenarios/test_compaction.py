@@ -12,11 +12,11 @@ from dkv.kv.retention import RetentionPolicy
 from dkv.limits import MS, SECOND
 from dkv.protocol.status import NodeStatus
 from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
-from tests.simulation.scenarios.backups import take_backup
 from tests.simulation.scenarios.helpers import is_purged
 from tests.support.requests import session_header
 from tests.support.results import parse_list
 from tests.support.seeds import seeds
+from tests.support.simulator.backups import take_backup
 from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World
 

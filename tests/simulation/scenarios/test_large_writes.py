@@ -8,8 +8,8 @@ import pytest
 
 from dkv.limits import MS, SECOND
 from dkv.recipes import AsyncCache
-from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.support.requests import execute_writes, leased_put, pick_follower, session_header
+from tests.support.simulator.backups import restore_node, take_backup
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 

@@ -14,7 +14,6 @@ import pytest
 from dkv.limits import MAX_LEASES, MS, SECOND
 from dkv.messages.entries import EntryKind
 from dkv.messages.messages import AppendEntries, DiskPressure
-from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, put_values
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.replica import create_bootstrapped_replica
@@ -29,6 +28,7 @@ from tests.support.requests import (
 )
 from tests.support.results import parse_watch
 from tests.support.seeds import seeds
+from tests.support.simulator.backups import restore_node, take_backup
 from tests.support.simulator.world import World, accept_all
 
 

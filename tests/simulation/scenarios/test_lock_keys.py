@@ -14,8 +14,8 @@ import pytest
 from dkv.client import Do, LeaseLost
 from dkv.limits import MS, SECOND
 from dkv.recipes import AsyncSemaphore
-from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.support.seeds import seeds
+from tests.support.simulator.backups import restore_node, take_backup
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.fault_profiles import LOCK_TAMPERING
 from tests.support.simulator.randomized.runner import SeedRun

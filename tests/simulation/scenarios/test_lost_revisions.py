@@ -19,7 +19,6 @@ from dkv.kv.retention import RetentionPolicy
 from dkv.kv.revision_gaps import Gap
 from dkv.kv.version import id_at
 from dkv.limits import SECOND, LogRetention
-from tests.simulation.scenarios.backups import take_backup
 from tests.simulation.scenarios.lost_revisions import (
     check_lost_revisions,
     check_refused,
@@ -28,6 +27,7 @@ from tests.simulation.scenarios.lost_revisions import (
     write,
 )
 from tests.support.seeds import seeds
+from tests.support.simulator.backups import take_backup
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from dkv.limits import SECOND
-from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.support.requests import leased_put, session_header
 from tests.support.results import parse_list
 from tests.support.seeds import seeds
+from tests.support.simulator.backups import restore_node, take_backup
 from tests.support.simulator.world import World
 
 NAMES = ("n1", "n2", "n3")

@@ -19,7 +19,6 @@ from dkv.limits import KIB, MAX_WATCHES_PER_CONNECTION, MIB, MS, SECOND
 from dkv.messages.messages import DiskPressure, LeaderAlive, ReadResponse
 from dkv.protocol.ops import operation
 from dkv.protocol.ranges import end_of_prefix
-from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.simulation.scenarios.helpers import SHORT_LOG, is_purged, put_values
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.model.interpreter import Item
@@ -27,6 +26,7 @@ from tests.support.pipes import Pipe
 from tests.support.replica import create_bootstrapped_replica
 from tests.support.requests import event_keys, execute_writes, pick_follower, poll, txn
 from tests.support.results import WatchPage, parse_watch
+from tests.support.simulator.backups import restore_node, take_backup
 from tests.support.simulator.world import World
 
 

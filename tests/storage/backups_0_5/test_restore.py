@@ -18,11 +18,11 @@ from dkv.limits import MS, SECOND
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
 from dkv_actors.storage.restore_source import Reporter, RestoreSource, open_verified
-from tests.simulation.scenarios.backups import restore_node
 from tests.storage.backups_0_5 import IDENTITY_FILE, Recorded, extract, read_file, recorded_states
 from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.restore import restore
+from tests.support.simulator.backups import restore_node
 from tests.support.simulator.world import World
 
 pytestmark = pytest.mark.ci

@@ -1,7 +1,6 @@
 """`python -m tests.storage.golden`: record the golden files of the current release.
 
-A development version replaces its files, and also records the outputs in `tests/golden/*.jsonl`
-again. The files of a released version are never overwritten.
+A development version replaces its files. The files of a released version are never overwritten.
 
 Golden files are samples of the disk and wire formats, which every later release must be able to
 read.
@@ -15,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 from dkv import __version__
-from tests.golden import behaviour
 from tests.storage.golden import RELEASES, log, peer_messages, sample_node, sample_repository
 
 
@@ -33,9 +31,7 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as node_directory:
             contents = sample_repository.record_repository(Path(node_directory), staging)
         _write_json(staging / "repository.json", contents)
-        if ".dev" in __version__:
-            behaviour.record_outputs()
-        else:
+        if ".dev" not in __version__:
             (staging / "released").touch()
         lines = (json.dumps(record, ensure_ascii=False) + "\n" for record in log.generate_records())
         (staging / "log.jsonl").write_text("".join(lines))

@@ -19,7 +19,7 @@ from dkv.kv.access import ANONYMOUS_KEY
 from dkv.kv.apply import Applier, EntryResults
 from dkv.kv.response import OperationFailure, unpack_response
 from dkv.kv.state import State
-from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, RequestLimits, StateLimits
+from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS
 from dkv.messages.entries import (
     TRUSTED_CALLER,
     Caller,
@@ -37,15 +37,9 @@ from dkv.protocol.schema import RawOp
 from dkv.raft.configuration import MemberRecord, pack_change, pack_members
 from dkv.release import CURRENT_RELEASE
 from tests.storage.golden import txns_and_leases
+from tests.support.golden_limits import LIMITS
 from tests.support.replica import Replica
 
-LIMITS = StateLimits(
-    requests=RequestLimits(key_bytes_max=24, value_bytes_max=64),
-    session_ttl_ms=60_000,
-    sessions_max=3,
-    sessions_per_name_max=2,
-    state_hash_entries=8,
-)
 MEMBERS = (MemberRecord("n1", 1), MemberRecord("n2", 2))
 # The fields are the name, whether it is an admin, and the certificate's serial number and key.
 ADMIN = Caller("admin", True, 1, b"a" * 32)
