@@ -140,7 +140,8 @@ std::string execute(dkv::Client& kv, HeldResources& held, const Command& command
     const auto item = kv.get(key, {.timeout = command.timeout()});
     if (!item) return R"({"found":false})";
     out << R"({"found":true,"value":)" << to_hex(item->value) << R"(,"mod_revision":)"
-        << item->mod_revision << R"(,"create_revision":)" << item->created << R"(,"version":)"
+        << item->mod_revision << R"(,"create_revision":)" << item->create_revision
+        << R"(,"version":)"
         << item->version << R"(,"author":)" << quoted(item->author);
   } else if (op == "list") {
     const auto range = command.text("prefix").empty()

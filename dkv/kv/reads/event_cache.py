@@ -1,6 +1,6 @@
 """Encode each watch event once, however many watches receive it."""
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec import Raw
 from msgspec.msgpack import encode
@@ -63,6 +63,6 @@ def _encode_event(state: State, version_id: int, with_previous: bool) -> Encoded
         size += version_bytes(previous)
         previous_item = previous.to_item()
     sub_revision = version_id % MAX_SUB_REVISIONS
-    fields = *astuple(version.to_item()), sub_revision, previous_item
+    fields: tuple[Any, ...] = (*astuple(version.to_item()), sub_revision, previous_item)
     packed = encode(WatchEvent(*fields))
     return EncodedEvent(Raw(packed), version.value is None, size)
