@@ -3,8 +3,8 @@
 namespace dkv {
 namespace {
 
-// Decodes [value, mod_revision, create_revision, version, author, timestamp, lease]. The last three fields
-// are optional.
+// Decodes [value, mod_revision, create_revision, version, author, timestamp, lease]. The last
+// three fields are optional.
 Item read_version(std::string key, std::span<const msgpack::object> parts) {
   if (parts.size() < 4) throw msgpack::type_error();
   const auto text = [&](std::size_t index) {

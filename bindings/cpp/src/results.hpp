@@ -7,7 +7,7 @@
 
 namespace dkv {
 
-// Decodes a list item or watch event: [key, value, mod_revision, create_revision, version, author, ...].
+// Decodes a list item or watch event: [key, value, mod_revision, create_revision, version, ...].
 Item read_item(const msgpack::object& item);
 // Decodes the result of `get`.
 std::optional<Item> read_get_result(std::string key, const msgpack::object& result);

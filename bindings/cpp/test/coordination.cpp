@@ -47,7 +47,8 @@ void test_transactions(dkv::Client& kv) {
   const auto revision = kv.put("t/a", "1");
   const dkv::Txn swap{
       .when = {Compare::value("t/a") == "1",
-               Compare::count(dkv::prefix("t/")) < 2 && Compare::mod_revision("t/a") > revision - 1},
+               Compare::count(dkv::prefix("t/")) < 2 &&
+               Compare::mod_revision("t/a") > revision - 1},
       .then = {Do::put("t/a", "2"), Do::add("t/n", 5), Do::list(dkv::prefix("t/"), 1),
                Do::txn({.when = {Compare::version("t/a") != 1}, .otherwise = {Do::get("t/no")}})},
       .otherwise = {Do::get("t/a")}};

@@ -65,7 +65,8 @@ fn execute(client: &Client, held: &Mutex<HeldResources>, command: &Value) -> dkv
         Some("get") => match with_timeout(client.get(key), command).wait()? {
             Some(it) => json!({
                 "found": true, "value": hex(&it.value), "author": it.author,
-                "mod_revision": it.mod_revision, "create_revision": it.create_revision, "version": it.version,
+                "mod_revision": it.mod_revision, "create_revision": it.create_revision,
+                "version": it.version,
             }),
             None => json!({"found": false}),
         },

@@ -192,8 +192,8 @@ class Client {
                                              const LockOptions& options = {});
   /// Looks up the current holder of a lock.
   /// @param name The lock's name.
-  /// @return The holder's item, whose `create_revision` is the fencing token, or std::nullopt if the lock
-  ///   is free.
+  /// @return The holder's item, whose `create_revision` is the fencing token, or std::nullopt if
+  ///   the lock is free.
   std::optional<Item> holder(const std::string& name);
 
  private:

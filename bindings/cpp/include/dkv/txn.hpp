@@ -47,7 +47,9 @@ class Compare {
   static Target<std::string> value(Keys keys) { return {"value", std::move(keys)}; }
   /// These compare the key's metadata, which is 0 for a missing key.
   static Target<std::int64_t> mod_revision(Keys keys) { return {"mod_revision", std::move(keys)}; }
-  static Target<std::int64_t> create_revision(Keys keys) { return {"create_revision", std::move(keys)}; }
+  static Target<std::int64_t> create_revision(Keys keys) {
+    return {"create_revision", std::move(keys)};
+  }
   static Target<std::int64_t> version(Keys keys) { return {"version", std::move(keys)}; }
   static Target<std::int64_t> lease(Keys keys) { return {"lease", std::move(keys)}; }
   /// Compares the number of existing keys.

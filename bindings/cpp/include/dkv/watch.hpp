@@ -9,7 +9,7 @@
 
 namespace dkv {
 
-/// A change to a key at revision `mod_revision`. A deletion has no `value`, `create_revision` or `version`;
+/// A change to a key. A deletion has no `value`, `create_revision` or `version`;
 /// its `lease` is set if the key was deleted because that lease expired or was revoked.
 struct Event : Item {
   bool deleted = false;

@@ -246,8 +246,8 @@ module Dkv
 
     # Looks up the current holder of a lock.
     # @param name [String]
-    # @return [Item, nil] the holder's item, whose `create_revision` is the fencing token; nil if the lock
-    #   is free
+    # @return [Item, nil] the holder's item, whose `create_revision` is the fencing token; nil if
+    #   the lock is free
     def holder(name) = LockQueue.new(self, name).first
 
     # Requests one node's status. Accepts the options of {#call_async}.

@@ -12,7 +12,8 @@ module Dkv
   # - `author` is the certificate name of the last writer.
   # - `timestamp_ms` is the wall-clock time of the last put, in Unix milliseconds.
   # - `lease` is the lease ID, or 0 if the key has no lease.
-  Item = Struct.new(:key, :value, :mod_revision, :create_revision, :version, :author, :timestamp_ms, :lease) do
+  Item = Struct.new(:key, :value, :mod_revision, :create_revision, :version, :author,
+                    :timestamp_ms, :lease) do
     # Builds an item from a protocol array, ignoring extra elements.
     def self.of(fields) = new(*fields.first(members.size))
   end

@@ -39,10 +39,14 @@ module Dkv
     def if_value(keys, relation, value) = compare("value", keys, relation, value.b)
 
     # Compares the revision of the last put.
-    def if_mod_revision(keys, relation, revision) = compare("mod_revision", keys, relation, revision)
+    def if_mod_revision(keys, relation, revision)
+      compare("mod_revision", keys, relation, revision)
+    end
 
     # Compares the revision at which the key was created.
-    def if_create_revision(keys, relation, revision) = compare("create_revision", keys, relation, revision)
+    def if_create_revision(keys, relation, revision)
+      compare("create_revision", keys, relation, revision)
+    end
 
     # Compares the number of puts since the key was created.
     def if_version(keys, relation, version) = compare("version", keys, relation, version)
