@@ -56,7 +56,7 @@ class EventCache:
 def _encode_event(state: State, version_id: int, with_previous: bool) -> EncodedEvent:
     version = state.store.version(version_id)
     size = version_bytes(version)
-    previous_item: object = None
+    previous_item = None
     # The field `version` is etcd's per-key counter, which is 1 for a new key.
     if with_previous and version.version != 1:
         previous = state.store.version(version.previous_id)
