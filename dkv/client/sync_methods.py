@@ -2,7 +2,6 @@
 
 # ruff: noqa: I001, UP028
 
-
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Callable, Iterable, Sequence
@@ -147,9 +146,7 @@ class SyncMethods(ABC):
         """
         return self._call(calls.delete(key, expected), timeout)
 
-    def delete_range(
-        self, start: Key, end: Key = b"", *, timeout: float | None = None
-    ) -> int:
+    def delete_range(self, start: Key, end: Key = b"", *, timeout: float | None = None) -> int:
         """Delete all keys in a range. Many keys take several batches, so this is not atomic.
 
         If a batch fails, the earlier ones remain applied. `Do.delete_range` in a transaction is
@@ -218,9 +215,7 @@ class SyncMethods(ABC):
         Raises:
             Compacted: The requested revision, or the token's revision, has been compacted.
         """
-        return self._call(
-            calls.page(prefix, consistency or self.consistency, options), timeout
-        )
+        return self._call(calls.page(prefix, consistency or self.consistency, options), timeout)
 
     def list(
         self,
@@ -504,9 +499,7 @@ class SyncMethods(ABC):
             "check its value and retry",
         )
 
-    def revert_prefix(
-        self, prefix: Key, revision: int, *, timeout: float | None = None
-    ) -> int:
+    def revert_prefix(self, prefix: Key, revision: int, *, timeout: float | None = None) -> int:
         """Restore the keys under a prefix to their state at an earlier revision.
 
         Keys that had or have a lease are skipped. The keys are written in atomic batches of up to
@@ -596,9 +589,7 @@ class SyncMethods(ABC):
         """
         return self._paginate(partial(calls.leases, 0, self.consistency), timeout)
 
-    def lease_info(
-        self, lease: HasId | int, *, timeout: float | None = None
-    ) -> LeaseInfo | None:
+    def lease_info(self, lease: HasId | int, *, timeout: float | None = None) -> LeaseInfo | None:
         """Look up one lease.
 
         Args:
@@ -692,9 +683,7 @@ class SyncMethods(ABC):
         """
         return self._call(calls.members(), timeout)
 
-    def status(
-        self, endpoint: int | None = None, *, timeout: float | None = None
-    ) -> NodeStatus:
+    def status(self, endpoint: int | None = None, *, timeout: float | None = None) -> NodeStatus:
         """Read one node's diagnostics.
 
         Args:
@@ -706,9 +695,7 @@ class SyncMethods(ABC):
         """
         return self._call(calls.status(endpoint), timeout)
 
-    def execute(
-        self, op: ops.Operation | TxnBody, *, timeout: float | None = None
-    ) -> Response:
+    def execute(self, op: ops.Operation | TxnBody, *, timeout: float | None = None) -> Response:
         """Execute any protocol operation, as in `execute(ops.MemberAdd("n4", learner=True))`.
 
         Args:
@@ -733,9 +720,7 @@ class SyncMethods(ABC):
                 return
             token = page.token
 
-    def _call_batch(
-        self, requests: Sequence[CallSpec[T]], timeout: float | None
-    ) -> Sequence[T]:
+    def _call_batch(self, requests: Sequence[CallSpec[T]], timeout: float | None) -> Sequence[T]:
         """Execute several calls and return their results. Subclasses batch them into a message."""
         return [self._call(request, timeout) for request in requests]
 
@@ -750,9 +735,7 @@ class AccessControl:
     def __init__(self, kv: SyncMethods) -> None:
         self._kv = kv
 
-    def rules(
-        self, *, consistency: str | None = None, timeout: float | None = None
-    ) -> AccessList:
+    def rules(self, *, consistency: str | None = None, timeout: float | None = None) -> AccessList:
         """Read the access control rules.
 
         Args:
@@ -825,9 +808,7 @@ class AccessControl:
         read = () if read is None else read
         write = () if write is None else write
         return any(
-            self._kv._call_batch(
-                calls.change_grants(ops.AccessRemove, name, read, write), timeout
-            )
+            self._kv._call_batch(calls.change_grants(ops.AccessRemove, name, read, write), timeout)
         )
 
     def forget(self, name: str, *, timeout: float | None = None) -> bool:
@@ -978,9 +959,7 @@ class AccessControl:
         op = ops.AccessRoleGrant(role, as_bytes(start), as_bytes(end), write)
         return self._kv._call(calls.change_access(op), timeout)
 
-    def role_remove(
-        self, role: str, start: Key, end: Key, *, timeout: float | None = None
-    ) -> bool:
+    def role_remove(self, role: str, start: Key, end: Key, *, timeout: float | None = None) -> bool:
         """Remove a named role's permission for exactly this range.
 
         Args:
