@@ -145,7 +145,7 @@ def test_lease_time_to_live(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None
         kv.txn(then=[Do.put(key, "", lease=lease) for key in keys[offset : offset + 100]])
     info = kv.lease_info(lease)
     assert (info.ttl, info.count, [*info.keys]) == (600, 300, keys)
-    # `left` is the remaining TTL in seconds.
+    # `remaining` is in seconds.
     assert 0 < info.remaining <= 600
     assert kv.lease_info(lease ^ 1) is None
 
