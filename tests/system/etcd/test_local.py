@@ -11,6 +11,7 @@ import subprocess
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from threading import Thread
+from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
@@ -63,7 +64,7 @@ def test_no_command_is_printed_until_the_port_is_ready(
     certs = tmp_path / "certs"
     etcd = LocalEtcd(certs, ["n1"], port, set())
     kv = MagicMock()
-    kv.__enter__.return_value.members.return_value = {"members": [{"name": "n1"}]}
+    kv.__enter__.return_value.members.return_value.members = [SimpleNamespace(name="n1")]
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(certs / "n1.etcd.crt", certs / "n1.etcd.key")
     with HTTPServer(("127.0.0.1", port), FakeEtcdPort) as server:
