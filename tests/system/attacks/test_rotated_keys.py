@@ -50,7 +50,7 @@ def test_old_key_cannot_change_member_address(cluster: Cluster) -> None:
         # The old key works until the member has reported its new key to the leader. Polling with
         # the real addresses keeps those early requests harmless.
         def is_refused() -> bool:
-            real_addresses = {field: member[field] for field in forged_addresses}
+            real_addresses = {field: getattr(member, field) for field in forged_addresses}
             reply = attacker.request(
                 "join",
                 name=name,
