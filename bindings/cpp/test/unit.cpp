@@ -61,7 +61,8 @@ void malformed_replies_are_skipped() {
         "the response has its revision, lag and result");
   // [3, [1, 0, [{code: "busy", retry: "later", op_index: 1}], 0, [nil, nil]]]
   const auto rejected = dkv::read_replies(
-      from_hex("92039501009183a4636f6465a462757379a57265747279a56c61746572a5706c616365010092c0c0"));
+      from_hex("92039501009183a4636f6465a462757379a57265747279a56c61746572"
+               "a86f705f696e646578010092c0c0"));
   check(rejected.at(0).errors.at(0).index == 1U && rejected[0].errors[0].failure.code == "busy" &&
             rejected[0].errors[0].failure.applied == "unknown",
         "a missing `applied` means unknown");

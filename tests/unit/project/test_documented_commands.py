@@ -63,7 +63,9 @@ def find_unknown_word(line: str) -> str | None:
 
 @pytest.mark.ci
 def test_documented_commands_and_options_exist() -> None:
-    commands = [(path, line) for path in find_documents() for line in find_commands(path)]
+    # The changelog also names what was removed.
+    pages = [path for path in find_documents() if path.name != "CHANGELOG.md"]
+    commands = [(path, line) for path in pages for line in find_commands(path)]
     assert {line.split()[0] for _, line in commands} == set(PROGRAMS)
     problems = [
         f"{path.relative_to(ROOT)}: unknown {word} in `{line}`"

@@ -139,8 +139,8 @@ def test_idle_client_does_not_reconnect_in_background(nodes: FakeNodes) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(("size", "is_read"), [(32 * MIB, True), (32 * MIB + 1, False)])
-def test_reply_larger_than_32_mib_closes_connection(
+@pytest.mark.parametrize(("size", "is_read"), [(64 * MIB, True), (64 * MIB + 1, False)])
+def test_reply_larger_than_64_mib_closes_connection(
     nodes: FakeNodes, size: int, is_read: bool
 ) -> None:
     node = nodes.start("127.0.0.1")
