@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from dkv.counters import Counters
 from dkv.errors import ExitCode, FatalError
-from dkv.limits import MIB, MS, NEVER_US
+from dkv.limits import MIB, MS
 from dkv.messages.address import Instant
 from dkv.messages.entries import (
     Entry,
@@ -177,8 +177,7 @@ def test_trim_releases_disk_space(tmp_path: Path, is_idle: bool) -> None:
     log.handle([AdvanceBase(len(entries) - 1)], Instant(0, 0))
     assert 10 * MIB < log_store.sizes()["log_bytes"] < 23 * MIB
     if is_idle:
-        # Run the timers of the log until none is left.
-        while log.deadline < NEVER_US:
+        while log.deadline < 1_000 * MS:
             log.handle([], Instant(log.deadline, 0))
     else:
         for now_us in range(0, 3_000 * MS, 100 * MS):
