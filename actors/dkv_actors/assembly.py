@@ -12,8 +12,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.cluster.identity import ClusterIdentity
-from dkv.cluster.key_rotation import SerialReader, no_serial
 from dkv.counters import Counters
 from dkv.errors import Code, ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed, generate_id
@@ -25,13 +23,15 @@ from dkv.messages.entries import CONFIGURATION_KINDS, genesis, is_intact
 from dkv.messages.messages import PeerList
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.status import NodeStatus, ProcessStatus
-from dkv.raft.configuration import Configuration, apply_entry
-from dkv.raft.core import Raft
+from dkv_actors.cluster.identity import ClusterIdentity
+from dkv_actors.cluster.key_rotation import SerialReader, no_serial
 from dkv_actors.consensus.consensus import Consensus
 from dkv_actors.gateway.admission import Admission, Verifier
 from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.gateway.leader_requests import MemberVerifier
 from dkv_actors.log.log import Log
+from dkv_actors.raft.configuration import Configuration, apply_entry
+from dkv_actors.raft.core import Raft
 from dkv_actors.settings import Settings
 from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.storage import start_checks

@@ -12,8 +12,8 @@ from dkv.errors import Misconfigured
 from dkv.ids import Address, check_name
 from dkv.kv.retention import RetentionPolicy
 from dkv.limits import MS, RequestLimits, check_limits
-from dkv.raft.settings import RaftSettings
 from dkv.release import MIN_SUPPORTED_LEVEL
+from dkv_actors.raft.settings import RaftSettings
 
 
 class CertificateFiles(NamedTuple):

@@ -113,7 +113,7 @@ class DiskAck(NamedTuple):
     """The highest committed index that a disk has acknowledged.
 
     Members exchange these records in `acknowledged` fields to detect a data directory that was
-    replaced by an older copy (`dkv.raft.rollback_detection`).
+    replaced by an older copy (`dkv_actors.raft.rollback_detection`).
     """
 
     disk_id: Uint
@@ -259,7 +259,7 @@ class ReadIndex(PeerMessage, frozen=True, tag=121):
 class AdminCall(PeerMessage, frozen=True, tag=122):
     """An administrative request for the leader, such as a membership change.
 
-    `request` is packed by `dkv.cluster.admin_requests`. The other fields are as in `Propose`.
+    `request` is packed by `dkv_actors.cluster.admin_requests`. The other fields are as in `Propose`.
     """
 
     batch: Uint
@@ -432,7 +432,7 @@ class CatchUpTo(LocalMessage, frozen=True):
     """Treat the permissions in the state as stale until `index` is applied.
 
     A node that replays its log passes through old permissions, which may allow what has since been
-    forbidden (see `dkv.cluster.catch_up`). INT_MAX means that the index is not known yet. Each
+    forbidden (see `dkv_actors.cluster.catch_up`). INT_MAX means that the index is not known yet. Each
     message supersedes the previous one.
     """
 
@@ -502,7 +502,7 @@ class StateHashed(PeerMessage, frozen=True, tag=63):
 class WatchHint(PeerMessage, frozen=True, tag=64):
     """The (start, end) pairs of key ranges that cover what this node's clients watch.
 
-    Consensus forwards it to the leader (see `dkv.cluster.watch_hints`). Each
+    Consensus forwards it to the leader (see `dkv_actors.cluster.watch_hints`). Each
     message supersedes the previous one.
     """
 
@@ -859,7 +859,7 @@ class Hello(PeerMessage, frozen=True, tag=90):
     Attributes:
         index: The index of the newest configuration that the sender knows to be committed.
         members: That configuration's members. Only set in reply to a node that has an older
-            configuration (see `dkv.cluster.address_book`).
+            configuration (see `dkv_actors.cluster.address_book`).
         peer_address: The sender's own peer address, which replaces any that it announced before.
         client_address: Likewise, the sender's own client address.
     """
@@ -1011,7 +1011,7 @@ class HeartbeatResponse(PeerMessage, frozen=True, tag=114):
         feature_level: The highest feature level that the follower supports.
         version: The follower's dkv version.
         bootstraps_alone: Whether the follower would start a second cluster if it lost its data
-            directory (see `dkv.cluster.bootstrap_guard`).
+            directory (see `dkv_actors.cluster.bootstrap_guard`).
         stalled: The follower's component that is making no progress, as in `StallChanged`.
     """
 

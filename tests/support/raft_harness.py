@@ -21,13 +21,13 @@ from dkv.messages.messages import (
     ReplicatedEntry,
     VoteResponse,
 )
-from dkv.raft import handlers, turn
-from dkv.raft.configuration import Configuration, MemberRecord, initial_configuration
-from dkv.raft.core import Raft, RecoveredState
-from dkv.raft.log_writer import WriteRequest
-from dkv.raft.roles import Leader
-from dkv.raft.settings import RaftSettings
 from dkv.release import CURRENT_RELEASE
+from dkv_actors.raft import handlers, turn
+from dkv_actors.raft.configuration import Configuration, MemberRecord, initial_configuration
+from dkv_actors.raft.core import Raft, RecoveredState
+from dkv_actors.raft.log_writer import WriteRequest
+from dkv_actors.raft.roles import Leader
+from dkv_actors.raft.settings import RaftSettings
 
 # Each peer has a name, the id of its data directory (disk id) and the id of its run (boot id).
 N1 = Peer("n1", 11, 101)

@@ -1,4 +1,4 @@
-"""The consensus actor, which connects Raft (`dkv.raft`) with cluster management (`dkv.cluster`).
+"""The consensus actor, which connects Raft (`dkv_actors.raft`) with cluster management (`dkv_actors.cluster`).
 
 In each turn (one call of `handle`), the actor authenticates incoming frames, drives Raft, and
 encodes Raft's messages to other nodes. A frame identifies its sender and recipient by name, disk id
@@ -11,18 +11,6 @@ keys.
 
 from msgspec.structs import replace
 
-from dkv.cluster import bootstrap_guard
-from dkv.cluster.address_book import AddressBook
-from dkv.cluster.admin import Admin
-from dkv.cluster.announcer import Announcer
-from dkv.cluster.catch_up import CatchUp
-from dkv.cluster.identity import ClusterIdentity
-from dkv.cluster.key_rotation import SerialReader, no_serial
-from dkv.cluster.leader_monitor import LeaderMonitor
-from dkv.cluster.leader_notifier import LeaderNotifier
-from dkv.cluster.peer_filter import PeerFilter
-from dkv.cluster.state_hashes import StateHashChecker
-from dkv.cluster.watch_hints import WatchHints
 from dkv.kv.access import unpack_access
 from dkv.messages.address import Instant, Local, Outbox, Peer, PeerConnection
 from dkv.messages.codec import MAX_MESSAGES_PER_FRAME, encode_frame
@@ -48,11 +36,23 @@ from dkv.messages.messages import (
     WatchHint,
 )
 from dkv.protocol.status import ConsensusStatus
-from dkv.raft import handlers, transfer, turn
-from dkv.raft.configuration import Configuration
-from dkv.raft.core import ConfigChangeEvent, Raft
-from dkv.raft.log_writer import WriteRequest
-from dkv.raft.roles import Leader
+from dkv_actors.cluster import bootstrap_guard
+from dkv_actors.cluster.address_book import AddressBook
+from dkv_actors.cluster.admin import Admin
+from dkv_actors.cluster.announcer import Announcer
+from dkv_actors.cluster.catch_up import CatchUp
+from dkv_actors.cluster.identity import ClusterIdentity
+from dkv_actors.cluster.key_rotation import SerialReader, no_serial
+from dkv_actors.cluster.leader_monitor import LeaderMonitor
+from dkv_actors.cluster.leader_notifier import LeaderNotifier
+from dkv_actors.cluster.peer_filter import PeerFilter
+from dkv_actors.cluster.state_hashes import StateHashChecker
+from dkv_actors.cluster.watch_hints import WatchHints
+from dkv_actors.raft import handlers, transfer, turn
+from dkv_actors.raft.configuration import Configuration
+from dkv_actors.raft.core import ConfigChangeEvent, Raft
+from dkv_actors.raft.log_writer import WriteRequest
+from dkv_actors.raft.roles import Leader
 
 NON_RAFT_MESSAGES = frozenset(
     {
@@ -226,7 +226,7 @@ class Consensus:
         self._admin.poll()
 
     def _run_maintenance(self, outbox: Outbox) -> None:
-        """Do the periodic work of Raft and the cluster components; see `dkv.raft.turn`."""
+        """Do the periodic work of Raft and the cluster components; see `dkv_actors.raft.turn`."""
         raft = self._raft
         if raft.now.us >= raft.role.deadline and not isinstance(raft.role, Leader):
             # The election timer has expired, perhaps because this node has missed a membership

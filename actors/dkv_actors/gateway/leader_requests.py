@@ -8,7 +8,6 @@ from collections.abc import Callable
 
 from msgspec.structs import asdict, replace
 
-from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code, Misconfigured
 from dkv.ids import parse_address
 from dkv.kv.response import pack_response
@@ -18,6 +17,7 @@ from dkv.messages.messages import AdminCall, AdminResponse
 from dkv.packing import unpack
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
+from dkv_actors.cluster.admin_requests import AdminRequest, pack_request
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import (
     RECHECK_INTERVAL_US,

@@ -51,7 +51,7 @@ from dkv.messages.messages import (
     Stopped,
 )
 from dkv.protocol.status import LogStatus
-from dkv.raft import configuration
+from dkv_actors.raft import configuration
 from dkv_actors.storage.interfaces import (
     DiskSpace,
     HardState,

@@ -13,8 +13,8 @@ from dkv.ids import WILDCARD_HOSTS, Address, ClusterSeed
 from dkv.protocol import ops
 from dkv.protocol.results import JoinInfoResult
 from dkv.protocol.status import JoinResult
-from dkv.raft.configuration import Configuration, unpack_configuration
 from dkv_actors.process.joining import JoinPendingError
+from dkv_actors.raft.configuration import Configuration, unpack_configuration
 from dkv_actors.settings import Settings
 
 _TIMEOUT_S = 5.0

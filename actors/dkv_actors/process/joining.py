@@ -12,7 +12,7 @@ Both steps are idempotent, so a node that crashes between them can simply be res
 from typing import Protocol
 
 from dkv.ids import ClusterSeed
-from dkv.raft.configuration import Configuration
+from dkv_actors.raft.configuration import Configuration
 
 
 class JoinPendingError(Exception):

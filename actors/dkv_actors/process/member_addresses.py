@@ -11,9 +11,9 @@ from dkv.errors import FatalError
 from dkv.host.resolver import Resolver, Route
 from dkv.ids import WILDCARD_HOSTS, Address
 from dkv.messages.messages import MemberAddress, PeerList
-from dkv.raft.configuration import Configuration, pack_configuration, unpack_configuration
 from dkv_actors.net.credentials import LoadedCredentials
 from dkv_actors.process.logger import log_event
+from dkv_actors.raft.configuration import Configuration, pack_configuration, unpack_configuration
 from dkv_actors.settings import Settings
 from dkv_actors.storage.local_settings import LocalSettings
 

@@ -20,7 +20,6 @@ from dkv.ids import ClusterSeed
 from dkv.messages.entries import genesis
 from dkv.messages.messages import LogLine, PeerList
 from dkv.protocol.status import ProcessStatus
-from dkv.raft.configuration import Configuration
 from dkv.security.certificate import read_serial
 from dkv_actors.assembly import (
     Actors,
@@ -34,6 +33,7 @@ from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.joining import JoinClient, JoinPendingError
 from dkv_actors.process.logger import log_event
 from dkv_actors.process.member_addresses import MemberAddresses
+from dkv_actors.raft.configuration import Configuration
 from dkv_actors.settings import Settings
 from dkv_actors.storage import archive
 from dkv_actors.storage.data_dir import DataDirectory

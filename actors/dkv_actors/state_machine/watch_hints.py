@@ -1,4 +1,4 @@
-"""The state machine's two parts in watch hints, which `dkv.cluster.watch_hints` describes.
+"""The state machine's two parts in watch hints, which `dkv_actors.cluster.watch_hints` describes.
 
 `HintReporter` summarises the keys that this node's clients watch. On the leader, `HintMatcher`
 compares each change with the summaries of the other members.

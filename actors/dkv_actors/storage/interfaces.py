@@ -11,9 +11,9 @@ from dkv.errors import FatalError
 from dkv.messages.entries import NO_CHECKSUM, Entry, LogPosition
 from dkv.messages.messages import DiskAck, DiskPressure
 from dkv.packing import pack, unpack
-from dkv.raft import configuration
-from dkv.raft.configuration import Configuration, initial_configuration, read_records
 from dkv.release import BOOTSTRAP_LEVEL
+from dkv_actors.raft import configuration
+from dkv_actors.raft.configuration import Configuration, initial_configuration, read_records
 
 DIRECTORY_FORMAT = 4  # The format version of log.db. Lower versions are from before dkv 1.0.
 

@@ -28,10 +28,10 @@ from dkv.messages.entries import (
     is_intact,
     read_genesis,
 )
-from dkv.raft import configuration
-from dkv.raft.configuration import initial_configuration
-from dkv.raft.core import RecoveredState
-from dkv.raft.log_size import LogSize
+from dkv_actors.raft import configuration
+from dkv_actors.raft.configuration import initial_configuration
+from dkv_actors.raft.core import RecoveredState
+from dkv_actors.raft.log_size import LogSize
 from dkv_actors.storage.interfaces import (
     HardState,
     LogStore,

@@ -15,8 +15,8 @@ from dkv.ids import (
 )
 from dkv.kv.retention import RetentionPolicy
 from dkv.limits import MIB, MS, RETENTION, LogRetention, RequestLimits, Timing
-from dkv.raft.settings import RaftSettings
 from dkv.security.errors import CertificateError
+from dkv_actors.raft.settings import RaftSettings
 from dkv_actors.settings import CertificateFiles, Settings
 from dkv_cli.node.addresses import parse_initial_cluster
 

@@ -11,11 +11,14 @@ sequence number to deduplicate retries. The gateway is the actor that serves cli
 read runs while its ReadIndex is still being confirmed.
 """
 
-from dkv.cluster import address_book, peer_filter
 from dkv.kv import compaction, sessions, state
 from dkv.kv.apply import Applier
 from dkv.kv.reads import list_keys as listing
-from dkv.raft import (
+from dkv_actors.cluster import address_book, peer_filter
+from dkv_actors.gateway import admission, pending
+from dkv_actors.gateway.reads import ClientReads
+from dkv_actors.log import log
+from dkv_actors.raft import (
     commit,
     configuration,
     core,
@@ -30,10 +33,7 @@ from dkv.raft import (
     snapshots,
     turn,
 )
-from dkv.raft import reads as read_index
-from dkv_actors.gateway import admission, pending
-from dkv_actors.gateway.reads import ClientReads
-from dkv_actors.log import log
+from dkv_actors.raft import reads as read_index
 from dkv_actors.state_machine import snapshot_receiver, snapshot_sender, state_machine
 from dkv_actors.state_machine.commit_scheduler import CommitScheduler
 from dkv_actors.state_machine.entry_queue import EntryQueue

@@ -20,8 +20,8 @@ from dkv.kv.reads import list_leases as lease_list
 from dkv.kv.reads.watch_poll import WatchPoll
 from dkv.kv.state import State
 from dkv.kv.txn import TxnEvaluator
-from dkv.raft import lease_timer, proposals
 from dkv_actors.gateway import admission
+from dkv_actors.raft import lease_timer, proposals
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_feature_levels

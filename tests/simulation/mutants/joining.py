@@ -4,9 +4,9 @@ Each mutant is a deliberate bug: a name, a description, the simulation that must
 edits of the form (owner, function, old source, new source).
 """
 
-from dkv.cluster import bootstrap_guard
-from dkv.cluster.address_book import AddressBook
-from dkv.cluster.catch_up import CatchUp
+from dkv_actors.cluster import bootstrap_guard
+from dkv_actors.cluster.address_book import AddressBook
+from dkv_actors.cluster.catch_up import CatchUp
 from dkv_actors.gateway.admission import Admission
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.test_catching_up import (

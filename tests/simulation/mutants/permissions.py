@@ -6,11 +6,11 @@ edits of the form (class or module, function, old source, new source).
 A grant gives a principal access to a key prefix. A move renames all keys under a prefix.
 """
 
-from dkv.cluster.address_book import AddressBook
 from dkv.kv import access, role_changes
 from dkv.kv.reads import list_leases, txn
 from dkv.kv.state import State
 from dkv.protocol.txn import TxnBody
+from dkv_actors.cluster.address_book import AddressBook
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.permissions.test_move_leased_key import check_move_of_leased_key

@@ -10,7 +10,7 @@ from dkv.client import txn
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.sessions import Sessions
 from dkv.kv.state import State
-from dkv.raft import bootstrap
+from dkv_actors.raft import bootstrap
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.recreated_cluster import check_recreated_cluster

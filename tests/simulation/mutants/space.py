@@ -4,10 +4,10 @@ Each mutant is a deliberate bug: a name, a description, the simulation that must
 edits of the form (owner, function, old source, new source).
 """
 
-from dkv.raft import log_retention, proposals, turn
-from dkv.raft.state_machine_tracker import StateMachineTracker
 from dkv_actors.client_limiter import ClientLimiter
 from dkv_actors.gateway.intake import Intake
+from dkv_actors.raft import log_retention, proposals, turn
+from dkv_actors.raft.state_machine_tracker import StateMachineTracker
 from dkv_actors.storage.state_db import SqliteStateStore
 from dkv_actors.storage.state_writer import StateWriter
 from tests.simulation.mutants import Edit, Mutant

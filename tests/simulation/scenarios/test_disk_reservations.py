@@ -7,7 +7,7 @@ from dkv.limits import MAX_IMPLICIT_DELETE_BYTES, MIB, MS, SECOND, SPACE_AMPLIFI
 from dkv.messages.messages import DiskSpaceChanged
 from dkv.protocol.ops import explicit_arguments
 from dkv.protocol.schema import RawOp
-from dkv.raft.disk_reservations import DiskReservations
+from dkv_actors.raft.disk_reservations import DiskReservations
 from tests.support.requests import execute_op, pick_follower, txn
 from tests.support.simulator.world import World
 

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import SECOND
 from dkv.protocol.ops import OPERATIONS
-from dkv.raft.configuration import pack_configuration, unpack_configuration
 from dkv.release import CURRENT_RELEASE, Release
+from dkv_actors.raft.configuration import pack_configuration, unpack_configuration
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from tests.support.next_release import NEXT
 from tests.support.replica import create_bootstrapped_replica

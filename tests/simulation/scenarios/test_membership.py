@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code, EvictedError, ExitCode
 from dkv.limits import MS, SECOND
 from dkv.messages.messages import (
@@ -26,6 +25,7 @@ from dkv.messages.messages import (
     RequestVote,
     TimeoutNow,
 )
+from dkv_actors.cluster.admin_requests import AdminRequest, pack_request
 from tests.simulation.scenarios.helpers import get_exit_code
 from tests.support.requests import session_header
 from tests.support.seeds import seeds

@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code, ExitCode
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local, Peer
@@ -35,8 +34,9 @@ from dkv.messages.messages import (
     ReadIndex,
     Removed,
 )
-from dkv.raft.configuration import MemberRecord
 from dkv.release import CURRENT_RELEASE
+from dkv_actors.cluster.admin_requests import AdminRequest, pack_request
+from dkv_actors.raft.configuration import MemberRecord
 from tests.simulation.scenarios.helpers import get_exit_code, replace_disk
 from tests.support.seeds import seeds
 from tests.support.simulator.admin import fake_certificate, fake_key

@@ -22,7 +22,7 @@ from dkv.messages.entries import (
     genesis,
 )
 from dkv.messages.messages import DiskAck
-from dkv.raft.configuration import pack_members
+from dkv_actors.raft.configuration import pack_members
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
 from dkv_actors.storage.log_db import CHECKPOINT_PAGES, SqliteLogStore
 from dkv_actors.storage.watermark import FileWatermarkStore

@@ -27,10 +27,10 @@ from dkv.messages.entries import TRUSTED_CALLER, Entry, entry_position
 from dkv.messages.messages import Apply, ClientRead, DeclareDataLost, Heartbeat, Read, ReadResponse
 from dkv.packing import pack, unpack_fast
 from dkv.protocol.ops import operation
-from dkv.raft import handlers
-from dkv.raft.core import Raft
-from dkv.raft.settings import RaftSettings
 from dkv_actors.assembly import assemble
+from dkv_actors.raft import handlers
+from dkv_actors.raft.core import Raft
+from dkv_actors.raft.settings import RaftSettings
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.state_db import SqliteStateStore

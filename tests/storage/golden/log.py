@@ -34,8 +34,8 @@ from dkv.messages.entries import (
 from dkv.packing import pack, unpack
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
-from dkv.raft.configuration import MemberRecord, pack_change, pack_members
 from dkv.release import CURRENT_RELEASE
+from dkv_actors.raft.configuration import MemberRecord, pack_change, pack_members
 from tests.storage.golden import txns_and_leases
 from tests.support.golden_limits import LIMITS
 from tests.support.replica import Replica

@@ -13,7 +13,6 @@ from typing import Any
 
 import msgpack
 
-from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
@@ -27,6 +26,7 @@ from dkv.messages.messages import (
 from dkv.protocol.status import JoinResult, MemberList
 from dkv.release import CURRENT_RELEASE, Release
 from dkv_actors.assembly import assemble
+from dkv_actors.cluster.admin_requests import AdminRequest, pack_request
 from tests.support import next_release
 from tests.support.next_release import NEXT
 from tests.support.simulator.plans import update_plan

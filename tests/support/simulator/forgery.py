@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from random import Random
 from typing import Any
 
-from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.ids import generate_id
 from dkv.messages.codec import encode_frame
 from dkv.messages.entries import EntryKind, pack_batch
@@ -52,7 +51,8 @@ from dkv.messages.messages import (
     VoteResponse,
     WatchHint,
 )
-from dkv.raft.configuration import MemberRecord
+from dkv_actors.cluster.admin_requests import AdminRequest, pack_request
+from dkv_actors.raft.configuration import MemberRecord
 from tests.support.simulator.admin import fake_key
 
 ATTACKER = "attacker"

@@ -42,8 +42,8 @@ from dkv.messages.messages import (
     RequestVote,
     VoteResponse,
 )
-from dkv.raft.configuration import Configuration, apply_entry, initial_configuration
-from dkv.raft.roles import Follower
+from dkv_actors.raft.configuration import Configuration, apply_entry, initial_configuration
+from dkv_actors.raft.roles import Follower
 from tests.support.simulator.forgery import ATTACKER
 
 _MESSAGES_WITH_ACKS = (Heartbeat, PreVote, PreVoteResponse, RequestVote)

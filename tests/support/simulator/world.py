@@ -66,9 +66,9 @@ from dkv.messages.messages import (
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
-from dkv.raft.roles import Leader
-from dkv.raft.settings import RaftSettings
 from dkv_actors.assembly import Actors, NodeSpec, assemble
+from dkv_actors.raft.roles import Leader
+from dkv_actors.raft.settings import RaftSettings
 from dkv_actors.settings import Settings
 from tests.support.outcome import Outcome, parse_outcomes
 from tests.support.simulator.admin import (

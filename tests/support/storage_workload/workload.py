@@ -51,9 +51,9 @@ from dkv.messages.messages import (
 )
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
-from dkv.raft.configuration import pack_members
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.assembly import NodeSpec, assemble
+from dkv_actors.raft.configuration import pack_members
 from dkv_actors.settings import Settings
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.log_db import CHECKPOINT_PAGES

@@ -19,8 +19,6 @@ import pytest
 
 from dkv.client import RequestError
 from dkv.client.sync_client import NodeClient
-from dkv.cluster import admin_requests
-from dkv.cluster.admin_requests import AdminRequest
 from dkv.errors import Code
 from dkv.messages.entries import CONFIGURATION_KINDS, read_genesis
 from dkv.messages.messages import (
@@ -37,7 +35,9 @@ from dkv.messages.messages import (
 )
 from dkv.protocol import ops
 from dkv.protocol.status import ConsensusStatus, NodeStatus
-from dkv.raft.configuration import apply_entry
+from dkv_actors.cluster import admin_requests
+from dkv_actors.cluster.admin_requests import AdminRequest
+from dkv_actors.raft.configuration import apply_entry
 from dkv_actors.storage.local_settings import LocalSettings
 from dkv_actors.storage.log_db import SqliteLogStore
 from tests.support.processes.attackers import PeerImpersonator

@@ -34,7 +34,7 @@ SLOW_MODULES = {
     "dkv.linearizability",
     "dkv.kv",
     "dkv.bench",
-    "dkv.raft",
+    "dkv_actors.raft",
 }
 CLIENT_MODULES = {"dkv.client", "dkv.security.identity", "nacl", "zmq"}
 

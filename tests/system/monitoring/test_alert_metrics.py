@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from dkv.cluster import peer_filter
 from dkv.errors import Code
 from dkv.protocol.ops import OPERATIONS
+from dkv_actors.cluster import peer_filter
 from tests.support.alerts import RULES
 from tests.support.etcd.ports import CertFiles
 from tests.support.processes.cluster import Cluster

@@ -15,9 +15,6 @@ import msgpack
 import pytest
 from msgspec.structs import astuple, replace
 
-from dkv.cluster import admin_requests
-from dkv.cluster.admin_requests import AdminRequest
-from dkv.cluster.identity import ClusterIdentity
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed, check_name, parse_members
 from dkv.limits import INT_MAX, KIB, RequestLimits, Timing
@@ -40,10 +37,13 @@ from dkv.messages.messages import (
 )
 from dkv.packing import pack
 from dkv.protocol.ops import OPERATIONS
-from dkv.raft.core import Raft
-from dkv.raft.settings import RaftSettings
+from dkv_actors.cluster import admin_requests
+from dkv_actors.cluster.admin_requests import AdminRequest
+from dkv_actors.cluster.identity import ClusterIdentity
 from dkv_actors.consensus.consensus import Consensus
 from dkv_actors.process.logger import configure_logging, log_event
+from dkv_actors.raft.core import Raft
+from dkv_actors.raft.settings import RaftSettings
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.node_logging import configure_logging_with_clock
 from tests.support.raft_harness import (

@@ -17,7 +17,7 @@ import msgpack
 from dkv.errors import Code
 from dkv.limits import MS
 from dkv.messages.messages import AdminResponse
-from dkv.raft.configuration import Configuration, initial_configuration
+from dkv_actors.raft.configuration import Configuration, initial_configuration
 from tests.support.simulator.world import World
 
 _POLL_INTERVAL_US = 50 * MS

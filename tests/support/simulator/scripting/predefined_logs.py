@@ -23,8 +23,8 @@ from dkv.messages.entries import (
     pack_request,
 )
 from dkv.protocol.ops import operation
-from dkv.raft.configuration import MemberRecord, pack_members
 from dkv.release import CURRENT_RELEASE
+from dkv_actors.raft.configuration import MemberRecord, pack_members
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
 from tests.support.simulator.admin import fake_certificate, fake_key
 from tests.support.simulator.world import World

@@ -16,7 +16,6 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.cluster.admin_requests import AdminRequest, read_request
 from dkv.errors import Code
 from dkv.messages.messages import (
     AdminCall,
@@ -31,6 +30,7 @@ from dkv.messages.messages import (
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import OPERATIONS, operation
 from dkv.protocol.schema import RawOp, Role
+from dkv_actors.cluster.admin_requests import AdminRequest, read_request
 from dkv_actors.gateway.principal import Principal
 from tests.support.gateway_harness import OK_RESPONSE, TTL_US, GatewayHarness
 

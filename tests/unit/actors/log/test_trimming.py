@@ -26,9 +26,9 @@ from dkv.messages.entries import (
     pack_bootstrapped,
 )
 from dkv.messages.messages import AdvanceBase, Persist
-from dkv.raft.configuration import MemberRecord, pack_change, pack_members
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.log.log import Log
+from dkv_actors.raft.configuration import MemberRecord, pack_change, pack_members
 from dkv_actors.storage.interfaces import HardState, Watermark
 from dkv_actors.storage.log_db import SqliteLogStore
 from tests.support.sample_log import GENESIS, HARD_STATE

@@ -5,12 +5,12 @@
 
 from pathlib import Path
 
-from dkv.cluster.address_book import AddressBook
 from dkv.limits import SECOND
 from dkv.messages.messages import MemberAddress, MemberCertificate, PeerList
-from dkv.raft.configuration import initial_configuration, unpack_configuration
 from dkv_actors.assembly import lacks_own_entry
+from dkv_actors.cluster.address_book import AddressBook
 from dkv_actors.process.member_addresses import MemberAddresses
+from dkv_actors.raft.configuration import initial_configuration, unpack_configuration
 from dkv_actors.settings import Settings
 from tests.support.simulator.admin import fake_certificate, fake_key, parse_serial
 from tests.support.simulator.world import World

@@ -25,8 +25,8 @@ from dkv.messages.entries import (
     entry_position,
     pack_bootstrapped,
 )
-from dkv.raft.configuration import pack_members
 from dkv.release import CURRENT_RELEASE
+from dkv_actors.raft.configuration import pack_members
 from dkv_actors.storage import interfaces, start_checks
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, LogStore
 from dkv_actors.storage.log_db import SqliteLogStore

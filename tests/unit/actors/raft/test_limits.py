@@ -1,0 +1,82 @@
+"""Limits on cluster membership and on the state that a leader keeps.
+
+`RaftHarness(*terms)` is node n1 of three, with a fixed first log entry followed by entries of these
+terms. `membership.invite` adds a member that has not joined yet.
+"""
+
+from dataclasses import replace
+
+import pytest
+
+from dkv.errors import Code
+from dkv.limits import MAX_MEMBERS, MAX_PROMOTION_LAG_ENTRIES
+from dkv.messages.messages import HeartbeatResponse
+from dkv_actors.raft import membership
+from dkv_actors.raft.configuration import MAX_REMOVED_MEMBERS, Configuration, MemberRecord
+from dkv_actors.raft.roles import HEARTBEAT_HISTORY_LENGTH, Leader
+from tests.support.raft_harness import CONFIG, N2, RaftHarness
+
+
+def create_leader() -> tuple[RaftHarness, Leader]:
+    harness = RaftHarness(1)
+    harness.become_leader()
+    harness.persist()
+    assert isinstance(harness.raft.role, Leader)
+    return harness, harness.raft.role
+
+
+def test_full_cluster_rejects_new_member() -> None:
+    nearly_full = Configuration(tuple(MemberRecord(f"n{n}") for n in range(1, MAX_MEMBERS)))
+    full = Configuration(membership.invite(nearly_full, MemberRecord("last")).records)
+    with pytest.raises(membership.MembershipError) as raised:
+        membership.invite(full, MemberRecord("more"))
+    assert raised.value.code is Code.TOO_MANY_MEMBERS
+
+
+def test_removed_member_list_drops_oldest_when_full() -> None:
+    removed_members = tuple(MemberRecord(f"old{n}", 100 + n) for n in range(MAX_REMOVED_MEMBERS))
+    change = membership.remove(replace(CONFIG, removed=removed_members), "n3")
+    assert change.removed == (*removed_members[1:], CONFIG.record("n3"))
+
+
+def test_learner_is_promotable_up_to_maximum_lag() -> None:
+    harness, leader = create_leader()
+    progress = leader.progress["n2"]
+    progress.match_index = 1
+    harness.raft.commit_index = 1 + MAX_PROMOTION_LAG_ENTRIES
+    assert membership.is_learner_ready(harness.raft, progress)
+    harness.raft.commit_index += 1
+    assert not membership.is_learner_ready(harness.raft, progress)
+
+
+def test_leader_truncates_long_version_string() -> None:
+    harness, leader = create_leader()
+    harness.receive(
+        N2,
+        HeartbeatResponse(
+            term=harness.raft.term, round=1, disk_pressure=0, feature_level=2, version="9" * 65
+        ),
+    )
+    # `release` pairs the highest feature level (like etcd's cluster version) that the member
+    # supports with the version string of its software.
+    assert leader.progress["n2"].status.release == (2, "9" * 64)
+
+
+def test_request_age_is_capped_by_heartbeat_history() -> None:
+    """A forwarded request carries the number (round) of the last heartbeat that its sender saw.
+
+    The leader estimates the request's age from when it sent its heartbeats, but it remembers only
+    the most recent ones.
+    """
+    harness, leader = create_leader()
+    heartbeat_us = harness.raft.timing.heartbeat_us
+    for _ in range(HEARTBEAT_HISTORY_LENGTH + 10):
+        harness.wait(heartbeat_us)
+        harness.receive(
+            N2, HeartbeatResponse(term=harness.raft.term, round=leader.round, disk_pressure=0)
+        )
+        harness.persist()
+    assert (
+        leader.request_age_us(harness.raft.now.us, sender_round=0)
+        == (HEARTBEAT_HISTORY_LENGTH - 1) * heartbeat_us
+    )
