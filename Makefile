@@ -172,7 +172,7 @@ screenshots: $(INSTALLED)-dev  ## Retake the dashboard screenshots in docs/pictu
 
 # The code that never runs on Windows: a node's I/O, and the supervision of other programs.
 POSIX_ONLY := $(addprefix dkv_actors/,local/ net/ process/ storage/) dkv/conformance/driver \
-	dkv/supervisor/guard $(addprefix dkv/host/,child_start group_signals parent_death)
+	dkv/admin/supervisor/guard $(addprefix dkv/host/,child_start group_signals parent_death)
 
 check: $(INSTALLED)-dev check-workflows  ## Check formatting, lint, types, import rules, links, the site and the chart.
 	$(BIN)/ruff format --check .

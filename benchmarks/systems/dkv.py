@@ -24,9 +24,9 @@ from benchmarks.harness.workloads import (
     scatter,
     warmup_s,
 )
-from dkv.bench import connection
-from dkv.bench.generator import Concurrency, LoadGenerator, Target
-from dkv.bench.template import build_template
+from dkv.check.bench import connection
+from dkv.check.bench.generator import Concurrency, LoadGenerator, Target
+from dkv.check.bench.template import build_template
 from dkv.client import AsyncClient
 from dkv.client.credentials import CredentialFiles
 from dkv.client.grouping import MAX_GROUP_CALLS

@@ -13,11 +13,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
+from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.client import Client, Code, RequestError, Revocation, User
 from dkv.client.caller_identity import CallerIdentity, read_signed_certificate
 from dkv.formatting.text import join_sentences
 from dkv.host.clock import now_ms
-from dkv.monitoring.member_list import fetch_member_list
 from dkv.protocol import ops
 from dkv.security.certificate import Certificate
 from dkv.security.identity import AUTHORITY_KEY_FILE

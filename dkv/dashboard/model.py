@@ -9,6 +9,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from statistics import quantiles
 
+from dkv.admin.monitoring.health_rules import self_reported_problem
+from dkv.admin.monitoring.rates import Rates
+from dkv.admin.monitoring.settings_drift import describe_drift
 from dkv.client import NodeStatus
 from dkv.dashboard.leader_history import LeaderHistory
 from dkv.dashboard.payloads import (
@@ -21,9 +24,6 @@ from dkv.dashboard.payloads import (
 )
 from dkv.dashboard.recent_log import RecentLog
 from dkv.messages.address import ACTOR_NAMES
-from dkv.monitoring.health_rules import self_reported_problem
-from dkv.monitoring.rates import Rates
-from dkv.monitoring.settings_drift import describe_drift
 from dkv.protocol.results import TailResult
 from dkv.security.dates import EXPIRY_WARNING_S
 

@@ -8,15 +8,15 @@ import asyncio
 import time
 from typing import Any
 
+from dkv.admin.monitoring.health_rules import problem_seen_by_leader
+from dkv.admin.monitoring.node_set import NodeSet
+from dkv.admin.monitoring.rates import Sample, compute_rates
 from dkv.client import AsyncClient, Denied, RequestError
 from dkv.dashboard.access_poller import poll_access
 from dkv.dashboard.lease_poller import LeasePoller
 from dkv.dashboard.log_poller import LogPoller
 from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.host.clock import now_ms
-from dkv.monitoring.health_rules import problem_seen_by_leader
-from dkv.monitoring.node_set import NodeSet
-from dkv.monitoring.rates import Sample, compute_rates
 from dkv.protocol.status import MemberReport
 
 _STATUS_INTERVAL_S = 1.0

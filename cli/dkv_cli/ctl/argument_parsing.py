@@ -4,9 +4,9 @@ import re
 
 import click
 
+from dkv.admin.supervisor.programs import check_program
 from dkv.formatting.text import join_sentences
 from dkv.host.platforms import require_posix
-from dkv.supervisor.programs import check_program
 from dkv_cli.ctl.options import CtlCommand
 
 

@@ -10,10 +10,10 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from dkv.bench.costs import STAGES as THREAD_GROUPS
-from dkv.bench.costs import NodeCost, highest_revision
-from dkv.bench.latency import LatencyHistogram
-from dkv.bench.runner import Measurement
+from dkv.check.bench.costs import STAGES as THREAD_GROUPS
+from dkv.check.bench.costs import NodeCost, highest_revision
+from dkv.check.bench.latency import LatencyHistogram
+from dkv.check.bench.runner import Measurement
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import format_duration
 from dkv.messages.address import ACTOR_NAMES

@@ -13,9 +13,9 @@ from contextlib import suppress
 from enum import Enum, auto
 
 from dkv.admin.membership import preview
+from dkv.admin.monitoring.member_list import VOTING_ROLES, fetch_member_list, find_member
 from dkv.client import Client, RequestError
 from dkv.errors import Code
-from dkv.monitoring.member_list import VOTING_ROLES, fetch_member_list, find_member
 from dkv.protocol import ops
 from dkv.protocol.results import LeaderTransferResult
 from dkv.protocol.status import MemberList, MemberReport

@@ -9,15 +9,15 @@ from collections.abc import Iterable
 from itertools import pairwise
 from typing import NamedTuple
 
-from dkv.health import MemberHealth, quorum_problem
-from dkv.limits import MAX_MEMBERS
-from dkv.monitoring.member_list import (
+from dkv.admin.monitoring.member_list import (
     Quorum,
     find_member,
     get_voters,
     is_voter,
     unknown_member_problem,
 )
+from dkv.health import MemberHealth, quorum_problem
+from dkv.limits import MAX_MEMBERS
 from dkv.protocol.status import MemberList
 
 

@@ -20,13 +20,13 @@ from typing import NamedTuple
 
 from dkv.admin.membership import preview
 from dkv.admin.membership.preview import Step
+from dkv.admin.monitoring import health_rules
+from dkv.admin.monitoring.member_list import find_member, get_voters
+from dkv.admin.monitoring.member_probe import poll_member_list
 from dkv.client import Response
 from dkv.errors import Denied, Invalid, RequestError
 from dkv.health import MemberHealth, quorum_problem
 from dkv.limits import MAX_MEMBERS
-from dkv.monitoring import health_rules
-from dkv.monitoring.member_list import find_member, get_voters
-from dkv.monitoring.member_probe import poll_member_list
 from dkv.protocol import ops
 from dkv.protocol.results import LeaderTransferResult
 from dkv.protocol.status import MemberList

@@ -7,6 +7,7 @@ node checks that the user is an admin, and the leader that the change is safe.
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from dkv.admin.monitoring.member_list import VOTING_ROLES
 from dkv.client import Code, RequestError
 from dkv.etcd.call import Call
 from dkv.etcd.errors import (
@@ -20,7 +21,6 @@ from dkv.etcd.errors import (
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.cluster import describe_members
 from dkv.ids import is_valid_address
-from dkv.monitoring.member_list import VOTING_ROLES
 from dkv.protocol import ops
 from dkv.protocol.status import MemberList
 

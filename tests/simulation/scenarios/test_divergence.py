@@ -9,11 +9,11 @@ its `peer_filter` returns False.
 
 import pytest
 
+from dkv.admin.monitoring.health_rules import problem_seen_by_leader
 from dkv.errors import ExitCode, FatalError
 from dkv.limits import SECOND, RequestLimits, StateLimits
 from dkv.messages.entries import EntryKind
 from dkv.messages.messages import StateHashed
-from dkv.monitoring.health_rules import problem_seen_by_leader
 from dkv.protocol.status import NodeStatus
 from dkv.protocol.validation import Validator
 from tests.support.seeds import seeds

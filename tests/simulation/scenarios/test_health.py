@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from dkv.admin.membership import preview
+from dkv.admin.monitoring.health_checks import check_may_stop
+from dkv.admin.monitoring.member_list import get_voters
+from dkv.admin.monitoring.member_probe import poll_member_list
 from dkv.errors import Code
 from dkv.health import STATE
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import CheckDisk, DiskPressure, StallChanged
-from dkv.monitoring.health_checks import check_may_stop
-from dkv.monitoring.member_list import get_voters
-from dkv.monitoring.member_probe import poll_member_list
 from dkv.protocol.status import MemberList
 from tests.support.simulator.world import World
 

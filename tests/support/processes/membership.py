@@ -3,9 +3,9 @@
 import shutil
 from contextlib import suppress
 
+from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.client import Client, RequestError
 from dkv.errors import Code, ExitCode
-from dkv.monitoring.member_list import fetch_member_list
 from dkv.protocol import ops
 from dkv.protocol.status import MemberReport
 from tests.support.processes.cluster import Cluster

@@ -8,7 +8,7 @@ from typing import Any
 
 from zmq.utils import z85
 
-from dkv.monitoring.member_list import fetch_member_list
+from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.release import CURRENT_RELEASE
 from tests.support.processes.attackers import (
     ProtocolClient,

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.linearizability import KeyVerdict, check, read_history, write_line
-from dkv.linearizability.recorder import Recorder
+from dkv.check.linearizability import KeyVerdict, check, read_history, write_line
+from dkv.check.linearizability.recorder import Recorder
 from dkv.testing import MemoryCluster
 from dkv_cli.exit_codes import Exit
 from tests.support.dkvctl import Ctl

@@ -29,11 +29,11 @@ SLOW_MODULES = {
     "subprocess",
     "tempfile",
     "dkv_actors",
-    "dkv.import_export.export_format",
+    "dkv.admin.import_export.export_format",
     "dkv_cli.progress",
-    "dkv.linearizability",
+    "dkv.check.linearizability",
     "dkv.kv",
-    "dkv.bench",
+    "dkv.check.bench",
     "dkv_actors.raft",
 }
 CLIENT_MODULES = {"dkv.client", "dkv.security.identity", "nacl", "zmq"}

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.client import Client
-from dkv.monitoring.member_list import fetch_member_list
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.cluster import Cluster

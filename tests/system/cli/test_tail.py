@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
+from dkv.admin.monitoring.node_set import NodeSet
 from dkv.client import AsyncClient
-from dkv.monitoring.node_set import NodeSet
 from dkv_cli.exit_codes import Exit
 from tests.support.dkvctl import Ctl, is_put, read_json_until
 from tests.support.processes.cluster import Cluster

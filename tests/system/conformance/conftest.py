@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from dkv.monitoring.member_list import fetch_member_list
+from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.protocol.status import MemberList
 from dkv.release import CURRENT_RELEASE
 from dkv.security.identity import load_identity

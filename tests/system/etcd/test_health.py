@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.etcd.proto.etcd_pb2 import HealthCheckResponse
-from dkv.monitoring.member_list import fetch_member_list
 from dkv_cli.exit_codes import Exit
 from tests.support.c_compiler import NEEDS_PRELOAD, build_library
 from tests.support.processes.cluster import Cluster

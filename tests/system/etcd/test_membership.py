@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
+from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.etcd.errors import EtcdError
-from dkv.monitoring.member_list import fetch_member_list
 from dkv.protocol import ops
 from tests.support.etcd.clients import GrpcClient
 from tests.support.processes.cluster import Cluster

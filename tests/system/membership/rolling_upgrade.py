@@ -19,8 +19,8 @@ import tempfile
 from contextlib import AbstractContextManager
 from pathlib import Path
 
+from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.client import Client
-from dkv.monitoring.member_list import fetch_member_list
 from dkv.release import CURRENT_RELEASE
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator

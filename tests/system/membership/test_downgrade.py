@@ -13,9 +13,9 @@ from threading import Event
 
 import pytest
 
+from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.client import Client, Do
 from dkv.errors import ExitCode
-from dkv.monitoring.member_list import fetch_member_list
 from dkv.protocol import ops
 from dkv.protocol.status import NodeStatus
 from dkv.release import CURRENT_RELEASE, MIN_SUPPORTED_LEVEL

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from dkv.admin.monitoring.member_list import fetch_member_list
+from dkv.check.linearizability.recorder import Recorder
 from dkv.client import RequestError
 from dkv.errors import Code, ExitCode
-from dkv.linearizability.recorder import Recorder
-from dkv.monitoring.member_list import fetch_member_list
 from dkv.protocol import ops
 from dkv.release import CURRENT_RELEASE
 from tests.support.processes.cluster import Cluster

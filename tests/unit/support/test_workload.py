@@ -7,9 +7,9 @@ from functools import partial
 
 import pytest
 
+from dkv.check.linearizability import Operation
+from dkv.check.linearizability.recorder import Recorder
 from dkv.client import Client
-from dkv.linearizability import Operation
-from dkv.linearizability.recorder import Recorder
 from dkv.testing import MemoryCluster
 from tests.support.workload import native
 from tests.support.workload.checks import Change

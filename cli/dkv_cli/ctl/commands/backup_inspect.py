@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from dkv.admin.import_export.backup_exporter import read_prefix
 from dkv.backup.audit_trail import AuditTrail, ChangeFilter, EventKind
 from dkv.backup.catalog import Timeline
 from dkv.backup.coverage import Span, Status
@@ -20,7 +21,6 @@ from dkv.backup.verification import verify_timeline
 from dkv.formatting.json_values import dump_json
 from dkv.formatting.text import format_count
 from dkv.host.output_files import open_output
-from dkv.import_export.backup_exporter import read_prefix
 from dkv_cli.backup_options import (
     TIME,
     URL,

@@ -4,9 +4,9 @@ from typing import Any
 
 import click
 
-from dkv.bench.generator import max_in_flight
-from dkv.bench.runner import Benchmark, BenchPlan, Measurement
-from dkv.bench.template import MAX_KEYS
+from dkv.check.bench.generator import max_in_flight
+from dkv.check.bench.runner import Benchmark, BenchPlan, Measurement
+from dkv.check.bench.template import MAX_KEYS
 from dkv.limits import KIB, MAX_REQUESTS_IN_FLIGHT, MIB
 from dkv_cli.ctl.bench_report import format_report, report_to_json
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions

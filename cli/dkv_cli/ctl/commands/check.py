@@ -11,14 +11,18 @@ from secrets import token_hex
 
 import click
 
+from dkv.admin.monitoring.state_hashes import (
+    collect_hashes,
+    compare_with_majority,
+    require_agreement,
+)
+from dkv.check.linearizability import KeyVerdict, Operation, Report, read_history
+from dkv.check.linearizability import check as check_history
+from dkv.check.linearizability.workload import Workload, WorkloadResult
 from dkv.errors import Misconfigured
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import escape, format_count
 from dkv.host.files import input_name, open_input
-from dkv.linearizability import KeyVerdict, Operation, Report, read_history
-from dkv.linearizability import check as check_history
-from dkv.linearizability.workload import Workload, WorkloadResult
-from dkv.monitoring.state_hashes import collect_hashes, compare_with_majority, require_agreement
 from dkv_cli.ctl.options import CtlCommand, CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows, reserve_stdout_for

@@ -17,13 +17,13 @@ from pathlib import Path
 
 import click
 
+from dkv.admin.supervisor.programs import check_program, make_start_error
 from dkv.client import Client, ConditionFailed, Item
 from dkv.errors import DkvError
 from dkv.formatting.text import escape, join_sentences
 from dkv.host.platforms import DEFAULT_EDITOR, IS_WINDOWS, split_command
 from dkv.host.signals import existing_signals
 from dkv.host.variables import read_variable
-from dkv.supervisor.programs import check_program, make_start_error
 from dkv_cli.ctl.commands.keys import check_value_size
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit, to_command_error

@@ -1,12 +1,12 @@
-"""`dkvctl health`: run a check from `dkv.monitoring.health_checks`, and set the exit code."""
+"""`dkvctl health`: run a check from `dkv.admin.monitoring.health_checks`, and set the exit code."""
 
 from typing import Any
 
 import click
 
+from dkv.admin.monitoring import health_checks
+from dkv.admin.monitoring.member_probe import probe_members
 from dkv.client import Client, RequestError
-from dkv.monitoring import health_checks
-from dkv.monitoring.member_probe import probe_members
 from dkv.protocol.status import MemberList
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit

@@ -1,13 +1,13 @@
-"""`dkvctl import`: put keys from a directory or JSON lines, using `dkv.import_export`."""
+"""`dkvctl import`: put keys from a directory or JSON lines, using `dkv.admin.import_export`."""
 
 import asyncio
 from pathlib import Path
 
 import click
 
+from dkv.admin.import_export.importer import Importer
 from dkv.formatting.text import escape, format_count, join_sentences
 from dkv.host.files import input_name
-from dkv.import_export.importer import Importer
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
 from dkv_cli.output import print_result

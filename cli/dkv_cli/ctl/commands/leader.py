@@ -3,7 +3,7 @@
 import click
 
 from dkv.admin.membership.changes import transfer_leadership
-from dkv.monitoring.member_list import fetch_member_list
+from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_result
 

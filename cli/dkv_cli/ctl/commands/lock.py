@@ -1,4 +1,4 @@
-"""`dkvctl lock` and `dkvctl elect`. The locking and supervision are in `dkv.supervisor`."""
+"""`dkvctl lock` and `dkvctl elect`. The locking and supervision are in `dkv.admin.supervisor`."""
 
 import asyncio
 import os
@@ -10,13 +10,13 @@ from typing import Any
 
 import click
 
-from dkv.formatting.text import escape, format_lease_id
-from dkv.supervisor.with_lock import (
+from dkv.admin.supervisor.with_lock import (
     TTL_SAFETY_MARGIN,
     LockKind,
     LockRequest,
     LockRunner,
 )
+from dkv.formatting.text import escape, format_lease_id
 from dkv_cli.ctl.argument_parsing import WrapperCommand
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.ctl.streaming_output import RowStream

@@ -21,19 +21,19 @@ from dkv.admin.membership import changes, preview
 from dkv.admin.membership.changes import DiskReplacement
 from dkv.admin.membership.preview import Step
 from dkv.admin.membership.reconciler import MembershipReconciler
-from dkv.client import Client, RequestError
-from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import format_count
-from dkv.ids import check_name, parse_address
-from dkv.limits import MAX_MEMBERS
-from dkv.monitoring.member_list import (
+from dkv.admin.monitoring.member_list import (
     fetch_member_list,
     get_voters,
     is_voter,
     unknown_member_problem,
     was_removed,
 )
-from dkv.monitoring.member_probe import probe_members, send_probe_write
+from dkv.admin.monitoring.member_probe import probe_members, send_probe_write
+from dkv.client import Client, RequestError
+from dkv.formatting.json_values import JsonObject
+from dkv.formatting.text import format_count
+from dkv.ids import check_name, parse_address
+from dkv.limits import MAX_MEMBERS
 from dkv.protocol import ops
 from dkv.protocol.status import MemberInfo, MemberList, MemberReport
 from dkv.security.files import read_file

@@ -1,18 +1,18 @@
-"""`dkvctl status`: print the state of every node, from `dkv.monitoring.cluster_status`."""
+"""`dkvctl status`: print the state of every node, from `dkv.admin.monitoring.cluster_status`."""
 
 import asyncio
 import time
 
 import click
 
-from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import format_size
-from dkv.monitoring.cluster_status import (
+from dkv.admin.monitoring.cluster_status import (
     NodeReport,
     collect_cluster_status,
     settings_warnings,
     summarize_actors,
 )
+from dkv.formatting.json_values import JsonObject
+from dkv.formatting.text import format_size
 from dkv.security.dates import describe_expiry
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit

@@ -1,4 +1,4 @@
-"""`dkvctl tail`: print the writes and cluster events that `dkv.monitoring.log_tail` reports.
+"""`dkvctl tail`: print the writes and cluster events that `dkv.admin.monitoring.log_tail` reports.
 
 In the JSON output, "timestamp_ms" is the time of the proposal in Unix milliseconds, "origin" is the
 node that received the write from its client.
@@ -10,10 +10,10 @@ import time
 
 import click
 
+from dkv.admin.monitoring.log_tail import AppliedCommand, apply_latency_us, follow_log
 from dkv.client import Denied, RequestError
 from dkv.formatting.json_values import JsonObject, dump_json
 from dkv.formatting.text import escape, format_duration
-from dkv.monitoring.log_tail import AppliedCommand, apply_latency_us, follow_log
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import Table, print_note

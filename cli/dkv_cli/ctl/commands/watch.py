@@ -6,10 +6,10 @@ from typing import Any
 
 import click
 
+from dkv.admin.supervisor.on_change import WatchRunner
 from dkv.client import AsyncClient, Compacted, Event
 from dkv.formatting.items import format_event_value, watch_event_to_json
 from dkv.formatting.text import escape
-from dkv.supervisor.on_change import WatchRunner
 from dkv_cli.ctl.argument_parsing import WrapperCommand
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.ctl.streaming_output import RowStream

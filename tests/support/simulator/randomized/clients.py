@@ -10,8 +10,8 @@ simulated cluster.
 
 from random import Random
 
+from dkv.check.linearizability import Operation
 from dkv.limits import MS, SECOND
-from dkv.linearizability import Operation
 from dkv.protocol.ops import Put, named_arguments, operation
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import RawOp

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
+from dkv.admin.import_export.exporter import write_export
 from dkv.backup.agent.agent import AgentSettings, BackupAgent
 from dkv.backup.catalog import BackupObject, Timeline
 from dkv.backup.repository import Repository
 from dkv.backup.segments import SegmentHeader, pack_segment
-from dkv.import_export.exporter import write_export
 from dkv.kv.version import Version, id_at
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.commands import backup_inspect

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dkv.monitoring import health_checks
-from dkv.monitoring.member_list import Quorum
+from dkv.admin.monitoring import health_checks
+from dkv.admin.monitoring.member_list import Quorum
 from dkv.protocol.status import MemberList
 from dkv_cli.ctl.commands.health import _report_cluster
 

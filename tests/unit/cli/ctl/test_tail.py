@@ -11,10 +11,10 @@ import pytest
 from msgspec.structs import replace
 from rich.console import Console
 
+from dkv.admin.monitoring.load import compute_load
+from dkv.admin.monitoring.log_tail import IndexRange, LogMerger, apply_latency_us
+from dkv.admin.monitoring.rates import Sample
 from dkv.errors import Unavailable
-from dkv.monitoring.load import compute_load
-from dkv.monitoring.log_tail import IndexRange, LogMerger, apply_latency_us
-from dkv.monitoring.rates import Sample
 from dkv.protocol.results import TailResult
 from dkv.protocol.status import (
     ConsensusStatus,

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dkv.admin.membership import preview
-from dkv.monitoring.member_list import unknown_member_problem
+from dkv.admin.monitoring.member_list import unknown_member_problem
 from dkv.protocol.status import MemberList, MemberReport
 from dkv_cli.ctl.commands.member import _step_to_json, format_start_instructions
 

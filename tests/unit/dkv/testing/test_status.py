@@ -1,8 +1,8 @@
 """The monitoring tools can read the status of a `MemoryCluster`."""
 
 from dkv import __version__
+from dkv.admin.monitoring.rates import Sample, compute_rates
 from dkv.dashboard.model import NodeView
-from dkv.monitoring.rates import Sample, compute_rates
 from dkv.testing import MemoryCluster
 
 
