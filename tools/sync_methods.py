@@ -1,4 +1,4 @@
-"""Generate `dkv/client/sync_methods.py` by removing `async` and `await` from `async_methods.py`.
+"""Generate `dkv/client/blocking/methods.py`: `async_methods.py` without `async` and `await`.
 
 `make format` runs this script and formats the result. The methods are generated as source code,
 rather than at run time, so that editors and type checkers can see them.
@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 
 SOURCE = Path(__file__).resolve().parents[1] / "dkv/client/async_methods.py"
-TARGET = SOURCE.with_name("sync_methods.py")
+TARGET = SOURCE.parent / "blocking/methods.py"
 _HEADER = '''\
 """Methods of `Client`. Do not edit: `make format` generates them from `async_methods.py`."""
 

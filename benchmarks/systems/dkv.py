@@ -28,8 +28,8 @@ from dkv.check.bench import connection
 from dkv.check.bench.generator import Concurrency, LoadGenerator, Target
 from dkv.check.bench.template import build_template
 from dkv.client import AsyncClient
-from dkv.client.credentials import CredentialFiles
-from dkv.client.grouping import MAX_GROUP_CALLS
+from dkv.client.config.credentials import CredentialFiles
+from dkv.client.engine.grouping import MAX_GROUP_CALLS
 from dkv.errors import DkvError, RequestError
 from dkv.limits import SECOND
 from tests.support.processes.cluster import Cluster

@@ -5,8 +5,8 @@ The trust file holds the CA's public key (`authority`) and the server certificat
 
 from pathlib import Path
 
-from dkv.client.bundle import MAX_BUNDLE_BYTES, Bundle, format_bundle, is_bundle, load_bundle
-from dkv.client.target import TargetOptions, find_target, parse_endpoints, read_authority
+from dkv.client.config.bundle import MAX_BUNDLE_BYTES, Bundle, format_bundle, is_bundle, load_bundle
+from dkv.client.config.target import TargetOptions, find_target, parse_endpoints, read_authority
 from dkv.errors import Misconfigured
 from dkv.host.output_files import is_stream
 from dkv.security.certificate import CLIENT_ROLES

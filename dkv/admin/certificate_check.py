@@ -1,4 +1,4 @@
-"""Verify certificate files and bundles (see `dkv.client.bundle`) without contacting a cluster.
+"""Verify certificate files and bundles (see `dkv.client.config.bundle`) without contacting a cluster.
 
 A certificate must be signed by the CA in the trust file, and match its secret ZeroMQ CURVE key.
 These are either three separate files, or are combined in one file, a bundle.
@@ -8,7 +8,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.client.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
+from dkv.client.config.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file

@@ -1,6 +1,6 @@
 """Save, select and delete contexts: named connection settings, as in kubectl.
 
-`dkv.client.contexts` describes and reads the files. The functions here raise `Misconfigured` if a
+`dkv.client.config.contexts` describes and reads the files. The functions here raise `Misconfigured` if a
 context does not exist or a file cannot be written.
 """
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from shlex import quote
 from typing import NamedTuple
 
-from dkv.client.contexts import (
+from dkv.client.config.contexts import (
     Context,
     config_directory,
     context_path,
@@ -20,7 +20,7 @@ from dkv.client.contexts import (
     read_context_file,
     read_if_exists,
 )
-from dkv.client.target import VARIABLES
+from dkv.client.config.target import VARIABLES
 from dkv.errors import Misconfigured
 from dkv.host.output_files import open_output
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.client import Client, Code, RequestError, Revocation, User
-from dkv.client.caller_identity import CallerIdentity, read_signed_certificate
+from dkv.client.config.caller_identity import CallerIdentity, read_signed_certificate
 from dkv.formatting.text import join_sentences
 from dkv.host.clock import now_ms
 from dkv.protocol import ops

@@ -12,7 +12,7 @@ from msgspec import convert
 
 from dkv.backup.file_format import BackupSummary, parse_header, save_backup
 from dkv.client import Client
-from dkv.client.calls import SERIALIZABLE
+from dkv.client.engine.calls import SERIALIZABLE
 from dkv.errors import Code, DkvError, RequestError
 from dkv.host.clock import now_ms
 from dkv.kv.reads.backup import BackupLease, ChangesMetadata, access_rules_tag

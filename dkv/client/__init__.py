@@ -12,27 +12,22 @@ effect, and `Uncertain` if it may have had one. Both are subclasses of `DkvError
 Only the names that this module exports are public. The implementation, from top to bottom:
 
     sync_client, async_client    the two clients
-    async_methods                their common methods; sync_methods is generated from it
-    pipeline                     batches of calls for the synchronous client
+    blocking/                    what the synchronous client needs to share the asynchronous code
+    async_methods, pipeline      the request methods, and batches of synchronous calls
     watch, lease, lock           watches, leases, locks and elections, as coroutines
-    sync_wrappers                their blocking versions, which run on background_thread
-    calls, txn, results          build operations and parse their results
-    shared_engine, loop_client   drive the engine from threads, or from an event loop
-    loop_readers                 watches the sockets for any kind of event loop
-    engine                       the non-blocking core: retry logic, sockets and a clock
-    retries                      retries, failover and deadlines, without I/O
-    health_check                 judges from responses and timeouts whether the cluster is available
-    connection_state, callbacks  the connection state and the log; running listeners and handlers
+    txn, results                 transactions, and the types that methods return
     tracing, spans               OpenTelemetry
-    grouping, node_selector      batch calls into messages, and choose a node for each message
-    session                      sequence numbers, with which the cluster deduplicates writes
-    connections, node_socket     the ZeroMQ sockets
-    target, contexts             find the cluster from options, variables and saved contexts
-    credentials, bundle          load certificates and keys
+    loop_client                  drives the engine from an event loop
+    engine/                      the non-blocking core: batching, retries, failover and sockets
+    connection_state             the connection state and the log
+    config/                      finding the cluster and loading credentials
+    concurrency/                 living with the application's threads, event loops and forks
 """
 
 from typing import TYPE_CHECKING
 
+from dkv.client.blocking.methods import AccessControl
+from dkv.client.blocking.wrappers import Election, Lease, Lock, Watch
 from dkv.client.connection_state import ConnectionState
 from dkv.client.pipeline import PendingResult, Pipeline
 from dkv.client.results import (
@@ -50,8 +45,6 @@ from dkv.client.results import (
     Written,
 )
 from dkv.client.sync_client import Client
-from dkv.client.sync_methods import AccessControl
-from dkv.client.sync_wrappers import Election, Lease, Lock, Watch
 from dkv.client.tracing import background_work
 from dkv.client.txn import Compare, Do, If, Outcome
 from dkv.errors import (
@@ -76,7 +69,7 @@ from dkv.security.errors import CertificateError
 if TYPE_CHECKING:
     from dkv.client.async_client import AsyncClient
     from dkv.client.async_methods import AsyncAccessControl
-    from dkv.client.background_thread import BackgroundRunner
+    from dkv.client.blocking.background_thread import BackgroundRunner
     from dkv.client.lease import AsyncLease
     from dkv.client.lock import AsyncElection, AsyncLock
     from dkv.client.watch import AsyncWatch
@@ -143,7 +136,8 @@ if not TYPE_CHECKING:
         """Import the async classes lazily, because asyncio loads slowly."""
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from dkv.client import async_client, async_methods, background_thread
+        from dkv.client import async_client, async_methods
+        from dkv.client.blocking import background_thread
 
         modules = {"AsyncAccessControl": async_methods, "BackgroundRunner": background_thread}
         return getattr(modules.get(name, async_client), name)

@@ -11,8 +11,9 @@ from functools import partial
 from random import Random, SystemRandom
 from typing import TypeVar, Unpack
 
-from dkv.client import calls, txn
-from dkv.client.calls import (
+from dkv.client import txn
+from dkv.client.engine import calls
+from dkv.client.engine.calls import (
     LINEARIZABLE,
     CallSpec,
     HasId,

@@ -11,7 +11,7 @@ renewals of the other thread. If two observations race, the next one corrects th
 from collections.abc import Callable, Sized
 from enum import StrEnum
 
-from dkv.client.callbacks import DEBUG, INFO, WARNING, ClientLog
+from dkv.client.concurrency.callbacks import DEBUG, INFO, WARNING, ClientLog
 from dkv.limits import SECOND
 
 # Failures count as an outage once they last this long, which a leader election does not.

@@ -11,8 +11,8 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from typing import Any, Self
 
-from dkv.client import calls
-from dkv.client.callbacks import INFO, WARNING
+from dkv.client.concurrency.callbacks import INFO, WARNING
+from dkv.client.engine import calls
 from dkv.client.loop_client import LoopClient
 from dkv.client.tracing import background_work
 from dkv.client.txn import Do, If, Outcome, generate_lease_id, transact

@@ -19,8 +19,8 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
-from dkv.client import calls
-from dkv.client.calls import Key, as_bytes, as_seconds
+from dkv.client.engine import calls
+from dkv.client.engine.calls import Key, as_bytes, as_seconds
 from dkv.client.lease import AsyncLease, HeldLeases
 from dkv.client.lock_contenders import QueuePosition, contender_key, sort_contenders
 from dkv.client.lock_queue import LockQueue

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from dkv.client.calls import LINEARIZABLE
+from dkv.client.engine.calls import LINEARIZABLE
 from dkv.client.lock_contenders import contender_key
 from dkv.client.loop_client import LoopClient
 from dkv.client.txn import Compare, Do, Outcome

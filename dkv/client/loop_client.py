@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import zmq
 
-from dkv.client import calls
 from dkv.client.async_methods import AsyncMethods
-from dkv.client.calls import CallSpec, HasId
-from dkv.client.engine import Engine
-from dkv.client.grouping import Call, CallResult, DoneCallback, PushCallback
-from dkv.client.loop_readers import LoopReaders
-from dkv.client.node_socket import NodeSocket
+from dkv.client.concurrency.loop_readers import LoopReaders
+from dkv.client.engine import calls
+from dkv.client.engine.calls import CallSpec, HasId
+from dkv.client.engine.core import Engine
+from dkv.client.engine.grouping import Call, CallResult, DoneCallback, PushCallback
+from dkv.client.engine.node_socket import NodeSocket
 from dkv.client.tracing import TRACING_API, active_spans
 from dkv.errors import Code, Rejected, RequestError
 from dkv.host.clock import lease_clock

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterable
 from typing import Any, Generic, Self, TypeVar
 
-from dkv.client import calls
-from dkv.client.calls import CallSpec, Key
-from dkv.client.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS, CallResult, DoneCallback
+from dkv.client.engine import calls
+from dkv.client.engine.calls import CallSpec, Key
+from dkv.client.engine.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS, CallResult, DoneCallback
 from dkv.client.results import Deleted, Written
 from dkv.client.txn import Compare, Do, Outcome, transact
 from dkv.errors import RequestError

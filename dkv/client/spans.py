@@ -13,9 +13,9 @@ from opentelemetry import trace
 from opentelemetry.trace import Span, SpanKind, StatusCode
 
 from dkv import __version__
-from dkv.client.calls import CallSpec
-from dkv.client.grouping import CallResult, DoneCallback
-from dkv.client.node_selector import NodeSelector
+from dkv.client.engine.calls import CallSpec
+from dkv.client.engine.grouping import CallResult, DoneCallback
+from dkv.client.engine.node_selector import NodeSelector
 from dkv.client.pipeline import BeginCall, RunUntil
 from dkv.errors import RULES, Code, RequestError
 

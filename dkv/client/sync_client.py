@@ -14,22 +14,22 @@ from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from dkv.client import calls
-from dkv.client.callbacks import CallbackQueue
-from dkv.client.calls import CallSpec, Key
+from dkv.client.blocking.methods import SyncMethods
+from dkv.client.blocking.shared_engine import SharedEngine
+from dkv.client.blocking.wrappers import Election, Lease, Lock, Watch
+from dkv.client.concurrency.callbacks import CallbackQueue
+from dkv.client.config.credentials import FilePath
 from dkv.client.connection_state import ConnectionState
-from dkv.client.credentials import FilePath
-from dkv.client.engine import Engine, closed_error
-from dkv.client.grouping import DoneCallback
+from dkv.client.engine import calls
+from dkv.client.engine.calls import CallSpec, Key
+from dkv.client.engine.core import Engine, closed_error
+from dkv.client.engine.grouping import DoneCallback
 from dkv.client.pipeline import Pipeline
-from dkv.client.shared_engine import SharedEngine
-from dkv.client.sync_methods import SyncMethods
-from dkv.client.sync_wrappers import Election, Lease, Lock, Watch
 from dkv.client.tracing import TRACING_API, active_spans
 from dkv.security.certificate import CLIENT_ROLES
 
 if TYPE_CHECKING:
-    from dkv.client.background_thread import BackgroundRunner
+    from dkv.client.blocking.background_thread import BackgroundRunner
 
 T = TypeVar("T")
 
@@ -324,7 +324,7 @@ class Client(SyncMethods):
         if not self._backgrounds:
             # Import lazily, because asyncio takes longer to load than the rest of the client.
             from dkv.client.async_client import AsyncClient
-            from dkv.client.background_thread import BackgroundRunner
+            from dkv.client.blocking.background_thread import BackgroundRunner
 
             self._backgrounds.append(BackgroundRunner(AsyncClient._from_engine(copy(self._engine))))
         if self._engine.is_closed:

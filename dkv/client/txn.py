@@ -17,9 +17,9 @@ from functools import partial
 from random import Random
 from typing import Any, NamedTuple, NoReturn, TypeVar, Unpack
 
-from dkv.client import calls
-from dkv.client.calls import CallSpec, HasId, Key, PageOptions, as_bytes, encode, lease_id
-from dkv.client.grouping import PUTS, UNBATCHED, WRITES, CallResult
+from dkv.client.engine import calls
+from dkv.client.engine.calls import CallSpec, HasId, Key, PageOptions, as_bytes, encode, lease_id
+from dkv.client.engine.grouping import PUTS, UNBATCHED, WRITES, CallResult
 from dkv.client.results import Difference, Response, Written
 from dkv.errors import Code, Invalid
 from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, MS, take_within_size

@@ -23,9 +23,9 @@ from typing import Any, NamedTuple, Self
 
 from msgspec import Struct, convert
 
-from dkv.client.calls import LINEARIZABLE, Key, as_bytes, as_seconds
-from dkv.client.forks import keep_for_parent
-from dkv.client.grouping import CallResult
+from dkv.client.concurrency.forks import keep_for_parent
+from dkv.client.engine.calls import LINEARIZABLE, Key, as_bytes, as_seconds
+from dkv.client.engine.grouping import CallResult
 from dkv.client.loop_client import LoopClient
 from dkv.client.results import Event, to_event
 from dkv.client.tracing import background_work

@@ -11,7 +11,7 @@ the next one resumes from the last cursor.
 from collections.abc import Callable
 
 from dkv.client import txn
-from dkv.client.grouping import CallResult
+from dkv.client.engine.grouping import CallResult
 from dkv.client.loop_client import LoopClient
 from dkv.errors import RequestError
 from dkv.limits import KIB

@@ -11,7 +11,7 @@ import asyncio
 from typing import Any
 
 from dkv.client import AsyncClient, Denied, RequestError
-from dkv.client.caller_identity import load_caller_identity
+from dkv.client.config.caller_identity import load_caller_identity
 from dkv.client.results import parse_record
 from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.dashboard.recent_log import CommandView, EntryTiming, EntryView

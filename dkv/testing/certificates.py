@@ -3,7 +3,7 @@
 import os
 from collections.abc import Callable
 
-from dkv.client.calls import Prefixes, list_prefixes
+from dkv.client.engine.calls import Prefixes, list_prefixes
 from dkv.errors import Misconfigured
 from dkv.ids import INSECURE_PRINCIPAL, check_name
 from dkv.limits import MAX_KEY_BYTES

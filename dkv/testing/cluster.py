@@ -11,8 +11,8 @@ from typing import Any, Self, TypedDict, TypeVar, Unpack
 import zmq
 
 from dkv.client import AsyncClient, AsyncLease, Client
-from dkv.client.calls import as_seconds
-from dkv.client.gevent_compat import SharedEvent, start_thread, unpatched
+from dkv.client.concurrency.gevent_compat import SharedEvent, start_thread, unpatched
+from dkv.client.engine.calls import as_seconds
 from dkv.errors import Code, Misconfigured, Rejected
 from dkv.ids import INSECURE_PRINCIPAL
 from dkv.limits import MS

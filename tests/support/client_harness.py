@@ -8,8 +8,8 @@ Writes are numbered within a session, so that the cluster can deduplicate retrie
 from random import Random
 from typing import Any
 
-from dkv.client.grouping import Call, CallResult
-from dkv.client.retries import RetryEngine
+from dkv.client.engine.grouping import Call, CallResult
+from dkv.client.engine.retries import RetryEngine
 from dkv.errors import RULES, Applied, Code, RequestError
 from dkv.limits import SECOND, RequestLimits
 from dkv.packing import pack

@@ -15,8 +15,8 @@ from pathlib import Path
 from dkv.admin.bundles import write_bundle
 from dkv.admin.contexts import offer_context
 from dkv.client import Client
-from dkv.client.contexts import Context
-from dkv.client.target import TargetOptions
+from dkv.client.config.contexts import Context
+from dkv.client.config.target import TargetOptions
 from dkv.errors import DkvError, ExitCode, FatalError, ObsoleteDirectoryError
 from dkv.host.file_lock import lock_file
 from dkv.host.parent_death import ParentWatchdog

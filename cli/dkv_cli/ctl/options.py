@@ -1,6 +1,6 @@
 """The global options of `dkvctl`, which select the cluster, the credentials and the output.
 
-Together, the endpoints and credentials are called the target. `dkv.client.target` resolves it from
+Together, the endpoints and credentials are called the target. `dkv.client.config.target` resolves it from
 these options, from environment variables and from contexts, which are saved targets as in kubectl.
 The credentials are a certificate, its key and the cluster's trust file (`cacert`). They come as
 three files, or as one bundle file that may also list endpoints.
@@ -23,9 +23,9 @@ from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, Duration
 
 if TYPE_CHECKING:
     from dkv.client import Client
-    from dkv.client.bundle import BundleText
-    from dkv.client.contexts import Context
-    from dkv.client.target import TargetOptions
+    from dkv.client.config.bundle import BundleText
+    from dkv.client.config.contexts import Context
+    from dkv.client.config.target import TargetOptions
 
 _CONSISTENCIES = ("linearizable", "serializable")
 _DEFAULT_TIMEOUT_S = 5.0
@@ -58,7 +58,7 @@ class GlobalOptions:
 
     def command_line_target(self) -> "TargetOptions":
         """Return the connection options from the command line, ignoring environment variables."""
-        from dkv.client.target import TargetOptions
+        from dkv.client.config.target import TargetOptions
 
         values: dict[str, Any] = {
             name: str(value) if isinstance(value, Path) else value
@@ -70,7 +70,7 @@ class GlobalOptions:
 
     def target(self) -> "Context":
         """Resolve the endpoints and credentials from options, variables and saved contexts."""
-        from dkv.client.target import find_target
+        from dkv.client.config.target import find_target
 
         return find_target(self.command_line_target(), self._make_rereadable)
 
@@ -158,12 +158,12 @@ _PARAMETER_PREFIX = "shared_"
 
 
 class _BundleType(click.ParamType["Path | BundleText"]):
-    """The path of a credentials bundle (see `dkv.client.bundle`), or the bundle's content."""
+    """The path of a credentials bundle (see `dkv.client.config.bundle`), or the bundle's content."""
 
     name = "file"
 
     def convert(self, value: Any, param: Any, ctx: Any) -> Any:
-        from dkv.client.bundle import text_or_path
+        from dkv.client.config.bundle import text_or_path
 
         bundle = text_or_path(value)
         return FILE.convert(bundle, param, ctx) if isinstance(bundle, str) else bundle

@@ -11,7 +11,7 @@ from typing import Any
 
 from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.client import Client, RequestError
-from dkv.client.caller_identity import load_caller_identity
+from dkv.client.config.caller_identity import load_caller_identity
 from dkv.health import REPLICATION, MemberHealth
 from dkv.protocol import ops
 from dkv.protocol.results import OpenSessionResult

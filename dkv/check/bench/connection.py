@@ -19,8 +19,8 @@ from zmq.backend import Socket as Backend
 
 from dkv.check.bench.latency import LatencyHistogram
 from dkv.check.bench.template import OperationTemplate
-from dkv.client.node_socket import NodeSocket
-from dkv.client.session import SessionSequence
+from dkv.client.engine.node_socket import NodeSocket
+from dkv.client.engine.session import SessionSequence
 from dkv.errors import Code, RequestError, parse_error
 from dkv.limits import MS
 from dkv.protocol.frames import Reply, pack_message, read_replies

@@ -20,8 +20,8 @@ from dkv.check.bench.connection import (
     now_us,
 )
 from dkv.check.bench.latency import LatencyHistogram
-from dkv.client.connections import NodeSockets, describe_socket_error
-from dkv.client.node_socket import CurveKeys, NodeSocket
+from dkv.client.engine.connections import NodeSockets, describe_socket_error
+from dkv.client.engine.node_socket import CurveKeys, NodeSocket
 from dkv.errors import Code, Misconfigured, RequestError, request_error
 from dkv.limits import CLIENT_WINDOW_BYTES, MIB, MS, SECOND
 

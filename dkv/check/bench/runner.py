@@ -17,8 +17,8 @@ from dkv.check.bench.costs import NodeCost, compute_cost
 from dkv.check.bench.generator import Concurrency, LoadGenerator, LoadResult, Target
 from dkv.check.bench.template import build_template, format_key
 from dkv.client import Client, Denied, RequestError
-from dkv.client.credentials import CredentialFiles
-from dkv.client.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS
+from dkv.client.config.credentials import CredentialFiles
+from dkv.client.engine.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS
 from dkv.errors import Misconfigured
 from dkv.formatting.text import escape
 from dkv.host.resources import request_open_files

@@ -17,10 +17,10 @@ from contextlib import contextmanager
 from typing import Any
 
 from dkv.check.linearizability.operation import Operation
-from dkv.client import calls
 from dkv.client.async_client import AsyncClient
-from dkv.client.calls import CallSpec
-from dkv.client.grouping import CallResult
+from dkv.client.engine import calls
+from dkv.client.engine.calls import CallSpec
+from dkv.client.engine.grouping import CallResult
 from dkv.client.sync_client import Client
 from dkv.errors import ConditionFailed, Rejected, RequestError
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from dkv.client import RequestError, Response
-from dkv.client.grouping import CallResult
+from dkv.client.engine.grouping import CallResult
 from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES, WatchStream
 from dkv.etcd.key_values import fill_key_value
 from dkv.etcd.node_view import NodeView

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from dkv.client import Do, If
-from dkv.client.grouping import MAX_GROUP_BYTES
+from dkv.client.engine.grouping import MAX_GROUP_BYTES
 from dkv.errors import Code
 from dkv.limits import KIB, MAX_CONDITION_BYTES, MS, SECOND
 from dkv.messages.address import Local

@@ -20,11 +20,11 @@ from random import Random
 from typing import Any, Self, TypeVar
 
 from dkv.client import AsyncClient
-from dkv.client.calls import CONSISTENCY_LEVELS, CallSpec
 from dkv.client.connection_state import ConnectionMonitor
-from dkv.client.engine import closed_error
-from dkv.client.grouping import Call, DoneCallback
-from dkv.client.retries import RetryEngine
+from dkv.client.engine.calls import CONSISTENCY_LEVELS, CallSpec
+from dkv.client.engine.core import closed_error
+from dkv.client.engine.grouping import Call, DoneCallback
+from dkv.client.engine.retries import RetryEngine
 from dkv.limits import MS, NEVER_US, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import FromClient

@@ -58,7 +58,7 @@ def test_get_with_a_saved_context_loads_only_what_it_needs(shell: Shell) -> None
     assert shell.ctl("context", "save", "here").returncode == Exit.DONE
     assert shell.ctl("put", "k", "v").returncode == Exit.DONE
     modules = _trace_imports(shell, "dkvctl", "get", "k")
-    assert modules >= {"dkv.client", "dkv.client.contexts"}
+    assert modules >= {"dkv.client", "dkv.client.config.contexts"}
     assert modules & SLOW_MODULES == set()
 
 

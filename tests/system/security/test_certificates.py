@@ -19,7 +19,7 @@ import pytest
 
 from dkv.admin.bundles import write_bundle
 from dkv.client import Client, Code, Denied, Unavailable
-from dkv.client.target import TargetOptions
+from dkv.client.config.target import TargetOptions
 from dkv.security.identity import CURVE_KEY_KIND
 from dkv.security.issuing.authority import DAY_S
 from dkv.security.issuing.writing import generate_curve_pair, replace_file, write_secret

@@ -15,7 +15,7 @@ import zmq
 from zmq.utils import z85
 
 from dkv.client import Denied
-from dkv.client.node_socket import CurveKeys, NodeSocket
+from dkv.client.engine.node_socket import CurveKeys, NodeSocket
 from dkv.host.resolver import Resolver
 from dkv.protocol import ops
 from dkv.protocol.frames import pack_message

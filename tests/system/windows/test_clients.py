@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dkv import Client
-from dkv.client.contexts import config_directory
+from dkv.client.config.contexts import config_directory
 from dkv.errors import DkvError
 from dkv.host.platforms import IS_WINDOWS
 from dkv.testing import MemoryCluster

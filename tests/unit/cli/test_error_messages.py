@@ -11,7 +11,7 @@ from typing import get_args
 import pytest
 import zmq
 
-from dkv.client.connections import describe_socket_error
+from dkv.client.engine.connections import describe_socket_error
 from dkv.errors import RULES, Applied, Code, Misconfigured, request_error
 from dkv.formatting.text import join_sentences
 from dkv.host import platforms

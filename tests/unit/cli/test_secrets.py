@@ -18,9 +18,9 @@ import pytest
 from click.testing import CliRunner
 
 from dkv.client import Client
-from dkv.client.bundle import load_bundle
-from dkv.client.credentials import CredentialFiles
-from dkv.client.target import VARIABLES, find_target
+from dkv.client.config.bundle import load_bundle
+from dkv.client.config.credentials import CredentialFiles
+from dkv.client.config.target import VARIABLES, find_target
 from dkv.dashboard.server import DashboardOptions
 from dkv.etcd.dispatcher import CallMetadata
 from dkv.etcd.settings import PortSettings

@@ -15,7 +15,7 @@ import click
 
 from dkv.admin.access_check import COMMAND_SPECS, check_access
 from dkv.client import AccessList, Client, User
-from dkv.client.caller_identity import load_caller_identity
+from dkv.client.config.caller_identity import load_caller_identity
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import escape, format_timestamp
 from dkv.ids import check_name, is_valid_user_name

@@ -2,7 +2,7 @@
 
 import click
 
-from dkv.client.caller_identity import load_caller_identity
+from dkv.client.config.caller_identity import load_caller_identity
 from dkv.kv.access import format_range
 from dkv.protocol.ranges import end_of_prefix
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions

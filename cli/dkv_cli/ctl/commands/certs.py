@@ -19,7 +19,7 @@ import click
 
 from dkv.admin.bundles import write_bundle
 from dkv.admin.certificate_check import KeyStatus, find_trust_file, verify_file
-from dkv.client.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
+from dkv.client.config.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
 from dkv.host.clock import now_ms
 from dkv.host.output_files import is_stdout
 from dkv.security.certificate import CLIENT_ROLES, read_certificate

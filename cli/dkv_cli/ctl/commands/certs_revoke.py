@@ -23,7 +23,7 @@ from dkv.admin.revocations import (
     revoke_certificates,
 )
 from dkv.client import Client, RequestError
-from dkv.client.caller_identity import CallerIdentity, load_caller_identity
+from dkv.client.config.caller_identity import CallerIdentity, load_caller_identity
 from dkv.formatting.text import format_count, format_timestamp
 from dkv.ids import check_name
 from dkv.security.identity import AUTHORITY_KEY_FILE

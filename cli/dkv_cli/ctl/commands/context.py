@@ -9,8 +9,8 @@ from pathlib import Path
 import click
 
 from dkv.admin.contexts import delete_context, save_context, use_context
-from dkv.client.bundle import load_bundle
-from dkv.client.contexts import Context, all_contexts, current_context, find_context
+from dkv.client.config.bundle import load_bundle
+from dkv.client.config.contexts import Context, all_contexts, current_context, find_context
 from dkv.errors import Misconfigured
 from dkv.formatting.json_values import JsonObject
 from dkv.host.output_files import is_stream

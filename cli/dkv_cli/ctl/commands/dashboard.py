@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dkv.client.caller_identity import load_caller_identity
+from dkv.client.config.caller_identity import load_caller_identity
 from dkv.host.extras import missing_extra
 from dkv.host.output_files import open_output
 from dkv.host.variables import read_utf8_variable

@@ -14,11 +14,11 @@ import pytest
 
 from dkv.admin.contexts import save_context, use_context
 from dkv.client import CertificateError, Client, Code, Misconfigured
-from dkv.client.bundle import MAX_BUNDLE_BYTES, load_bundle
-from dkv.client.caller_identity import load_caller_identity
-from dkv.client.contexts import Context
-from dkv.client.credentials import CredentialFiles
-from dkv.client.target import VARIABLES
+from dkv.client.config.bundle import MAX_BUNDLE_BYTES, load_bundle
+from dkv.client.config.caller_identity import load_caller_identity
+from dkv.client.config.contexts import Context
+from dkv.client.config.credentials import CredentialFiles
+from dkv.client.config.target import VARIABLES
 from dkv.host.files import HAS_FILE_MODES
 from dkv.security.identity import load_certificate
 from dkv.security.secrets import derive_encryption_key

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dkv.admin.contexts import delete_context, offer_context, save_context, use_context
-from dkv.client.contexts import Context, all_contexts, current_name, find_context
+from dkv.client.config.contexts import Context, all_contexts, current_name, find_context
 from dkv.errors import Misconfigured
 
 PRODUCTION = Context("production", ("kv.example:3000",), "/p/me.cert", "/p/me.key", "/p/trust")

@@ -7,9 +7,9 @@ from typing import TypeVar
 import pytest
 
 from dkv.client import AsyncClient, SpaceRow
-from dkv.client.calls import CallSpec
-from dkv.client.grouping import CallResult
-from dkv.client.sync_methods import SyncMethods
+from dkv.client.blocking.methods import SyncMethods
+from dkv.client.engine.calls import CallSpec
+from dkv.client.engine.grouping import CallResult
 from dkv.client.watch import SharedPolls, WatchSpec, _SharedPoll
 from dkv.limits import MAX_SUB_REVISIONS, MIB
 from dkv.protocol.cursor import Cursor

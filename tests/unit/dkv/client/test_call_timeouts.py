@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from dkv import AccessControl, Client, Invalid, Pipeline, Rejected
-from dkv.client.engine import Engine
-from dkv.client.sync_methods import SyncMethods
+from dkv.client.blocking.methods import SyncMethods
+from dkv.client.engine.core import Engine
 from dkv.limits import SECOND
 from dkv.protocol import ops
 from dkv.testing import MemoryCluster

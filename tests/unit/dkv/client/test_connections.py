@@ -11,8 +11,8 @@ from functools import partial
 import pytest
 import zmq
 
-from dkv.client.engine import Engine
-from dkv.client.node_socket import ConnectionEvent, NodeSocket
+from dkv.client.engine.core import Engine
+from dkv.client.engine.node_socket import ConnectionEvent, NodeSocket
 from dkv.host.resolver import Resolver
 from dkv.ids import Address
 from dkv.limits import MIB

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.client import calls
-from dkv.client.engine import Engine
+from dkv.client.engine import calls
+from dkv.client.engine.core import Engine
 from tests.support.processes.cluster import make_certificates
 
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from dkv.client.grouping import MAX_GROUP_CALLS
+from dkv.client.engine.grouping import MAX_GROUP_CALLS
 from dkv.errors import (
     Code,
     Compacted,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dkv.client.grouping import Call
-from dkv.client.leader_probe import SILENCE_US
+from dkv.client.engine.grouping import Call
+from dkv.client.engine.leader_probe import SILENCE_US
 from dkv.errors import Code, Uncertain
 from dkv.limits import MS, SECOND
 from tests.support.client_harness import NODES, ClientHarness, SentOperation

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from dkv import Client, LeaseLost, LockTimeout
-from dkv.client.grouping import Call
+from dkv.client.engine.grouping import Call
 from dkv.testing import MemoryCluster
 
 TTL_S = 600

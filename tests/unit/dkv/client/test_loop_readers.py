@@ -4,7 +4,8 @@ import asyncio
 import sys
 import traceback
 
-from dkv.client import AsyncClient, loop_readers
+from dkv.client import AsyncClient
+from dkv.client.concurrency import loop_readers
 from dkv.testing import MemoryCluster
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from dkv.client.calls import CallSpec
-from dkv.client.grouping import CallResult, DoneCallback
+from dkv.client.engine.calls import CallSpec
+from dkv.client.engine.grouping import CallResult, DoneCallback
 from dkv.client.pipeline import Pipeline
 from dkv.client.results import Written
 from dkv.errors import Code, RequestError, Unavailable, request_error

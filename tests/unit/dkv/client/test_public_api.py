@@ -15,7 +15,7 @@ import pytest
 import dkv.client
 import dkv.testing
 from dkv.client import AsyncClient, Client
-from dkv.client.calls import PageOptions
+from dkv.client.engine.calls import PageOptions
 from dkv.protocol.ops import OPERATIONS
 from tools import sync_methods
 

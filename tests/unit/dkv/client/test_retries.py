@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from dkv.client.grouping import CallResult
+from dkv.client.engine.grouping import CallResult
 from dkv.errors import (
     Code,
     ConditionFailed,

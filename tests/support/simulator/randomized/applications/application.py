@@ -13,8 +13,8 @@ from random import Random
 from typing import Any
 
 from dkv.client import AsyncClient
-from dkv.client.calls import CallSpec
-from dkv.client.grouping import Call, CallResult, DoneCallback, PushCallback
+from dkv.client.engine.calls import CallSpec
+from dkv.client.engine.grouping import Call, CallResult, DoneCallback, PushCallback
 from dkv.errors import RequestError, Unavailable, Uncertain
 from dkv.limits import KIB, MS
 from dkv.protocol.ops import explicit_arguments, operation

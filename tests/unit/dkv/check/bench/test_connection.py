@@ -19,7 +19,7 @@ import zmq
 
 from dkv.check.bench.connection import Load, LoadConnection, LoadCounts, LoadOperation, now_us
 from dkv.check.bench.template import build_template, format_key
-from dkv.client.node_socket import NodeSocket
+from dkv.client.engine.node_socket import NodeSocket
 from dkv.errors import Code, Denied
 from dkv.host.resolver import Resolver
 from dkv.limits import SECOND

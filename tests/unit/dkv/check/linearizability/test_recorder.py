@@ -11,7 +11,7 @@ import pytest
 
 from dkv.check.linearizability import Operation
 from dkv.check.linearizability.recorder import _Attempt, _BaseRecorder
-from dkv.client.grouping import CallResult
+from dkv.client.engine.grouping import CallResult
 from dkv.errors import Code, RequestError, request_error
 
 ATTEMPTS: dict[str, Callable[[_BaseRecorder], _Attempt]] = {

@@ -23,15 +23,15 @@ from typing import Any
 
 import zmq
 
-from dkv.client.bundle import BundleText, text_or_path
-from dkv.client.calls import CallSpec
-from dkv.client.certificate_expiry import warn_about_expiry
+from dkv.client.config.bundle import BundleText, text_or_path
+from dkv.client.config.credentials import CredentialFiles, Credentials, FilePath
 from dkv.client.connection_state import ConnectionMonitor
-from dkv.client.connections import NodeSockets, describe_socket_error
-from dkv.client.credentials import CredentialFiles, Credentials, FilePath
-from dkv.client.grouping import Call, DoneCallback
-from dkv.client.node_socket import KEY_REFUSED, KEY_RENEWED, SERVER_KEY_MISMATCH, CurveKeys
-from dkv.client.retries import RetryEngine
+from dkv.client.engine.calls import CallSpec
+from dkv.client.engine.certificate_expiry import warn_about_expiry
+from dkv.client.engine.connections import NodeSockets, describe_socket_error
+from dkv.client.engine.grouping import Call, DoneCallback
+from dkv.client.engine.node_socket import KEY_REFUSED, KEY_RENEWED, SERVER_KEY_MISMATCH, CurveKeys
+from dkv.client.engine.retries import RetryEngine
 from dkv.errors import Code, Misconfigured, Rejected
 from dkv.host.variables import read_variable
 from dkv.ids import parse_address, split_addresses
@@ -96,7 +96,7 @@ class Engine:
             argument is None for argument in (endpoints, cert, key, cacert, bundle)
         ):
             # Import lazily, because most programs pass their endpoints explicitly.
-            from dkv.client.target import find_for_client
+            from dkv.client.config.target import find_for_client
 
             # Use the cluster and credentials that the environment selects.
             target = find_for_client()

@@ -12,7 +12,7 @@ from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
 
 from msgspec.structs import astuple
 
-from dkv.client.grouping import ACCESS, UNBATCHED, CallResult
+from dkv.client.engine.grouping import ACCESS, UNBATCHED, CallResult
 from dkv.client.results import (
     AccessList,
     Deleted,

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from zmq.utils import z85
 
-from dkv.client.bundle import BundleText, load_bundle, text_or_path
-from dkv.client.node_socket import CurveKeys
+from dkv.client.config.bundle import BundleText, load_bundle, text_or_path
+from dkv.client.engine.node_socket import CurveKeys
 from dkv.errors import DkvError, Misconfigured
 from dkv.security.certificate import CLIENT_ROLES, Certificate
 from dkv.security.identity import load_identity

@@ -14,10 +14,10 @@ from typing import TypeVar
 
 import zmq
 
-from dkv.client.credentials import CredentialFiles
-from dkv.client.forks import keep_for_parent
-from dkv.client.gevent_compat import start_thread
-from dkv.client.node_socket import CurveKeys, NodeSocket
+from dkv.client.concurrency.forks import keep_for_parent
+from dkv.client.concurrency.gevent_compat import start_thread
+from dkv.client.config.credentials import CredentialFiles
+from dkv.client.engine.node_socket import CurveKeys, NodeSocket
 from dkv.host.resolver import Resolver
 
 T = TypeVar("T")

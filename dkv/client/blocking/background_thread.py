@@ -17,10 +17,8 @@ from functools import partial
 from typing import Generic, TypeVar, TypeVarTuple
 
 from dkv.client.async_client import AsyncClient
-from dkv.client.connections import open_pipe
-from dkv.client.engine import closed_error
-from dkv.client.forks import keep_for_parent, register_fork_handler
-from dkv.client.gevent_compat import (
+from dkv.client.concurrency.forks import keep_for_parent, register_fork_handler
+from dkv.client.concurrency.gevent_compat import (
     SharedEvent,
     callback_starter,
     keep_hub_alive_until,
@@ -28,6 +26,8 @@ from dkv.client.gevent_compat import (
     thread_id,
     unpatched,
 )
+from dkv.client.engine.connections import open_pipe
+from dkv.client.engine.core import closed_error
 from dkv.client.tracing import TRACING_API
 from dkv.client.watch import start_task
 from dkv.errors import Code, Rejected

@@ -7,7 +7,7 @@ the trust file. The trust file is dkv's equivalent of a CA certificate.
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from dkv.client.bundle import load_bundle
+from dkv.client.config.bundle import load_bundle
 from dkv.security.armor import decode_pem
 from dkv.security.certificate import CERTIFICATE_PEM_LABEL, Certificate, decode_certificate
 from dkv.security.errors import CertificateError

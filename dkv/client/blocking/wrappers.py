@@ -9,15 +9,15 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
-from dkv.client.calls import Key, check_on_lost
-from dkv.client.gevent_compat import SharedEvent, callback_starter
+from dkv.client.concurrency.gevent_compat import SharedEvent, callback_starter
+from dkv.client.engine.calls import Key, check_on_lost
 from dkv.client.results import Event
 from dkv.client.txn import Compare
 from dkv.errors import DkvError
 from dkv.protocol.results import Item
 
 if TYPE_CHECKING:
-    from dkv.client.background_thread import BackgroundRunner
+    from dkv.client.blocking.background_thread import BackgroundRunner
     from dkv.client.lease import AsyncLease
     from dkv.client.lock import AsyncElection, AsyncLock
     from dkv.client.watch import AsyncWatch

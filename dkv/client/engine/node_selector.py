@@ -6,7 +6,7 @@ message's `CallGroup`, the batch of calls that it carries.
 
 from random import Random
 
-from dkv.client.grouping import NO_ENDPOINT, CallGroup, ErrorFields
+from dkv.client.engine.grouping import NO_ENDPOINT, CallGroup, ErrorFields
 from dkv.limits import NEVER_US, SECOND
 
 # How long an endpoint is avoided after a timeout. A leader that has stopped making progress, for

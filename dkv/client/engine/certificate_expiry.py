@@ -2,9 +2,9 @@
 
 from copy import copy
 
-from dkv.client.callbacks import WARNING
+from dkv.client.concurrency.callbacks import WARNING
+from dkv.client.config.credentials import CredentialFiles
 from dkv.client.connection_state import ConnectionMonitor
-from dkv.client.credentials import CredentialFiles
 from dkv.limits import SECOND
 from dkv.security.certificate import Certificate
 from dkv.security.dates import describe_expiry, expires_soon

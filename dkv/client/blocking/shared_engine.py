@@ -20,12 +20,17 @@ from typing import Any
 
 import zmq
 
-from dkv.client.calls import CallSpec
-from dkv.client.connections import describe_socket_error, open_pipe
-from dkv.client.engine import Engine
-from dkv.client.forks import register_fork_handler
-from dkv.client.gevent_compat import Wakeup, current_thread_or_greenlet, get_poll_function, is_hub
-from dkv.client.grouping import CallResult, DoneCallback
+from dkv.client.concurrency.forks import register_fork_handler
+from dkv.client.concurrency.gevent_compat import (
+    Wakeup,
+    current_thread_or_greenlet,
+    get_poll_function,
+    is_hub,
+)
+from dkv.client.engine.calls import CallSpec
+from dkv.client.engine.connections import describe_socket_error, open_pipe
+from dkv.client.engine.core import Engine
+from dkv.client.engine.grouping import CallResult, DoneCallback
 from dkv.errors import Code, RequestError, Uncertain
 from dkv.host.polling import POLLIN, WakePipe, create_poll
 

@@ -8,7 +8,7 @@ import asyncio
 from _queue import SimpleQueue
 from collections.abc import Callable
 
-from dkv.client.gevent_compat import start_thread, unpatched
+from dkv.client.concurrency.gevent_compat import start_thread, unpatched
 from dkv.host.polling import POLL_FUNCTION, POLLIN, WakePipe, create_poll
 
 

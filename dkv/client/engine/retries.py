@@ -32,7 +32,7 @@ from random import Random
 from typing import NamedTuple, Protocol
 
 from dkv.client.connection_state import ConnectionMonitor
-from dkv.client.grouping import (
+from dkv.client.engine.grouping import (
     NO_ENDPOINT,
     PAUSED,
     QUEUED,
@@ -45,10 +45,10 @@ from dkv.client.grouping import (
     DoneCallback,
     ErrorFields,
 )
-from dkv.client.health_check import HealthCheck
-from dkv.client.leader_probe import SILENCE_US, LeaderProbe
-from dkv.client.node_selector import NodeSelector
-from dkv.client.session import SessionSequence
+from dkv.client.engine.health_check import HealthCheck
+from dkv.client.engine.leader_probe import SILENCE_US, LeaderProbe
+from dkv.client.engine.node_selector import NodeSelector
+from dkv.client.engine.session import SessionSequence
 from dkv.errors import (
     Applied,
     Code,

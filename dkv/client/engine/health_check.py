@@ -10,8 +10,8 @@ The application's own requests usually show whether the cluster is available. Th
 from collections.abc import Collection
 
 from dkv.client.connection_state import ConnectionMonitor, ConnectionState
-from dkv.client.grouping import CallGroup
-from dkv.client.node_selector import NodeSelector
+from dkv.client.engine.grouping import CallGroup
+from dkv.client.engine.node_selector import NodeSelector
 from dkv.errors import RULES, Code, Denied, RequestError
 from dkv.limits import MS, NEVER_US, SECOND
 from dkv.protocol.status import ClusterInfo

@@ -21,8 +21,8 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.client.bundle import BundleText, load_bundle, text_or_path
-from dkv.client.contexts import Context, current_context, find_context
+from dkv.client.config.bundle import BundleText, load_bundle, text_or_path
+from dkv.client.config.contexts import Context, current_context, find_context
 from dkv.errors import Misconfigured
 from dkv.host.files import inherited_descriptor
 from dkv.host.variables import read_variable

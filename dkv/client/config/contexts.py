@@ -12,7 +12,7 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.client.bundle import BundleText
+from dkv.client.config.bundle import BundleText
 from dkv.errors import Misconfigured
 from dkv.host.platforms import user_config_directory
 from dkv.host.variables import read_variable

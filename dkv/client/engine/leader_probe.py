@@ -13,8 +13,8 @@ from collections.abc import Collection
 from random import Random
 from typing import NamedTuple
 
-from dkv.client.grouping import CallGroup
-from dkv.client.node_selector import NodeSelector
+from dkv.client.engine.grouping import CallGroup
+from dkv.client.engine.node_selector import NodeSelector
 from dkv.limits import MS, NEVER_US, SECOND
 
 # A node is silent if it has owed a response for this long, and has sent nothing in that time.

@@ -1,0 +1,1 @@
+"""Find the cluster from options, variables and saved contexts, and load credentials."""

@@ -1,0 +1,11 @@
+"""The non-blocking core of both clients.
+
+core                        connects the retry logic to sockets and a clock
+calls, grouping             build operations, and batch them into messages
+retries                     retries, failover and deadlines, without I/O
+node_selector               chooses a node for each message
+leader_probe, health_check  notice a new leader, and whether the cluster is available
+session                     sequence numbers, with which the cluster deduplicates writes
+connections, node_socket    the ZeroMQ sockets
+certificate_expiry          warns before a certificate expires
+"""
