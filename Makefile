@@ -171,7 +171,7 @@ screenshots: $(INSTALLED)-dev  ## Retake the dashboard screenshots in docs/pictu
 	@$(BIN)/python -m tests.support.dashboard.screenshots
 
 # The code that never runs on Windows: a node's I/O, and the supervision of other programs.
-POSIX_ONLY := $(addprefix dkv_actors/,local/ net/ process/ storage/) dkv/conformance/driver \
+POSIX_ONLY := $(addprefix dkv_actors/,local/ net/ process/ storage/) bindings/conformance/driver \
 	dkv/admin/supervisor/guard $(addprefix dkv/host/,child_start group_signals parent_death)
 
 check: $(INSTALLED)-dev check-workflows  ## Check formatting, lint, types, import rules, links, the site and the chart.

@@ -18,10 +18,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.conformance.case import NO_REPLY
-from dkv.conformance.credentials import TestCredentials
-from dkv.conformance.fake_node import FakeReply, ReceivedOp
-from dkv.conformance.harness import Harness
+from bindings.conformance.case import NO_REPLY
+from bindings.conformance.credentials import TestCredentials
+from bindings.conformance.fake_node import FakeReply, ReceivedOp
+from bindings.conformance.harness import Harness
 
 _THIRD_VALUE = b"3"
 _EXIT_TIMEOUT_S = 60

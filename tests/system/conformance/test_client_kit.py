@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import pytest
 
-from dkv.conformance.rules import RULES
-from dkv.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, check_client
+from bindings.conformance.rules import RULES
+from bindings.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, check_client
 
 JOBS = 4  # The cases mostly wait.
 

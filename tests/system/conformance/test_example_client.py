@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.conformance.runner import BROKEN, check_client
+from bindings.conformance.runner import BROKEN, check_client
 from tests.support.processes.cluster import Cluster
 
 PAGE = (Path(__file__).parents[3] / "docs" / "protocol.md").read_text()

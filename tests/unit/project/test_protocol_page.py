@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from bindings.conformance import rules
 from dkv import limits
-from dkv.conformance import rules
 from dkv.limits import INT_MAX, MIB, RequestLimits
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Argument, OperationKind, Role

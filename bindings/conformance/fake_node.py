@@ -10,9 +10,9 @@ from collections.abc import Callable
 from itertools import groupby
 from typing import Any, NamedTuple
 
-from dkv.conformance import transcript
-from dkv.conformance.fake_keys import OperationRejectedError
-from dkv.conformance.fake_store import FakeStore, MessageRejectedError
+from bindings.conformance import transcript
+from bindings.conformance.fake_keys import OperationRejectedError
+from bindings.conformance.fake_store import FakeStore, MessageRejectedError
 from dkv.errors import CODE_BY_NAME, RULES
 from dkv.limits import (
     MAX_MESSAGE_BYTES,

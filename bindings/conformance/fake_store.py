@@ -2,7 +2,7 @@
 
 from typing import Any, NamedTuple
 
-from dkv.conformance.fake_keys import FakeKeys, OperationRejectedError
+from bindings.conformance.fake_keys import FakeKeys, OperationRejectedError
 from dkv.limits import SEQUENCE_WINDOW
 from dkv.protocol.frames import RequestMessage
 from dkv.protocol.schema import RawOp

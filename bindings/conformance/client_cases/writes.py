@@ -16,7 +16,7 @@ n `put` requests with `on_first("put", n, ...)`. It then starts a call in the cl
 write may have been applied (`expect_uncertain`).
 """
 
-from dkv.conformance.case import (
+from bindings.conformance.case import (
     NO_REPLY,
     chain,
     client_case,
@@ -29,9 +29,9 @@ from dkv.conformance.case import (
     on_first,
     reject,
 )
-from dkv.conformance.driver import ConformanceError
-from dkv.conformance.fake_node import FakeReply, ReceivedOp
-from dkv.conformance.harness import Harness
+from bindings.conformance.driver import ConformanceError
+from bindings.conformance.fake_node import FakeReply, ReceivedOp
+from bindings.conformance.harness import Harness
 
 _LONG_TIMEOUT_MS = 6_000
 _SESSION_TTL_MS = 1_200

@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.conformance.case import CLIENT_CASES, Case
-from dkv.conformance.client_cases import (
+from bindings.conformance.case import CLIENT_CASES, Case
+from bindings.conformance.client_cases import (
     batching,
     leases,
     locks,
@@ -25,11 +25,11 @@ from dkv.conformance.client_cases import (
     watches,
     writes,
 )
-from dkv.conformance.credentials import TestCredentials
-from dkv.conformance.driver import ConformanceError
-from dkv.conformance.fake_node import ReceivedOp, Violation
-from dkv.conformance.harness import Harness
-from dkv.conformance.rules import ADVISORY_RULES, WIRE_RULES
+from bindings.conformance.credentials import TestCredentials
+from bindings.conformance.driver import ConformanceError
+from bindings.conformance.fake_node import ReceivedOp, Violation
+from bindings.conformance.harness import Harness
+from bindings.conformance.rules import ADVISORY_RULES, WIRE_RULES
 
 # Importing these modules registers their test cases.
 _CASE_MODULES = (

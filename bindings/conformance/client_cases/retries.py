@@ -10,7 +10,7 @@ applied, and as "uncertain" otherwise.
 import time
 from itertools import pairwise
 
-from dkv.conformance.case import (
+from bindings.conformance.case import (
     NO_REPLY,
     chain,
     client_case,
@@ -22,8 +22,8 @@ from dkv.conformance.case import (
     on_first,
     reject,
 )
-from dkv.conformance.fake_node import FakeReply, ReceivedOp
-from dkv.conformance.harness import DEADLINE_GRACE_S, Harness
+from bindings.conformance.fake_node import FakeReply, ReceivedOp
+from bindings.conformance.harness import DEADLINE_GRACE_S, Harness
 
 _PERMANENT_ERRORS = ("denied", "too_large", "bad_request", "unsupported", "compacted")
 _REJECTIONS_PER_CALL = 5

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 
 import click
 
-from dkv.conformance.rules import RULES
-from dkv.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, check_client
+from bindings.conformance.rules import RULES
+from bindings.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, check_client
 from dkv.formatting.text import escape
 from dkv.host.platforms import require_posix
 from dkv_cli.ctl.options import CtlCommand, CtlGroup, GlobalOptions

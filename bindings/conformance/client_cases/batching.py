@@ -9,7 +9,7 @@ the minimum that it needs with `outstanding=`.
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
-from dkv.conformance.case import (
+from bindings.conformance.case import (
     NO_REPLY,
     client_case,
     expect,
@@ -18,8 +18,8 @@ from dkv.conformance.case import (
     on_every,
     reject,
 )
-from dkv.conformance.fake_node import FakeReply, ReceivedOp, build_error
-from dkv.conformance.harness import Harness
+from bindings.conformance.fake_node import FakeReply, ReceivedOp, build_error
+from bindings.conformance.harness import Harness
 from dkv.limits import KIB, MAX_OPERATIONS_PER_MESSAGE, SEQUENCE_WINDOW
 from dkv.protocol.ops import named_arguments
 

@@ -13,7 +13,7 @@ at the fake node. `needs="lock"` skips a case if the client does not implement l
 import time
 from collections.abc import Callable
 
-from dkv.conformance.case import (
+from bindings.conformance.case import (
     NO_REPLY,
     client_case,
     expect,
@@ -23,10 +23,10 @@ from dkv.conformance.case import (
     on_every,
     reject,
 )
-from dkv.conformance.client_cases.leases import TIMER_SLACK_S, VALID_TTL_FRACTION
-from dkv.conformance.fake_keys import KeyVersion
-from dkv.conformance.fake_node import FakeReply, ReceivedOp
-from dkv.conformance.harness import Harness
+from bindings.conformance.client_cases.leases import TIMER_SLACK_S, VALID_TTL_FRACTION
+from bindings.conformance.fake_keys import KeyVersion
+from bindings.conformance.fake_node import FakeReply, ReceivedOp
+from bindings.conformance.harness import Harness
 
 _NAME = b"lock"
 # The lease ids of two other contenders. They are large so that their keys sort after the client's.

@@ -15,10 +15,17 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-from dkv.conformance.case import NO_REPLY, client_case, expect, expect_ok, expect_rejected, on_first
-from dkv.conformance.credentials import TestFiles
-from dkv.conformance.driver import ConformanceError
-from dkv.conformance.harness import HOST, Harness, free_port
+from bindings.conformance.case import (
+    NO_REPLY,
+    client_case,
+    expect,
+    expect_ok,
+    expect_rejected,
+    on_first,
+)
+from bindings.conformance.credentials import TestFiles
+from bindings.conformance.driver import ConformanceError
+from bindings.conformance.harness import HOST, Harness, free_port
 
 _LONG_TIMEOUT_MS = 8_000
 _FAIL_FAST_S = 1.5

@@ -6,8 +6,8 @@ The kit checks that a client library follows the protocol. The node records each
 
 import pytest
 
-from dkv.conformance.fake_node import FakeNode
-from dkv.conformance.fake_store import FakeStore
+from bindings.conformance.fake_node import FakeNode
+from bindings.conformance.fake_store import FakeStore
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
 

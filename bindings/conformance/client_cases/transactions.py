@@ -4,8 +4,8 @@
 put the value, else get the key". `needs="txn"` skips a case if the client has no transactions.
 """
 
-from dkv.conformance.case import client_case, drop_reply, expect, expect_ok, on_first
-from dkv.conformance.harness import Harness
+from bindings.conformance.case import client_case, drop_reply, expect, expect_ok, on_first
+from bindings.conformance.harness import Harness
 
 
 @client_case("C90", node_count=2, needs="txn")

@@ -11,9 +11,9 @@ hanging.
 
 import msgpack
 
-from dkv.conformance.case import NO_REPLY, client_case, expect, expect_ok, expect_rejected
-from dkv.conformance.fake_node import FakeReply, ReceivedOp
-from dkv.conformance.harness import Harness
+from bindings.conformance.case import NO_REPLY, client_case, expect, expect_ok, expect_rejected
+from bindings.conformance.fake_node import FakeReply, ReceivedOp
+from bindings.conformance.harness import Harness
 
 _PREFIX = b"w/"
 

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from dkv.conformance.runner import BROKEN, SKIPPED, check_client
+from bindings.conformance.runner import BROKEN, SKIPPED, check_client
 
 _STUB_DRIVER = """
 import json, sys

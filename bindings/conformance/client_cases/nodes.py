@@ -6,9 +6,9 @@ named n1, n2 and so on. `harness.handler` overrides their replies, or returns No
 
 import socket
 
-from dkv.conformance.case import NO_REPLY, client_case, expect, expect_ok, on_every, reject
-from dkv.conformance.fake_node import FakeReply, ReceivedOp
-from dkv.conformance.harness import HOST, Harness, free_port
+from bindings.conformance.case import NO_REPLY, client_case, expect, expect_ok, on_every, reject
+from bindings.conformance.fake_node import FakeReply, ReceivedOp
+from bindings.conformance.harness import HOST, Harness, free_port
 
 _WRITES = 8
 # How long after a write has reached a silent leader the other nodes report a new one.

@@ -13,7 +13,7 @@ import base64
 import tempfile
 from pathlib import Path
 
-from dkv.conformance.case import (
+from bindings.conformance.case import (
     client_case,
     expect,
     expect_ok,
@@ -22,9 +22,9 @@ from dkv.conformance.case import (
     on_first,
     reject,
 )
-from dkv.conformance.credentials import TestFiles, TestIdentity
-from dkv.conformance.fake_node import FakeReply, ReceivedOp, build_error
-from dkv.conformance.harness import Harness
+from bindings.conformance.credentials import TestFiles, TestIdentity
+from bindings.conformance.fake_node import FakeReply, ReceivedOp, build_error
+from bindings.conformance.harness import Harness
 
 _TIMEOUT_MS = 8_000
 _TTL_MS = 9_000

@@ -8,9 +8,9 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from dkv.conformance.driver import ConformanceError
-from dkv.conformance.fake_node import FakeReply, Handler, ReceivedOp, build_error
-from dkv.conformance.harness import Harness
+from bindings.conformance.driver import ConformanceError
+from bindings.conformance.fake_node import FakeReply, Handler, ReceivedOp, build_error
+from bindings.conformance.harness import Harness
 
 _ERROR_CLASSES = ("rejected", "uncertain")
 _MAX_ERROR_CHARS = 160

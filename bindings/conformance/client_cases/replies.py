@@ -16,7 +16,7 @@ from typing import Any
 
 import msgpack
 
-from dkv.conformance.case import (
+from bindings.conformance.case import (
     NO_REPLY,
     client_case,
     expect,
@@ -27,9 +27,9 @@ from dkv.conformance.case import (
     on_first,
     reject,
 )
-from dkv.conformance.driver import ConformanceError
-from dkv.conformance.fake_node import FakeReply, Handler, ReceivedOp
-from dkv.conformance.harness import Harness
+from bindings.conformance.driver import ConformanceError
+from bindings.conformance.fake_node import FakeReply, Handler, ReceivedOp
+from bindings.conformance.harness import Harness
 from dkv.protocol.frames import PROTOCOL_VERSION
 
 _LARGE_INT = 2**53 + 1  # The smallest positive integer that a double cannot represent.

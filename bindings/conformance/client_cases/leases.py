@@ -4,7 +4,7 @@ Ids such as "C100" name the client rules in docs/protocol.md. The driver is the 
 the client under test, and `needs` names an optional feature that it must support.
 """
 
-from dkv.conformance.case import (
+from bindings.conformance.case import (
     NO_REPLY,
     client_case,
     drop_reply,
@@ -16,8 +16,8 @@ from dkv.conformance.case import (
     on_first,
     reject,
 )
-from dkv.conformance.fake_node import FakeReply, ReceivedOp
-from dkv.conformance.harness import Harness
+from bindings.conformance.fake_node import FakeReply, ReceivedOp
+from bindings.conformance.harness import Harness
 
 VALID_TTL_FRACTION = 0.9  # A client must consider its lease lost after this part of the TTL.
 TIMER_SLACK_S = 0.1  # How late the client's expiry timer may fire.
