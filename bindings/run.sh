@@ -8,14 +8,13 @@
 # Python client for one lock during failovers. Continues after a failure, then exits with code 1.
 set -u
 cd "$(dirname "$0")" || exit 1
-dkvctl=$PWD/../.venv/bin/dkvctl
 build=$PWD/../build
 failed=
 passed=
 
 # check_conformance DRIVER...: the driver must pass every rule and support every optional feature.
 check_conformance() {
-  "$dkvctl" conformance client -- "$@" >"$build/conformance.log" 2>&1 \
+  PYTHONPATH=.. ../.venv/bin/python -m bindings.conformance -- "$@" >"$build/conformance.log" 2>&1 \
     && ! grep -q 'does not offer' "$build/conformance.log" \
     && tail -1 "$build/conformance.log" && return
   cat "$build/conformance.log"

@@ -38,7 +38,6 @@ _WINDOWS_PATHS = [
         "unit/dkv/backup",
         "unit/dkv/client",
         "unit/dkv/host/test_output_files.py",
-        "unit/dkv/import_export",
         "unit/dkv/recipes",
         "unit/dkv/security",
         "unit/dkv/testing",

@@ -3,7 +3,8 @@
 The library is wrapped in a small program, the driver, and runs against fake nodes that inject
 faults. Its results and its network traffic are checked against the protocol's numbered rules.
 
-    runner        The entry point, `check_client`.
+    __main__      The command line.
+    runner        Runs the cases: `check_client`.
     rules         The rule ids and their descriptions.
     client_cases  The test cases, by subject.
     case          Registration, assertions and fault injection for test cases.

@@ -1,8 +1,7 @@
-"""`dkvctl conformance`: test whether a client library follows docs/protocol.md.
+"""`python -m bindings.conformance`: test whether a client library follows docs/protocol.md.
 
 The report has one verdict per test. Its outcome is `BROKEN` if the client violates a rule, and
-`ADVICE` if it only ignores a recommendation. JSON output includes each rule's description: as
-"says" in a verdict, and as "description" in the output of --list.
+`ADVICE` if it only ignores a recommendation.
 """
 
 import os
@@ -14,21 +13,11 @@ import click
 from bindings.conformance.rules import RULES
 from bindings.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, check_client
 from dkv.formatting.text import escape
-from dkv.host.platforms import require_posix
-from dkv_cli.ctl.options import CtlCommand, CtlGroup, GlobalOptions
-from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import print_rows
 
-_COLUMNS = ("rule", "outcome", "case", "message")
 _COLORS = {BROKEN: "red", PASSED: "green"}
 
 
-@click.group(cls=CtlGroup)
-def conformance() -> None:
-    """Run the protocol conformance tests."""
-
-
-@conformance.command(cls=CtlCommand)
+@click.command()
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="-- CMD...")
 @click.option(
     "--rule",
@@ -49,71 +38,49 @@ def conformance() -> None:
     is_flag=True,
     help="Show the protocol trace and the driver's stderr for each failed test.",
 )
-@click.pass_obj
-def client(
-    global_options: GlobalOptions,
-    command: tuple[str, ...],
-    rules: tuple[str, ...],
-    jobs: int,
-    only_list: bool,
-    verbose: bool,
+def main(
+    command: tuple[str, ...], rules: tuple[str, ...], jobs: int, only_list: bool, verbose: bool
 ) -> None:
     """Test a client library for protocol conformance.
 
     The tests run against a simulated cluster that injects faults, so no real cluster is needed. CMD
     starts the library's test driver, a program that executes commands from its standard input.
     docs/protocol.md specifies the driver and the rules. Rules C1 to C7 are checked in every test.
-    Exits with code 8 if a rule is violated.
+    Exits with code 1 if a rule is violated.
     """
     if unknown := [rule for rule in rules if rule not in RULES]:
         raise click.UsageError(f"unknown rule {unknown[0]}; use --list to see all rules")
     if only_list:
-        print_rows(
-            global_options.output_format,
-            ({"rule": rule, "description": text} for rule, text in RULES.items()),
-            ("rule", "description"),
-            lambda row: {"rule": row["rule"], "description": row["description"]},
-        )
+        for rule, description in RULES.items():
+            click.echo(f"{rule:4} {description}")
         return
-    require_posix("`dkvctl conformance client`")
     if not command:
-        raise click.UsageError("missing driver command; run `dkvctl conformance client -- CMD`")
+        raise click.UsageError("missing driver command; put it after `--`")
     if shutil.which(command[0]) is None:
         raise click.UsageError(f"cannot run {command[0]}: not found or not executable")
-    _print_report(global_options.output_format, check_client(command, rules, jobs), verbose)
+    _print_report(check_client(command, rules, jobs), verbose)
 
 
-def _print_report(output_format: str, verdicts: Iterable[Verdict], verbose: bool) -> None:
-    """Print the verdicts and a summary, and raise `CommandError` if a rule was violated."""
+def _print_report(verdicts: Iterable[Verdict], verbose: bool) -> None:
+    """Print the verdicts and a summary, and raise `click.ClickException` if a rule was violated."""
     results: list[Verdict] = []
     for verdict in verdicts:
         results.append(verdict)
-        if output_format == "table":
-            _print_verdict(verdict, verbose)
-    if output_format != "table":
-        print_rows(
-            output_format,
-            ({**verdict._asdict(), "says": RULES[verdict.rule]} for verdict in results),
-            _COLUMNS,
-        )
+        _print_verdict(verdict, verbose)
     broken = sorted(
         {verdict.rule for verdict in results if verdict.outcome == BROKEN}, key=_parse_rule_number
     )
     tested = {verdict.rule for verdict in results if verdict.outcome != SKIPPED}
     if not tested:
-        raise CommandError(
-            "all tests were skipped because the driver lacks the features they need", Exit.UNHEALTHY
+        raise click.ClickException(
+            "all tests were skipped because the driver lacks the features they need"
         )
     if broken:
-        raise CommandError(
-            f"{len(broken)} of {len(tested)} rules failed: {', '.join(broken)}", Exit.UNHEALTHY
+        raise click.ClickException(
+            f"{len(broken)} of {len(tested)} rules failed: {', '.join(broken)}"
         )
-    if output_format == "table":
-        click.echo(
-            _format_summary(
-                tested, {verdict.rule for verdict in results if verdict.outcome == ADVICE}
-            )
-        )
+    advisory = {verdict.rule for verdict in results if verdict.outcome == ADVICE}
+    click.echo(_format_summary(tested, advisory))
 
 
 def _parse_rule_number(rule: str) -> int:
@@ -136,3 +103,7 @@ def _print_verdict(verdict: Verdict, verbose: bool) -> None:
     if verbose and verdict.outcome in (BROKEN, ADVICE):
         for line in (*verdict.trace, *verdict.stderr.splitlines()):
             click.echo(f"              | {escape(line)}")
+
+
+if __name__ == "__main__":
+    main()

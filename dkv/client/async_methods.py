@@ -1,7 +1,7 @@
 """The request methods that `AsyncClient` and `Client` share.
 
-`make format` generates `sync_methods.py` from this module by removing the coroutine keywords, so
-nothing here may use asyncio. The docstring of `Client` lists the errors that any call can raise.
+`make format` generates `blocking/methods.py` from this module by removing the coroutine keywords,
+so nothing here may use asyncio. The docstring of `Client` lists the errors that any call can raise.
 """
 
 import os

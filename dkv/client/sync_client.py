@@ -1,6 +1,6 @@
 """The synchronous client.
 
-Most of its methods are in `sync_methods.py`, which is generated from `async_methods.py`.
+Most of its methods are in `blocking/methods.py`, which is generated from `async_methods.py`.
 
 A call blocks while it runs the `Engine`, the non-blocking core that holds the sockets and pending
 calls. Watches, leases and locks must also make progress between calls, so they run on a background

@@ -259,7 +259,8 @@ class ReadIndex(PeerMessage, frozen=True, tag=121):
 class AdminCall(PeerMessage, frozen=True, tag=122):
     """An administrative request for the leader, such as a membership change.
 
-    `request` is packed by `dkv_actors.cluster.admin_requests`. The other fields are as in `Propose`.
+    `request` is packed by `dkv_actors.cluster.admin_requests`. The other fields are as in
+    `Propose`.
     """
 
     batch: Uint
@@ -432,8 +433,8 @@ class CatchUpTo(LocalMessage, frozen=True):
     """Treat the permissions in the state as stale until `index` is applied.
 
     A node that replays its log passes through old permissions, which may allow what has since been
-    forbidden (see `dkv_actors.cluster.catch_up`). INT_MAX means that the index is not known yet. Each
-    message supersedes the previous one.
+    forbidden (see `dkv_actors.cluster.catch_up`). INT_MAX means that the index is not known yet.
+    Each message supersedes the previous one.
     """
 
     index: int

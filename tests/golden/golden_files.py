@@ -5,9 +5,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 DIRECTORY = Path(__file__).parent
-_DIAGNOSTIC = re.compile(
-    r"(dkvctl |operation )?(tail|status|top|bench|conformance)\b|dkv_(actor|thread)_"
-)
+_DIAGNOSTIC = re.compile(r"(dkvctl |operation )?(tail|status|top|bench)\b|dkv_(actor|thread)_")
 
 
 def filter_stable(lines: Iterable[str]) -> set[str]:

@@ -1,7 +1,7 @@
 """Executes admin requests: listing and changing the members, and transferring leadership.
 
-The leader executes the requests, and other nodes forward them to it. `dkv_actors.raft.membership` decides
-whether a change is safe. The private methods reject a request by raising `MembershipError`.
+The leader executes the requests, and other nodes forward them to it. `dkv_actors.raft.membership`
+decides whether a change is safe. The private methods reject a request by raising `MembershipError`.
 """
 
 from typing import Literal, NamedTuple

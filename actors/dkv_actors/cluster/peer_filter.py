@@ -14,8 +14,8 @@ a member must not be able to change the term. It checks that:
 An unknown sender may be a member that joined while this node was offline. It cannot prove that
 itself: anyone with a certificate could make the claim, and a former member knows just as much about
 the cluster. So it is rejected until a known member introduces it, by sending this node a newer
-member list (see `dkv_actors.cluster.address_book`). A node that is known only from an introduction never
-counts towards a majority, because one stolen key could introduce any number of nodes.
+member list (see `dkv_actors.cluster.address_book`). A node that is known only from an introduction
+never counts towards a majority, because one stolen key could introduce any number of nodes.
 
 Two kinds of rejected senders receive a notice that makes them exit:
 

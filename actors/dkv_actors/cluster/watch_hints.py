@@ -1,7 +1,8 @@
 """Tells the leader which keys are watched on the other members.
 
 The leader delays entries and commit notifications that nobody is known to wait for (see
-`dkv_actors.raft.replication`). A watch on a follower does wait for them, but only if they change its keys:
+`dkv_actors.raft.replication`). A watch on a follower does wait for them, but only if they change
+its keys:
 
 1. The follower's state machine summarises the watched ranges in a `WatchHint`.
 2. This module sends the hint to the leader, and there passes it to the state machine.

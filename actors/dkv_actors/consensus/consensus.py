@@ -1,4 +1,4 @@
-"""The consensus actor, which connects Raft (`dkv_actors.raft`) with cluster management (`dkv_actors.cluster`).
+"""The consensus actor, which connects `dkv_actors.raft` with `dkv_actors.cluster`.
 
 In each turn (one call of `handle`), the actor authenticates incoming frames, drives Raft, and
 encodes Raft's messages to other nodes. A frame identifies its sender and recipient by name, disk id

@@ -571,7 +571,7 @@ class Raft:
     # -- Rollback detection ----------------------------------------------------------------------
     @property
     def member_acks(self) -> tuple[DiskAck, ...]:
-        """The index that each member's disk must contain; see `dkv_actors.raft.rollback_detection`."""
+        """The index that each member's disk must contain; see `rollback_detection`."""
         return self.acknowledged.for_members(self.config)
 
     def detect_data_loss(self, required_index: int) -> bool:

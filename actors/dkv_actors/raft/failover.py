@@ -6,7 +6,8 @@ each other instead, and grant pre-votes only to the best candidate that they kno
 
 Ranks decide only who campaigns, so Raft's safety does not depend on them. The best candidate may be
 unable to win, for example in a partition. A failover therefore lasts for at most the minimum
-election timeout, after which the random timeouts take over. `dkv_actors.raft.election` has the rules.
+election timeout, after which the random timeouts take over. `dkv_actors.raft.election` has the
+rules.
 """
 
 from typing import NamedTuple

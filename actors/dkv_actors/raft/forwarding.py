@@ -32,9 +32,9 @@ def forward_read_index(raft: Raft, role: Role, sender: Peer, msg: ReadIndex) -> 
         _reject(raft, sender, msg.batch)
         return
     # The leader counts a request with the current term like a heartbeat response, as proof that it
-    # still leads (`dkv_actors.raft.reads`). If this node's disk was rolled back to an older copy, it may
-    # have forgotten voting for a newer leader, and the proof would be false. So it sends its term
-    # only after it has ruled out such a rollback.
+    # still leads (`dkv_actors.raft.reads`). If this node's disk was rolled back to an older copy,
+    # it may have forgotten voting for a newer leader, and the proof would be false. So it sends its
+    # term only after it has ruled out such a rollback.
     can_confirm = isinstance(role, Follower) and role.passed_rollback_check
     raft.send(role.leader, ReadIndex(msg.batch, term=raft.term if can_confirm else 0))
 

@@ -201,11 +201,6 @@ COMMANDS_BY_SECTION: dict[str, tuple[click.Command, ...]] = {
             "dkv_cli.ctl.commands.check",
         ),
         LazyCommand("bench", "Measure throughput and latency.", "dkv_cli.ctl.commands.bench"),
-        LazyCommand(
-            "conformance",
-            "Test a client library against the protocol.",
-            "dkv_cli.ctl.commands.conformance",
-        ),
     ),
     "Settings": (
         LazyCommand(

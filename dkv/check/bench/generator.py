@@ -20,8 +20,9 @@ from dkv.check.bench.connection import (
     now_us,
 )
 from dkv.check.bench.latency import LatencyHistogram
+from dkv.client.config.credentials import CurveKeys
 from dkv.client.engine.connections import NodeSockets, describe_socket_error
-from dkv.client.engine.node_socket import CurveKeys, NodeSocket
+from dkv.client.engine.node_socket import NodeSocket
 from dkv.errors import Code, Misconfigured, RequestError, request_error
 from dkv.limits import CLIENT_WINDOW_BYTES, MIB, MS, SECOND
 

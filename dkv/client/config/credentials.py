@@ -12,12 +12,28 @@ from typing import NamedTuple
 from zmq.utils import z85
 
 from dkv.client.config.bundle import BundleText, load_bundle, text_or_path
-from dkv.client.engine.node_socket import CurveKeys
 from dkv.errors import DkvError, Misconfigured
 from dkv.security.certificate import CLIENT_ROLES, Certificate
 from dkv.security.identity import load_identity
 
 FilePath = str | Path
+
+
+class CurveKeys(NamedTuple):
+    """The CurveZMQ keys of a connection, encoded as Z85.
+
+    Attributes:
+        public: The client's public key.
+        secret: The client's secret key. It is omitted from `repr`.
+        server_keys: The cluster's valid public server keys, newest first.
+    """
+
+    public: bytes
+    secret: bytes
+    server_keys: tuple[bytes, ...]
+
+    def __repr__(self) -> str:
+        return f"CurveKeys(public={self.public!r})"
 
 
 class Credentials(NamedTuple):

@@ -16,8 +16,8 @@ import zmq
 
 from dkv.client.concurrency.forks import keep_for_parent
 from dkv.client.concurrency.gevent_compat import start_thread
-from dkv.client.config.credentials import CredentialFiles
-from dkv.client.engine.node_socket import CurveKeys, NodeSocket
+from dkv.client.config.credentials import CredentialFiles, CurveKeys
+from dkv.client.engine.node_socket import NodeSocket
 from dkv.host.resolver import Resolver
 
 T = TypeVar("T")

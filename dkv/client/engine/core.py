@@ -24,13 +24,13 @@ from typing import Any
 import zmq
 
 from dkv.client.config.bundle import BundleText, text_or_path
-from dkv.client.config.credentials import CredentialFiles, Credentials, FilePath
+from dkv.client.config.credentials import CredentialFiles, Credentials, CurveKeys, FilePath
 from dkv.client.connection_state import ConnectionMonitor
 from dkv.client.engine.calls import CallSpec
 from dkv.client.engine.certificate_expiry import warn_about_expiry
 from dkv.client.engine.connections import NodeSockets, describe_socket_error
 from dkv.client.engine.grouping import Call, DoneCallback
-from dkv.client.engine.node_socket import KEY_REFUSED, KEY_RENEWED, SERVER_KEY_MISMATCH, CurveKeys
+from dkv.client.engine.node_socket import KEY_REFUSED, KEY_RENEWED, SERVER_KEY_MISMATCH
 from dkv.client.engine.retries import RetryEngine
 from dkv.errors import Code, Misconfigured, Rejected
 from dkv.host.variables import read_variable

@@ -21,6 +21,7 @@ import zmq
 from zmq.backend import Socket as Backend
 from zmq.backend import zmq_poll
 
+from dkv.client.config.credentials import CurveKeys
 from dkv.host.resolver import Resolver, Route
 from dkv.limits import MS, SECOND
 
@@ -85,23 +86,6 @@ def _describe_disconnect(event: int, previous: int) -> str:
     if previous in _HANDSHAKE_FAILURES:
         return ""
     return _NOT_A_NODE if previous == zmq.EVENT_CONNECTED else _DISCONNECTED
-
-
-class CurveKeys(NamedTuple):
-    """The CurveZMQ keys of a connection, encoded as Z85.
-
-    Attributes:
-        public: The client's public key.
-        secret: The client's secret key. It is omitted from `repr`.
-        server_keys: The cluster's valid public server keys, newest first.
-    """
-
-    public: bytes
-    secret: bytes
-    server_keys: tuple[bytes, ...]
-
-    def __repr__(self) -> str:
-        return f"CurveKeys(public={self.public!r})"
 
 
 class ConnectionEvent(NamedTuple):

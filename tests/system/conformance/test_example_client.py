@@ -6,8 +6,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
-from bindings.conformance.runner import BROKEN, check_client
+from bindings.conformance.__main__ import main
 from tests.support.processes.cluster import Cluster
 
 PAGE = (Path(__file__).parents[3] / "docs" / "protocol.md").read_text()
@@ -46,7 +47,8 @@ def test_conformance_kit_traces_example_client() -> None:
     # The conformance kit tests a client by sending commands to a wrapper program, the driver. The
     # example accepts no commands, so it fails whichever rule of docs/protocol.md is tested.
     # Rule C11 is an arbitrary choice. The report must still show the requests and the output.
-    (verdict,) = check_client(command, ["C11"])
-    assert verdict.outcome == BROKEN
-    assert [line for line in verdict.trace if "put b'a' b'1'" in line]
-    assert re.fullmatch(r"written at revisions 1 2\nread: \[b'1', 1, .* None", verdict.stderr)
+    report = CliRunner().invoke(main, ["--rule", "C11", "--verbose", "--", *command])
+    assert report.exit_code == 1
+    assert "1 of 1 rules failed: C11" in report.stderr
+    assert "put b'a' b'1'" in report.stdout
+    assert re.search(r"written at revisions 1 2\n.*read: \[b'1', 1, .* None", report.stdout)

@@ -15,7 +15,8 @@ import zmq
 from zmq.utils import z85
 
 from dkv.client import Denied
-from dkv.client.engine.node_socket import CurveKeys, NodeSocket
+from dkv.client.config.credentials import CurveKeys
+from dkv.client.engine.node_socket import NodeSocket
 from dkv.host.resolver import Resolver
 from dkv.protocol import ops
 from dkv.protocol.frames import pack_message

@@ -48,7 +48,6 @@ def test_error_messages_escape_terminal_control_sequences(shell: Shell) -> None:
     for program, args in (
         ("dkvctl", (escape_sequence,)),
         ("dkvctl", ("context", "use", escape_sequence)),
-        ("dkvctl", ("conformance", "client", "--", escape_sequence)),
         ("dkv", ("--initial-cluster", escape_sequence)),
         ("dkv", ("inspect", escape_sequence)),
         ("dkv", ("--insecure", "--env-file", "/dev/null", f"--metrics-address={escape_sequence}")),

@@ -20,7 +20,6 @@ def test_importing_the_client_loads_no_server_or_cli_code() -> None:
     unwanted_modules = {
         "dkv_actors",
         "dkv_cli",
-        "dkv_actors.raft",
         "dkv.kv",
         "asyncio",
         "sqlite3",

@@ -62,11 +62,6 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
         ("certs kubernetes --namespace=", "not a valid Kubernetes name"),
         ("certs kubernetes --client app --dir /nonexistent", "no CA found"),
         ("get k --endpoint nonsense --insecure", "expected host:port"),
-        pytest.param(
-            "conformance client -- ./nothing",
-            "cannot run ./nothing: not found",
-            marks=pytest.mark.posix("runs a command"),
-        ),
         ("get k --endpoint , --insecure", "expected host:port"),
         ("get k --context none", "context 'none' not found"),
         ("put k", "specify exactly one value"),

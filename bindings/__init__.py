@@ -1,0 +1,1 @@
+"""Clients in other languages, and the conformance kit that tests them."""
