@@ -98,7 +98,7 @@ def test_both_clients_have_the_same_methods_and_parameters() -> None:
         }
 
     def strip_module_names(by_name: dict[str, str]) -> dict[str, str]:
-        return {name: re.sub(r"dkv\.client\.\w+\.", "", text) for name, text in by_name.items()}
+        return {name: re.sub(r"dkv\.(\w+\.)+", "", text) for name, text in by_name.items()}
 
     assert strip_module_names(signatures(Client)) == strip_module_names(signatures(AsyncClient))
 
