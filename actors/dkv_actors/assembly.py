@@ -1,9 +1,8 @@
 """Builds a node's four actors from its data directory, for real nodes and for the simulator.
 
 A new directory gets a Raft log with one entry, the genesis entry, which each node derives from the
-cluster's identity (`ClusterSeed`). An existing directory is verified first. Its log must
-agree with the state machine's store, and with the watermark: a small separate file that records
-what the log must at least contain.
+cluster's identity (`ClusterSeed`). An existing directory is verified first. Its log must agree with
+the state machine's store, and with the watermark.
 """
 
 from collections.abc import Callable

@@ -98,9 +98,9 @@ def check_settings(settings: Settings) -> None:
             f"--metrics-address {settings.metrics} conflicts with this node's client or peer "
             "address; choose another port"
         )
-    # Like etcd's cluster version, the feature level rises once all members have been upgraded, and
-    # older releases can then no longer take part. An operator may cap the level to keep a downgrade
-    # possible, but not below the lowest level that this release supports.
+    # The feature level rises once all members have been upgraded, and older releases can then no
+    # longer take part. An operator may cap the level to keep a downgrade possible, but not below
+    # the lowest level that this release supports.
     if (
         settings.raft.max_feature_level is not None
         and settings.raft.max_feature_level < MIN_SUPPORTED_LEVEL

@@ -1,4 +1,4 @@
-"""Per-user resource limits of the etcd port, the child process that serves etcd's API.
+"""Per-user resource limits of the etcd port.
 
 The port translates the calls of all its users into requests to its dkv node. The limits keep one
 user from starving the others.

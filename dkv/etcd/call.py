@@ -1,8 +1,8 @@
 """The context that a handler receives with each etcd call.
 
-Handlers run in the etcd port, a child process that serves etcd's API by sending requests to its dkv
-node. All users share that process, so each has a memory limit (see `dkv.etcd.budgets`). A handler
-charges the data that it keeps to the call's `ResourceAccount`, which counts it against that limit.
+Handlers run in the etcd port. All users share that process, so each has a memory limit (see
+`dkv.etcd.budgets`). A handler charges the data that it keeps to the call's `ResourceAccount`, which
+counts it against that limit.
 """
 
 from dkv.client import AsyncClient, Response

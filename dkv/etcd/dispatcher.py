@@ -1,4 +1,4 @@
-"""Runs the gRPC and JSON calls of the etcd port, a node's child process that serves etcd's API.
+"""Runs the gRPC and JSON calls of the etcd port.
 
 The dispatcher authenticates the caller from the headers before it reads the request, and then runs
 the handler. It aborts a call when the deadline passes, the call is evicted for exceeding a memory

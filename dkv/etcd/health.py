@@ -1,8 +1,8 @@
 """The etcd port's /health, /readyz and /livez endpoints, and its heartbeat to the parent node.
 
-The etcd port is the child process that serves etcd's API for a dkv node. Its endpoints report the
-health of that node, using the rules in `dkv.health`. Anyone can call them without authentication.
-To limit the load, concurrent requests share one check, and its result is cached for a moment.
+The endpoints report the health of the port's node, using the rules in `dkv.health`. Anyone can call
+them without authentication. To limit the load, concurrent requests share one check, and its result
+is cached for a moment.
 """
 
 import asyncio

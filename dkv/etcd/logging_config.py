@@ -1,4 +1,4 @@
-"""Logging configuration of the child process that serves etcd's API for a node.
+"""Logging configuration of the etcd port.
 
 The process writes each record to standard error as `[level, message]` in JSON. The parent node
 copies these lines to its own log, applying its format, level and rate limit. The node logs any

@@ -1,4 +1,4 @@
-"""Entry point of the etcd port: the child process that serves etcd's API for a node.
+"""Entry point of the etcd port.
 
 The node starts this process and writes one line of settings to its standard input. Closing
 standard input makes the process shut down.

@@ -1,7 +1,4 @@
-"""The etcd port's cached view of its node: cluster members, leader, term and limits.
-
-The etcd port is the child process that serves etcd's API as a client of its dkv node.
-"""
+"""The etcd port's cached view of its node: cluster members, leader, term and limits."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The settings that a node passes to its etcd port, as one line of JSON on standard input.
 
-The etcd port is the child process that serves etcd's API as a client of its dkv node.
-
 Standard input is used because the settings include secret keys, which other programs could read
 from the process's arguments or environment.
 """

@@ -5,7 +5,7 @@ operation, including whether it is rejected, may therefore depend only on the lo
 limits and the feature level at that log position. Like etcd's cluster version, that level rises
 only when all members support it (`dkv.release`). Existing behavior must never change; new behavior
 needs a higher level. The tests enforce this by replaying recorded logs. For the same reason, expiry
-uses cluster time, a monotonic clock that leaders record in log entries.
+uses cluster time.
 
 Every committed operation gets a result or an error, even if it is malformed. Each change to a key
 is stored as a new *version*, whose id is `revision * MAX_SUB_REVISIONS + sub_revision`.

@@ -1,9 +1,8 @@
 """Leases, whose keys are deleted unless the holder renews in time (Gray and Cheriton, 1989).
 
 Leases are fully replicated. Grants and renewals go through the log, and a lease expires only when
-an EXPIRE entry is applied. Deadlines use cluster time, a monotonic clock that leaders record in log
-entries, so all replicas agree on them. A leader change therefore neither resets a TTL nor loses a
-renewal.
+an EXPIRE entry is applied. Deadlines use cluster time, so all replicas agree on them. A leader
+change therefore neither resets a TTL nor loses a renewal.
 
 A key is *orphaned* if its lease no longer exists. That happens only after a restore: the backup
 lacks the lease, or the lease had more keys than one entry can delete. EXPIRE entries delete such

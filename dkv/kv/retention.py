@@ -2,7 +2,7 @@
 
 This module only computes the revision. The leader then proposes an ordinary `compact` operation.
 
-Ages are measured in cluster time, the monotonic clock that leaders record in log entries.
+Ages are measured in cluster time.
 """
 
 from collections import deque

@@ -24,7 +24,7 @@ OPERATION_US = 10
 STEP_US = 1 * MS
 # The number of keys that a step can process in memory, at about 1 µs each.
 KEYS_PER_STEP = 1_000
-# The time budget that entries, reads and background jobs each get per turn (event loop iteration).
+# The time budget that entries, reads and background jobs each get per turn.
 TURN_WORK_US = 10 * STEP_US
 
 

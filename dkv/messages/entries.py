@@ -4,9 +4,8 @@ Each entry's checksum (a short BLAKE2b) covers the entry and the previous checks
 the same checksum at an index are therefore identical up to that index. The chain also detects
 flipped bits and missing rows, which SQLite's own `integrity_check` does not.
 
-Most entries hold commands, the write operations of clients. Each node's gateway, the actor that
-receives client requests, proposes them in batches. Other entries manage the cluster. For example,
-they set its feature level, the version of the feature set that all members support (`dkv.release`).
+Most entries hold commands, the write operations of clients. Each node's gateway proposes them in
+batches. Other entries manage the cluster. For example, they set its feature level.
 """
 
 from enum import IntEnum

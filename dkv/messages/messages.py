@@ -11,13 +11,10 @@ file (see `dkv.messages.codec`). Section numbers refer to Ongaro's Raft thesis.
 
 Terms used throughout:
 
-- The gateway is the actor that serves clients, and consensus is the actor that runs Raft.
-- The watermark is a file that records what the log must at least contain, to detect data loss.
 - A batch is a group of client requests. A gateway numbers its batches from 1 after each start.
-- A disk id is the random id of a data directory, and a boot id that of one run of a node.
-- Cluster time is a monotonic clock that leaders record in log entries. Leases expire by it.
-- The feature level is the newest set of features that all members support (`dkv.release`).
-  BOOTSTRAP_LEVEL, the lowest, means that the level is unknown or the cluster is not bootstrapped.
+- A boot id is the random id of one run of a node.
+- BOOTSTRAP_LEVEL, the lowest feature level, means that the level is unknown or the cluster is not
+  bootstrapped.
 - state.db is the state machine's SQLite database.
 - "Packed" means encoded with msgpack.
 - An index, term or disk id of 0 means "none".

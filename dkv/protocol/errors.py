@@ -20,8 +20,7 @@ class InvalidRequestError(Exception):
 class FeatureLevelError(InvalidRequestError):
     """This release knows an operation or argument, but the cluster has not enabled it yet.
 
-    Features are enabled by the cluster's feature level, a number that rises once all members have
-    been upgraded (see `dkv.release`).
+    Features are enabled by the cluster's feature level (see `dkv.release`).
     """
 
     def __init__(self, feature: str) -> None:

@@ -3,9 +3,8 @@
 `dkv.protocol.ops` declares the operations with these types. Validation, access control and routing
 are all driven by the metadata, so that they cannot overlook a new operation.
 
-The metadata also states the feature level that an operation or argument requires. Like etcd's
-cluster version, a cluster's feature level rises once all members are upgraded (`dkv.release`). The
-default requirement is BOOTSTRAP_LEVEL, the lowest level, which every cluster meets.
+The metadata also states the feature level that an operation or argument requires. The default
+requirement is BOOTSTRAP_LEVEL, the lowest level, which every cluster meets.
 """
 
 import re

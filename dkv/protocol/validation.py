@@ -1,8 +1,7 @@
 """Validate untrusted operations: their names, and the number, types and sizes of their arguments.
 
-The result depends only on the operation, the given limits and the cluster's feature level, the
-version of the feature set that all members support. All replicas therefore decide alike,
-whichever release of dkv they run.
+The result depends only on the operation, the given limits and the cluster's feature level. All
+replicas therefore decide alike, whichever release of dkv they run.
 
 msgspec decides what is valid, using a schema that is derived from `dkv.protocol.ops`. Error codes
 are part of the replicated state, so they must not depend on the wording of msgspec's errors.

@@ -1,7 +1,7 @@
 """The certificate expiry times that the etcd port reports to its node.
 
-The etcd port is the child process that serves etcd's API. It has no metrics endpoint of its own, so
-it periodically writes an `ExpiryReport` to its output, as one line of JSON.
+The etcd port has no metrics endpoint of its own, so it periodically writes an `ExpiryReport` to its
+output, as one line of JSON.
 """
 
 from typing import NamedTuple

@@ -1,8 +1,7 @@
 """A node without Raft, sockets or a disk.
 
-It runs two of a real node's actors: the gateway, which handles client requests, and the state
-machine. This module routes their messages and plays the part of the consensus actor, by committing
-every proposal immediately.
+It runs two of a real node's actors: the gateway and the state machine. This module routes their
+messages and plays the part of the consensus actor, by committing every proposal immediately.
 """
 
 import os

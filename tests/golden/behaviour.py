@@ -10,8 +10,7 @@ file has an input and the `expected` output. Bytes are stored as hex, long ones 
 `python -m tests.golden.behaviour` records the outputs again. Use it only after adding inputs,
 rewording an error message, or changing an unreleased format on purpose.
 
-A feature level is the counterpart of etcd's cluster version. A "poll" record is one long-poll
-request of a watch.
+A "poll" record is one long-poll request of a watch.
 """
 
 import json

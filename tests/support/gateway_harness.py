@@ -2,9 +2,8 @@
 
 Tests send client requests, and inspect the responses and the messages to the other actors.
 
-The gateway is the part of a node that serves clients. It passes their requests, in numbered
-batches, to the consensus and state machine actors. `user` is ZeroMQ's term for the public key of a
-connection.
+The gateway passes clients' requests, in numbered batches, to the consensus and state machine
+actors. `user` is ZeroMQ's term for the public key of a connection.
 """
 
 from typing import Any, NamedTuple

@@ -1,9 +1,8 @@
 """A workload that takes a state machine with many keys through all of its long-running work.
 
-A test counts the work of each turn (one call of `handle`), and a benchmark measures its time.
+A test counts the work of each turn, and a benchmark measures its time.
 
-The BOOTSTRAPPED entry sets a new cluster's feature level, the counterpart of etcd's cluster
-version. Cluster time is the replicated clock in log entries, by which leases and sessions expire.
+The BOOTSTRAPPED entry sets a new cluster's feature level.
 """
 
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ deletes a key only if its revision is lower.
 
 `write` and `copy_source` are for real nodes. `assemble` builds a node's components for the
 simulator, where both releases run in one process.
-
-The feature level is dkv's equivalent of etcd's cluster version.
 """
 
 import ast

@@ -1,7 +1,7 @@
 """A single state machine on an in-memory disk, without Raft or a network.
 
-The feature level is dkv's equivalent of etcd's cluster version. Long reads are generators (`Steps`)
-that a node interleaves with other work. A session deduplicates a client's retries.
+Long reads are generators (`Steps`) that a node interleaves with other work. A session deduplicates
+a client's retries.
 """
 
 from typing import Any, NamedTuple

@@ -7,7 +7,7 @@ admin, admin_requests, member_list      operators' requests about membership and
 bootstrap_guard             keeps a wiped node from bootstrapping a second cluster
 catch_up                    when a node's copy of the permissions is recent enough to use
 leader_monitor              detects that the leader's process has exited
-leader_notifier             informs the gateway, which serves clients, of the current leader
+leader_notifier             informs the gateway of the current leader
 state_hashes                detects replicas whose state has diverged
 watch_hints                 tells the leader which keys are watched on the other members
 """

@@ -108,7 +108,7 @@ class Admin:
             self._raft.send(role.leader, replace(msg, round=role.round))
 
     def handle_response(self, response: AdminResponse) -> None:
-        """Relay the leader's response to the gateway, which serves this node's clients."""
+        """Relay the leader's response to the gateway."""
         if response.batch != INTERNAL_BATCH_ID:
             self._raft.send(GATEWAY, response)
 
@@ -279,8 +279,8 @@ class Admin:
         self, leader: Leader, command: Join, request: AdminRequest
     ) -> MembershipChange | None:
         raft = self._raft
-        # Like etcd's cluster version, the feature level determines which features are in use.
-        # `command.level` is the highest level that the joining node supports.
+        # The feature level determines which features are in use. `command.level` is the highest
+        # level that the joining node supports.
         level = raft.config.feature_level
         if command.level < level:
             message = (
@@ -293,7 +293,6 @@ class Admin:
             # The earlier `MemberAdd` request passed this check too. But the check depends on the
             # leader's command-line options, which a restart may have changed since.
             self._check_can_grow()
-        # The disk id is the random id of the joining node's data directory.
         record = _to_record(command)._replace(
             disk_id=command.disk, key=request.key, certificate=request.certificate
         )

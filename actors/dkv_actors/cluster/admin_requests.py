@@ -52,7 +52,7 @@ class Join(CommandWithAddresses):
 
     Attributes:
         disk: The id of the node's data directory.
-        level: The highest feature level (version of the feature set) that the node supports.
+        level: The highest feature level that the node supports.
     """
 
     disk: int

@@ -1,7 +1,7 @@
-"""Keeps the gateway, the actor that serves clients, informed about the current leader.
+"""Keeps the gateway informed about the current leader.
 
-The gateway also learns the cluster's feature level: the version of the feature set that all members
-support. An operator can cap that level to keep a downgrade possible (see `dkv.release`).
+The gateway also learns the cluster's feature level. An operator can cap that level to keep a
+downgrade possible (see `dkv.release`).
 """
 
 from collections.abc import Mapping

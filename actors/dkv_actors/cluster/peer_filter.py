@@ -1,9 +1,9 @@
 """Authenticates frames from other nodes before Raft sees their messages.
 
-A frame consists of an envelope, which identifies sender and recipient, and a list of messages.
-A node is identified by its name, its disk id (the random id of its data directory), and its boot id
-(the random id of its current process). The filter never looks at terms, because a node that is not
-a member must not be able to change the term. It checks that:
+A frame consists of an envelope, which identifies sender and recipient, and a list of messages. A
+node is identified by its name, its disk id and its boot id (the random id of its current process).
+The filter never looks at terms, because a node that is not a member must not be able to change the
+term. It checks that:
 
 1. The sender belongs to the same cluster.
 2. The sender's name, connection key and disk id are all those of one member.

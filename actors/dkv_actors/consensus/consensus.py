@@ -1,9 +1,8 @@
 """The consensus actor, which connects `dkv_actors.raft` with `dkv_actors.cluster`.
 
-In each turn (one call of `handle`), the actor authenticates incoming frames, drives Raft, and
-encodes Raft's messages to other nodes. A frame identifies its sender and recipient by name, disk id
-and boot id. Both ids are random: one stands for a data directory, the other for one run of the
-process.
+In each turn, the actor authenticates incoming frames, drives Raft, and encodes Raft's messages to
+other nodes. A frame identifies its sender and recipient by name, disk id and boot id. Both ids are
+random: one stands for a data directory, the other for one run of the process.
 
 The event loop delivers the frames, so the actor keeps it informed of the members' addresses and
 keys.
@@ -108,7 +107,7 @@ class Consensus:
         self._admin = Admin(raft, self._address_book, self._hash_checker)
         # Announces this node to its peers with Hello messages, and keeps its member record current.
         self._announcer = Announcer(raft, self._address_book, self._admin)
-        # Tells the gateway, the actor that serves clients, who the leader is.
+        # Tells the gateway who the leader is.
         self._leader_notifier = LeaderNotifier(raft, self._peer_filter.last_contact_us)
         self._leader_monitor = LeaderMonitor(raft)
         # Decides how much of the log this node must apply before its permissions are up to date.

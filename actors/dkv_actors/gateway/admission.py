@@ -6,8 +6,8 @@ the `authenticate` operation. From then on, the key stands for the certificate's
 principal. A key whose certificate is revoked becomes unauthenticated again, and every reply to it
 reports the revocation.
 
-The only sender that may state an identity inside a message is the etcd port, the node's child
-process that serves the etcd API. Such a message has the permissions of the stated user.
+The only sender that may state an identity inside a message is the etcd port. Such a message has the
+permissions of the stated user.
 """
 
 from collections import OrderedDict
@@ -103,8 +103,7 @@ class Admission:
         counters: Counts the rejections.
 
     Attributes:
-        validator: The validator for the cluster's current feature level. Like etcd's cluster
-            version, the level determines which operations are available.
+        validator: The validator for the cluster's current feature level.
         access: This node's copy of the grants, revocations and users.
         is_access_current: False while the node is catching up, so that `access` may be outdated.
     """

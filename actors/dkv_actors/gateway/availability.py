@@ -75,7 +75,7 @@ class Availability:
             else:
                 message = f"no longer following {previous.leader}; waiting for a leader"
             self._context.log("info", "leader", f"{message} (term {cluster.term})")
-        # Like etcd's cluster version, the feature level rises once all members are upgraded.
+        # The feature level rises once all members are upgraded.
         level = cluster.feature_level
         if previous.is_bootstrapped and level > previous.feature_level:
             message = (

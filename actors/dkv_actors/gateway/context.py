@@ -1,14 +1,11 @@
-"""The context that the gateway's components share while it handles one batch of messages.
-
-The gateway is the actor that serves a node's clients.
-"""
+"""The context that the gateway's components share while it handles one batch of messages."""
 
 from dkv.messages.address import Instant, Local, Outbox
 from dkv.messages.messages import LeaderChanged, LogLine, Reason
 
 
 class GatewayContext:
-    """The context of the current turn, which is one call of `Gateway.handle`.
+    """The context of the current turn.
 
     Attributes:
         now: The time at the start of the turn.

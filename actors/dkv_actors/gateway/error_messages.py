@@ -1,7 +1,7 @@
 """Explain to a client why the state machine rejected a write.
 
 The response to a write is part of the replicated state, so it contains only an error code. The
-gateway, which serves clients, reconstructs the explanation from that code and the operation.
+gateway reconstructs the explanation from that code and the operation.
 """
 
 from dkv.errors import Code

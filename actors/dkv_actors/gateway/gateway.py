@@ -18,9 +18,8 @@ lists recent log entries, therefore first wait for a *read barrier*, a lineariza
 the copy up to date. While the node is catching up, its rules may be far out of date. It then
 rejects most requests other than writes and linearizable reads.
 
-The gateway shares a thread with other actors, so each turn (one call of `handle`) must be short.
-Every request has a `cost`, where one small operation costs 1, and `TURN_BUDGET` limits the total
-cost per turn.
+The gateway shares a thread with other actors, so each turn must be short. Every request has a
+`cost`, where one small operation costs 1, and `TURN_BUDGET` limits the total cost per turn.
 """
 
 from collections import deque
@@ -428,7 +427,7 @@ class Gateway:
     def _handle_leader_changed(self, msg: LeaderChanged) -> None:
         previous = self._context.cluster
         self._context.cluster = msg
-        # Like etcd's cluster version, the feature level determines which operations are available.
+        # The feature level determines which operations are available.
         is_level_stale = msg.is_level_stale or not msg.is_bootstrapped
         self._admission.set_feature_level(msg.feature_level, is_level_stale)
         self._availability.update(previous)

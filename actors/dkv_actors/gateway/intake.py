@@ -1,8 +1,7 @@
 """Decide when the gateway decodes each client message, and apply backpressure.
 
-In each turn (one call of `Gateway.handle`), messages are decoded in arrival order until their cost
-exhausts the turn's budget. The rest wait undecoded in a `FairQueue`, with a cost that is estimated
-from their first bytes.
+In each turn, messages are decoded in arrival order until their cost exhausts the turn's budget. The
+rest wait undecoded in a `FairQueue`, with a cost that is estimated from their first bytes.
 
 A queued message with many operations can take several budgets to decode. The queue then stops at
 the next such message until later turns have made up for the excess. Small messages usually sort

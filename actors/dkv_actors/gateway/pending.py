@@ -1,9 +1,8 @@
 """Track the requests that are in flight at the gateway, and when to retry them.
 
-The gateway is the actor that serves clients. It proposes their writes to the consensus actor, which
-runs Raft. A write may be reported as "not applied" only if every attempt to propose it was rejected
-without being appended or forwarded. Each `PendingRequest` therefore counts its attempts and their
-rejections.
+The gateway proposes clients' writes to the consensus actor. A write may be reported as "not
+applied" only if every attempt to propose it was rejected without being appended or forwarded. Each
+`PendingRequest` therefore counts its attempts and their rejections.
 """
 
 from copy import copy

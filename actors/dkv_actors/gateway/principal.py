@@ -67,7 +67,7 @@ class KeyHolder(NamedTuple):
 ANONYMOUS_ADMIN = Principal(
     INSECURE_PRINCIPAL, Role.ADMIN, _NEVER_EXPIRES, serial=TRUSTED_CALLER.serial
 )
-# The node's child process that serves the etcd API. No certificate can have this name.
+# The etcd port. No certificate can have this name.
 ETCD_PORT_PRINCIPAL = Principal(
     ETCD_PORT_NAME, Role.ADMIN, _NEVER_EXPIRES, serial=TRUSTED_CALLER.serial
 )

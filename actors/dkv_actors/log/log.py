@@ -4,9 +4,9 @@ All writes in a batch become one transaction (group commit). A write may carry m
 durability: acknowledgements, votes and vote requests. The actor sends those only after the
 transaction is on disk.
 
-The actor also maintains the watermark, a small separate file that records what the log must at
-least contain. At startup, the watermark reveals a log that has lost data. A new term or vote is
-written to the watermark before any message is sent. The watermark's index is updated lazily.
+The actor also maintains the watermark. At startup, the watermark reveals a log that has lost data.
+A new term or vote is written to the watermark before any message is sent. The watermark's index is
+updated lazily.
 
 That update is part of maintenance, together with checkpointing, shrinking the database file and
 measuring free disk space. Maintenance runs within 100 ms of a write, and no more often than that
@@ -405,7 +405,7 @@ class Log:
         # If the hard state still has no configuration, that entry was lost.
         if not hard_state.initial_config_index:
             raise _make_corruption_error(index, " (it held the initial cluster configuration)")
-        # Entries carry the cluster time, the clock by which leases expire. Keep its value too.
+        # Entries carry the cluster time. Keep its value too.
         self._hard_state = hard_state._replace(
             base=entry_position(base_entry), base_cluster_time_ms=base_entry.cluster_time_ms
         )

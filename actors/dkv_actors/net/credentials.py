@@ -87,8 +87,8 @@ class NodeCredentials:
 
     Attributes:
         keys: The current contents of the certificate files.
-        etcd_port_keys: The keys with which the child process that serves the etcd API connects.
-            They are generated at startup, and no other node accepts them.
+        etcd_port_keys: The keys with which the etcd port connects. They are generated at startup,
+            and no other node accepts them.
 
     Raises:
         CertificateError: The files are missing, invalid, or belong to another node.

@@ -1,4 +1,4 @@
-"""Supervises the child process that serves the etcd-compatible API, the "etcd port".
+"""Supervises the etcd port's process.
 
 The child reads one line of configuration from its standard input, and must exit at EOF. Its output
 is forwarded to the node's log. A child that exits or stops sending heartbeats is restarted.

@@ -1,14 +1,13 @@
 """Runs the four actors on one thread, and routes their messages.
 
-The actors are consensus (Raft), the log, the state machine, and the gateway, which
-serves clients.
+The actors are consensus (Raft), the log, the state machine, and the gateway.
 
 Each iteration reads the peer port and the client port once, up to a limit so that clients cannot
-delay Raft. Then every actor that has messages or has reached its deadline gets a turn (one call of
-`handle`), in the order above. A second round of turns follows. A request is therefore proposed and
-persisted in the iteration that reads it, and an entry is applied and responded to in the iteration
-that commits it. Messages are sent after each turn, so a leader's AppendEntries is in flight before
-its own fsync starts.
+delay Raft. Then every actor that has messages or has reached its deadline gets a turn, in the order
+above. A second round of turns follows. A request is therefore proposed and persisted in the
+iteration that reads it, and an entry is applied and responded to in the iteration that commits it.
+Messages are sent after each turn, so a leader's AppendEntries is in flight before its own fsync
+starts.
 
 Turns of the log actor that may be slow run on a background thread, one at a time, while the other
 actors continue. If an fsync stalls unexpectedly on the loop's own thread, the whole node pauses.

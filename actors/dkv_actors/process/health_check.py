@@ -31,7 +31,7 @@ class HealthCheck:
     the probe's linearizable read succeeded.
 
     Args:
-        send_probe: Sends a probe to the gateway, the actor that serves clients.
+        send_probe: Sends a probe to the gateway.
         readiness: Where the gateway publishes the probe's result.
         stalled: Returns the names of the parts that are making no progress.
         timeout_s: How long to wait for the result.

@@ -2,7 +2,7 @@
 
 Joining takes two requests. `join_info` returns the values from which the cluster's id is derived
 (`ClusterSeed`), which the node needs to create its data directory. `join` then registers that
-directory's random id, the disk id.
+directory's disk id.
 """
 
 from collections.abc import Mapping

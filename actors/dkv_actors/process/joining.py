@@ -4,7 +4,7 @@
 Joining takes two steps:
 
 1. `discover` fetches the cluster's identity, which is needed to create the data directory.
-2. `join` registers the directory's random id, the disk id, once that id is durable.
+2. `join` registers the directory's disk id, once that id is durable.
 
 Both steps are idempotent, so a node that crashes between them can simply be restarted.
 """

@@ -339,11 +339,11 @@ class MetricSources(NamedTuple):
         node: The node's name.
         status: Returns the node's status.
         histograms: Returns the current histogram, by metric name.
-        requests: The request statistics of the gateway, the actor that serves clients.
+        requests: The request statistics of the gateway.
         handshakes: The counters of the connection authenticator.
         certificate_expiries: Returns each certificate's expiry in Unix seconds.
         directory: The data directory.
-        etcd_restarts: Returns how often the child process that serves etcd's API has failed.
+        etcd_restarts: Returns how often the etcd port has failed.
         stalled: Returns the node's stalled parts.
         client_expiries: Returns the earliest expiry of a connected client's certificate, by port.
         etcd: Returns the input of the metrics with etcd's names. None if the etcd API is disabled.

@@ -60,8 +60,7 @@ class Network:
             credentials.keys.allowed_peer_keys(members.peer_list(credentials.keys)),
             insecure=not credentials.is_secure,
             max_open_files=raise_open_file_limit(),
-            # The gateway is the actor that serves clients. It knows who owns a public key, and thus
-            # whose connection limit applies.
+            # The gateway knows who owns a public key, and thus whose connection limit applies.
             get_key_holder=actors.gateway.find_key_holder,
             log=report,
         )

@@ -4,14 +4,14 @@ The actors run in the event loop, on a separate thread. The main thread handles 
 and other events that could block the loop.
 
 Startup order: certificates, data directory lock, HTTP server, actors, sockets, event loop, and the
-"etcd port", which is the child process that serves the etcd API.
+etcd port.
 
 If the cluster evicts this node, meaning that it no longer accepts the node's data directory, the
 process re-executes itself to join with an empty directory.
 
-Shutdown order: etcd port, gateway (the actor that serves clients), consensus, state machine, log,
-files. The first two reject new requests and finish those in flight. A second signal exits
-immediately. SIGHUP reloads the certificates and keys.
+Shutdown order: etcd port, gateway, consensus, state machine, log, files. The first two reject new
+requests and finish those in flight. A second signal exits immediately. SIGHUP reloads the
+certificates and keys.
 """
 
 import os

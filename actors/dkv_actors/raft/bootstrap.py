@@ -1,7 +1,7 @@
 """Bootstrapping a new cluster.
 
-Members are identified by their disk id, the random id of their data directory. The initial members
-know only each other's names, so a new cluster starts in three steps:
+Members are identified by their disk id. The initial members know only each other's names, so a new
+cluster starts in three steps:
 
 1. A first leader is elected unanimously.
 2. The leader appends an INITIAL_CONFIG entry, which records the disk id that each vote came from.

@@ -1,8 +1,8 @@
 """The cluster configuration: who is a member, who votes, and how log entries change that.
 
-A member is identified by its name and its disk id, the random id of its data directory. A node that
-loses its data forgets how it has voted. It also gets a new disk id, so it cannot vote a second time
-under its old identity. There are three kinds of members (section numbers refer to the Raft thesis):
+A member is identified by its name and its disk id. A node that loses its data forgets how it has
+voted. It also gets a new disk id, so it cannot vote a second time under its old identity. There are
+three kinds of members (section numbers refer to the Raft thesis):
 
     invited   was added by an operator but has not joined yet, so it has no disk id
     learner   receives all entries, but does not count towards a majority (§4.2.1)

@@ -117,7 +117,7 @@ class Raft:
 
     Attributes:
         me: This node's name, disk id and boot id (a random id for this run of the process).
-        now: The time at which the current turn (one batch of messages) started.
+        now: The time at which the current turn started.
         outbox: The messages to send at the end of the turn.
         events: Notifications for `dkv_actors.cluster`, which Raft does not call directly.
         needs_maintenance: Whether this turn must run `turn.run_maintenance`, the slower pass over
@@ -152,8 +152,7 @@ class Raft:
             rng: The source of randomized election timeouts.
 
         Raises:
-            FatalError: This software is too old for the cluster's feature level, the counterpart
-                of etcd's cluster version (see `dkv.release`).
+            FatalError: This software is too old for the cluster's feature level.
         """
         self.name = state.name
         self.disk_id = state.disk_id

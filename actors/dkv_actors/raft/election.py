@@ -6,9 +6,9 @@ A pre-candidate asks whether it would win before it increments its term, so that
 does not disrupt the cluster when it returns. If the leader is known to have exited, its followers
 skip the election timeout; see `dkv_actors.raft.failover`.
 
-Voters and candidates are identified by disk id, the random id of their data directory. A wiped node
-has forgotten its vote, but it also has a new disk id, so it cannot vote twice as the same member. A
-cluster's first election collects these ids, and must be unanimous; see `dkv_actors.raft.bootstrap`.
+Voters and candidates are identified by disk id. A wiped node has forgotten its vote, but it also
+has a new disk id, so it cannot vote twice as the same member. A cluster's first election collects
+these ids, and must be unanimous; see `dkv_actors.raft.bootstrap`.
 
 A data directory that is restored from an older copy keeps its id, but loses entries. To detect
 this, each node remembers the highest committed index that each disk id has acknowledged

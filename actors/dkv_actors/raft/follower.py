@@ -167,7 +167,7 @@ def handle_heartbeat(raft: Raft, follower: Follower, sender: Peer, msg: Heartbea
         raft.emit(HeartbeatEvent(is_caught_up=raft.has_caught_up))
         # Count the committed entries that have not been sent to the state machine yet.
         lag = max(msg.commit_index - raft.state_machine.dispatched_index, 0)
-        # The gateway, the actor that serves clients, tracks how stale this node is.
+        # The gateway tracks how stale this node is.
         raft.send(GATEWAY, LeaderAlive(commit_index=msg.commit_index, lag=lag))
 
     release = raft.settings.advertised_release

@@ -1,7 +1,7 @@
 """Forwards client requests to the leader, and relays the leader's responses (thesis §6.2).
 
-Requests come in batches from the gateway, the local actor that serves clients. A batch is forwarded
-at most once, so it cannot circle between nodes that disagree about the leader.
+Requests come in batches from the gateway. A batch is forwarded at most once, so it cannot circle
+between nodes that disagree about the leader.
 """
 
 from msgspec.structs import replace

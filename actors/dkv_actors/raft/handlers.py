@@ -110,7 +110,7 @@ def receive(raft: Raft, sender: Peer, msg: Message) -> None:
 
     Raises:
         FatalError: The log has diverged, or this release does not support the cluster's feature
-            level (the version of the feature set in use).
+            level.
     """
     if type(msg) not in _FAST_PATH_TYPES:
         raft.request_maintenance()

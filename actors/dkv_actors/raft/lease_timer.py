@@ -1,9 +1,9 @@
 """Cluster time, and the leader's timer for expiring leases and client sessions.
 
 Replicas must expire the same leases at the same log index, so they cannot use their own clocks.
-Instead, the leader stamps every entry with the cluster time, a millisecond counter that advances
-only while there is a leader. The state machine reports its next expiry time. When that time has
-come, the leader appends an EXPIRE entry, and applying that entry performs the expiry.
+Instead, the leader stamps every entry with the cluster time. The state machine reports its next
+expiry time. When that time has come, the leader appends an EXPIRE entry, and applying that entry
+performs the expiry.
 """
 
 from dkv.limits import EXPIRY_GRACE_US, MS

@@ -3,8 +3,8 @@
 The first part of this module computes the member list after a change, from the configuration alone.
 The second part decides whether the leader may make the change now, and appends it to the log.
 
-An operator first invites a member. The node then joins as a learner, which registers its disk id,
-the random id of its data directory. Once it has caught up, it can be promoted to a voter.
+An operator first invites a member. The node then joins as a learner, which registers its disk id.
+Once it has caught up, it can be promoted to a voter.
 
 Rolling upgrades use the same mechanism. When all members support a newer set of features, the
 leader enables it with a change that only raises the configuration's feature level (`dkv.release`).

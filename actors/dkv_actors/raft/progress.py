@@ -98,7 +98,6 @@ class ReportedStatus:
         self.stalled_component = msg.stalled[:_MAX_COMPONENT_LENGTH]
         self.bootstraps_alone = msg.bootstraps_alone
         release = self.release
-        # The feature level is the version of the feature set that the member supports.
         if release is None or release.level != msg.feature_level or release.version != msg.version:
             self.release = Release(msg.feature_level, msg.version[:_MAX_VERSION_LENGTH])
         self.boot_id = boot_id

@@ -1,8 +1,7 @@
 """How the leader turns proposals into log entries.
 
-A proposal is a batch of client requests from a node's gateway, the actor that serves clients. The
-leader stamps each entry with the cluster time, by which leases expire. This is a monotonic clock
-that every leader continues from the last entry in the log.
+A proposal is a batch of client requests from a node's gateway. The leader stamps each entry with
+the cluster time, which it continues from the last entry in the log.
 
 This module only appends entries to `raft.tail`, the in-memory end of the log. Once all the messages
 that arrived together have been handled, `dkv_actors.raft.turn.finish` sends the new entries to the

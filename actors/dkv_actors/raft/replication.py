@@ -257,7 +257,7 @@ def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
     # before that index after a restart, this node knows that it has lost entries.
     raft.persist_watermark()
     raft.emit(HeartbeatEvent(is_caught_up=True))
-    # The gateway, the actor that serves clients, tracks the last contact with a leader.
+    # The gateway tracks the last contact with a leader.
     raft.send(GATEWAY, LeaderAlive(raft.commit_index))
 
 

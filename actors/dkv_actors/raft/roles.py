@@ -35,10 +35,9 @@ class Role:
     Attributes:
         deadline: When the election timer expires or, for a leader, when the next periodic
             heartbeat is due. In monotonic microseconds.
-        leader: The leader of the current term, if known. A `Peer` has a name, a disk id (the random
-            id of its data directory) and a boot id (the random id of its current run). The ids are
-            taken from the leader's messages, because the local configuration may not list the
-            leader yet.
+        leader: The leader of the current term, if known. A `Peer` has a name, a disk id and a boot
+            id (the random id of its current run). The ids are taken from the leader's messages,
+            because the local configuration may not list the leader yet.
         round: The sequence number of the leader's latest heartbeat that this node knows of.
     """
 
@@ -169,7 +168,7 @@ class Leader(Role):
             this is the highest pressure among them. With three voters, for example, one follower is
             enough, so a full disk on the other follower does not stop writes.
         disk_reservations: The space on this node's disk that unapplied entries may need.
-        clock: The cluster time, a monotonic clock that each leader continues from the last entry.
+        clock: The cluster time.
         send_schedule: The fastest majority is sent new entries at once, and the other members get
             them later in batches. This decides when those batches are due.
         health_timers: How long the leader has had a local problem, such as low disk space, that

@@ -5,8 +5,8 @@ remembers the highest committed index that each member has acknowledged. A commi
 truncated, so a log that ends before this index has lost data. An uncommitted entry proves nothing,
 because a later leader may replace it.
 
-The indexes are kept by disk id, the random id of a data directory. A member that rejoins with a new
-directory is thus not expected to have the entries of its old one.
+The indexes are kept by disk id. A member that rejoins with a new directory is thus not expected to
+have the entries of its old one.
 
 The indexes spread as follows:
 

@@ -13,8 +13,7 @@ class RaftSettings(NamedTuple):
     Attributes:
         timing: The heartbeat interval and the timeouts.
         retention: How much of the log to keep. None keeps every entry.
-        release: This software's version, and the highest feature level that it supports. Like
-            etcd's cluster version, the cluster's level is one that all members support.
+        release: This software's version, and the highest feature level that it supports.
         max_append_bytes: The size limit for the entries in one AppendEntries. A larger entry is
             sent on its own.
         max_feature_level: The operator's cap on the cluster's feature level, which keeps a

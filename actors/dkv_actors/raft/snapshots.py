@@ -73,8 +73,7 @@ def handle_install_snapshot(
 ) -> None:
     """Pass an offer on to the state machine, or decline it if this node has the entries already.
 
-    The offer includes the cluster's feature level: the version of the feature set that its members
-    use (`dkv.release`).
+    The offer includes the cluster's feature level.
 
     Raises:
         FatalError: This software does not support the cluster's feature level.

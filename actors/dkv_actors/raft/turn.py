@@ -1,8 +1,7 @@
 """What Raft does after it has handled a batch of messages: maintenance, then sending.
 
-A turn is the handling of one batch. Maintenance covers timeouts, heartbeats, lease expiry,
-automatic membership changes and log trimming. To keep reads and writes cheap, most turns skip it.
-Maintenance runs:
+Maintenance covers timeouts, heartbeats, lease expiry, automatic membership changes and log
+trimming. To keep reads and writes cheap, most turns skip it. Maintenance runs:
 
 - at the role's deadline and with periodic heartbeats, so no work waits longer than a heartbeat;
 - after `Raft.request_maintenance`, which every uncommon message triggers;
@@ -120,8 +119,8 @@ def _is_no_longer_voter(raft: Raft) -> bool:
     A removed leader stays until its removal is committed (thesis §4.2.2). Likewise, a leader whose
     own promotion is not committed yet must stay to commit it.
 
-    A voter is identified by its name and its disk id, the random id of its data directory. These
-    ids are unknown until the log has the initial configuration.
+    A voter is identified by its name and its disk id. These ids are unknown until the log has the
+    initial configuration.
     """
     committed_config = raft.config_history.committed
     return (

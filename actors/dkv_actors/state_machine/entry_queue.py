@@ -1,7 +1,7 @@
 """Queues committed log entries, and applies as many per turn as the work budget allows.
 
-A turn is one call of the state machine actor's `handle`. Work is not timed: each operation charges
-its estimated duration to `State.budget`, and a turn may spend `TURN_WORK_US`.
+Work is not timed: each operation charges its estimated duration to `State.budget`, and a turn may
+spend `TURN_WORK_US`.
 
 Applied changes are written to disk in periodic SQLite commits, which `CommitScheduler` starts.
 Applying pauses while too many changes are waiting for such a commit (`has_capacity` is false).
@@ -41,7 +41,7 @@ class QueuedEntry(Struct, frozen=True):
 class ExpiryReporter:
     """Reports when the next session or lease expires, so the leader can append an EXPIRE entry.
 
-    The times are in cluster time, the replicated clock that log entries carry.
+    The times are in cluster time.
     """
 
     def __init__(self) -> None:

@@ -1,8 +1,7 @@
 """A cooperative scheduler for the state machine's long-running work.
 
 A job is a generator that yields after each short step and charges the step's estimated duration in
-microseconds to `State.budget`. Jobs may spend `TURN_WORK_US` per turn, which is one call of the
-actor's `handle`.
+microseconds to `State.budget`. Jobs may spend `TURN_WORK_US` per turn.
 
 Scheduling is round-robin on two levels: between users, and between the jobs of one user. A user who
 reads on a thousand connections therefore delays watches, compaction and other users no more than a

@@ -1,8 +1,7 @@
 """Queues reads until their read index is applied, and serves them fairly and with backpressure.
 
-The reads come from the gateway, the actor that talks to clients. So that they do not hold up other
-work, each read charges its estimated duration in microseconds to `State.budget`. Reads may spend
-`TURN_WORK_US` per turn, which is one call of the state machine actor's `handle`.
+The reads come from the gateway. So that they do not hold up other work, each read charges its
+estimated duration in microseconds to `State.budget`. Reads may spend `TURN_WORK_US` per turn.
 
 Backpressure: a 60-byte request can have a one-megabyte response, and the size is unknown in
 advance. A read therefore starts only while its connection has little unsent data. A large response

@@ -1,12 +1,12 @@
 """The state machine actor, which applies committed log entries and serves reads.
 
 It is independent of Raft: every entry that it receives is committed and already persisted in this
-node's log. Results go to the gateway, the actor that serves clients. This module routes messages to
-the other components of the package, and swaps the state when a snapshot has been received.
+node's log. Results go to the gateway. This module routes messages to the other components of the
+package, and swaps the state when a snapshot has been received.
 
-In each turn, meaning one call of `handle`, the actor processes its messages, applies entries and
-serves reads. Periodic maintenance, such as committing the state to the SQLite file state.db, runs
-only when `deadline` is reached.
+In each turn, the actor processes its messages, applies entries and serves reads. Periodic
+maintenance, such as committing the state to the SQLite file state.db, runs only when `deadline` is
+reached.
 
 Long work runs in background jobs, which are generators that yield after each short step. Each step
 adds its estimated duration to `State.budget`, which limits the work per turn. A large entry can

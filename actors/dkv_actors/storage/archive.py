@@ -1,8 +1,7 @@
 """Archives the files of an evicted node, so that it can join again with an empty data directory.
 
 A node is evicted when its cluster no longer accepts its data directory. The files are marked at
-once, and moved at the next start. The mark names them by their disk id, the random id that log.db
-gets when it is created.
+once, and moved at the next start. The mark names them by their disk id.
 
     former/              exists after the first eviction; the node then never bootstraps a cluster
     former/moving-ID/    marks the files with this disk id for archiving at the next start

@@ -34,15 +34,15 @@ class HardState(NamedTuple):
         term: The current term.
         voted_for: The disk id of the candidate that got this node's vote in that term, or 0.
         base: The last entry that was trimmed from the start of the log.
-        base_cluster_time_ms: That entry's cluster time, the replicated clock for expiring leases.
+        base_cluster_time_ms: That entry's cluster time.
         initial_config_index: The index of the entry with the initial configuration, or 0.
         initial_config_checksum: The checksum of that entry.
         members: The encoded member records.
         bootstrapped_index: The index of the entry that completed the bootstrap, or 0.
         config_index: The index of the latest configuration entry.
         removed: The encoded records of removed members.
-        feature_level: The cluster's feature level, the counterpart of etcd's cluster version.
-            It is `BOOTSTRAP_LEVEL` until the cluster has been bootstrapped.
+        feature_level: The cluster's feature level. It is `BOOTSTRAP_LEVEL` until the cluster has
+            been bootstrapped.
     """
 
     format: int

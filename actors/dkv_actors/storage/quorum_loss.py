@@ -43,8 +43,7 @@ class Survivor(NamedTuple):
         hard_state: The directory's hard state.
         cluster: The cluster id. Empty if the log ends before the bootstrap completed.
         last: The position of the last log entry.
-        watermark: The committed index in the watermark file, a separate record of what the log must
-            at least contain.
+        watermark: The committed index in the watermark file.
         committed: The last index that the node knew to be committed.
         applied: The state's applied index before the replay.
         revision: The revision after replaying the whole log.

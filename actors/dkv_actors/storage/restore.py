@@ -73,7 +73,7 @@ def restore(
         seed: The identity of the new cluster.
         summary: The backup's verified metadata.
         parts: The backup's key versions, in batches and in ascending order.
-        rng: Generates the disk id, the random id that identifies the directory.
+        rng: Generates the disk id.
 
     Returns:
         False if the same restore had already created the directory, otherwise True.

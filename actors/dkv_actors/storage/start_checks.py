@@ -1,8 +1,7 @@
 """Verifies a data directory at startup, and initializes the log of a new directory.
 
-The log must be consistent with the state and with the watermark, a separate file that records a
-lower bound on the log's content. Otherwise the node exits: it may have forgotten votes or
-acknowledgements, so it must not take part in Raft. The checks are:
+The log must be consistent with the state and with the watermark. Otherwise the node exits: it may
+have forgotten votes or acknowledgements, so it must not take part in Raft. The checks are:
 
 * The log contains the watermark's entry or has been trimmed past it. The log's term and vote are
   not older than the watermark's.

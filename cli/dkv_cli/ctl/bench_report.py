@@ -171,7 +171,7 @@ def _cpu_table(report: JsonObject) -> Table:
 
 
 def _log_statistics_table(report: JsonObject) -> Table:
-    """Tabulate each node's log entries, disk syncs and actor turns (batches processed)."""
+    """Tabulate each node's log entries, disk syncs and actor turns."""
     costs = {name: cost for name, cost in report["nodes"].items() if cost is not None}
     table = _create_table("stages", *(f"{name} {cost['role']}" for name, cost in costs.items()))
     rows: list[tuple[str, list[float | None]]] = [

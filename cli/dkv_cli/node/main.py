@@ -382,7 +382,7 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
         params, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib")
     )
     settings = build_settings(params)
-    # The settings of the child process that serves etcd's API, if it is enabled.
+    # The settings of the etcd port, if it is enabled.
     etcd = build_etcd_spec(params, explicit_options(ctx), settings)
     # The node may restart itself with exec, and then parses its options again. The env file could
     # be a pipe, which cannot be read twice, so pass its values on through the environment.

@@ -157,7 +157,6 @@ def _print_survivor(survivor: Survivor, loss: Loss) -> None:
         "term": hard_state.term,
         "log base": hard_state.base.index,  # The last entry that was trimmed from the log.
         "last entry": f"index {last.index}, term {last.term}",
-        # The watermark is a commit index that is stored outside the log.
         "watermark": f"entry {survivor.watermark} was committed",
         "applied": survivor.applied,
         "possibly uncommitted": _format_entries(survivor.unconfirmed_entries),

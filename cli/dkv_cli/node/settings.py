@@ -76,7 +76,7 @@ def build_settings(params: dict[str, Any]) -> Settings:
         raft=RaftSettings(
             timing,
             None if params["log_keep_all"] else retention,
-            # The feature level is like etcd's cluster version. A cap keeps a downgrade possible.
+            # A cap on the feature level keeps a downgrade possible.
             max_feature_level=params["feature_level_max"],
             # True if, given an empty data directory, the node would create a single-node cluster.
             bootstraps_alone=not topology.joining and set(topology.members) <= {name},
@@ -94,7 +94,7 @@ def build_settings(params: dict[str, Any]) -> Settings:
 def build_etcd_spec(
     params: dict[str, Any], explicit: set[str], settings: Settings
 ) -> "ChildSpec | None":
-    """Describe the child process that serves etcd's API, or return None if that is disabled."""
+    """Describe the etcd port, or return None if that is disabled."""
     if params["listen_etcd"].strip():
         from dkv_cli.node.etcd_options import build_child_spec
 

@@ -1,8 +1,8 @@
 """Decodes and authorizes read operations, and routes them to their implementations.
 
-The reads come from the gateway, the actor that receives client requests. Besides the clients'
-operations, it may send a `Fill`. Applying a transaction leaves placeholders for the results of the
-reads in it, and a `Fill` asks for those results.
+The reads come from the gateway. Besides the clients' operations, it may send a `Fill`. Applying a
+transaction leaves placeholders for the results of the reads in it, and a `Fill` asks for those
+results.
 
 A long read is a generator (`Steps`) that yields between short steps, so that other work can run.
 `state.budget` adds up the estimated CPU time, in microseconds, that decides when to yield.

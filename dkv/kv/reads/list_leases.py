@@ -94,6 +94,6 @@ def _build_row(state: State, lease: int, keys: tuple[bytes, ...]) -> LeaseStatus
     record = state.leases.by_id[lease]
     key_count = state.leased_keys.count(lease)
     state.budget.charge(OPERATION_US + min(key_count, MAX_LIST_LIMIT))
-    # Deadlines are in cluster time, the clock that leaders record in log entries.
+    # Deadlines are in cluster time.
     remaining_ms = max(record.deadline - state.cluster_time_ms, 0)
     return LeaseStatus(lease, record.ttl_ms, remaining_ms, record.owner, key_count, keys)

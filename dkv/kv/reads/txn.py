@@ -34,8 +34,7 @@ from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.results import BranchResult, TxnResult
 from dkv.protocol.txn import TxnBody, classify_txn, decode_txn
 
-# The gateway, the actor that serves clients, sends a `Fill` under this operation name. Clients
-# cannot use the name themselves.
+# The gateway sends a `Fill` under this operation name. Clients cannot use the name themselves.
 FILL = "fill"
 _SEQUENCE_REUSED_MESSAGE = "sequence number was already used for a different write"
 

@@ -1,14 +1,12 @@
 """The list of all mutants. A feature that adds a guarantee should add mutants that violate it.
 
-Section numbers refer to the Raft paper or, for membership changes, to the Raft thesis. The
-watermark is a file that records the log's position and vote, so that lost log data is detected.
-state.db holds the state machine's data.
+Section numbers refer to the Raft paper or, for membership changes, to the Raft thesis. state.db
+holds the state machine's data.
 
-A disk id is the random id of a member's data directory. A boot id identifies one run of a node.
-Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (class or module, function, old source, new source). A session caches responses by
-sequence number to deduplicate retries. The gateway is the actor that serves clients. A speculative
-read runs while its ReadIndex is still being confirmed.
+A boot id identifies one run of a node. Each mutant is a deliberate bug: a name, a description, the
+simulation that must detect it, and edits of the form (class or module, function, old source, new
+source). A session caches responses by sequence number to deduplicate retries. A speculative read
+runs while its ReadIndex is still being confirmed.
 """
 
 from dkv.kv import compaction, sessions, state

@@ -35,7 +35,6 @@ class AuthenticatedWorld(SeedWorld):
         frame = pack_message(self._last_request_id, ops, **header)
         # The certificate also serves as the connection's routing id and public key.
         user = identity.certificate
-        # The gateway is the actor that serves a node's clients.
         self.deliver(node, Local.GATEWAY, FromClient(user, user.decode(), frame))
         return self._last_request_id
 

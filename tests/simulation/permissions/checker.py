@@ -29,7 +29,7 @@ from tests.support.simulator.randomized.checks.transactions import CallRecord
 from tests.support.simulator.randomized.checks.watches import check_poll
 
 _UNAVAILABLE_CODES = ("busy", "bootstrapping", "no_leader", "not_leader", "not_ready", "timeout")
-# The number of entries by which a node's gateway, which serves clients, may lag its state machine.
+# The number of entries by which a node's gateway may lag its state machine.
 _MAX_GATEWAY_LAG = 4
 
 

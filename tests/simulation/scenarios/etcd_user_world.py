@@ -53,7 +53,6 @@ class EtcdUserWorld(SecuredWorld):
                 password_id,
             )
         )
-        # The gateway is the actor that serves a node's clients.
         self.deliver(
             node or self.initial_leader, Local.GATEWAY, FromClient(sender.encode(), sender, frame)
         )

@@ -1,7 +1,5 @@
 """Setup steps and checks that several scenarios share.
 
-The feature level is dkv's equivalent of etcd's cluster version.
-
 `world` is the simulated cluster. Messages between nodes are held back if its `peer_filter` returns
 False.
 """

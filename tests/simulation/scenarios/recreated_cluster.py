@@ -4,7 +4,7 @@ Both clusters get the same settings and the same writes, so any id that is a pla
 equal in both. The seed chooses the cluster size, the release that bootstraps the first cluster,
 whether both are restored from the same backup, and the faults during the second bootstrap.
 
-The feature level is dkv's equivalent of etcd's cluster version. `world` is the simulated cluster.
+`world` is the simulated cluster.
 
 A session deduplicates a client's retried writes, a cursor is the position of a watch, and a token
 continues a paginated read.

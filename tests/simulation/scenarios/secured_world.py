@@ -54,7 +54,7 @@ class SecuredWorld(World):
             node.plan = node.plan._replace(verify=verifier)
         self.initial_leader = self.serve()
         self.follower = next(name for name in self.names if name != self.initial_leader)
-        # Wait until the feature level (like etcd's cluster version) enables all features.
+        # Wait until the feature level enables all features.
         self.run_until(
             lambda: all(
                 node.raft.config.feature_level == CURRENT_RELEASE.level
@@ -76,7 +76,6 @@ class SecuredWorld(World):
         """Send an operation on the certificate's connection, and return the request id."""
         self._last_request_id += 1
         frame = pack_message(self._last_request_id, (operation(op, **values),))
-        # The gateway is the actor that serves a node's clients.
         self.deliver(
             node, Local.GATEWAY, FromClient(certificate.encode(), certificate, frame, "10.0.0.7")
         )

@@ -1,8 +1,7 @@
 """Tests that losing disks, during or after bootstrap, never creates a second cluster.
 
-A disk id is the random id of a member's data directory. Bootstrap commits the initial members with
-their disk ids (INITIAL_CONFIG), and completes once all members have that entry. Until then, the
-error code is "bootstrapping".
+Bootstrap commits the initial members with their disk ids (INITIAL_CONFIG), and completes once all
+members have that entry. Until then, the error code is "bootstrapping".
 
 `world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
 its `peer_filter` returns False.

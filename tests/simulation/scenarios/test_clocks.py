@@ -28,7 +28,7 @@ def test_wall_clock_jump_affects_only_key_timestamps() -> None:
     during = world.get(leader, b"during").item.timestamp_ms
     after = world.get(leader, b"after").item.timestamp_ms
     assert TEN_YEARS_MS - 10_000 < during - after < TEN_YEARS_MS
-    # Cluster time, the replicated clock that expires sessions, must not have jumped.
+    # Cluster time must not have jumped.
     assert world.nodes[leader].raft.cluster_time_ms <= (world.now_us - start_us) // 1_000 + 1_000
     world.run(5 * SECOND)
     assert world.call(leader, "keep_alive", session=session).ok

@@ -1,7 +1,7 @@
 """Tests that data directories and settings from another cluster are rejected with a reason.
 
-A disk id is the random id of a member's data directory. `world` is a simulated cluster that runs in
-virtual time. Its `reset_history` makes the simulator's checks forget the previous cluster.
+`world` is a simulated cluster that runs in virtual time. Its `reset_history` makes the simulator's
+checks forget the previous cluster.
 """
 
 from typing import Any

@@ -1,7 +1,6 @@
 """Tests that a node with a corrupt or failing disk exits rather than serve incorrect data.
 
-The watermark is a small file that records the Raft log's position and vote, so that a node can
-detect lost log data. `world` is a simulated cluster that runs in virtual time.
+`world` is a simulated cluster that runs in virtual time.
 """
 
 from random import Random

@@ -1,9 +1,8 @@
 """Cuts a node's power before and after every disk operation.
 
 The node is a deposed leader. It replaces its uncommitted entries, votes, and may be elected again.
-This covers log truncation, appends, the term and vote, state.db, and the watermark (a separate file
-that records how far the log has been synced). After any crash the node must recover everything that
-it acknowledged, and converge with the other nodes.
+This covers log truncation, appends, the term and vote, state.db, and the watermark. After any crash
+the node must recover everything that it acknowledged, and converge with the other nodes.
 
 `world` is a simulated cluster that runs in virtual time.
 

@@ -222,7 +222,7 @@ def test_single_node_commits_without_delay() -> None:
 
 @pytest.mark.ci
 def test_read_index_heartbeats_do_not_wake_follower_gateway() -> None:
-    """The client-facing actor gets `LeaderAlive` regularly, but at most twice per heartbeat."""
+    """The gateway gets `LeaderAlive` regularly, but at most twice per heartbeat."""
     world = World(seed=7)
     leader = world.serve()
     follower, other = (name for name in world.names if name != leader)

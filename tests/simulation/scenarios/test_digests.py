@@ -3,8 +3,8 @@
 A client that finds a collision gets the cached response to a different request, which must not
 harm the node or other clients.
 
-A session caches responses by sequence number. The gateway is the actor that serves clients, and
-`tail` lists the operations (commands) in recent log entries.
+A session caches responses by sequence number. `tail` lists the operations (commands) in recent log
+entries.
 
 `world` is a simulated cluster that runs in virtual time. Messages to a node's actors (its internal
 components) are dropped if `message_filter` returns False.

@@ -43,7 +43,7 @@ def test_diverged_replica_exits_and_others_continue(victim: str) -> None:
     state = world.nodes[name].state
     # With a lower limit, this replica rejects values that the others accept.
     lower_limits = RequestLimits(value_bytes_max=10)
-    # The feature level, dkv's equivalent of etcd's cluster version, stays the same.
+    # The feature level stays the same.
     state.validator = Validator(lower_limits, state.feature_level)
     for number in range(40):
         world.submit(others[0], "put", key=b"%d" % number, value=b"a twenty-byte value.")

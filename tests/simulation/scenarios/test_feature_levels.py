@@ -1,6 +1,6 @@
 """Tests that the feature level rises only when all members run the new release.
 
-Like etcd's cluster version, the feature level determines which features the cluster may use.
+The feature level determines which features the cluster may use.
 
 `world` is a simulated cluster that runs in virtual time.
 

@@ -3,8 +3,7 @@
 A restore makes the revision jump ahead, by an amount that depends on the wall clock. The skipped
 range is called a gap, and reads and watches inside a gap fail with `compacted`.
 
-The feature level is dkv's equivalent of etcd's cluster version. `world` is a simulated cluster that
-runs in virtual time.
+`world` is a simulated cluster that runs in virtual time.
 
 `restore_cluster` returns the restored cluster's first revision. `check_refused` asserts that a
 client that has seen the given revision gets `compacted`.

@@ -87,7 +87,7 @@ class MemberSetHarness:
         world = self.world
         leader = self.world.leader()
         records = world.nodes[leader].raft.config.records if leader and self.starts_nodes else ()
-        # A member has no disk id (the id of its data directory) until it has joined.
+        # A member has no disk id until it has joined.
         for name in [record.name for record in records if not record.disk_id]:
             if name not in world.running():
                 world.create_joining_node(name)

@@ -1,7 +1,7 @@
 """Tests membership changes, leadership transfer and address changes.
 
-A member is identified by its name and by the random id of its data directory (its disk id).
-`member_add` invites a name, and the node then joins with its disk id.
+A member is identified by its name and its disk id. `member_add` invites a name, and the node then
+joins with its disk id.
 
 `world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
 its `peer_filter` returns False.

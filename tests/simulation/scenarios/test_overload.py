@@ -1,7 +1,5 @@
 """Tests that overload keeps the log and memory within their limits, and expires no lease.
 
-The gateway is the actor that serves clients.
-
 `world` is a simulated cluster that runs in virtual time. Messages to a node's actors (its internal
 components) are dropped if `message_filter` returns False.
 

@@ -1,8 +1,8 @@
 """Tests which peers a node trusts, and what an attacker with a stolen peer key can do.
 
-A node accepts messages only from members, identified by name, key and disk id (the random id of the
-data directory). A member may introduce other members to a lagging node in a `Hello`, but introduced
-members count towards no quorum. A node exits as removed only if a majority reports it.
+A node accepts messages only from members, identified by name, key and disk id. A member may
+introduce other members to a lagging node in a `Hello`, but introduced members count towards no
+quorum. A node exits as removed only if a majority reports it.
 
 The envelope is the header of a peer frame. Its boot id identifies one run of the sender.
 

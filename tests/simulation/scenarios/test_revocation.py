@@ -1,7 +1,7 @@
 """Tests that grants and certificate revocations are enforced, even on a lagging node.
 
 ROOT and EVE are the certificates of two admins, and WEB is that of a writer. `tail` lists recent
-log entries. The gateway is the actor that serves clients.
+log entries.
 
 `world` is a simulated cluster that runs in virtual time. Messages to a node's actors (its internal
 components) are dropped if `message_filter` returns False.

@@ -1,8 +1,8 @@
 """Tests the detection of a disk that has lost acknowledged data.
 
 Causes include a controller that ignores fsync, a volume restored from a backup, and a lost file.
-SQLite opens such files without an error. The loss is detected either by the watermark (a separate
-file that records the log's last index, term and vote) or by the other members.
+SQLite opens such files without an error. The loss is detected either by the watermark or by the
+other members.
 
 `world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
 its `peer_filter` returns False.

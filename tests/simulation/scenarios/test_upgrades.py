@@ -3,8 +3,7 @@
 The new release is `tests.support.next_release`, which adds an operation and an argument. `World`
 compares the states of all nodes after every entry.
 
-The feature level is dkv's equivalent of etcd's cluster version. `world` is a simulated cluster that
-runs in virtual time.
+`world` is a simulated cluster that runs in virtual time.
 
 The operation `put_new` sets a key only if it is absent, and the new last argument of `delete`
 deletes a key only if its revision is lower. `world.reinstall` restarts a node with another release,
@@ -31,9 +30,9 @@ DELETE_BEFORE = ("delete", b"old", None, 1)  # Only the next release has the las
 class NewFeatureClient:
     """A client that keeps using the next release's features through random nodes.
 
-    Sent alone, an unsupported operation is rejected by the gateway (a node's client-facing actor).
-    A request in a session is proposed as a unit, so the client also sends the new operations
-    there, between supported operations, which is the only way for them to reach the log.
+    Sent alone, an unsupported operation is rejected by the gateway. A request in a session is
+    proposed as a unit, so the client also sends the new operations there, between supported
+    operations, which is the only way for them to reach the log.
     """
 
     def __init__(self, world: World) -> None:

@@ -3,8 +3,8 @@
 A watch is a series of long polls, each of which continues from the previous poll's cursor.
 docs/decisions/data-model.md lists the failure modes that these tests cover.
 
-The gateway is the part of a node that serves clients. It accepts polls only while `LeaderAlive`
-messages show contact with a leader. `world` is a simulated cluster that runs in virtual time.
+The gateway accepts polls only while `LeaderAlive` messages show contact with a leader. `world` is a
+simulated cluster that runs in virtual time.
 
 A response's `complete_revision` is the last revision whose events have all been delivered.
 `is_at_revision_end` is false if the response ends in the middle of a revision.

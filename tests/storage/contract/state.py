@@ -2,8 +2,7 @@
 
 A version is one write to a key, and its id combines the revision and the sub-revision. The real
 store packs consecutive versions into rows called chunks. `Meta` is the metadata, such as the
-applied index, that each commit stores. A disk id is the random number that identifies a member's
-data directory.
+applied index, that each commit stores.
 """
 
 import shutil

@@ -1,7 +1,6 @@
 """The simulated disk: crashes, disk images and I/O errors.
 
-A turn is one call of an actor's `handle`. Its writes are only certain to be durable when it is
-over.
+A turn's writes are only certain to be durable when it is over.
 
 The watermark file records the log's commit index, term and vote separately, so that a node can
 detect a log that has lost data.

@@ -7,9 +7,8 @@ The directories are written by the real actors, which are shut down in one of th
     busy      Killed under load, so the watermark file lags behind the log.
 
 The watermark file records the log's commit index, term and vote separately, so that a node can
-detect a log that has lost data. In a turn, the log actor or the state machine handles one batch of
-messages. The workload records its progress, such as acknowledgements, as "marks" in a file of that
-name.
+detect a log that has lost data. The workload records its progress, such as acknowledgements, as
+"marks" in a file of that name.
 """
 
 import tempfile

@@ -3,11 +3,10 @@
 The node runs the real startup code and state machine. The baseline is the directory before it was
 corrupted, together with an in-memory model of what it must contain.
 
-Startup detects lost log entries by comparing the log with the watermark, a separate file that
-records an index and term that the log has reached. It misses two cases: all files, including the
-watermark, were rolled back to the same moment, or the lost entries were appended after the
-watermark was last written. The node must then detect the loss from the leader's first heartbeat,
-whose match index is beyond the end of the node's log.
+Startup detects lost log entries by comparing the log with the watermark. It misses two cases: all
+files, including the watermark, were rolled back to the same moment, or the lost entries were
+appended after the watermark was last written. The node must then detect the loss from the leader's
+first heartbeat, whose match index is beyond the end of the node's log.
 """
 
 import shutil

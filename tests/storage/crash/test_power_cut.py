@@ -164,7 +164,6 @@ def test_commit_is_reported_even_if_store_polled_it_first(scratch: Path) -> None
     workload.acknowledge_recovered_log()
     # Run until the state machine has a background commit to state.db in progress.
     while (index := workload.machine._commits.in_flight_index) is None:
-        # In a turn, the actors handle one batch of messages.
         workload.turn()
     # Consume the result of the commit before the state machine is notified. Compaction does this
     # when it must delete a key version that is still being committed.

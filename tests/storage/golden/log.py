@@ -4,9 +4,8 @@
 current code, so that the results can be compared. In a record, "about" describes the entry and
 "answers" holds its responses.
 
-The feature level is dkv's equivalent of etcd's cluster version. A session deduplicates retried
-writes by their sequence numbers and a digest of their operations. A grant gives a principal access
-to a key prefix.
+A session deduplicates retried writes by their sequence numbers and a digest of their operations. A
+grant gives a principal access to a key prefix.
 """
 
 from collections.abc import Iterator
@@ -427,8 +426,7 @@ def _add_users(log: _LogBuilder) -> None:
     put = _request_from(user, _put(b"pg"))
     log.write("a user writes once it exists", put, _request_from(ADMIN, add, add, ("begin",)), put)
     password_id = log.replica.state.access.users["pg"].password_id
-    # Only the process that serves etcd's API, which has no certificate, may store a key for auth
-    # tokens.
+    # Only the etcd port, which has no certificate, may store a key for auth tokens.
     store = ("access_token_key", "pg", password_id, b"k" * 32)
     stale = ("access_token_key", "pg", bytes(32), b"k" * 32)
     log.write(

@@ -1,7 +1,7 @@
 """Runs the etcd port's handlers against a `MemoryCluster`, without a network server.
 
-An etcd port is the process that serves the etcd API for a node, as a client of that node. Its
-`Budgets` limit the memory of each user, and its `NodeView` holds the state that all calls share.
+An etcd port's `Budgets` limit the memory of each user, and its `NodeView` holds the state that all
+calls share.
 """
 
 import asyncio

@@ -1,8 +1,7 @@
 """Runs Watch streams against a `MemoryCluster`, without a network server.
 
-An etcd port is the process that serves the etcd API for a node, as a client of that node. Its
-`Budgets` limit the memory of each user, and its `NodeView` holds the state that all calls share.
-Its `Feed` long-polls the node for changes on behalf of all watches.
+An etcd port's `Budgets` limit the memory of each user, and its `NodeView` holds the state that all
+calls share. Its `Feed` long-polls the node for changes on behalf of all watches.
 """
 
 import asyncio

@@ -1,7 +1,6 @@
 """A simple reference model of the store, which keeps a copy of all keys for every revision.
 
-Lease deadlines are in cluster time, a clock that the leader records in each log entry. The leader
-appends an EXPIRE entry when a deadline has passed.
+Lease deadlines are in cluster time. The leader appends an EXPIRE entry when a deadline has passed.
 """
 
 from typing import Any

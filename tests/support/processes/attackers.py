@@ -232,7 +232,7 @@ def forge_envelope(cluster: Cluster, name: str, template: Envelope) -> Envelope:
     """Return the header that the running node `name` would send, based on a captured header."""
     with cluster.client(name) as kv:
         status = kv.status().consensus
-    # A disk id identifies a data directory and a boot id one run of a node. 0 matches any id.
+    # A disk id or boot id of 0 matches any id.
     return replace(
         template,
         name=name,

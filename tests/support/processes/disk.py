@@ -1,9 +1,6 @@
 """A small tmpfs file system for one node, which a test can fill up or corrupt.
 
 The caller must unmount it, unless the test runs in a sandbox (see `namespaces`).
-
-The watermark is a small file that records the Raft log's position and vote, so that a node can
-detect lost log data.
 """
 
 import math

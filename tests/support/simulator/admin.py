@@ -2,9 +2,6 @@
 
 Requests bypass the client protocol: they go straight to a node's consensus actor, as if its gateway
 had forwarded them.
-
-The feature level is dkv's equivalent of etcd's cluster version. The gateway is the actor that
-serves clients. A disk id is the random id of a member's data directory.
 """
 
 from hashlib import blake2b

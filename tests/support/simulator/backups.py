@@ -1,8 +1,4 @@
-"""Takes backups of simulated clusters and restores them.
-
-The watermark is a small file that records the Raft log's position and vote, so that a node can
-detect lost log data.
-"""
+"""Takes backups of simulated clusters and restores them."""
 
 import io
 from collections.abc import Callable

@@ -154,7 +154,6 @@ class SimulatedEngine:
         if world.nodes[node].incarnation == incarnation:
             routing_id = f"{self._name} {node}".encode()
             world.connections[routing_id] = partial(self._on_reply, endpoint)
-            # The gateway is the actor that serves a node's clients.
             world.deliver(node, Local.GATEWAY, FromClient(routing_id, self._name, frame))
 
     def _on_reply(self, endpoint: int, frame: bytes) -> None:

@@ -5,8 +5,7 @@ cases are outside the threat model and are skipped. A node that has not learned 
 treats the removed node as a member, as Raft requires. A bootstrapping node knows no disk ids yet,
 so it cannot distinguish the attacker from a member that still uses the same key.
 
-A disk id is the random id of a member's data directory. A boot id identifies one run of a node.
-`world` is the simulated cluster.
+A boot id identifies one run of a node. `world` is the simulated cluster.
 """
 
 from collections.abc import Iterator

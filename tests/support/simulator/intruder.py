@@ -66,7 +66,6 @@ def send_unauthorized_requests(
     for frame in frames + [
         _generate_message(rng, request_id, name) for request_id in range(1, count + 1)
     ]:
-        # The gateway is the actor that serves a node's clients.
         world.deliver(node, Local.GATEWAY, FromClient(client.encode(), client, frame))
     return replies
 

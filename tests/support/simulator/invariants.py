@@ -19,7 +19,7 @@
 A message may carry an older term than its sender's disk, which is equivalent to a network delay.
 The disks of `tampered_nodes` are exempt from the checks, but their messages are not.
 
-A disk id is the random id of a member's data directory. A boot id identifies one run of a node.
+A boot id identifies one run of a node.
 
 A session numbers a client's writes, so that the cluster can deduplicate retries.
 """

@@ -4,7 +4,7 @@ A rolled-back disk has lost entries that it acknowledged. To detect this, every 
 its watermark file the highest index that each other disk has acknowledged. Detection is guaranteed
 if the rolled-back node cannot form a majority without a member that has recorded a lost index.
 
-A disk id is the random id of a member's data directory. `world` is the simulated cluster.
+`world` is the simulated cluster.
 
 An image is an earlier copy of a disk. `tampered_nodes` have had their disks damaged by a test.
 """

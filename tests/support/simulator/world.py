@@ -7,8 +7,7 @@ turn's writes happen immediately, but its messages are sent only after the turn'
 duration, so a crash in between loses unsynced data. Actors take their turns in random order, which
 includes the order of the real event loop.
 
-A disk id is the random id of a member's data directory. A node has four actors: consensus, the log,
-the state machine, and the gateway, which serves clients.
+A node has four actors: consensus, the log, the state machine, and the gateway.
 
 Example:
     world = World(seed=7)  # n1, n2 and n3, with empty disks

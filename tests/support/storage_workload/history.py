@@ -1,8 +1,4 @@
-"""Derives from a workload's progress records (marks) what a node must recover after a crash.
-
-The watermark is a small file that records the Raft log's position and vote, so that a node can
-detect lost log data.
-"""
+"""Derives from a workload's progress records (marks) what a node must recover after a crash."""
 
 from dkv.kv.apply import Applier
 from dkv.kv.key_index import is_live

@@ -3,9 +3,6 @@
 Marks are appended to the file `marks` in the data directory. tests/storage/crash/recorder.c traces
 these writes like any others, which orders the marks relative to the node's writes and syncs.
 
-The watermark is a small file that records the Raft log's position and vote, so that a node can
-detect lost log data.
-
 The workload runs the two components (actors) of a node that write to disk: the log actor, which
 stores the Raft log, and the state machine, which stores the keys in state.db.
 """

@@ -1,8 +1,8 @@
 """The process under test: a node's log actor and state machine, running on real files.
 
 Each run goes from startup to a clean shutdown or a kill. The workload replaces the consensus actor
-and sends random messages to the other two actors. Around each turn (one call of an actor's
-`handle`) it appends progress records, called marks, to a file; see marks.py.
+and sends random messages to the other two actors. Around each turn it appends progress records,
+called marks, to a file; see marks.py.
 
     python -m tests.support.storage_workload.workload DIRECTORY SEED RUN_NUMBER MODE
 
@@ -11,9 +11,6 @@ MODE is one of these values:
     concurrent   state.db commits in the background while the log actor works, as in a node.
     sequential   Each commit is awaited, so that the order of system calls is reproducible.
     unsynced     log.db does not sync its commits. The tests must detect this deliberate bug.
-
-The watermark is a small file that records the Raft log's position and vote, so that a node can
-detect lost log data.
 """
 
 import faulthandler
@@ -208,7 +205,7 @@ class Workload:
             payload = pack_members((name, 7) for name in NAMES)
         elif index == 3:
             kind = EntryKind.BOOTSTRAPPED
-            # This entry completes the bootstrap, and sets the feature level (cluster version).
+            # This entry completes the bootstrap, and sets the feature level.
             payload = pack_bootstrapped(CURRENT_RELEASE.level)
         elif rng.random() < 0.1:
             kind = EntryKind.EXPIRE  # Expires the leases and sessions that are due.

@@ -1,9 +1,6 @@
 """In-memory implementations of the storage interfaces, with fault injection.
 
 `tests/storage/contract` checks that they behave like the real stores.
-
-The watermark is a small file that records the Raft log's position and vote, so that a node can
-detect lost log data.
 """
 
 from tests.support.stores.disk import SimDisk

@@ -5,8 +5,7 @@ corrupt page either hides rows or makes SQLite fail. A corrupt watermark slot is
 
 Each function in `CORRUPTIONS` returns a description, or "" if there was nothing to corrupt.
 
-The watermark is a small file that records the Raft log's position and vote, so that a node can
-detect lost log data. It has two slots, each of which holds one such record.
+The watermark has two slots, each of which holds one record.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """An in-memory data directory that models crashes, I/O errors and corruption.
 
 The directory has three parts: the Raft log (log.db), the state machine's data (state.db), and the
-watermark, a small file that records the log's position and vote so that a node can detect a
-truncated or outdated log.
+watermark.
 
 Transactions are atomic across a crash, as in SQLite. The watermark file has two slots that are
 written alternately, and only such a slot can be torn.

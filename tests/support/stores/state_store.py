@@ -1,9 +1,8 @@
 """An in-memory implementation of the state machine's store (state.db).
 
-A disk id is the random id of a member's data directory. The store holds key versions, a metadata
-row (`Meta`), and opaque records such as client sessions and leases. Each `disk.step` is a point at
-which a test can inject a fault. `read_pages` raises
-an error if a test has corrupted a database page, and `file.forget` rolls back the open transaction.
+The store holds key versions, a metadata row (`Meta`), and opaque records such as client sessions
+and leases. Each `disk.step` is a point at which a test can inject a fault. `read_pages` raises an
+error if a test has corrupted a database page, and `file.forget` rolls back the open transaction.
 """
 
 from collections.abc import Callable, Iterable

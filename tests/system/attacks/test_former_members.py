@@ -2,8 +2,8 @@
 
 The attacker also has that member's data directory, and so knows the ids that peers check.
 
-A disk id is the random number that identifies a member's data directory. A boot id identifies one
-run of its process, and the genesis checksum identifies the cluster's first log entry.
+A boot id identifies one run of a node, and the genesis checksum identifies the cluster's first log
+entry.
 """
 
 import shutil

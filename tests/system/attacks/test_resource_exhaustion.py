@@ -42,7 +42,6 @@ def send_full_messages(
 
 def count_in_flight(node: Cluster) -> int:
     with node.client() as kv:
-        # The gateway is the part of a node that serves clients.
         return int(kv.status().gateway.in_flight)
 
 

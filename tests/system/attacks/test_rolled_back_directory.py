@@ -2,8 +2,6 @@
 
 It has lost entries that it acknowledged. Its peers detect that even after a restart, because they
 persist each member's acknowledged index in a file named "watermark".
-
-A disk id is the random number that identifies a member's data directory.
 """
 
 import shutil

@@ -1,7 +1,4 @@
-"""After a member's key has been rotated, the old key can no longer act for that member.
-
-A disk id is the random number that identifies a member's data directory.
-"""
+"""After a member's key has been rotated, the old key can no longer act for that member."""
 
 import signal
 from typing import Any
@@ -55,7 +52,7 @@ def test_old_key_cannot_change_member_address(cluster: Cluster) -> None:
                 "join",
                 name=name,
                 disk=member.disk_id,
-                # The highest feature level (cluster version) that the node supports.
+                # The highest feature level that the node supports.
                 level=CURRENT_RELEASE.level,
                 **real_addresses,
             )

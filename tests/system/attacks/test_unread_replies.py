@@ -44,7 +44,6 @@ class Node:
     def wait_idle(self) -> None:
         """Wait until every request, except for the status request, has completed or expired."""
         with self.cluster.client() as kv:
-            # The gateway is the component of a node that serves clients.
             wait_until(lambda: kv.status().gateway.in_flight <= 1, "the node is idle")
 
 

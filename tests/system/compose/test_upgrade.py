@@ -1,7 +1,4 @@
-"""A rolling upgrade of the Docker Compose cluster, under load.
-
-The feature level is dkv's equivalent of etcd's cluster version.
-"""
+"""A rolling upgrade of the Docker Compose cluster, under load."""
 
 from dkv.errors import ExitCode
 from tests.support.waiting import wait_until

@@ -1,7 +1,4 @@
-"""Fixtures that provide raw protocol connections to a real cluster.
-
-The feature level is dkv's equivalent of etcd's cluster version.
-"""
+"""Fixtures that provide raw protocol connections to a real cluster."""
 
 import time
 from collections.abc import Iterator

@@ -2,8 +2,6 @@
 
 Each recipe is a generator that yields an operation and receives its result, or yields None to wait.
 The `has_fault` branches are deliberate bugs that the conformance kit must detect.
-
-The conformance kit is the test suite for client libraries.
 """
 
 import random

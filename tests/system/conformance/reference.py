@@ -9,9 +9,8 @@ A session deduplicates writes by their sequence numbers. Each message carries th
 is still pending, so that the node can discard older responses. A recipe is a multi-step command,
 such as acquiring a lock.
 
-The conformance kit is the test suite for client libraries. A trust file holds the certificates of
-the CA (the authority) and of the servers. An error's "retry" field says where or when to retry: on
-the "same" node, on an "other" node, "later" or "never".
+A trust file holds the certificates of the CA (the authority) and of the servers. An error's "retry"
+field says where or when to retry: on the "same" node, on an "other" node, "later" or "never".
 """
 
 import base64

@@ -3,7 +3,7 @@
 The inputs are mutations of the golden frames in docs/vectors. Work is counted in lines of Python.
 Those miss the work inside msgpack's C code, which shows as allocated memory instead.
 
-The gateway is the actor that serves a node's clients, and `Admission` is its parser.
+`Admission` is the gateway's parser.
 """
 
 import os

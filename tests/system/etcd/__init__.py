@@ -1,1 +1,1 @@
-"""Tests of the etcd port: the child process with which a real node serves etcd's API."""
+"""Tests of the etcd port."""

@@ -1,7 +1,4 @@
-"""Expected errors and request helpers for the etcd port's authentication tests.
-
-A node's etcd port is the child process that serves etcd's API.
-"""
+"""Expected errors and request helpers for the etcd port's authentication tests."""
 
 from base64 import b64encode
 from typing import Any, NamedTuple

@@ -1,7 +1,4 @@
-"""Clusters with etcd ports. Tests on a shared cluster use unique keys and inject no faults.
-
-A node's etcd port is the child process that serves etcd's API.
-"""
+"""Clusters with etcd ports. Tests on a shared cluster use unique keys and inject no faults."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Fuzzes the etcd port with mutated requests while 2,000 idle connections are open.
 
 The port must keep serving with bounded memory, and a native client of the node must be unaffected.
-
-A node's etcd port is the child process that serves etcd's API.
 """
 
 import asyncio

@@ -1,7 +1,4 @@
-"""Every health probe of a real node fails while a component hangs, and recovers afterwards.
-
-A node's etcd port is the child process that serves etcd's API.
-"""
+"""Every health probe of a real node fails while a component hangs, and recovers afterwards."""
 
 import os
 import signal

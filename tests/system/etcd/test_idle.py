@@ -1,7 +1,4 @@
-"""An idle secured cluster wakes up only for the periodic work that it needs.
-
-A node's etcd port is the child process that serves etcd's API.
-"""
+"""An idle secured cluster wakes up only for the periodic work that it needs."""
 
 import time
 from collections import Counter
@@ -18,7 +15,6 @@ NODES = 3
 OBSERVE_S = 3
 # The clients may still be starting. That takes a fixed number of requests, on any machine.
 STARTUP_REQUESTS = 3 * NODES
-# A turn is one call of an actor by its node's event loop.
 MAX_TURNS_PER_S = 200 * NODES
 ACTORS = ("consensus", "log", "state_machine", "gateway")
 # Requests per second in the whole cluster, by operation. No other operation may recur. A slow

@@ -1,7 +1,6 @@
 """Linearizability, watches and locks stay correct while nodes and their etcd ports are killed.
 
-A node's etcd port is the child process that serves etcd's API. `--etcd-open` allows etcd clients
-without credentials.
+`--etcd-open` allows etcd clients without credentials.
 """
 
 import os

@@ -1,7 +1,4 @@
-"""The etcd ports of the development cluster that `dkv local` runs.
-
-A node's etcd port is the child process that serves etcd's API.
-"""
+"""The etcd ports of the development cluster that `dkv local` runs."""
 
 import re
 import shutil

@@ -1,7 +1,4 @@
-"""Locks, leases and members through real etcd ports.
-
-A node's etcd port is the child process that serves etcd's API.
-"""
+"""Locks, leases and members through real etcd ports."""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-"""A node starts, restarts and stops the child process that serves etcd's API (the "etcd port").
+"""A node starts, restarts and stops its etcd port.
 
 `--etcd-open` allows etcd clients without credentials.
 """

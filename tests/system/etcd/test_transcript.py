@@ -1,7 +1,4 @@
-"""The etcd port's responses match a transcript recorded from etcd (see `transcript.py`).
-
-A node's etcd port is the child process that serves etcd's API.
-"""
+"""The etcd port's responses match a transcript recorded from etcd (see `transcript.py`)."""
 
 from pathlib import Path
 

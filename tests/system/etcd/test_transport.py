@@ -1,7 +1,5 @@
 """The etcd port serves gRPC and etcd's JSON gateway to real clients on a single TCP port.
 
-A node's etcd port is the child process that serves etcd's API.
-
 The fixtures `etcd` and `gateway` are gRPC and JSON clients of `shared_node`, and `prefix` is a key
 prefix that no other test uses.
 """

@@ -2,8 +2,7 @@
 
 The tests share two nodes. Each test has its own user, and prefixes its keys with the user's name.
 
-A node's etcd port is the child process that serves etcd's API. `--etcd-open` allows etcd clients
-without credentials.
+`--etcd-open` allows etcd clients without credentials.
 
 A `pair` is a TLS certificate with its key. `gateway` is a client of etcd's JSON gateway, and
 `secured.ctl` runs `dkvctl`. A grant permits a user to read or write a key prefix.

@@ -1,7 +1,4 @@
-"""Watches on a real etcd port: with the JSON gateway, and during leader loss.
-
-A node's etcd port is the child process that serves etcd's API.
-"""
+"""Watches on a real etcd port: with the JSON gateway, and during leader loss."""
 
 import json
 from base64 import b64encode

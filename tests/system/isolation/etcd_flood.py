@@ -1,7 +1,5 @@
 """Floods the etcd port with calls of one method, over gRPC and JSON at the same time.
 
-A node's etcd port is the child process that serves etcd's API.
-
 Throughout, `reads` is whether the attacker reads its responses.
 """
 

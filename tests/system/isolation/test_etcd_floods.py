@@ -1,7 +1,6 @@
 """A flood of the etcd port does not cost other users their locks or events, or lock out admins.
 
-A node's etcd port is the child process that serves etcd's API. `tests/system/etcd/test_limits.py`
-has the floods of idle connections and unread input.
+`tests/system/etcd/test_limits.py` has the floods of idle connections and unread input.
 """
 
 from collections.abc import Iterable, Iterator

@@ -1,4 +1,4 @@
-"""The chart's etcd-compatible API (the "etcd port"), set up as described in docs/kubernetes.md.
+"""The chart's etcd port, set up as described in docs/kubernetes.md.
 
 The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv.
 

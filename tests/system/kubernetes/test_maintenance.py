@@ -1,8 +1,7 @@
 """Upgrade, rollback and certificate renewal, as described in docs/kubernetes.md.
 
-The feature level is dkv's equivalent of etcd's cluster version. The `dkv` fixture is an empty
-Kubernetes namespace in which the test installs dkv. `dkv.workload` runs clients during its block,
-and then checks that their history is linearizable.
+The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `dkv.workload`
+runs clients during its block, and then checks that their history is linearizable.
 """
 
 import json

@@ -1,8 +1,8 @@
 """A rolling upgrade to the made-up next release and a rolling downgrade back, under load.
 
-The feature level, like etcd's cluster version, normally rises once all nodes are upgraded.
-`--feature-level-max` caps it, which keeps a downgrade possible: this release must then start on all
-files that the next has written, and compute the same state from the same log.
+The feature level normally rises once all nodes are upgraded. `--feature-level-max` caps it, which
+keeps a downgrade possible: this release must then start on all files that the next has written, and
+compute the same state from the same log.
 """
 
 import time

@@ -146,9 +146,8 @@ def test_invalid_membership_requests_return_specific_codes(shared_node: Cluster)
         assert (
             error_code(lambda: kv.execute(ops.MemberUpdate(**fields))) is Code.CERTIFICATE_REFUSED
         )
-        # A join carries the id of the node's data directory and its feature level (cluster
-        # version). CANNOT_GROW means that the only member is still configured to bootstrap a
-        # cluster by itself.
+        # A join carries the id of the node's data directory and its feature level. CANNOT_GROW
+        # means that the only member is still configured to bootstrap a cluster by itself.
         join_fields = {"name": "n4", "disk": 5, "level": CURRENT_RELEASE.level}
         assert error_code(lambda: kv.execute(ops.Join(**join_fields))) is Code.CANNOT_GROW
 

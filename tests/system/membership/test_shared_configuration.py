@@ -156,7 +156,7 @@ def test_removed_members_archive_old_data_and_rejoin(cluster: Cluster) -> None:
 def test_node_removed_before_its_first_entry_rejoins_with_new_disk_id(
     cluster: Cluster,
 ) -> None:
-    """The disk id identifies a data directory, and cannot be reused after a removal."""
+    """A disk id cannot be reused after a removal."""
     cluster.start("4")
     wait_unready(cluster, "4", "dkvctl member add 4")
     cluster.stop("4")

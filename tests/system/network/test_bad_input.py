@@ -3,9 +3,7 @@
 In each test, a counter or a closed connection proves that the input arrived. The validation of
 decoded messages is tested in `tests/unit/dkv/test_bad_input.py`.
 
-A node's "gateway" actor serves clients, and its "consensus" actor serves peers. An envelope is the
-header of a peer frame. It identifies the sender by its name and the id of its data directory (disk
-id).
+An envelope is the header of a peer frame. It identifies the sender by its name and disk id.
 
 `wait_until_closed` returns the number of bytes that the node sent before it closed the connection.
 Its optional second argument is data to send slowly in the meantime.

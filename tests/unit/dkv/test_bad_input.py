@@ -1,11 +1,10 @@
 """Invalid input from clients and peers is rejected, or dropped and counted.
 
-It never raises an exception or reaches the Raft log. The gateway is the actor that serves clients.
-A client authenticates by sending its certificate in an `authenticate` operation.
+It never raises an exception or reaches the Raft log. A client authenticates by sending its
+certificate in an `authenticate` operation.
 
-A peer's frame has an envelope that identifies the cluster, the sender and the recipient. A disk id
-identifies a member's data directory, and a boot id one run of its process. The genesis and
-bootstrap checksums are those of the first log entry and of the initial configuration.
+A peer's frame has an envelope that identifies the cluster, the sender and the recipient. The
+genesis and bootstrap checksums are those of the first log entry and of the initial configuration.
 """
 
 from random import Random

@@ -4,7 +4,7 @@ Like an operator, `Churn` makes one change at a time, and retries on random node
 succeeds or is rejected. It removes a voter only while the others have a majority of healthy disks.
 The module `plan` schedules the changes.
 
-A disk id is the random id of a member's data directory. `world` is the simulated cluster.
+`world` is the simulated cluster.
 """
 
 from collections import Counter

@@ -4,8 +4,8 @@ Each fault is a method of `Faults` that also schedules its own recovery, and ret
 any effect. `target` is a node's index, or LEADER. At most a minority of the disks is lost at a
 time.
 
-The watermark is a small file beside the log. It records the log's position and the indexes that
-other members have acknowledged, so that lost or rolled-back data can be detected.
+The watermark records the log's position and the indexes that other members have acknowledged, so
+that lost or rolled-back data can be detected.
 
 `world` is the simulated cluster.
 """

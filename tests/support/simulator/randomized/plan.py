@@ -7,9 +7,6 @@ can be shrunk by removing steps.
 Each aspect has its own random generator, so that adding an aspect does not change the others. The
 labels that seed the generators ("crowd", "thieves", ...) are arbitrary, but recorded seeds depend
 on them.
-
-The feature level is dkv's equivalent of etcd's cluster version. The watermark is a small file that
-records the Raft log's position and vote, so that a node can detect lost log data.
 """
 
 from collections.abc import Callable

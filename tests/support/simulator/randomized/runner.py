@@ -6,9 +6,9 @@
 3. Final checks: every node exit has a legitimate cause, the clients' history is linearizable, every
    application still makes progress, and all leases expire.
 
-The feature level is dkv's equivalent of etcd's cluster version. A plan is the cluster configuration
-and fault schedule that a random seed determines. Churn means membership changes. The oracle checks
-the applications against a reference model. `world` is the simulated cluster.
+A plan is the cluster configuration and fault schedule that a random seed determines. Churn means
+membership changes. The oracle checks the applications against a reference model. `world` is the
+simulated cluster.
 
 Clients send single operations. Applications use the real client library for transactions, watches,
 leases and locks.
@@ -125,7 +125,7 @@ class SeedRun:
     def _upgrade(self) -> None:
         """Propose an operation that the old node does not support, then upgrade that node.
 
-        The request goes straight to Raft, because the client-facing actor would reject it.
+        The request goes straight to Raft, because the gateway would reject it.
         """
         world = self.world
         request = pack_request("early", 0, 0, 0, (("put_new", b"early", b""),))

@@ -4,8 +4,7 @@ It can hold back or drop selected messages, and it records peer messages, client
 response times for the script's assertions.
 
 A script is a text file of commands, such as requests and faults. `World` is the simulator. A node
-consists of actors, of which the log actor writes the Raft log to disk. A disk id is the random id
-of a member's data directory.
+consists of actors, of which the log actor writes the Raft log to disk.
 """
 
 from collections.abc import Callable, Iterator

@@ -3,9 +3,8 @@
 A command that does not apply, such as pausing a stopped node, does nothing. This keeps a script
 valid when arbitrary steps are removed from it to find a minimal failing case.
 
-The watermark is a small file that records the Raft log's position and vote, so that a node can
-detect lost log data. A session numbers a client's writes, so that the cluster can deduplicate
-retries. `world` is the simulated cluster.
+A session numbers a client's writes, so that the cluster can deduplicate retries. `world` is the
+simulated cluster.
 """
 
 from random import Random

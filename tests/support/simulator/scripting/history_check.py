@@ -11,8 +11,8 @@ Revisions give the order of all writes, so no search for a linearization is need
 - A node that has lost durable data exits.
 - An idle session expires on time.
 
-A disk id is the random id of a member's data directory. A session numbers a client's writes, so
-that the cluster can deduplicate retries. `world` is the simulated cluster.
+A session numbers a client's writes, so that the cluster can deduplicate retries. `world` is the
+simulated cluster.
 
 A script is a text file of steps, such as requests and faults, that drives the simulation.
 """

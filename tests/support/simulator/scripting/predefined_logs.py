@@ -6,9 +6,7 @@ on all nodes, as Raft guarantees.
 Every log starts with an implicit genesis entry (index 1, term 0), so entry k of a figure has index
 k + 1. The first two specified entries bootstrap the cluster, and the rest are puts.
 
-The watermark is a small file that records the Raft log's position and vote, so that a node can
-detect lost log data. A disk id is the random id of a member's data directory. `world` is the
-simulated cluster.
+`world` is the simulated cluster.
 """
 
 from dkv.ids import generate_id

@@ -1,7 +1,6 @@
 """A real Kubernetes API server that stores its data in three secured nodes with default limits.
 
-A node's etcd port is the child process that serves etcd's API. `--etcd-open` allows etcd clients
-without credentials.
+`--etcd-open` allows etcd clients without credentials.
 """
 
 import re

@@ -1,8 +1,7 @@
 """Helpers for tests in which one client floods a gateway while another uses it lightly.
 
-The gateway is the actor that serves a node's clients. It sends their writes to Raft in proposals,
-each of which is identified by a batch number. Without certificates, every client is the user
-"insecure".
+The gateway sends clients' writes to Raft in proposals, each of which is identified by a batch
+number. Without certificates, every client is the user "insecure".
 """
 
 from dkv.limits import MIB

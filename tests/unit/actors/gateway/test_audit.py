@@ -1,8 +1,7 @@
 """Tests for the rate limits of the audit log, which records denials and admin actions.
 
-The gateway is the actor that serves a node's clients. `harness.authenticate(name, role, key)`
-authenticates a connection key by presenting a certificate, and `user=` selects the key that sends a
-request.
+`harness.authenticate(name, role, key)` authenticates a connection key by presenting a certificate,
+and `user=` selects the key that sends a request.
 """
 
 import pytest

@@ -1,10 +1,9 @@
 """Tests that the gateway decodes messages fairly, so that a flood delays only its sender.
 
-Each turn (one call of `Gateway.handle`) decodes messages up to a budget, and queues the rest.
+Each turn decodes messages up to a budget, and queues the rest.
 
-The gateway is the actor that serves a node's clients. `harness.authenticate(name, role, key)`
-authenticates a connection key by presenting a certificate, and `user=` selects the key that sends a
-request.
+`harness.authenticate(name, role, key)` authenticates a connection key by presenting a certificate,
+and `user=` selects the key that sends a request.
 """
 
 import pytest

@@ -1,11 +1,9 @@
 """Tests that a user's load counts against that user's limits, and nobody else's.
 
-The proposal window limits the writes that are proposed but not yet applied. The etcd port is the
-process that serves the etcd API, and forwards its users' requests to the gateway.
+The proposal window limits the writes that are proposed but not yet applied.
 
-The gateway is the actor that serves a node's clients. `harness.authenticate(name, role, key)`
-authenticates a connection key by presenting a certificate, and `user=` selects the key that sends a
-request.
+`harness.authenticate(name, role, key)` authenticates a connection key by presenting a certificate,
+and `user=` selects the key that sends a request.
 """
 
 import gc

@@ -1,8 +1,8 @@
 """Tests for the gateway's limits on replies, authentication and shutdown time.
 
-The gateway is the actor that serves a node's clients. A client authenticates by sending its
-certificate in an `authenticate` operation. `user=` is the public key of the client's connection.
-`harness.error()` returns an error code and whether the request was applied.
+A client authenticates by sending its certificate in an `authenticate` operation. `user=` is the
+public key of the client's connection. `harness.error()` returns an error code and whether the
+request was applied.
 """
 
 import pytest

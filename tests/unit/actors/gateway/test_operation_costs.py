@@ -1,8 +1,7 @@
 """No operation gives the gateway much more work than it is charged for.
 
-The gateway is the actor that serves a node's clients. Each turn (one call of `handle`) processes
-queued messages until their charges add up to `TURN_BUDGET`. A flood of an undercharged operation
-would therefore make every turn long, and delay all other users.
+Each turn processes queued messages until their charges add up to `TURN_BUDGET`. A flood of an
+undercharged operation would therefore make every turn long, and delay all other users.
 """
 
 import pytest

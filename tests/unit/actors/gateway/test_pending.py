@@ -2,9 +2,8 @@
 
 A large or expensive request counts as several ordinary requests.
 
-The gateway is the actor that serves a node's clients. `harness.authenticate(name, role, key)`
-authenticates a connection key by presenting a certificate, and `user=` selects the key that sends a
-request.
+`harness.authenticate(name, role, key)` authenticates a connection key by presenting a certificate,
+and `user=` selects the key that sends a request.
 """
 
 import pytest

@@ -1,7 +1,7 @@
 """Tests for the slow request log, and for the text and JSON formats of its lines.
 
-The gateway is the actor that serves a node's clients. `log_event` takes a severity, a reason (the
-kind of event, such as "ready" for a node that starts serving), a message and a request id.
+`log_event` takes a severity, a reason (the kind of event, such as "ready" for a node that starts
+serving), a message and a request id.
 """
 
 import json

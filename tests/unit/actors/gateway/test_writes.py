@@ -3,7 +3,7 @@
 The window limits the total cost of the writes that are proposed but not yet applied. Further
 writes wait in a queue that is fair between clients. A small put has a cost of 1.
 
-The gateway is the actor that serves a node's clients. `harness.wait` advances its simulated clock.
+`harness.wait` advances the gateway's simulated clock.
 """
 
 import pytest

@@ -1,7 +1,7 @@
 """The log actor's periodic maintenance, and its prediction of which batches will be slow.
 
-Maintenance checks the free disk space and updates the watermark, a small file that records an index
-that the Raft log has reached. If the log is shorter at startup, the node knows that it lost data.
+Maintenance checks the free disk space and updates the watermark. If the log is shorter at startup,
+the node knows that it lost data.
 
 The log actor writes the Raft log (`Persist`) and reads it (`Fetch`). It handles such messages in
 batches, and its `deadline` is when it next wants to run.

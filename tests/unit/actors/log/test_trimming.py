@@ -4,8 +4,7 @@ The cluster configuration in trimmed entries moves into the hard state, so those
 verified first. Most tests use the in-memory store, where a corrupt row looks as it does in SQLite.
 
 The genesis entry is the first entry of every log. The INITIAL_CONFIG and BOOTSTRAPPED entries
-follow while a cluster bootstraps. The watermark is a separate file that records a committed entry.
-If the log ends before that entry, it has lost data.
+follow while a cluster bootstraps. If the log ends before the watermark, it has lost data.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,4 @@
-"""Supervision of the node's child process (the etcd port): restarts, shutdown and output.
-
-The etcd port is the process that serves the etcd API.
-"""
+"""Supervision of the node's child process (the etcd port): restarts, shutdown and output."""
 
 import os
 import signal

@@ -2,9 +2,8 @@
 
 The actors here are stubs. Their messages are log lines, which the tests identify by their text.
 
-A turn is one call of an actor with a batch of messages. The gateway is the actor that serves
-clients. A port is the socket on which a node receives from its peers or clients, and a `Pipe`
-simulates the replies that one client has not read.
+A port is the socket on which a node receives from its peers or clients, and a `Pipe` simulates the
+replies that one client has not read.
 """
 
 import threading

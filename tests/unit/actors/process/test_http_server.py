@@ -1,7 +1,7 @@
 """The HTTP endpoints /livez, /readyz and /metrics, and the gateway's handling of probes.
 
-The gateway is the actor that serves a node's clients. For a health check, the HTTP thread sends it
-a numbered `Probe`, which it completes with a linearizable read.
+For a health check, the HTTP thread sends the gateway a numbered `Probe`, which it completes with a
+linearizable read.
 """
 
 import os

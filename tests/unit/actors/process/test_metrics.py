@@ -1,7 +1,4 @@
-"""The names, types and values of the Prometheus metrics.
-
-The gateway is the actor that serves a node's clients.
-"""
+"""The names, types and values of the Prometheus metrics."""
 
 from pathlib import Path
 

@@ -1,7 +1,7 @@
 """How log entries change the cluster configuration, and how truncation undoes the changes.
 
 A new cluster knows only its members' names. The INITIAL_CONFIG entry binds each name to a disk id,
-the random id of a data directory, and the BOOTSTRAPPED entry completes the bootstrap.
+and the BOOTSTRAPPED entry completes the bootstrap.
 """
 
 from dataclasses import replace

@@ -1,9 +1,8 @@
 """The rules of Raft, tested by delivering messages to node n1 of a three-node cluster.
 
 `RaftHarness(1, 2)` starts with a fixed entry at index 1, followed by entries of terms 1 and 2.
-Messages from `N1` come from the node's own actors: the log, the state machine, and the gateway,
-which serves clients. A disk id identifies a member's data directory. Heartbeats are numbered in
-rounds, with which the leader confirms its leadership for reads.
+Messages from `N1` come from the node's own actors: the log, the state machine, and the gateway.
+Heartbeats are numbered in rounds, with which the leader confirms its leadership for reads.
 
 `raft.tail` is the in-memory end of the log. A boot id identifies one run of a member's process. A
 heartbeat carries the follower's `match_index`, and in `min_match_index` that of the slowest member.

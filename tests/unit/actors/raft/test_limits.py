@@ -57,8 +57,8 @@ def test_leader_truncates_long_version_string() -> None:
             term=harness.raft.term, round=1, disk_pressure=0, feature_level=2, version="9" * 65
         ),
     )
-    # `release` pairs the highest feature level (like etcd's cluster version) that the member
-    # supports with the version string of its software.
+    # `release` pairs the highest feature level that the member supports with the version string of
+    # its software.
     assert leader.progress["n2"].status.release == (2, "9" * 64)
 
 

@@ -3,8 +3,8 @@
 Members exchange (disk id, index) pairs: the highest committed index that each data directory has
 acknowledged. A log that ends before that index has lost data. The node under test has disk id 11.
 
-A disk id is the random id of a member's data directory. `RaftHarness(*terms)` is node n1 of three,
-with a fixed first log entry followed by entries of these terms.
+`RaftHarness(*terms)` is node n1 of three, with a fixed first log entry followed by entries of these
+terms.
 """
 
 from dkv.messages.messages import (

@@ -1,10 +1,9 @@
 """Tests that small but expensive requests cannot monopolize the state machine.
 
-A turn is one call of `StateMachine.handle`, and must stay short. A poll is one long-poll request
-of a watch. Work is measured in function calls and store reads, because both are deterministic.
+A turn must stay short. A poll is one long-poll request of a watch. Work is measured in function
+calls and store reads, because both are deterministic.
 
-The BOOTSTRAPPED entry sets a new cluster's feature level, the counterpart of etcd's cluster
-version. Cluster time is the replicated clock in log entries, by which leases and sessions expire.
+The BOOTSTRAPPED entry sets a new cluster's feature level.
 """
 
 import weakref

@@ -1,8 +1,8 @@
 """No read or write gives the state machine much more work than it is charged for.
 
-Operations charge their estimated duration to `State.budget`, and a turn (one call of `handle`) ends
-when its share is spent. A flood of an undercharged operation would therefore make every turn long,
-and delay all other users.
+Operations charge their estimated duration to `State.budget`, and a turn ends when its share is
+spent. A flood of an undercharged operation would therefore make every turn long, and delay all
+other users.
 """
 
 from typing import Any

@@ -1,7 +1,6 @@
 """Tests that reads are served fairly, and only as fast as clients receive the responses.
 
-A gateway (the actor that serves clients) and a state machine run together without I/O. A turn is
-one call of an actor's `handle`.
+A gateway and a state machine run together without I/O.
 """
 
 from collections import Counter

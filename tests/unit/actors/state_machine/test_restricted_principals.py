@@ -1,7 +1,7 @@
 """Tests that a principal who is restricted to a key prefix cannot abuse the state machine.
 
 The principal must not learn others' lease ids, gain permissions, or stall the node by prolonging a
-turn, which is one call of `StateMachine.handle`.
+turn.
 
 A `Caller` identifies a request's sender by its certificate. `AwaitChanges` is a watch's long poll,
 and `batch` is the number that matches a response to its request.
@@ -122,7 +122,7 @@ def test_page_token_does_not_leak_lease_id_of_other_principal() -> None:
 
 
 def test_writer_cannot_change_access_through_older_gateway() -> None:
-    """An older gateway (the actor that serves clients) forwards unknown operations unchecked."""
+    """An older gateway forwards unknown operations unchecked."""
     replica = create_restricted_replica()
     original_access = replica.state.access
     # `access_forget` would lift the restriction, and `access_revoke` would lock out the admin.

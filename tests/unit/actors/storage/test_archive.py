@@ -1,6 +1,6 @@
 """Archiving the files of a node that the cluster has evicted into the subdirectory `former`.
 
-A disk id is the random id of one data directory. Only files with the evicted id may be archived.
+Only files with the evicted disk id may be archived.
 
 A node is evicted when the cluster no longer accepts its data directory. The files first move to
 `former/moving-DISK_ID`, which is then renamed to the next archive number.

@@ -1,12 +1,11 @@
 """The log store. Tests of its interface run against both SQLite and the simulator's fake.
 
 The genesis entry is the first entry of every log. The INITIAL_CONFIG and BOOTSTRAPPED entries
-follow while a cluster bootstraps. The base is the last entry that was trimmed. The watermark is a
-file that records an index that the log has reached, so that startup can detect lost entries.
+follow while a cluster bootstraps. The base is the last entry that was trimmed.
 `replace(index, entries)` truncates the log from `index`, unless that is 0, and then appends.
 
 In the SQL schema, `hard` is Raft's hard state, `chk` is a checksum, and `tick` is an entry's
-`cluster_time_ms`, the replicated clock by which leases expire.
+`cluster_time_ms`.
 """
 
 import shutil

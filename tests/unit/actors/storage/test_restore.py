@@ -1,9 +1,7 @@
 """Tests for creating a data directory from a backup.
 
 The seed holds the bootstrap settings from which the new cluster's id is derived, including a random
-salt. The restored log is empty and starts after its base position. A disk id is the random id of
-one data directory. The watermark is a file that records an index that the log has reached, so that
-startup can detect lost entries.
+salt. The restored log is empty and starts after its base position.
 """
 
 import os

@@ -1,6 +1,6 @@
 """Tests for the X.509 certificates that `dkvctl certs` issues for the etcd port.
 
-The etcd port is the process that serves the etcd API. `--lock` encrypts a key with a passphrase.
+`--lock` encrypts a key with a passphrase.
 """
 
 import stat

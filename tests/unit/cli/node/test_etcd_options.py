@@ -1,7 +1,6 @@
 """Tests for `--listen-etcd` and the related options of `dkv`.
 
-The options configure the etcd port, a child process that serves the etcd API. An open port
-(`--etcd-open`) does not authenticate its clients.
+The options configure the etcd port. An open port (`--etcd-open`) does not authenticate its clients.
 """
 
 import sys

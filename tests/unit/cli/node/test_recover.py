@@ -1,10 +1,9 @@
 """Tests for `dkv recover`, which salvages data after a permanent loss of quorum.
 
-A survivor is the summary of one intact data directory. The watermark is a small file that records a
-committed log position, so a log that ends earlier must have lost entries. The genesis entry is the
-first entry of every log. It holds the seed: the bootstrap settings from which the cluster id is
-derived. `--salt` gives all recovered members the same new cluster id, and `--new-data-dir` creates
-the first member's data directory.
+A survivor is the summary of one intact data directory. A log that ends before the watermark must
+have lost entries. The genesis entry is the first entry of every log. It holds the seed: the
+bootstrap settings from which the cluster id is derived. `--salt` gives all recovered members the
+same new cluster id, and `--new-data-dir` creates the first member's data directory.
 """
 
 import fcntl

@@ -1,8 +1,7 @@
 """Tests for writing backup files and detecting corruption in them.
 
 A backup consists of a format line, a header, batches of key versions, and a trailer with a hash.
-The header's `id_sum` is the sum of all version ids, and reveals missing versions. Cluster time is
-the replicated clock in log entries, by which leases and sessions expire.
+The header's `id_sum` is the sum of all version ids, and reveals missing versions.
 """
 
 import io

@@ -1,9 +1,8 @@
 """Fair sharing of memory, connections, in-flight requests and CPU time at the etcd port.
 
-The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. A `Budget`
-tracks the resources of one user, and `Budgets` those of the whole port. An account holds the memory
-of one call or connection, and is closed when it is evicted. Lease renewals are urgent: they run
-first and are evicted last. A call is stalled while its client does not read the response.
+A `Budget` tracks the resources of one user, and `Budgets` those of the whole port. An account holds
+the memory of one call or connection, and is closed when it is evicted. Lease renewals are urgent:
+they run first and are evicted last. A call is stalled while its client does not read the response.
 """
 
 import asyncio

@@ -1,9 +1,8 @@
 """How the dispatcher aborts calls.
 
-The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. Its
-dispatcher runs the handler of each call, within per-user resource limits (`budgets`). An exchange
-is a call's transport: it supplies requests and accepts responses. `port.node.kv` is the port's
-client of the node.
+The port's dispatcher runs the handler of each call, within per-user resource limits (`budgets`). An
+exchange is a call's transport: it supplies requests and accepts responses. `port.node.kv` is the
+port's client of the node.
 """
 
 import asyncio

@@ -1,7 +1,6 @@
 """The etcd port's health endpoints.
 
-The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. `port.node`
-is the port's view of that node.
+`port.node` is the port's view of its node.
 """
 
 import asyncio

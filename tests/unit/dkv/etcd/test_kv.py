@@ -3,8 +3,8 @@
 These tests cover what is specific to dkv: limits, pagination, permissions, lost responses, and the
 cost of a call. `tests/system/etcd/` compares the ordinary responses with those of a real etcd.
 
-The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. Each call
-charges its memory to an `account`, which is closed if the user exceeds the limits in `Budgets`.
+Each call charges its memory to an `account`, which is closed if the user exceeds the limits in
+`Budgets`.
 """
 
 import asyncio

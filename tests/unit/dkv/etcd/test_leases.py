@@ -1,9 +1,8 @@
 """etcd's Lease service on a `MemoryCluster`.
 
-The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. In the
-`port` fixture, `call` is the context that a handler takes, `kv` is a dkv admin client that bypasses
-the port, and `node` is the state that all calls share. A call charges its memory to an `account` in
-its user's `budget`. A user may have `SEQUENCE_WINDOW` writes in flight.
+In the `port` fixture, `call` is the context that a handler takes, `kv` is a dkv admin client that
+bypasses the port, and `node` is the state that all calls share. A call charges its memory to an
+`account` in its user's `budget`. A user may have `SEQUENCE_WINDOW` writes in flight.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
 """etcd's Lock and Election services on a `MemoryCluster`.
 
-The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. In the
-`port` fixture, `call` is the context that a handler takes, `kv` is a dkv admin client that bypasses
-the port, and `node` is the state that all calls share. A call's `account` tracks its memory.
+In the `port` fixture, `call` is the context that a handler takes, `kv` is a dkv admin client that
+bypasses the port, and `node` is the state that all calls share. A call's `account` tracks its
+memory.
 """
 
 import asyncio

@@ -1,8 +1,7 @@
 """etcd's Maintenance service on a `MemoryCluster`. Alarms need real nodes.
 
-The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. In the
-`port` fixture, `call` is the context that a handler takes, and `kv` is a dkv admin client that
-bypasses the port.
+In the `port` fixture, `call` is the context that a handler takes, and `kv` is a dkv admin client
+that bypasses the port.
 """
 
 from dkv.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED

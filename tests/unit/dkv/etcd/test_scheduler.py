@@ -1,7 +1,4 @@
-"""The order in which the etcd port parses input and runs tasks.
-
-The etcd port is the process that serves the etcd API by forwarding calls to a dkv node.
-"""
+"""The order in which the etcd port parses input and runs tasks."""
 
 import asyncio
 from contextvars import Context

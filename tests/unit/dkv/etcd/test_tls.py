@@ -1,7 +1,4 @@
-"""Handshakes with the etcd port's TLS, in memory.
-
-The etcd port is the process that serves the etcd API by forwarding calls to a dkv node.
-"""
+"""Handshakes with the etcd port's TLS, in memory."""
 
 import ssl
 import time

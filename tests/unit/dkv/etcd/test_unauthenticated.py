@@ -1,7 +1,6 @@
 """Unauthenticated clients cannot disturb the users of a secured etcd port.
 
-The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. A
-connection's `account` charges its memory to a `budget`: that of its user, or one that all
+A connection's `account` charges its memory to a `budget`: that of its user, or one that all
 unauthenticated connections share. An exchange supplies a call's request and collects its responses.
 """
 

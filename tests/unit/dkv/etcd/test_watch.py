@@ -1,9 +1,8 @@
 """etcd's Watch service: responses, progress, compaction, permissions and limits.
 
-The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. The "feed"
-is the port's single long poll of the node, which all synced watches share. The feed uses the client
-`port.node.kv`, while `port.kv` is an admin client that bypasses the port. `port.budgets` tracks the
-memory of all users.
+The "feed" is the port's single long poll of the node, which all synced watches share. The feed uses
+the client `port.node.kv`, while `port.kv` is an admin client that bypasses the port. `port.budgets`
+tracks the memory of all users.
 
 Queued events are limited per stream (`stream_bytes`) and per user (the soft limit `shared_bytes`
 and the hard limit `total_bytes`). `recent_bytes` limits the feed's cache of recent events.

@@ -2,8 +2,8 @@
 
 No event may be missed, duplicated or sent without permission, and progress must never be early.
 
-The etcd port is the process that serves the etcd API by forwarding calls to a dkv node.
-`port.node.kv` is its client of the node, while `port.kv` is an admin client that bypasses the port.
+`port.node.kv` is the port's client of the node, while `port.kv` is an admin client that bypasses
+the port.
 """
 
 from collections import deque

@@ -3,8 +3,6 @@
 The inputs are random bytes, corrupted valid messages, and well-formed messages with invalid values.
 Accepted operations must give the same result on every replica. `test_fuzz_state.py` fuzzes a store
 that already has history.
-
-The gateway is the actor that serves a node's clients.
 """
 
 from typing import Any
@@ -206,8 +204,7 @@ def _round_trip(elements: list[Any]) -> RawOp:
     return msgpack.unpackb(msgpack.packb(elements), use_list=False, strict_map_key=False)
 
 
-# The header of a frame between nodes. A disk id identifies a member's data directory, and a boot id
-# one run of its process.
+# The header of a frame between nodes.
 ENVELOPE = Envelope(
     bytes(16),
     bytes(CHECKSUM_BYTES),

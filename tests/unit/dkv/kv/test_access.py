@@ -4,9 +4,8 @@ A revocation applies to a principal's certificates up to a serial number, which 
 in milliseconds, and optionally to a public key. It expires at `until`, in Unix seconds.
 
 If `Access.required` is set, a principal without grants is denied all keys. `TRUSTED_CALLER` is the
-admin caller in a cluster without security. A feature level is the counterpart of etcd's cluster
-version. For a user who logged in with a password, `Caller.key` holds an
-id of that password.
+admin caller in a cluster without security. For a user who logged in with a password, `Caller.key`
+holds an id of that password.
 """
 
 import pytest

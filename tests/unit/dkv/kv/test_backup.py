@@ -3,8 +3,7 @@
 Each result is (key versions, position to continue after, metadata). Only the first part has
 metadata. Any replica can serve the next part.
 
-The position is a version id, which `id_at` builds from a revision and a sub-revision. Cluster time
-is the replicated clock in log entries, by which leases and sessions expire.
+The position is a version id, which `id_at` builds from a revision and a sub-revision.
 """
 
 import io

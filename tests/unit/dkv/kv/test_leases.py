@@ -1,7 +1,6 @@
 """The per-principal lease limit, which stops one client identity from taking all leases.
 
-The BOOTSTRAPPED entry sets a new cluster's feature level, the counterpart of etcd's cluster
-version. Cluster time is the replicated clock in log entries, by which leases and sessions expire.
+The BOOTSTRAPPED entry sets a new cluster's feature level.
 """
 
 import pytest

@@ -4,9 +4,8 @@ A request's header has the session id, the sequence number of its first write, a
 sequence number for which the client still awaits a response. `author` is the client's principal.
 
 A sequence number below `lowest_sequence` is rejected as STALE_SEQUENCE, and one that is
-`SEQUENCE_WINDOW` or more above it is rejected too. `Records` stores the serialized sessions.
-Cluster time is the replicated clock in log entries, by which leases and sessions expire. The
-BOOTSTRAPPED entry sets a new cluster's feature level, the counterpart of etcd's cluster version.
+`SEQUENCE_WINDOW` or more above it is rejected too. `Records` stores the serialized sessions. The
+BOOTSTRAPPED entry sets a new cluster's feature level.
 
 In `sessions_per_name_max`, a name is a principal.
 """

@@ -3,8 +3,8 @@
 A frame is the msgpack array (protocol version, envelope, messages). The envelope identifies the
 sender and the recipient. Each message is an array that starts with the numeric tag of its type.
 
-A disk id identifies a member's data directory, and a boot id one run of its process. The genesis
-and bootstrap checksums are those of the first log entry and of the initial configuration.
+The genesis and bootstrap checksums are those of the first log entry and of the initial
+configuration.
 """
 
 import tracemalloc

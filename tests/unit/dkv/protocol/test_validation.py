@@ -1,7 +1,4 @@
-"""Validation of operations: argument types, limits, defaults and feature levels.
-
-The feature level is the cluster-wide version that enables new operations; see `dkv.release`.
-"""
+"""Validation of operations: argument types, limits, defaults and feature levels."""
 
 from typing import Any
 
