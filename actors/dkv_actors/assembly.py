@@ -169,7 +169,14 @@ def _assemble(
     state = State(store, spec.state_limits, cluster_id, cache_bytes=spec.cache_bytes)
     # `settings.policy` configures auto-compaction and the storage quota.
     machine = StateMachine(
-        state, stores, settings.name, boot_id, Counters(), settings.policy, spec.sizes
+        state,
+        stores,
+        settings.name,
+        boot_id,
+        Counters(),
+        settings.policy,
+        spec.sizes,
+        settings.limits.txn_ops_max,
     )
     counters = Counters()
     gateway = Gateway(

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import msgpack
 from msgspec.structs import astuple
 
-from dkv.limits import MAX_SUB_REVISIONS, MIN_LEASE_TTL_MS
+from dkv.limits import INITIAL_REVISION, MAX_SUB_REVISIONS, MIN_LEASE_TTL_MS
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import named_arguments
@@ -88,7 +88,7 @@ class FakeKeys:
     """
 
     def __init__(self) -> None:
-        self.revision = 0
+        self.revision = INITIAL_REVISION
         self.compacted = 0
         self.max_page_size = 10_000
         self.keys: dict[bytes, KeyVersion] = {}

@@ -229,6 +229,6 @@ class _ChainReader:
 
 
 def _check_complete(reached: int, expected: int) -> None:
-    # Revision 1 may have no versions (see `ops.Begin`).
+    # In a backup by dkv 0.5, revision 0 can be followed by a revision 1 without versions.
     if max(reached, 1) < expected:
         raise BackupError(f"revisions {reached + 1} to {expected} are missing from the history")

@@ -42,7 +42,7 @@ class Changes(NamedTuple):
     Attributes:
         since: The revision before the range.
         revision: The last revision in the range, or `since` if nothing has been written.
-        versions: All versions in the range, in order. Revision 1 may have none (see `ops.Begin`).
+        versions: All versions in the range, in order. Revision 1 may have none.
         leases: The leases that the versions use, unless they have already ended.
         head: The state of the cluster when the download began, including its access rules.
     """

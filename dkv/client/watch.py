@@ -510,10 +510,8 @@ class AsyncWatch:
             cursor = (await self._poll(wait_ms=0)).cursor
             revision = cursor.complete_revision
             try:
-                # At revision 0 the store is empty, and a read would take 0 to mean "latest".
-                if revision:
-                    items = await self._read_items(revision)
-                    events += [to_event(item, last=False) for item in items]
+                items = await self._read_items(revision)
+                events += [to_event(item, last=False) for item in items]
                 break
             except Rejected as error:
                 # Retry with a fresh revision if this one was compacted after the poll. Do the same

@@ -113,7 +113,6 @@ class Call:
         node = self.node
         if needs_leader and not node.has_leader:
             raise no_leader()
-        # The first call fetches the cluster id and moves an empty store to revision 1, as in etcd.
         if not node.is_initialized and node.has_leader:
             await node.initialize()
 

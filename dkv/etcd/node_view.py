@@ -130,17 +130,15 @@ class NodeView:
         await self._leaderless.wait()
 
     async def initialize(self) -> None:
-        """Fetch the cluster ID, and advance an empty store to revision 1, where etcd starts.
-
-        This runs on the first call, so a store that no etcd client uses is left unchanged.
+        """Fetch the cluster ID, unless an earlier call has done so.
 
         Raises:
             RequestError: A request to the node failed.
         """
         async with self._initialize_lock:
             if not self.is_initialized:
-                if not (await self.kv.execute(ops.Get(key=b"\0", serializable=True))).revision:
-                    await self.kv.execute(ops.Begin())  # Advances the revision from 0 to 1.
+                # The ID is final only after bootstrap, which a read waits for.
+                await self.kv.execute(ops.Get(key=b"\0", serializable=True))
                 await self._refresh()
                 self.is_initialized = True
 

@@ -45,6 +45,7 @@ from dkv.kv.steps import OPERATION_US, TURN_WORK_US, Steps, run_to_completion
 from dkv.kv.txn import DELETION, KeyWrite, TxnEvaluator, WriteSet
 from dkv.kv.version_cache import VersionCache
 from dkv.limits import (
+    INITIAL_REVISION,
     KIB,
     MAX_SESSION_CACHE_BYTES,
     MAX_SUB_REVISIONS,
@@ -96,7 +97,9 @@ class EntryResults(Struct, frozen=True, gc=False):
         boot_id: Identifies the run of that node's process.
         batch: That node's number for the proposal.
         responses: The serialized response to each request.
-        operation_count: The total number of operations in the requests.
+        operation_count: The number of operations in the requests, less those of other entries.
+        partial: For a request that spans several entries (see `dkv.kv.entry_budget`), the indexes
+            of the operations that this one executed. The key is the request's index.
     """
 
     node: str
@@ -104,9 +107,10 @@ class EntryResults(Struct, frozen=True, gc=False):
     batch: int
     responses: tuple[bytes, ...]
     operation_count: int
+    partial: dict[int, range]
 
 
-NO_RESULTS = EntryResults(node="", boot_id=0, batch=0, responses=(), operation_count=0)
+NO_RESULTS = EntryResults(node="", boot_id=0, batch=0, responses=(), operation_count=0, partial={})
 
 
 def _finished_part(unfinished: bytes) -> tuple[list[object], list[OperationFailure]]:
@@ -129,6 +133,7 @@ class Applier:
         self._timestamp_ms = 0
         self._caller = Caller("")
         self._entry_budget = EntryBudget()
+        self._executed_part: range | None = None  # None stands for the whole request.
         self._raw_op: RawOp = ()
         # A handler returns the operation's result, or raises `OperationRejectedError`.
         self._handlers: dict[type, Callable[[Any], object]] = {
@@ -136,7 +141,6 @@ class Applier:
             ops.Delete: self._delete,
             ops.DeleteRange: self._delete_range,
             ops.Compact: self._compact,
-            ops.Begin: self._begin,
             ops.OpenSession: self._open_session,
             ops.KeepAlive: self._keep_alive,
             ops.CloseSession: self._close_session,
@@ -187,10 +191,15 @@ class Applier:
             batch = read_batch(entry.payload)
             responses = []
             count = 0
-            for request in batch.requests:
+            partial = {}
+            for index, request in enumerate(batch.requests):
                 responses.append((yield from self._apply_request(request)))
-                count += len(request.ops)
-            results = EntryResults(batch.node, batch.boot_id, batch.number, tuple(responses), count)
+                if self._executed_part is not None:
+                    partial[index] = self._executed_part
+                count += len(partial.get(index, request.ops))
+            results = EntryResults(
+                batch.node, batch.boot_id, batch.number, tuple(responses), count, partial
+            )
         else:
             self._apply_internal(entry)
             results = NO_RESULTS
@@ -245,7 +254,7 @@ class Applier:
         if not state.incarnation.gaps.ranges:
             return
         state.set_final_gaps(final_gaps(state.incarnation.gaps, entry.timestamp_ms))
-        if state.compacted_revision and not self._has_compacted_revision():
+        if state.compacted_revision > INITIAL_REVISION and not self._has_compacted_revision():
             # A watch may start at the compacted revision, but an etcd snapshot can lack that
             # revision's tombstones. After compacting one more, no watch misses a deletion.
             state.compact(state.compacted_revision + 1)
@@ -274,6 +283,7 @@ class Applier:
         state = self._state
         count = len(request.ops)
         self._caller = Caller(request.author, *request.caller)
+        self._executed_part = None
         # Check this first, so that a revoked caller cannot even fetch a cached response.
         if state.access.is_revoked(self._caller):
             return pack_rejection(Code.DENIED, state.revision, count=count)
@@ -302,8 +312,11 @@ class Applier:
         state = self._state
         budget = state.budget
         results, errors = _finished_part(unfinished) if unfinished else ([], [])
+        first = len(results)
+        if first:
+            self._executed_part = range(first, len(raw_ops))
         op: Operation | TxnBody
-        for index, raw_op in enumerate(raw_ops[len(results) :], len(results)):
+        for index, raw_op in enumerate(raw_ops[first:], first):
             if budget.spent_us >= self._yield_at_us:
                 yield
                 self._yield_at_us = budget.spent_us + TURN_WORK_US
@@ -320,6 +333,7 @@ class Applier:
                     raise OperationRejectedError(Code.DENIED)
                 results.append(self._handlers[type(op)](op))
             except EntryFullError:
+                self._executed_part = range(first, index)
                 deferred = range(index, len(raw_ops))
                 errors += [OperationFailure(op_index, Code.DEFERRED) for op_index in deferred]
                 results += [None] * len(deferred)
@@ -389,10 +403,6 @@ class Applier:
         # revision before the gap.
         state.compact(state.incarnation.gaps.count_back(revision, keep))
         return CompactResult(state.compacted_revision)
-
-    def _begin(self, _op: ops.Begin) -> None:
-        """Move an empty store to revision 1, which is where etcd clients expect it to start."""
-        self._state.advance_revision(1)
 
     # -- sessions and leases ---------------------------------------------------------------------
     def _open_session(self, _op: ops.OpenSession) -> OpenSessionResult:

@@ -18,7 +18,7 @@ from typing import NamedTuple, Protocol
 
 from dkv.errors import FatalError
 from dkv.kv.version import Version
-from dkv.limits import INT_MAX, KIB
+from dkv.limits import INITIAL_REVISION, INT_MAX, KIB
 from dkv.messages.entries import WINDOW_BYTES
 from dkv.release import BOOTSTRAP_LEVEL
 
@@ -86,7 +86,7 @@ class Meta(NamedTuple):
     applied_index: int = 0
     term: int = 0
     checksum: bytes = bytes(8)
-    revision: int = 0
+    revision: int = INITIAL_REVISION
     compacted_revision: int = 0
     id_sum: int = 0
     state_hash: int = 0

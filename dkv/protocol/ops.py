@@ -447,13 +447,6 @@ class AccessAuth(Operation, frozen=True):
     on: bool
 
 
-@register
-class Begin(Operation, frozen=True):
-    """Advance an empty store to revision 1, where etcd clients expect it to start."""
-
-    kind = replace(_ADMIN_WRITE, returns=None)
-
-
 # -- Reads -----------------------------------------------------------------------------------------
 @register
 class Access(Operation, frozen=True):

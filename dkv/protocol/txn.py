@@ -11,8 +11,7 @@ for the checks that nested data needs.
 from collections.abc import Iterator
 from typing import Annotated, Any
 
-from msgspec import Meta, Raw, Struct, ValidationError, convert
-from msgspec.msgpack import decode
+from msgspec import Meta, Struct, ValidationError, convert
 
 from dkv.errors import Code
 from dkv.limits import (
@@ -207,45 +206,28 @@ def _branch_to_wire(branch: tuple[Operation | TxnBody, ...]) -> list[RawOp]:
     return [op.to_wire() for op in operations]
 
 
-def decode_txn(body: bytes, validator: Validator) -> TxnBody:
+def decode_txn(body: bytes, validator: Validator, max_length: int | None = None) -> TxnBody:
     """Parse and validate the body of a transaction.
 
     Args:
         body: The encoded body, which is untrusted.
         validator: Validates the operations in the branches.
+        max_length: Replaces the validator's `txn_ops_max`.
 
     Raises:
         InvalidRequestError: The body is malformed or too large, or one of its parts is invalid.
     """
-    return _Parser(validator).parse(body, depth=1)
-
-
-def check_txn_length(body: bytes, max_length: int) -> None:
-    """Check the lengths of a body's outermost arrays, without the cost of decoding their items.
-
-    Raises:
-        InvalidRequestError: An array is too long.
-    """
-    # `_has_oversized_array` visits each item in Python, which is too slow for every read.
-    try:
-        arrays = decode(body, type=tuple[Raw, Raw, Raw])
-    except (ValueError, RecursionError):
-        return  # `decode_txn` rejects the body.
-    for array in map(bytes, arrays):
-        # These are msgpack's markers for the arrays that can have more than 15 items.
-        length_bytes = {0xDC: 2, 0xDD: 4}.get(array[0], 0)
-        if int.from_bytes(array[1 : 1 + length_bytes]) > max_length:
-            raise _too_long_error(max_length)
+    return _Parser(validator, max_length or validator.limits.txn_ops_max).parse(body, depth=1)
 
 
 class _Parser:
     """Parses one transaction, and limits its total size across all nested transactions."""
 
-    def __init__(self, validator: Validator) -> None:
+    def __init__(self, validator: Validator, max_length: int) -> None:
         self._validator = validator
         self._compare_count = 0
         self._op_count = 0
-        self._max_length = validator.limits.txn_ops_max
+        self._max_length = max_length
 
     def parse(self, body: bytes, depth: int) -> TxnBody:
         compares, then, otherwise = _unpack_body(body, self._max_length)

@@ -64,7 +64,6 @@ def build_operation(name: str, prefix: bytes) -> RawOp:
         "access_role_grant": {"name": "team", **key_range},
         "access_role_remove": {"name": "team", **key_range},
         "access_auth": {"on": False},
-        "begin": {},
         "access": {},
         "get": {"key": data + b"large"},
         "list": key_range,

@@ -43,7 +43,7 @@ from dkv.protocol.frames import (
 )
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Operation, OperationKind, RawOp, Role
-from dkv.protocol.txn import WriteFlags, check_txn_length, copies_values
+from dkv.protocol.txn import WriteFlags, copies_values
 from dkv.protocol.validation import Validator
 from dkv.protocol.writes import classify_writes
 from dkv.release import BOOTSTRAP_LEVEL
@@ -337,9 +337,6 @@ class Admission:
     def _parse_and_authorize(self, principal: Principal, raw_op: RawOp) -> Operation:
         op = self.validator.parse(raw_op)
         _check_role(principal, op.kind)
-        # The state machine validates a read-only transaction, but does not know --txn-ops-max.
-        if type(op) is ops.ReadTxn:
-            check_txn_length(op.body, self._limits.txn_ops_max)
         if principal.is_node and isinstance(op, ops.Join) and op.name != principal.name:
             reason = (
                 "permission denied: this certificate can only be used to join as node "

@@ -127,8 +127,6 @@ def _format_operation(raw_op: RawOp) -> str:
     name = operation_name(raw_op)
     if name == UNKNOWN_OPERATION:
         return "an unknown operation"
-    if name == "begin":
-        return "begin (initialise an empty store at revision 1, as etcd clients expect)"
     values = ops.explicit_arguments(raw_op)
     parts = [name]
     for argument in OPERATIONS[name].arguments:

@@ -98,7 +98,10 @@ class ReadQueue:
         queues: The non-empty queues.
     """
 
-    def __init__(self, runner: JobRunner, track_backup: Callable[[bytes, Snapshot], None]) -> None:
+    def __init__(
+        self, runner: JobRunner, track_backup: Callable[[bytes, Snapshot], None], txn_ops_max: int
+    ) -> None:
+        self._txn_ops_max = txn_ops_max
         self._runner = runner
         self._backpressure = Backpressure()
         self._track_backup = track_backup
@@ -250,7 +253,7 @@ class ReadQueue:
                 return
             if isinstance(read.ops[0], Snapshot):
                 self._track_backup(queue_id.client, read.ops[0])
-            steps = execute_read(state, read.ops[0], read.caller)
+            steps = execute_read(state, read.ops[0], read.caller, self._txn_ops_max)
             try:
                 next(steps)
             except StopIteration as stop:

@@ -24,7 +24,7 @@ from dkv.kv.retention import RetentionPolicy
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, TURN_WORK_US, StepSizes
 from dkv.kv.store import Meta, Stores
-from dkv.limits import INT_MAX, NEVER_US
+from dkv.limits import INT_MAX, MAX_TXN_LIST_LENGTH, NEVER_US
 from dkv.messages.address import GATEWAY, Instant, Local, Outbox
 from dkv.messages.messages import (
     AccessChanged,
@@ -74,6 +74,7 @@ class StateMachine:
         counters: Receives the actor's metrics.
         policy: The settings for auto-compaction and the quota. By default both are disabled.
         sizes: The amount of work per step of a job.
+        txn_ops_max: The limit for read-only transactions. The gateway enforces it for writes.
     """
 
     name = Local.STATE_MACHINE
@@ -87,6 +88,7 @@ class StateMachine:
         counters: Counters,
         policy: RetentionPolicy | None = None,
         sizes: StepSizes = STEP_SIZES,
+        txn_ops_max: int = MAX_TXN_LIST_LENGTH,
     ) -> None:
         policy = policy or RetentionPolicy(keep_revisions=0, keep_age_ms=0)
         self.counters = counters
@@ -100,7 +102,7 @@ class StateMachine:
         self._quota = Quota(policy.quota)
         # `compaction_drops` is how many batches of old key versions one step deletes.
         self._compactor = Compactor(runner, commits, counters, policy, sizes.compaction_drops)
-        self._reads = ReadQueue(runner, self._compactor.track_backup)
+        self._reads = ReadQueue(runner, self._compactor.track_backup, txn_ops_max)
         self._watches = Watches(runner)
         self._sender = SnapshotSender(sizes.chunk_bytes)
         # `staged_bytes` is how much of an incoming snapshot is received between two commits.

@@ -8,7 +8,6 @@ namespace {
 // Returns a put event for each key in the range at `revision`.
 std::vector<Event> initial_events(Client& kv, const Range& range, std::int64_t revision) {
   std::vector<Event> events;
-  if (revision == 0) return events;  // the store is empty, and 0 would mean "now"
   // Use `get` for a single key: for a key of maximum length, `list` would reject the range end.
   if (!range.start.empty() && range.end == key(range.start).end) {
     if (auto item = kv.get(range.start, {.revision = revision})) events.push_back({*item});

@@ -33,6 +33,7 @@ from dkv.kv.response import OperationRejectedError, pack_rejection, pack_respons
 from dkv.kv.roles import count_rows
 from dkv.kv.state import State
 from dkv.kv.steps import Steps
+from dkv.limits import MAX_TXN_LIST_LENGTH
 from dkv.messages.entries import Caller
 from dkv.packing import unpack_fast
 from dkv.protocol import ops
@@ -56,7 +57,12 @@ def decode_reads(packed: bytes) -> tuple[Operation | Fill, ...]:
     return tuple(map(ops.from_wire, raw_ops))
 
 
-def execute_read(state: State, op: Operation | TxnBody | Fill, caller: Caller) -> Steps[bytes]:
+def execute_read(
+    state: State,
+    op: Operation | TxnBody | Fill,
+    caller: Caller,
+    txn_ops_max: int = MAX_TXN_LIST_LENGTH,
+) -> Steps[bytes]:
     """Execute one read, in as many steps as it needs.
 
     A `get` operation at the current revision takes the faster path in `dkv.kv.reads.get` instead.
@@ -65,6 +71,7 @@ def execute_read(state: State, op: Operation | TxnBody | Fill, caller: Caller) -
         state: The state to read.
         op: An operation that the gateway has validated.
         caller: The sender of the operation.
+        txn_ops_max: This node's limit for a read-only transaction, which only this function parses.
 
     Returns:
         The serialized response, which reports an error if the read is denied or fails.
@@ -73,7 +80,7 @@ def execute_read(state: State, op: Operation | TxnBody | Fill, caller: Caller) -
         if isinstance(op, Fill):
             return (yield from fill_applied_txn(state, op, caller))
         if isinstance(op, ops.ReadTxn):
-            op = parse_txn(state, op.body)
+            op = parse_txn(state, op.body, txn_ops_max)
         if denial := state.check_access(caller, op):
             raise InvalidRequestError(Code.DENIED, denial.message())
         if isinstance(op, ops.Access):

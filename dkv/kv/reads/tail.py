@@ -161,19 +161,21 @@ class AppliedEntries:
         self, item: _BufferedEntry, query: TailQuery
     ) -> Iterator[CommandSummary]:
         requests = read_batch(item.entry.payload).requests if item.results.operation_count else ()
-        for request, response in zip(requests, item.results.responses, strict=False):
+        for index, request in enumerate(requests):
             if query.author in ("", request.author):
-                yield from self._summarize_request(request, response, query.prefix)
+                response = item.results.responses[index]
+                executed = item.results.partial.get(index, range(len(request.ops)))
+                yield from self._summarize_request(request, response, executed, query.prefix)
 
     def _summarize_request(
-        self, request: Request, packed_response: bytes, prefix: bytes
+        self, request: Request, packed_response: bytes, executed: range, prefix: bytes
     ) -> Iterator[CommandSummary]:
         response = unpack_response(packed_response)
         codes = {error.op_index: Code(error.code).name.lower() for error in response.errors}
         request_code = codes.get(None, "ok")
         for index, (raw_op, result) in enumerate(zip(request.ops, response.results, strict=False)):
             info = self._describe_operation(raw_op, prefix)
-            if info.key.startswith(prefix):
+            if index in executed and info.key.startswith(prefix):
                 yield CommandSummary(
                     op=info.name,
                     key=info.key,

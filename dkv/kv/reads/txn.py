@@ -65,9 +65,9 @@ def get_at_revision(state: State, op: ops.Get) -> Steps[bytes]:
     return pack_response(page.revision, [_to_get_result(page)])
 
 
-def parse_txn(state: State, body: bytes) -> TxnBody:
+def parse_txn(state: State, body: bytes, max_length: int | None = None) -> TxnBody:
     """Parse a transaction with `decode_txn`, and charge the work budget."""
-    txn = decode_txn(body, state.validator)
+    txn = decode_txn(body, state.validator, max_length)
     state.budget.charge(sum(OPERATION_US for _part in txn.parts()))
     return txn
 

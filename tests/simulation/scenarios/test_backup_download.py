@@ -264,11 +264,11 @@ def test_rolled_back_history_is_detected() -> None:
     world.put("n1", b"k", b"v")
     base = SnapshotDownload(kv)
     cluster = base.header.cluster_id
-    assert fetch_changes(kv, 1, cluster=cluster, since_timestamp_ms=base.last_write_ms).is_caught_up
+    assert fetch_changes(kv, 2, cluster=cluster, since_timestamp_ms=base.last_write_ms).is_caught_up
     with pytest.raises(RolledBackError):
-        fetch_changes(kv, 1, cluster=cluster, since_timestamp_ms=base.last_write_ms - 1)
+        fetch_changes(kv, 2, cluster=cluster, since_timestamp_ms=base.last_write_ms - 1)
     with pytest.raises(RolledBackError):
-        fetch_changes(kv, 2, cluster=cluster)
+        fetch_changes(kv, 3, cluster=cluster)
 
 
 def test_changes_include_only_used_leases_and_changed_access_rules() -> None:

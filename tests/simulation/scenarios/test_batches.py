@@ -72,7 +72,7 @@ def test_concurrent_small_writes_share_one_entry() -> None:
     leader = world.serve()
     request_ids = [world.submit(leader, "put", key=b"%d" % n, value=b"") for n in range(200)]
     assert [world.wait_for_outcome(request_id).result for request_id in request_ids] == list(
-        range(1, 201)
+        range(2, 202)
     )
     assert [count for count, _size in batch_sizes(world, leader)] == [200]
 

@@ -122,7 +122,7 @@ def test_tail_shows_revision_of_retried_add_rather_than_its_result() -> None:
     for _ in range(2):
         assert world.call_many("n1", ("add", b"n", 2), **header)[0].result == 2
     tail.read()
-    assert [command.revision for command in tail.commands[-2:]] == [4, 4]
+    assert [command.revision for command in tail.commands[-2:]] == [5, 5]
 
 
 def test_session_distinguishes_requests_whose_digests_share_56_bits() -> None:

@@ -36,7 +36,7 @@ YEAR_MS = 365 * 86_400_000
 
 @pytest.fixture
 def world() -> World:
-    """A single node at revision 5."""
+    """A single node at revision 6."""
     # Tracing hashes all messages to check determinism, which these tests do not need.
     world = World(1, ["n1"], traced=False)
     world.serve()
@@ -64,18 +64,18 @@ def test_gap_survives_a_second_restore(world: World) -> None:
     start = restore_cluster(world, back_up(world))
     new_revisions = write(world, 1)
     restore_cluster(world, back_up(world))
-    check_refused(world, "n1", 6)
+    check_refused(world, "n1", 7)
     assert world.call("n1", "list", revision=start).ok
-    assert watched_revisions(world, "n1", 6) == new_revisions
+    assert watched_revisions(world, "n1", 7) == new_revisions
 
 
 def test_unconfirmed_revisions_are_rejected_but_keep_their_data(world: World) -> None:
     """Recovery from quorum loss records possibly uncommitted revisions as a gap."""
-    restore_cluster(world, with_recorded_gaps(back_up(world), Gap(4, 5)))
+    restore_cluster(world, with_recorded_gaps(back_up(world), Gap(5, 6)))
     restore_cluster(world, back_up(world))
-    for revision in (4, 5, 6):
+    for revision in (5, 6, 7):
         check_refused(world, "n1", revision)
-    assert watched_revisions(world, "n1", 4) == [4, 5]
+    assert watched_revisions(world, "n1", 5) == [5, 6]
 
 
 @pytest.mark.parametrize("years", [(30, 0), (0, -1), (0, -50), (-50, -50), (200, 200), (200, 0)])
@@ -114,16 +114,32 @@ def test_snapshot_includes_revision_gaps() -> None:
 def test_watch_resumes_after_restore_of_fully_compacted_backup(world: World) -> None:
     assert world.call("n1", "compact").ok
     restore_cluster(world, back_up(world))
-    assert write(world, 1) == watched_revisions(world, "n1", 6, prev_kv=True)
+    assert write(world, 1) == watched_revisions(world, "n1", 7, prev_kv=True)
+
+
+def test_restore_does_not_advance_compaction_past_initial_revision(world: World) -> None:
+    assert world.call("n1", "compact", revision=1).ok
+    restore_cluster(world, back_up(world))
+    assert watched_revisions(world, "n1", 1) == [2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize("revision", [0, 1], ids=["dkv 0.5", "current"])
+def test_backup_of_empty_store_is_restored(revision: int) -> None:
+    world = World(1, ["n1"], traced=False)
+    world.serve()
+    header = BackupReader(io.BytesIO(back_up(world)), "backup").header
+    restore_cluster(world, b"".join(pack_backup(header._replace(revision=revision), [])))
+    assert write(world, 1) == watched_revisions(world, "n1", 1)
+    check_refused(world, "n1", revision + 1)
 
 
 def test_compaction_does_not_count_lost_revisions(world: World) -> None:
     restore_cluster(world, back_up(world))
     new_revisions = write(world, 1)
-    assert world.call("n1", "compact", keep=4).result[0] == 3
-    assert world.call("n1", "compact", revision=9).result[0] == 5
-    check_refused(world, "n1", 9)
-    assert watched_revisions(world, "n1", 6) == new_revisions
+    assert world.call("n1", "compact", keep=4).result[0] == 4
+    assert world.call("n1", "compact", revision=10).result[0] == 6
+    check_refused(world, "n1", 10)
+    assert watched_revisions(world, "n1", 7) == new_revisions
 
 
 def test_retention_does_not_count_lost_revisions(world: World) -> None:
@@ -133,7 +149,7 @@ def test_retention_does_not_count_lost_revisions(world: World) -> None:
     restore_cluster(world, data)
     write(world, 1)
     world.run(5 * SECOND)
-    assert node.state.compacted_revision == 3
+    assert node.state.compacted_revision == 4
 
 
 def test_second_restore_invalidates_lock_and_issues_higher_token(world: World) -> None:

@@ -40,10 +40,10 @@ def test_retried_request_is_executed_exactly_once(seed: int) -> None:
         outcomes = [world.get_outcome(request_id, op_index) for op_index in range(len(WRITES))]
         # A write's result is its revision, or 0 if it changed nothing.
         assert [(outcome.code, outcome.result) for outcome in outcomes if outcome] == [
-            ("ok", 1),
-            ("condition_failed", None),
             ("ok", 2),
+            ("condition_failed", None),
             ("ok", 3),
+            ("ok", 4),
             ("ok", 0),
         ]
     assert world.get(others[0], b"b").item.version == 1
@@ -81,6 +81,6 @@ def test_results_keep_their_order_when_response_is_split() -> None:
     listing = operation("list", limit=1)
     outcomes = world.call_many("n2", put, *gets, operation("members"), listing)
     assert [outcome.item.value for outcome in outcomes[1:9]] == values
-    assert outcomes[0].result == 9
+    assert outcomes[0].result == 10
     assert outcomes[9].result["node"] == "n2"
     assert parse_list(outcomes[10]).keys == [b"0"]

@@ -59,10 +59,13 @@ def test_batch_does_not_evade_limit(op: RawOp, has_session: bool) -> None:
     assert world.get("n1", b"0").result is None
 
 
-def test_limit_applies_to_read_only_transactions() -> None:
+@pytest.mark.parametrize("depth", [0, 2])
+def test_limit_applies_to_read_only_transactions(depth: int) -> None:
     world = start_world(STRICT)
     restart_with(world, LENIENT, "n1")
     body = pack(((), [("list",)] * len(KEYS), ()))
+    for _ in range(depth):
+        body = pack(((), [("txn", body)], ()))
     assert world.call("n1", "read_txn", body=body).ok
     assert world.call("n2", "read_txn", body=body).code == "txn_too_large"
 

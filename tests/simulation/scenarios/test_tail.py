@@ -8,6 +8,8 @@ from dkv.kv.reads.tail import CommandSummary
 from dkv.limits import MS, SECOND, TAIL_HISTORY_BYTES
 from tests.simulation.scenarios.helpers import SHORT_LOG
 from tests.simulation.scenarios.tail_reader import TailReader
+from tests.support.entry_budget import MAX_KEYS, small_budget
+from tests.support.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 
@@ -21,9 +23,9 @@ def indexes(page: dict[str, Any]) -> list[int]:
 
 
 def put_summary(key: bytes, value_bytes: int, code: str = "ok") -> CommandSummary:
-    """Return how `tail` shows a put at revision 1 by a client without a certificate."""
+    """Return how `tail` shows a put at revision 2 by a client without a certificate."""
     return CommandSummary(
-        "put", key, author="insecure", revision=1, value_bytes=value_bytes, session=0, code=code
+        "put", key, author="insecure", revision=2, value_bytes=value_bytes, session=0, code=code
     )
 
 
@@ -36,7 +38,7 @@ def test_put_is_shown_at_every_node_with_its_author_and_times() -> None:
     readers = [TailReader(world, name) for name in world.names]
     for reader in readers:
         reader.read()
-    assert world.put(follower, b"key", b"value").revision == 1
+    assert world.put(follower, b"key", b"value").revision == 2
     for reader in readers:
         page = reader.read(wait_ms=1_000)
         (item,) = page["items"]
@@ -52,6 +54,21 @@ def test_put_is_shown_at_every_node_with_its_author_and_times() -> None:
             page["last_index"] == page["persisted_index"] == page["applied_index"] == item["index"]
         )
         assert (page["role"] == "leader", page["leader"]) == (reader.node == leader, leader)
+
+
+def test_request_that_spans_entries_shows_each_operation_once() -> None:
+    world = World(1, ["n1"])
+    world.serve()
+    keys = [b"%c%d" % (prefix, number) for prefix in b"abc" for number in range(MAX_KEYS)]
+    world.call_many("n1", *[("put", key, b"") for key in keys])
+    header = session_header(world.open_session("n1"))
+    reader = TailReader(world, "n1")
+    reader.after = world.nodes["n1"].state.applied_index
+    prefixes = b"a", b"b", b"c"
+    with small_budget():
+        world.call_many("n1", *[("delete_range", key, key + b"~") for key in prefixes], **header)
+    assert [item["count"] for item in reader.read()["items"]] == [1, 1, 1]
+    assert [(each.key, each.code) for each in reader.commands] == [(key, "ok") for key in prefixes]
 
 
 def test_values_are_never_shown() -> None:

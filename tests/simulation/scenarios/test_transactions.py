@@ -76,9 +76,9 @@ def test_deleted_keys_do_not_count_against_txn_limit() -> None:
 @pytest.mark.parametrize(
     "ops",
     [
-        # `stamp` appends the transaction's revision (2) and the write's position in it (1) to the
+        # `stamp` appends the transaction's revision (3) and the write's position in it (1) to the
         # key, so both puts write the same key.
-        (("put", b"q%016x-001" % 2, b""), operation("put", key=b"q", value=b"", stamp=True)),
+        (("put", b"q%016x-001" % 3, b""), operation("put", key=b"q", value=b"", stamp=True)),
         (("put", b"b/k", b""), ("copy", b"a/", b"b/")),
         (("copy", b"a/", b"b/"), ("put", b"a/new", b"")),
         (("copy", b"a/", b"b/"), txn(("delete", b"b/k"))),
@@ -88,7 +88,7 @@ def test_txn_cannot_write_a_key_twice(ops: tuple[RawOp, ...]) -> None:
     replica = create_bootstrapped_replica()
     replica.put(b"a/k", b"v")
     (response,) = replica.request(txn(*ops))
-    assert (response.code, response.revision) == (Code.INVALID, 1)
+    assert (response.code, response.revision) == (Code.INVALID, 2)
 
 
 def test_txn_cannot_attach_key_to_lease_that_it_revokes() -> None:
@@ -108,8 +108,8 @@ def test_all_replicas_reject_read_of_compacted_revision() -> None:
         replica.request(PUT, PUT, ("compact",))
     assert purged_replica.run_compaction()
     for replica in (purged_replica, unpurged_replica):
-        (response,) = replica.request(txn(PUT, operation("get", key=b"k", revision=1)))
-        assert (response.code, response.revision) == (Code.COMPACTED, 2)
+        (response,) = replica.request(txn(PUT, operation("get", key=b"k", revision=2)))
+        assert (response.code, response.revision) == (Code.COMPACTED, 3)
 
 
 def test_retried_txn_repeats_its_reads_unless_compacted() -> None:
@@ -186,6 +186,6 @@ def test_tail_shows_no_value_of_transaction() -> None:
     items = world.call("n1", "tail", after=1, prefix=b"b").result["items"]
     commands = [CommandSummary(*row) for item in items for row in item["commands"]]
     assert commands == [
-        CommandSummary("txn", b"b", "insecure", revision=1, value_bytes=6, session=0, code="ok"),
-        CommandSummary("add", b"b", "insecure", revision=2, value_bytes=0, session=0, code="ok"),
+        CommandSummary("txn", b"b", "insecure", revision=2, value_bytes=6, session=0, code="ok"),
+        CommandSummary("add", b"b", "insecure", revision=3, value_bytes=0, session=0, code="ok"),
     ]

@@ -19,7 +19,6 @@ from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from tests.simulation.scenarios.etcd_user_world import ETCD_SERVER, GET, PUT, EtcdUserWorld
 from tests.simulation.scenarios.secured_world import ROOT
-from tests.support.results import parse_list
 
 
 def test_user_is_recorded_as_author_and_limited_by_role_and_grants() -> None:
@@ -94,13 +93,3 @@ def test_token_key_requires_etcd_server_and_current_password() -> None:
         == "condition_failed"
     )
     assert not world.nodes[world.initial_leader].state.access.users["pg"].token_key
-
-
-def test_begin_moves_empty_store_to_revision_one_without_creating_key() -> None:
-    """An empty etcd is at revision 1, whereas an empty dkv is at revision 0."""
-    world = EtcdUserWorld()
-    assert [
-        world.call_as(ETCD_SERVER, world.initial_leader, "begin").revision for _ in range(2)
-    ] == [1, 1]
-    assert not parse_list(world.call_as(ETCD_SERVER, world.initial_leader, "list")).items
-    assert world.call_as_user("pg", PUT).result == 2

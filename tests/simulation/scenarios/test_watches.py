@@ -133,7 +133,7 @@ def test_lagging_node_does_not_repeat_events() -> None:
     world.put(leader, b"seen", b"")
     cursor = parse_watch(world.call(leader, "watch")).cursor
     page = parse_watch(world.call(lagging, "watch", cursor=cursor))
-    assert page == WatchPage(events=[], cursor=cursor, complete_revision=1, is_at_revision_end=True)
+    assert page == WatchPage(events=[], cursor=cursor, complete_revision=2, is_at_revision_end=True)
     request_id = poll(world, lagging, cursor=cursor)
     world.put(leader, b"new", b"")
     world.heal()
@@ -145,10 +145,10 @@ def test_progress_reaches_idle_watch_and_never_overtakes_events() -> None:
     idle_poll = poll(world, "n1", revision=1, wait_ms=5_000, **prefix_range(b"quiet"))
     execute_writes(world, "n1", [("put", b"%d" % number, b"") for number in range(40 * 128)])
     page = parse_watch(world.call("n1", "watch", revision=1, limit=200))
-    assert (page.complete_revision, page.is_at_revision_end) == (1, False)
+    assert (page.complete_revision, page.is_at_revision_end) == (2, False)
     assert world.call("n1", "compact").ok
     page = parse_watch(world.wait_for_outcome(idle_poll))
-    assert (page.events, page.complete_revision) == ([], 40)
+    assert (page.events, page.complete_revision) == ([], 41)
 
 
 def test_deletion_at_compacted_revision_is_delivered() -> None:
@@ -156,9 +156,9 @@ def test_deletion_at_compacted_revision_is_delivered() -> None:
     world.call_many("n1", ("put", b"k", bytes(KIB)), ("delete", b"k"), ("compact",))
     # Wait until the compacted versions have been deleted from disk.
     world.run_until(lambda: is_purged(world))
-    assert event_keys(world.call("n1", "watch", revision=2)) == [b"k"]
-    assert world.call("n1", "watch", revision=1).error["oldest_revision"] == 2
-    assert world.call("n1", "watch", revision=2, prev_kv=True).error["oldest_revision"] == 3
+    assert event_keys(world.call("n1", "watch", revision=3)) == [b"k"]
+    assert world.call("n1", "watch", revision=2).error["oldest_revision"] == 3
+    assert world.call("n1", "watch", revision=3, prev_kv=True).error["oldest_revision"] == 4
     # Only the tombstone remains, so the value's space has been freed.
     assert world.nodes["n1"].state.store.sizes()["live_bytes"] == 1
 
@@ -202,7 +202,7 @@ def test_response_with_large_values_splits_a_revision() -> None:
         (event,) = page.events
         previous_size = len(Item(*event.previous).value)
         pages.append((event.key, previous_size, page.complete_revision, page.is_at_revision_end))
-    assert pages == [(b"a", MIB, 3, False), (b"b", MIB, 3, False), (b"c", MIB, 4, True)]
+    assert pages == [(b"a", MIB, 4, False), (b"b", MIB, 4, False), (b"c", MIB, 5, True)]
 
 
 def test_number_of_indexed_watch_ranges_is_limited() -> None:
@@ -301,7 +301,7 @@ def test_partitioned_or_stopping_node_fails_its_watches() -> None:
 def test_forged_history_token_does_not_crash_node() -> None:
     replica = create_bootstrapped_replica()
     replica.request(("put", b"a", b""), ("put", b"b", b""))
-    for version_id in (0, 1, 4_097, 8_192, 2**64 - 1):
+    for version_id in (0, 1, 8_193, 12_288, 2**64 - 1):
         assert replica.read("history", key=b"a", token=version_id.to_bytes(8)).result is None
 
 
@@ -319,9 +319,9 @@ def test_follower_that_cannot_append_fails_its_watches() -> None:
     assert world.get_outcome(request_id) is not None
     assert world.wait_for_outcome(request_id).code == "no_leader"
     world.nodes[full_node].disk.pressure = DiskPressure.NONE
-    world.run_until(lambda: world.nodes[full_node].state.revision == 2)
+    world.run_until(lambda: world.nodes[full_node].state.revision == 3)
     world.run(SECOND)
-    assert event_keys(world.call(full_node, "watch", revision=2)) == [b"k"]
+    assert event_keys(world.call(full_node, "watch", revision=3)) == [b"k"]
 
 
 def test_node_that_always_lags_little_keeps_its_watches() -> None:

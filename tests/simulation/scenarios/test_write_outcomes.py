@@ -43,11 +43,11 @@ def test_result_from_before_restart_is_not_matched_to_new_request() -> None:
     assert world.nodes[leader].raft.tail.last.index == world.nodes[leader].raft.commit_index + 2
     world.release_held_frames()
     # The result of a put is its revision.
-    assert world.wait_for_outcome(second).result == 2
+    assert world.wait_for_outcome(second).result == 3
     world.run(SECOND)
     assert world.get_outcome(first) is None
-    assert world.get(origin, b"first").item.mod_revision == 1
-    assert world.get(origin, b"second").item.mod_revision == 2
+    assert world.get(origin, b"first").item.mod_revision == 2
+    assert world.get(origin, b"second").item.mod_revision == 3
 
 
 @pytest.mark.parametrize("endpoint", ["the same node", "two nodes"])
@@ -77,7 +77,7 @@ def test_retry_gets_response_of_first_attempt() -> None:
         world.call(node, "put", session_header(session, 1), key=b"k", value=b"v")
         for node in world.names
     ]
-    assert [reply.result for reply in replies] == [1, 1, 1]
+    assert [reply.result for reply in replies] == [2, 2, 2]
     assert world.get(leader, b"k").item.version == 1
     rejection = world.call(
         leader, "put", session_header(session, 2), key=b"k", value=b"w", expected=99
@@ -86,7 +86,7 @@ def test_retry_gets_response_of_first_attempt() -> None:
     retry = world.call(leader, "put", session_header(session, 2), key=b"k", value=b"w", expected=99)
     assert rejection.code == retry.code == "condition_failed"
     assert rejection.error == retry.error
-    assert retry.error["mod_revision"] == 1
+    assert retry.error["mod_revision"] == 2
 
 
 def test_retry_after_its_session_expired_is_rejected_and_not_executed() -> None:

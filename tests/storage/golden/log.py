@@ -424,7 +424,7 @@ def _add_users(log: _LogBuilder) -> None:
     add = ("access_user", "pg", "writer", "hash")
     user = Caller("pg", False, 1, b"", "writer")
     put = _request_from(user, _put(b"pg"))
-    log.write("a user writes once it exists", put, _request_from(ADMIN, add, add, ("begin",)), put)
+    log.write("a user writes once it exists", put, _request_from(ADMIN, add, add), put)
     password_id = log.replica.state.access.users["pg"].password_id
     # Only the etcd port, which has no certificate, may store a key for auth tokens.
     store = ("access_token_key", "pg", password_id, b"k" * 32)

@@ -12,8 +12,8 @@ from tests.support.model.interpreter import Interpreter, Item, RejectedError, re
 
 class ModelStore:
     def __init__(self) -> None:
-        self.snapshots: list[dict[bytes, Item]] = [{}]  # Indexed by revision.
-        self.changes: list[list[Item]] = [[]]  # Indexed by revision.
+        self.snapshots: list[dict[bytes, Item]] = [{}, {}]  # Indexed by revision.
+        self.changes: list[list[Item]] = [[], []]  # Indexed by revision.
         self.ttls: dict[int, int] = {}  # Milliseconds, by lease id.
         self.deadlines: dict[int, int] = {}  # Cluster time, by lease id.
         # The leases that the next write's author does not own. That write is denied if it moves

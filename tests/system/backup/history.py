@@ -67,7 +67,7 @@ class History:
 
     def revision_at(self, timestamp_ms: int) -> int:
         """Return the revision before the first write that is later than `timestamp_ms`."""
-        revision = 0
+        revision = 1
         for write in self.writes:
             if write.timestamp_ms > timestamp_ms:
                 break

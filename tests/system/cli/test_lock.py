@@ -65,7 +65,7 @@ def test_signal_interrupts_a_waiter_and_a_holder_without_a_command(
     start: Start, kv: Client
 ) -> None:
     holder = start(f"{LOCK} -o jsonl")
-    assert json.loads(holder.read_line()) == {"name": "job", "token": 1}
+    assert json.loads(holder.read_line()) == {"name": "job", "token": 2}
     with kv.watch(prefix="job/") as queue:
         waiter = start(LOCK, "echo ran")
         assert queue.next(WAIT_TIMEOUT_S)
@@ -205,7 +205,7 @@ def test_observer_sees_each_leader(start: Start, kv: Client) -> None:
     observer = start("elect web --observe -o jsonl --limit 4")
     assert json.loads(observer.read_line())["value"] is None
     first = start("elect web n1 --ttl 10m")
-    assert first.read_line() == "web  leadership held, token 1"
+    assert first.read_line() == "web  leadership held, token 2"
     with kv.watch(prefix="web/") as queue:
         second = start("elect web --ttl 10m -- true")
         assert queue.next(WAIT_TIMEOUT_S)

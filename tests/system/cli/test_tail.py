@@ -57,7 +57,7 @@ def test_tail_prints_each_command_once_and_in_order_across_failover(
     assert (tail.returncode, err) == (Exit.INTERRUPTED, "Error: interrupted\n")
     puts = [line for line in records if line.get("op") == "put"]
     assert _put_keys(records) == [f"k{n}" for n in range(40)]
-    assert [line["revision"] for line in puts] == list(range(1, 41))
+    assert [line["revision"] for line in puts] == list(range(2, 42))
     assert {(line["author"], line["bytes"], line["code"]) for line in puts} == {("admin", 1, "ok")}
     assert all(line["took_us"] > 0 for line in puts)
     events = {

@@ -54,11 +54,11 @@ def test_command_runs_for_each_event_even_if_it_fails(start: Start, kv: Client) 
     script = 'printf "%s\n" "$DKV_REVISION $DKV_EVENT $DKV_KEY $DKV_KEY_HEX $(head -c 5)"; exit 3'
     lines = start("watch --prefix k --revision 1 --limit 3", script).finish(Exit.DONE).splitlines()
     assert lines[:3] == [
-        r"1 put k\x00 6b00 large",
-        "2 put k $(x) 6b2024287829 v",
-        "3 delete k $(x) 6b2024287829 ",
+        r"2 put k\x00 6b00 large",
+        "3 put k $(x) 6b2024287829 v",
+        "4 delete k $(x) 6b2024287829 ",
     ]
-    assert lines[3] == r'sh exited with code 3 while handling key "k\x00" at revision 1'
+    assert lines[3] == r'sh exited with code 3 while handling key "k\x00" at revision 2'
 
 
 def test_command_receives_event_metadata_in_its_environment(start: Start, kv: Client) -> None:
@@ -66,8 +66,8 @@ def test_command_receives_event_metadata_in_its_environment(start: Start, kv: Cl
     kv.put("a", "1")
     kv.txn(then=[Do.put("a", "2"), Do.put("b", "1", lease=lease)])
     script = "echo $DKV_KEY $DKV_LAST $DKV_CREATE_REVISION $DKV_KEY_VERSION $DKV_LEASE"
-    output = start("watch --prefix '' --revision 2 --limit 2", script).finish(Exit.DONE)
-    assert output.splitlines() == ["a 0 1 2", f"b 1 2 1 {lease:x}"]
+    output = start("watch --prefix '' --revision 3 --limit 2", script).finish(Exit.DONE)
+    assert output.splitlines() == ["a 0 2 2", f"b 1 3 1 {lease:x}"]
 
 
 @pytest.mark.parametrize("keys", [0, 40])

@@ -27,13 +27,13 @@ def test_clients_and_tail_continue_in_the_new_cluster(tmp_path: Path) -> None:
                 assert old_client.add("n") == 1
                 for number in range(20):
                     old_client.put("old", str(number))
-                read_json_until(tail, lambda line: bool(line.get("revision") == 21))
+                read_json_until(tail, lambda line: bool(line.get("revision") == 22))
                 cluster.kill("n1")
                 shutil.rmtree(cluster.data_dir("n1"))
                 cluster.start()
                 cluster.wait_serving()
                 with cluster.client() as new_client:
-                    assert new_client.put("new", "v").revision == 1
+                    assert new_client.put("new", "v").revision == 2
                     assert [new_client.add("n"), old_client.add("n")] == [1, 2]
                     cluster_id = new_client.members().cluster_id
                 # `tail` prints a "reset" event when it finds that the cluster has been replaced.

@@ -36,9 +36,9 @@ def test_example_client_works(secure: bool, tmp_path: Path) -> None:
         run = subprocess.run(command, capture_output=True, check=True, env=env)
     author = "admin" if secure else "insecure"
     first, second = run.stdout.decode().splitlines()
-    assert first == "written at revisions 1 2"
+    assert first == "written at revisions 2 3"
     assert re.fullmatch(
-        rf"read: \[b'1', 1, 1, 1, '{author}', \d+, 0\] \[b'2', 2, .*\] None", second
+        rf"read: \[b'1', 2, 2, 1, '{author}', \d+, 0\] \[b'2', 3, .*\] None", second
     )
 
 
@@ -51,4 +51,4 @@ def test_conformance_kit_traces_example_client() -> None:
     assert report.exit_code == 1
     assert "1 of 1 rules failed: C11" in report.stderr
     assert "put b'a' b'1'" in report.stdout
-    assert re.search(r"written at revisions 1 2\n.*read: \[b'1', 1, .* None", report.stdout)
+    assert re.search(r"written at revisions 2 3\n.*read: \[b'1', 2, .* None", report.stdout)

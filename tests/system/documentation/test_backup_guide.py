@@ -32,13 +32,13 @@ def test_continuous_backup_guide(tmp_path: Path) -> None:
         command, output = terminal.steps[0]
         terminal.steps[0] = (f"{command} --interval 200ms", output)
         terminal.leave_running()
-        wait_for_backup(local, 0)
+        wait_for_backup(local, 1)
         terminal.run_until("dkvctl backup list")
-        wait_for_backup(local, 2)
-        terminal.run_until("dkvctl backup log")
         wait_for_backup(local, 3)
+        terminal.run_until("dkvctl backup log")
+        wait_for_backup(local, 4)
         terminal.run_until("mv ")
-        wait_for_backup(local, 5)
+        wait_for_backup(local, 6)
         assert local.stop() == 0
         terminal.run_until("dkv local")
         command, _output = terminal.steps.pop(0)

@@ -5,6 +5,8 @@ The writer and the watchers compute each revision's changes independently from i
 
 from typing import NamedTuple
 
+from dkv.limits import INITIAL_REVISION
+
 _PERIOD = 50  # The same keys are changed again after this many revisions.
 
 
@@ -24,7 +26,7 @@ def generate_changes(revision: int) -> list[Change]:
             Change(revision, put.key, None, put.value) for put in generate_changes(revision - 1)
         ]
     group = revision % _PERIOD
-    exists = revision > _PERIOD and not _is_delete_revision(revision + 1)
+    exists = revision - _PERIOD > INITIAL_REVISION and not _is_delete_revision(revision + 1)
     return [
         Change(
             revision,
@@ -37,8 +39,8 @@ def generate_changes(revision: int) -> list[Change]:
 
 
 def count_revisions(events: int) -> int:
-    """Return the number of revisions needed to produce at least `events` changes."""
-    revision = 0
+    """Return the last revision needed to produce at least `events` changes."""
+    revision = INITIAL_REVISION
     while events > 0:
         revision += 1
         events -= len(generate_changes(revision))

@@ -69,7 +69,7 @@ class FaultInjector:
         self._clients = clients
         self._progress = progress
         self._rng = Random(1)
-        self._revision = 0
+        self._revision = 1
         self.compactions: set[int] = set()
 
     def run(self, last_revision: int, rounds: int) -> None:

@@ -41,7 +41,7 @@ def open_watch(kv: Client, revision: int, watch_options: dict[str, Any]) -> Watc
 
 def main() -> None:
     name, options, (last_revision, watch_options) = read_arguments()
-    verified_revision = 0
+    verified_revision = 1
     with Client(**options) as kv:
         while verified_revision < last_revision:
             try:

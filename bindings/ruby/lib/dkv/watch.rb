@@ -96,7 +96,7 @@ module Dkv
 
     def start_at_current_revision(initial)
       _events, @cursor, complete_revision = send_poll(0).value
-      return unless initial && complete_revision.positive? # Revision 0 is an empty store.
+      return unless initial
 
       @events = read_items(complete_revision).map { |item| Event.new(*item.to_a, nil, false) }
       @events.last&.last = true

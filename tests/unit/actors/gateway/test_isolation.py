@@ -135,7 +135,9 @@ def test_only_etcd_port_can_charge_another_user(harness: GatewayHarness) -> None
 
 
 @pytest.mark.parametrize("user", ["unknown", "anna"])
-@pytest.mark.parametrize("ops", [[("begin",)], [("begin",), ()], [{}] * 2_000, [("txn", b"\xc1")]])
+@pytest.mark.parametrize(
+    "ops", [[("compact",)], [("compact",), ()], [{}] * 2_000, [("txn", b"\xc1")]]
+)
 def test_rejected_message_is_freed_without_garbage_collection(
     harness: GatewayHarness, user: str, ops: list[RawOp]
 ) -> None:

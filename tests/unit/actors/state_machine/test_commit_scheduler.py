@@ -158,7 +158,7 @@ def test_slow_disk_delays_small_entries_that_write_much_data() -> None:
     harness.run(Apply((harness.build_request_entry(("put", b"k", bytes(MIB))),)))
     copies = [harness.build_request_entry(("copy", b"k", b"%d" % number)) for number in range(100)]
     harness.run(Apply(tuple(copies)))
-    assert harness.state.revision == 2 * STATE_COMMIT_BYTES // MIB
+    assert harness.state.revision == 1 + 2 * STATE_COMMIT_BYTES // MIB
 
 
 @pytest.mark.parametrize("is_committing", [False, True])
@@ -234,10 +234,10 @@ def test_reads_and_commits_never_see_partially_applied_entry() -> None:
     assert [type(msg) for _destination, msg in outbox] == [AccessChanged]
     assert harness.state.applied_index == 0
     assert harness.machine.deadline == 0
-    assert 0 < harness.state.revision < 5_000
+    assert 1 < harness.state.revision < 5_001
     output = harness.run(after_us=STATE_COMMIT_US)
     (read_response,) = [msg for msg in output if isinstance(msg, ReadResponse)]
-    assert unpack_response(read_response.responses[0]).revision == 5_000
+    assert unpack_response(read_response.responses[0]).revision == 5_001
     assert harness.finish_commit() == [1]
 
 
@@ -245,4 +245,4 @@ def test_stop_does_not_commit_partially_applied_entry() -> None:
     harness = CommitHarness()
     harness.machine.handle([Apply(harness.build_puts([5_000]))], Instant(SECOND, 0))
     assert durable_indexes(harness.run(Stop())) == []
-    assert harness.state.store.meta().revision == 0
+    assert harness.state.store.meta().revision == 1

@@ -296,7 +296,7 @@ def test_removed_polls_are_freed_while_others_are_queued() -> None:
     replica, _store = create_replica(1, b"")
     harness = WatchHarness(replica)
     for batch in range(1, 100):
-        harness.add_poll(batch, "reader", 1 + batch % 2)
+        harness.add_poll(batch, "reader", 2 + batch % 2)
     references = [weakref.ref(harness.watches._polls[batch]) for batch in (50, 51)]
     for batch in range(3, 100):
         harness.watches.remove(batch)

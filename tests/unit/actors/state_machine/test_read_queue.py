@@ -307,7 +307,7 @@ def test_each_read_of_batch_gets_its_own_result() -> None:
         LARGE_GET: bytes(MIB),
         SMALL_GET: b"v",
         absent_get: None,
-        short_list: ((b"big", None, 1, 1, 1),),
+        short_list: ((b"big", None, 2, 2, 1),),
     }
     assert first_fields == {
         (client, op_index): expected[op]

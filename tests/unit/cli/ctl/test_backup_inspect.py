@@ -96,7 +96,7 @@ def test_list_shows_every_missing_object_without_reading_any(backup: Backup) -> 
     backup.store.delete([first.name, third.name, backup.timeline.access_objects[0].name])
     backup.store.on_operation = lambda operation, name: operation == "list" or pytest.fail(name)
     [record] = backup.records("list")
-    assert ranges(record) == [("restorable", 2, 2), ("missing", 3, 4), ("missing", 7, 8)]
+    assert ranges(record) == [("restorable", 3, 3), ("missing", 4, 5), ("missing", 8, 9)]
     assert len(record["problems"]) == 3
     assert record["size_bytes"] == sum(map(len, backup.store.objects.values()))
 
@@ -104,7 +104,7 @@ def test_list_shows_every_missing_object_without_reading_any(backup: Backup) -> 
 def test_repository_without_a_base_never_verifies(backup: Backup) -> None:
     backup.store.delete([backup.timeline.bases[0].name])
     assert "no base snapshot" in backup.run("verify", Exit.UNHEALTHY).stdout
-    assert backup.log(code=Exit.UNHEALTHY) == [("missing", 1, 2), *range(3, 11)]
+    assert backup.log(code=Exit.UNHEALTHY) == [("missing", 1, 3), *range(4, 12)]
     backup.store.objects.clear()
     assert f"found at {backup.store.url};" in backup.run("verify", Exit.USAGE).stderr
 
@@ -127,12 +127,12 @@ def test_verify_reports_all_problems_with_the_last_restorable_point(backup: Back
     backup.store.delete([third.name])
     backup.corrupt(fourth)
     [record] = backup.records("verify", Exit.UNHEALTHY)
-    assert [problem["last_restorable_revision"] for problem in record["problems"]] == [4, 4, 4]
-    assert ranges(record) == [("restorable", 2, 4), ("missing", 5, 10), ("restorable", 10, 10)]
+    assert [problem["last_restorable_revision"] for problem in record["problems"]] == [5, 5, 5]
+    assert ranges(record) == [("restorable", 3, 5), ("missing", 6, 11), ("restorable", 11, 11)]
 
 
 def test_verify_detects_a_valid_segment_of_another_history(backup: Backup) -> None:
-    item = backup.append_segment([Version(id_at(11, 0), b"a/0", b"", 11, 1, 0, "eve", 0, 0)])
+    item = backup.append_segment([Version(id_at(12, 0), b"a/0", b"", 12, 1, 0, "eve", 0, 0)])
     assert item.name in backup.run("verify", Exit.UNHEALTHY).stdout
 
 
@@ -140,16 +140,16 @@ def test_verify_ignores_objects_that_expire_while_it_runs(backup: Backup) -> Non
     expired = [item.name for item in backup.timeline.bases + backup.timeline.segments]
     backup.ship(base=True)
     backup.store.on_operation = lambda action, _: action == "read" and backup.store.delete(expired)
-    assert ranges(*backup.records("verify")) == [("restorable", 10, 10)]
+    assert ranges(*backup.records("verify")) == [("restorable", 11, 11)]
 
 
 def test_log_prints_each_change_once_from_any_revision(backup: Backup) -> None:
     batches = [next(Repository(backup.store).versions(s)) for s in backup.timeline.segments]
     backup.append_segment(batches[0][1:] + batches[1] + batches[2][:1])
     backup.ship(base=True)
-    for after in range(11):
-        assert backup.log(f"--since-revision {after}") == list(range(after + 1, 11))
-    assert "ends at revision 10" in backup.run("log --since-revision 11").stderr
+    for after in range(1, 12):
+        assert backup.log(f"--since-revision {after}") == list(range(after + 1, 12))
+    assert "ends at revision 11" in backup.run("log --since-revision 12").stderr
 
 
 def test_log_describes_and_filters_changes(backup: Backup) -> None:
@@ -166,16 +166,16 @@ def test_log_describes_and_filters_changes(backup: Backup) -> None:
         ("put", "b/held", "2"),
         ("revoke", "b/held", None),
     ]
-    assert backup.log("--author eve") == backup.log("--event delete") == [15]
+    assert backup.log("--author eve") == backup.log("--event delete") == [16]
     assert "secret" not in backup.run("log").output
 
 
 def test_empty_log_says_how_far_the_backup_reaches(backup: Backup) -> None:
     result = backup.run("log --event delete")
     assert not result.stdout
-    assert "no matching changes up to revision 10" in result.stderr
+    assert "no matching changes up to revision 11" in result.stderr
     assert not backup.run("log --event put").stderr
-    assert not backup.run("log --since-revision 10").stderr
+    assert not backup.run("log --since-revision 11").stderr
 
 
 def test_empty_export_names_the_prefix(backup: Backup) -> None:
@@ -212,11 +212,11 @@ def test_gap_is_always_shown_but_is_not_damage(backup: Backup) -> None:
     backup.cluster.compact()
     backup.write(2)
     backup.ship()
-    assert backup.log("--since-revision 9") == [10, ("gap", 11, 13), 14, 15]
-    assert backup.log("--author nobody") == [("gap", 11, 13)]
-    expected = [("restorable", 2, 10), ("gap", 11, 15), ("restorable", 15, 15)]
+    assert backup.log("--since-revision 10") == [11, ("gap", 12, 14), 15, 16]
+    assert backup.log("--author nobody") == [("gap", 12, 14)]
+    expected = [("restorable", 3, 11), ("gap", 12, 16), ("restorable", 16, 16)]
     assert ranges(*backup.records("verify")) == expected
-    assert "gap" in backup.run("export a/ --file FILE --to-revision 12", Exit.USAGE).stderr
+    assert "gap" in backup.run("export a/ --file FILE --to-revision 13", Exit.USAGE).stderr
 
 
 def test_resumed_log_shows_changes_that_have_expired(backup: Backup) -> None:
@@ -224,20 +224,20 @@ def test_resumed_log_shows_changes_that_have_expired(backup: Backup) -> None:
     backup.cluster.compact()
     backup.write(1)
     backup.ship()
-    assert backup.log() == [11]
-    assert backup.log("--since-revision 4") == [("gap", 5, 10), 11]
+    assert backup.log() == [12]
+    assert backup.log("--since-revision 5") == [("gap", 6, 11), 12]
 
 
 def test_log_continues_after_damage_and_fills_in_from_a_base(backup: Backup) -> None:
     backup.corrupt(backup.timeline.segments[1])
-    assert backup.log(code=Exit.UNHEALTHY) == [1, 2, 3, 4, 5, ("missing", 6, 6), 7, 8, 9, 10]
+    assert backup.log(code=Exit.UNHEALTHY) == [2, 3, 4, 5, 6, ("missing", 7, 7), 8, 9, 10, 11]
     backup.ship(base=True)
-    assert backup.log() == list(range(1, 11))
+    assert backup.log() == list(range(2, 12))
 
 
 def test_undo_revision_precedes_the_write(backup: Backup) -> None:
-    [line] = backup.records("log --since-revision 9")
-    assert (line["revision"], line["undo_revision"]) == (10, 9)
+    [line] = backup.records("log --since-revision 10")
+    assert (line["revision"], line["undo_revision"]) == (11, 10)
 
 
 @pytest.mark.ci
@@ -260,7 +260,7 @@ def test_export_equals_that_of_the_cluster_at_every_revision(backup: Backup) -> 
 
 def test_failed_export_writes_nothing(backup: Backup, capfd: pytest.CaptureFixture[str]) -> None:
     backup.corrupt(backup.timeline.segments[-1])
-    assert "--to-revision 8" in backup.run("export a/", Exit.USAGE).stderr
+    assert "--to-revision 9" in backup.run("export a/", Exit.USAGE).stderr
     assert not capfd.readouterr().out
-    backup.run("export a/ --to-revision 8")
+    backup.run("export a/ --to-revision 9")
     assert "dkv_export_end" in capfd.readouterr().out

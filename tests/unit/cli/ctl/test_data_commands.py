@@ -128,23 +128,23 @@ def test_tree_has_a_row_for_each_key_and_each_branch(ctl: Ctl) -> None:
     assert ctl.lines("list --tree") == [
         "KEY       REVISION  VALUE",
         "/",
-        "  x       1         v",
-        "a         2         v",
-        "a-b       3         v",
-        "a/        4         v",
+        "  x       2         v",
+        "a         3         v",
+        "a-b       4         v",
+        "a/        5         v",
         "  /",
-        "    \\x1b  5         v",
+        "    \\x1b  6         v",
         "  b/",
-        "    c     6         v",
-        "    d     7         v",
+        "    c     7         v",
+        "    d     8         v",
         "b/",
         "  b/",
-        "    c     8         v",
+        "    c     9         v",
     ]
     first = ctl.run("list a/b --tree --keys-only --limit 1")
-    assert first.stdout.splitlines() == ["KEY    REVISION", "a/", "  b/", "    c  6"]
+    assert first.stdout.splitlines() == ["KEY    REVISION", "a/", "  b/", "    c  7"]
     rest = ctl.lines(f"list a/b --tree --keys-only --token={first.stderr.split()[-1]}")
-    assert rest[1:] == ["a/", "  b/", "    d  7"]
+    assert rest[1:] == ["a/", "  b/", "    d  8"]
 
 
 def test_tree_branch_continues_across_pages(ctl: Ctl) -> None:
@@ -158,17 +158,17 @@ def test_tree_branch_continues_across_pages(ctl: Ctl) -> None:
 def test_list_at_a_past_revision(ctl: Ctl) -> None:
     for line in ("put a 1", "put a 2", "put b 3"):
         ctl.run(line)
-    assert ctl.lines("list --revision 1 -o raw") == ["a\t1"]
-    assert ctl.lines("list --from a --revision 2 --count-only") == ["1"]
-    ctl.run("list --revision 4", Exit.FAILED)
+    assert ctl.lines("list --revision 2 -o raw") == ["a\t1"]
+    assert ctl.lines("list --from a --revision 3 --count-only") == ["1"]
+    ctl.run("list --revision 5", Exit.FAILED)
 
 
 def test_page_token_is_tied_to_its_revision(ctl: Ctl) -> None:
     for line in ("put a 1", "put b 1", "put b 2"):
         ctl.run(line)
-    token = ctl.run("list --revision 2 --limit 1").stderr.split()[-1]
-    assert ctl.lines(f"list --revision 2 --token={token} -o raw") == ["b\t1"]
-    assert "at revision 2" in ctl.run(f"list --revision 3 --token={token}", Exit.USAGE).stderr
+    token = ctl.run("list --revision 3 --limit 1").stderr.split()[-1]
+    assert ctl.lines(f"list --revision 3 --token={token} -o raw") == ["b\t1"]
+    assert "at revision 3" in ctl.run(f"list --revision 4 --token={token}", Exit.USAGE).stderr
 
 
 # Txn
@@ -177,12 +177,12 @@ def test_page_token_is_tied_to_its_revision(ctl: Ctl) -> None:
 def test_txn_exit_code_reflects_the_branch_taken(ctl: Ctl) -> None:
     line = "txn --if 'absent(lead)' --then 'put lead n1' --then 'get x' --else 'list l'"
     assert ctl.lines(line) == [
-        "ran the --then branch, revision 1",
+        "ran the --then branch, revision 2",
         "put lead  done",
         "get x  (key not found)",
     ]
     assert ctl.lines(line, Exit.FAILED) == [
-        "ran the --else branch, revision 1",
+        "ran the --else branch, revision 2",
         "list l  1 key",
         "  lead  n1",
     ]
@@ -238,10 +238,10 @@ def test_only_put_detaches_a_key_from_its_lease_and_warns(ctl: Ctl, tmp_path: Pa
     lease = ctl.kv.get("to/b").lease
     ctl.run("copy from/ to/")  # This does not touch to/b, because from/b does not exist yet.
     ctl.run("put from/b 2")
-    for line in ("copy from/ to/", "move from/ to/", "revert to/b 1", "revert to/b 1 --dry-run"):
+    for line in ("copy from/ to/", "move from/ to/", "revert to/b 2", "revert to/b 2 --dry-run"):
         assert f"lease {lease:x}" in ctl.run(line, Exit.FAILED).stderr
     with pytest.raises(ConditionFailed, match="detach it from lease"):
-        ctl.kv.revert("to/b", 1)
+        ctl.kv.revert("to/b", 2)
     for name in "abd":
         (tmp_path / name).write_text("3")
     import_errors = ctl.run(f"import {tmp_path} --prefix to/", Exit.FAILED).stderr
@@ -288,11 +288,11 @@ def test_watch_escapes_bytes_and_shows_why_a_key_was_deleted(ctl: Ctl) -> None:
     ctl.cluster.advance(6)
     line = "watch --prefix --revision 1 --limit 2"
     _header, put, delete = ctl.lines(f"{line} -- -")
-    assert put.split() == ["1", "put", r"-\xff", r"\x1b[2J\n"]
+    assert put.split() == ["2", "put", r"-\xff", r"\x1b[2J\n"]
     assert delete.endswith(" expired)")
     assert (
         ctl.run(f"{line} '' -o raw").stdout_bytes
-        == b"1\tput\t-\xff\t\x1b[2J\n\n2\tdelete\t-\xff\t\n"
+        == b"2\tput\t-\xff\t\x1b[2J\n\n3\tdelete\t-\xff\t\n"
     )
     last = json.loads(ctl.lines(f"{line} '' --prev-kv -o json")[1])
     assert (last["key"], last["previous"]["value"]) == ({"base64": "Lf8="}, "\x1b[2J\n")
@@ -301,12 +301,12 @@ def test_watch_escapes_bytes_and_shows_why_a_key_was_deleted(ctl: Ctl) -> None:
 def test_compacted_history_is_an_unmet_condition(ctl: Ctl) -> None:
     for value in "abc":
         ctl.kv.put("k", value)
-    assert ctl.lines("get k --revision 1") == ["a"]
+    assert ctl.lines("get k --revision 2") == ["a"]
     assert [row["value"] for row in ctl.json("history k --limit 2")] == ["c", "b"]
     ctl.cluster.compact()
-    for line in ("get k --revision 1", "diff k 1", "revert k 1", "revert k 1 --prefix"):
+    for line in ("get k --revision 2", "diff k 2", "revert k 2", "revert k 2 --prefix"):
         ctl.run(line, Exit.FAILED)
-    assert "--revision 3 " in ctl.run("watch k --revision 1", Exit.FAILED).stderr
+    assert "--revision 4 " in ctl.run("watch k --revision 2", Exit.FAILED).stderr
     ctl.run("history other", Exit.NOT_FOUND)
 
 
@@ -321,12 +321,12 @@ def test_prefix_revert_matches_its_dry_run_and_can_be_undone(ctl: Ctl) -> None:
     ):
         ctl.run(line)
     before = ctl.keys()
-    assert ctl.lines("diff c/ 2 5") == ["~ c/a  1 → 3  1 → 2", "- c/b  2  1", "+ c/c  5  1"]
-    assert ctl.lines("revert c/ 2 --prefix --dry-run") == ctl.lines("diff c/ 5 2")
+    assert ctl.lines("diff c/ 3 6") == ["~ c/a  2 → 4  1 → 2", "- c/b  3  1", "+ c/c  6  1"]
+    assert ctl.lines("revert c/ 3 --prefix --dry-run") == ctl.lines("diff c/ 6 3")
     assert ctl.keys() == before
-    assert "add --prefix" in ctl.run("revert c/ 2", Exit.NOT_FOUND).stderr
-    assert "add --yes to delete " in ctl.run("revert c/ 2 --prefix", Exit.USAGE).stderr
-    undo = ctl.json("revert c/ 2 --prefix --yes")["undo_revision"]
+    assert "add --prefix" in ctl.run("revert c/ 3", Exit.NOT_FOUND).stderr
+    assert "add --yes to delete " in ctl.run("revert c/ 3 --prefix", Exit.USAGE).stderr
+    undo = ctl.json("revert c/ 3 --prefix --yes")["undo_revision"]
     assert ctl.keys() == {b"c/a": b"1", b"c/b": b"1", b"c/d": b"1"}
     assert "skipped" not in ctl.run(f"revert c/ {undo} --prefix --yes").stderr
     assert ctl.keys() == before
@@ -335,12 +335,12 @@ def test_prefix_revert_matches_its_dry_run_and_can_be_undone(ctl: Ctl) -> None:
 def test_key_is_reverted_unless_its_lease_has_expired(ctl: Ctl) -> None:
     for line in ("put k a", "put k b --ttl 5s", "put k c"):
         ctl.run(line)
-    assert ctl.lines("revert k 1") == ["k  revision 4, reverted to revision 1"]
-    assert ctl.json("revert k 1") == {"reverted": 0}
+    assert ctl.lines("revert k 2") == ["k  revision 5, reverted to revision 2"]
+    assert ctl.json("revert k 2") == {"reverted": 0}
     ctl.cluster.advance(6)
-    assert "get --revision 2" in ctl.run("revert k 2", Exit.FAILED).stderr
+    assert "get --revision 3" in ctl.run("revert k 3", Exit.FAILED).stderr
     ctl.run("put k2 c")
-    assert ctl.lines("revert k2 1") == ["k2  revision 6, reverted to revision 1 (key deleted)"]
+    assert ctl.lines("revert k2 2") == ["k2  revision 7, reverted to revision 2 (key deleted)"]
 
 
 @pytest.mark.posix("runs a command")

@@ -250,7 +250,7 @@ def test_backup_includes_uncommitted_entries(tmp_path: Path) -> None:
     assert "includes 3 entries from the end of the Raft log" in result.output
     summary = verify_backup(open_backup(file.read_bytes()))
     assert (summary.header.applied_index, summary.header.term) == (6, 2)
-    assert (summary.header.revision, summary.keys) == (5, 3)
+    assert (summary.header.revision, summary.keys) == (6, 3)
     assert summary.header.cluster_id == SEED.cluster_id()
     assert isinstance(run_recover(dir_a, dir_b, "--save", file).exception, Misconfigured)
     result = run_recover(dir_a, dir_b, "--from", dir_a, "--save", tmp_path / "g")
@@ -342,7 +342,7 @@ def test_directories_of_recreated_cluster_are_rejected(tmp_path: Path) -> None:
     assert run_recover(new, lagging).exit_code == 0  # A log without a nonce matches either cluster.
 
 
-@pytest.mark.parametrize(("committed", "gaps"), [(4, (Gap(4, 7),)), (8, ())])
+@pytest.mark.parametrize(("committed", "gaps"), [(4, (Gap(5, 8),)), (8, ())])
 def test_uncommitted_revisions_are_recorded_as_gap(
     tmp_path: Path, committed: int, gaps: tuple[Gap, ...]
 ) -> None:

@@ -64,10 +64,10 @@ def test_changes_are_shipped_while_a_base_is_uploaded(harness: AgentHarness) -> 
     harness.kv.put("a", "2")
     harness.elapsed_s += 5
     agent.step()
-    assert harness.timeline.revision == 2
+    assert harness.timeline.revision == 3
     assert (agent.status.revision, agent.status.lag_s) == (0, 5)
     agent.settle(0)
-    assert (agent.status.revision, agent.status.lag_s) == (2, 0)
+    assert (agent.status.revision, agent.status.lag_s) == (3, 0)
     assert harness.restore() == {b"a": b"2"}
 
 
@@ -83,8 +83,8 @@ def test_large_backlog_is_split_and_followed_by_a_base(
     agent.settle()
     harness.kv.put("a", "2")
     agent.settle()
-    assert [segment.revision for segment in harness.timeline.segments] == [2, 3, 4, 5]
-    assert [base.revision for base in harness.timeline.bases] == [1, 4]
+    assert [segment.revision for segment in harness.timeline.segments] == [3, 4, 5, 6]
+    assert [base.revision for base in harness.timeline.bases] == [2, 5]
 
 
 def test_reverted_rules_replace_an_upload_that_seemed_to_fail(harness: AgentHarness) -> None:
@@ -109,7 +109,7 @@ def test_compaction_causes_a_gap_and_a_base(harness: AgentHarness) -> None:
     harness.cluster.compact()
     agent.settle()
     second_agent.settle()
-    assert find_spans(harness.timeline)[1:-1] == [Span(Status.GAP, 2, 4)]
+    assert find_spans(harness.timeline)[1:-1] == [Span(Status.GAP, 3, 5)]
     assert (agent.status.gaps, second_agent.status.gaps) == (1, 0)
     assert harness.restore() == {b"a": b"4"}
 
@@ -144,7 +144,7 @@ def test_outage_is_retried_with_backoff_and_logged_once(
     assert harness.start_agent().status.lag_s == math.inf
     harness.store.is_down = False
     agent.settle()
-    assert (agent.status.revision, agent.status.lag_s, agent.status.errors) == (2, 0, 5)
+    assert (agent.status.revision, agent.status.lag_s, agent.status.errors) == (3, 0, 5)
 
 
 def test_lag_of_an_idle_cluster_grows_without_storage(harness: AgentHarness) -> None:
@@ -239,7 +239,7 @@ def test_rolled_back_history_is_not_appended_to(
     harness: AgentHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.start_agent()
-    lost_write = harness.timeline.bases[0]._replace(kind=Kind.CHANGES, after=1, revision=2)
+    lost_write = harness.timeline.bases[0]._replace(kind=Kind.CHANGES, after=2, revision=3)
     harness.store.objects[lost_write.name] = b""
     objects = harness.store.objects.copy()
     for value in "234":
@@ -324,5 +324,5 @@ def test_base_is_never_read_from_a_stale_node(
 
     monkeypatch.setattr(harness.agent_kv, "execute", read_part)
     harness.kv.put("a", "2")
-    assert harness.start_agent().status.revision == 2
+    assert harness.start_agent().status.revision == 3
     assert harness.restore() == {b"a": b"2"}

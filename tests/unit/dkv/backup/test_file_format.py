@@ -74,7 +74,7 @@ def test_backup_round_trip() -> None:
     replica = build_replica()
     assert summary.header == build_header(replica)
     assert (summary.header.cluster_id, summary.header.session_count) == (CLUSTER_ID, 1)
-    assert (summary.header.applied_index, summary.header.revision) == (8, 7)
+    assert (summary.header.applied_index, summary.header.revision) == (8, 8)
     assert (summary.versions, summary.keys, summary.cluster_time_ms, summary.size) == (
         8,
         3,
@@ -94,7 +94,7 @@ def test_empty_store_round_trip() -> None:
     replica.session()
     save_backup(file, build_header(replica), ())
     summary = verify(file.getvalue())
-    assert (summary.versions, summary.keys, summary.header.revision) == (0, 0, 0)
+    assert (summary.versions, summary.keys, summary.header.revision) == (0, 0, 1)
 
 
 @pytest.mark.ci

@@ -23,8 +23,8 @@ def store() -> Iterator[MemoryCluster]:
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda kv: kv.put("a", "", expected=0), 'key "a" already exists (revision 1)'),
-        (lambda kv: kv.delete("a", expected=5), 'key "a" is at revision 1, expected 5'),
+        (lambda kv: kv.put("a", "", expected=0), 'key "a" already exists (revision 2)'),
+        (lambda kv: kv.delete("a", expected=5), 'key "a" is at revision 2, expected 5'),
         (
             lambda kv: kv.put("b\n", "", expected=5),
             r'key "b\n" does not exist, expected revision 5',

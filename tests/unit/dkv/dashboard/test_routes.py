@@ -160,14 +160,14 @@ def test_write_routes_are_absent_without_allow_writes() -> None:
 
 def test_write_requires_csrf_token() -> None:
     async def test(dashboard: Dashboard) -> None:
-        body = {"key": to_base64(b"k"), "value": to_base64(b"w"), "expected": 1}
+        body = {"key": to_base64(b"k"), "value": to_base64(b"w"), "expected": 2}
         token = dashboard.auth.csrf_token
         for headers in ({}, {"X-Dkv-Token": "wrong"}):
             assert (await dashboard.post("/api/put", body, **headers)).status == 403
         assert await dashboard.value() == b"v"
         valid_headers = {"X-Dkv-Token": token}
         assert await (await dashboard.post("/api/put", body, **valid_headers)).json() == {
-            "revision": 2
+            "revision": 3
         }
         assert await dashboard.value() == b"w"
 
@@ -200,15 +200,15 @@ def test_revert_keeps_current_lease_or_restores_lease_of_deleted_key() -> None:
 
         lease = await kv.lease_grant(600)
         await kv.put("k", "leased", lease=lease)
-        assert await revert(1, expected=2) == {"revision": 3}
+        assert await revert(2, expected=3) == {"revision": 4}
         assert (await dashboard.value(), (await kv.get("k")).lease) == (b"v", lease)
         await kv.delete("k")
-        assert "did not exist" in (await revert(4, expected=0))["message"]
+        assert "did not exist" in (await revert(5, expected=0))["message"]
         assert "must be" in (await revert("2", expected=0))["message"]
-        await revert(2, expected=0)
+        await revert(3, expected=0)
         assert (await dashboard.value(), (await kv.get("k")).lease) == (b"leased", lease)
         await kv.lease_revoke(lease)
-        assert f"original lease {lease:x}" in (await revert(2, expected=0))["message"]
+        assert f"original lease {lease:x}" in (await revert(3, expected=0))["message"]
         assert await dashboard.value() is None
 
     run_with_dashboard(test)
@@ -223,13 +223,13 @@ def test_oldest_version_can_be_read_and_restored_after_compaction() -> None:
         await kv.compact()
         await kv.put("k", "a mistake")
         history = await (await dashboard.get("/api/history?key=aw==")).json()
-        assert [version["revision"] for version in history["versions"]] == [4, 2]
+        assert [version["revision"] for version in history["versions"]] == [5, 3]
         compacted_version, retained_version = [
-            await (await dashboard.get(f"/api/key?key=aw==&revision={n}")).json() for n in (1, 2)
+            await (await dashboard.get(f"/api/key?key=aw==&revision={n}")).json() for n in (2, 3)
         ]
-        assert "the oldest available revision is 3" in compacted_version["message"]
+        assert "the oldest available revision is 4" in compacted_version["message"]
         assert retained_version["value"] == to_base64(b"kept")
-        body = {"key": to_base64(b"k"), "revision": 2, "expected": 4}
+        body = {"key": to_base64(b"k"), "revision": 3, "expected": 5}
         assert (await dashboard.post("/api/revert", body, **token)).status == 200
         assert await dashboard.value() == b"kept"
 
@@ -256,11 +256,11 @@ def test_write_with_wrong_revision_changes_nothing() -> None:
     async def test(dashboard: Dashboard) -> None:
         token = {"X-Dkv-Token": dashboard.auth.csrf_token}
         for path in ("/api/put", "/api/delete", "/api/revert"):
-            body = {"key": to_base64(b"k"), "value": to_base64(b"w"), "expected": 6, "revision": 1}
+            body = {"key": to_base64(b"k"), "value": to_base64(b"w"), "expected": 6, "revision": 2}
             response = await dashboard.post(path, body, **token)
             assert response.status == 409
             assert "was not applied" in (await response.json())["message"]
-        body = {"key": to_base64(b"k"), "expected": 1}
+        body = {"key": to_base64(b"k"), "expected": 2}
         assert await (await dashboard.post("/api/delete", body, **token)).json() == {"deleted": 1}
 
     run_with_dashboard(test)
@@ -330,7 +330,7 @@ def test_key_route_returns_value_and_metadata() -> None:
         await dashboard.kv.put("k", bytes(100_000))
         item = await (await dashboard.get("/api/key?key=aw==")).json()
         assert item["value"] == to_base64(bytes(100_000))
-        assert (item["revision"], item["version"]) == (2, 2)
+        assert (item["revision"], item["version"]) == (3, 2)
         assert await (await dashboard.get("/api/key?key=eA==")).json() == {"found": False}
         response = await dashboard.get("/api/key?key=aw==&revision=99")
         assert response.status >= 400

@@ -271,7 +271,7 @@ async def test_recreated_cluster_cancels_watches(port: WatchFixture) -> None:
     await stream.create(b"k", prev_kv=True)
     with MemoryCluster() as other:
         async with other.async_client() as kv:
-            for _ in range(5):
+            for _ in range(4):
                 await kv.put("k", "of another history")
             old = port.node.kv
             port.node.kv = kv

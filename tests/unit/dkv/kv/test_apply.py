@@ -20,11 +20,11 @@ from tests.support.replica import Replica, create_bootstrapped_replica
 
 def test_each_put_has_the_next_revision_and_returns_it() -> None:
     replica = Replica()
-    assert [replica.put(b"a", b"%d" % i).revision for i in range(3)] == [1, 2, 3]
+    assert [replica.put(b"a", b"%d" % i).revision for i in range(3)] == [2, 3, 4]
     assert replica.read("get", key=b"a").result == GetResult(
         value=b"2",
-        mod_revision=3,
-        create_revision=1,
+        mod_revision=4,
+        create_revision=2,
         version=3,
         author="anna",
         timestamp_ms=1_000,
@@ -35,11 +35,11 @@ def test_each_put_has_the_next_revision_and_returns_it() -> None:
 def test_conditional_put_requires_expected_revision() -> None:
     replica = Replica()
     assert replica.put(b"a", b"1", expected=0).code is Code.OK
-    assert replica.put(b"a", b"2", expected=1).code is Code.OK
-    for expected in (0, 1, 3):
+    assert replica.put(b"a", b"2", expected=2).code is Code.OK
+    for expected in (0, 2, 4):
         response = replica.put(b"a", b"3", expected=expected)
-        assert (response.code, response.revision) == (Code.CONDITION_FAILED, 2)
-        assert response.mod_revision == 2
+        assert (response.code, response.revision) == (Code.CONDITION_FAILED, 3)
+        assert response.mod_revision == 3
     assert replica.value(b"a") == b"2"
 
 
@@ -47,20 +47,20 @@ def test_deleted_key_has_revision_0_again() -> None:
     replica = Replica()
     replica.put(b"a", b"1")
     response = replica.execute("delete", key=b"a")
-    assert (response.revision, response.result) == (2, 2)
-    assert replica.put(b"a", b"2", expected=1).code is Code.CONDITION_FAILED
+    assert (response.revision, response.result) == (3, 3)
+    assert replica.put(b"a", b"2", expected=2).code is Code.CONDITION_FAILED
     assert replica.put(b"a", b"2", expected=0).code is Code.OK
     item = GetResult(*replica.read("get", key=b"a").result)
-    assert (item.create_revision, item.version) == (3, 1)
+    assert (item.create_revision, item.version) == (4, 1)
 
 
 def test_conditional_delete_requires_expected_revision() -> None:
     replica = Replica()
     replica.put(b"a", b"1")
     response = replica.execute("delete", key=b"a", expected=7)
-    assert (response.code, response.mod_revision) == (Code.CONDITION_FAILED, 1)
+    assert (response.code, response.mod_revision) == (Code.CONDITION_FAILED, 2)
     assert replica.value(b"a") == b"1"
-    assert replica.execute("delete", key=b"a", expected=1).result == 2
+    assert replica.execute("delete", key=b"a", expected=2).result == 3
 
 
 def test_write_without_effect_does_not_advance_revision() -> None:
@@ -69,7 +69,7 @@ def test_write_without_effect_does_not_advance_revision() -> None:
     assert replica.execute("delete", key=b"b").result == 0
     assert replica.execute("delete_range", start=b"b").result == (0, False)
     replica.put(b"a", b"2", expected=9)
-    assert replica.state.revision == 1
+    assert replica.state.revision == 2
 
 
 def test_each_limited_range_delete_takes_one_revision() -> None:
@@ -80,9 +80,9 @@ def test_each_limited_range_delete_takes_one_revision() -> None:
     # An already deleted key does not count against the limit.
     replica.execute("delete", key=b"b1")
     first = replica.execute("delete_range", start=b"b", end=b"c", limit=1)
-    assert (first.revision, first.result) == (7, (1, True))
+    assert (first.revision, first.result) == (8, (1, True))
     second = replica.execute("delete_range", start=b"b", end=b"c", limit=1)
-    assert (second.revision, second.result) == (8, (1, False))
+    assert (second.revision, second.result) == (9, (1, False))
     assert [replica.value(k) for k in (b"a", b"b2", b"b3", b"c")] == [b"", None, None, b""]
 
 
@@ -106,9 +106,9 @@ def test_each_limited_range_delete_takes_one_revision() -> None:
 def test_invalid_operation_does_not_affect_rest_of_request(op: RawOp, code: Code) -> None:
     replica = Replica()
     before, rejection, after = replica.request(("put", b"a", b"1"), op, ("put", b"b", b"2"))
-    assert (before.result, after.result) == (1, 2)
+    assert (before.result, after.result) == (2, 3)
     assert (rejection.code, rejection.result, rejection.message) == (code, None, "")
-    assert replica.state.revision == 2
+    assert replica.state.revision == 3
 
 
 def test_fixed_ceilings_are_checked_when_applying() -> None:

@@ -43,17 +43,17 @@ def create_replica(*script: str) -> Replica:
 @pytest.mark.parametrize(
     ("script", "revision", "expected_revisions"),
     [
-        ("a a a b", 4, [3, 4]),
-        ("a a a b", 2, [2, 3, 4]),
-        ("a a a b", 1, [1, 2, 3, 4]),
-        ("a -a b", 3, [3]),
+        ("a a a b", 5, [4, 5]),
+        ("a a a b", 3, [3, 4, 5]),
+        ("a a a b", 2, [2, 3, 4, 5]),
+        ("a -a b", 4, [4]),
         # The tombstone is kept, because a watch may start at the compacted revision.
-        ("a -a b", 2, [2, 3]),
-        ("a -a b", 1, [1, 2, 3]),
-        ("a -a a", 2, [2, 3]),
-        ("a -a a", 3, [3]),
-        ("a b a b -a -b c", 6, [6, 7]),
-        ("a b a b -a -b c", 5, [4, 5, 6, 7]),
+        ("a -a b", 3, [3, 4]),
+        ("a -a b", 2, [2, 3, 4]),
+        ("a -a a", 3, [3, 4]),
+        ("a -a a", 4, [4]),
+        ("a b a b -a -b c", 7, [7, 8]),
+        ("a b a b -a -b c", 6, [5, 6, 7, 8]),
     ],
 )
 def test_superseded_versions_and_deletions_are_removed(
@@ -72,13 +72,13 @@ def test_superseded_versions_and_deletions_are_removed(
 
 def test_compacted_revision_never_decreases_or_exceeds_current_revision() -> None:
     replica = create_replica("a", "a", "a")
-    assert replica.execute("compact", revision=4).code is Code.FUTURE_REVISION
+    assert replica.execute("compact", revision=5).code is Code.FUTURE_REVISION
     # `keep=N` compacts all but the last N revisions, and excludes `revision`.
-    assert replica.execute("compact", revision=3, keep=1).code is Code.INVALID
-    assert replica.execute("compact", keep=1).result == (2,)
-    assert replica.execute("compact", revision=1).result == (2,)
-    assert replica.execute("compact", keep=1_000).result == (2,)
-    assert replica.execute("compact").result == (3,)
+    assert replica.execute("compact", revision=4, keep=1).code is Code.INVALID
+    assert replica.execute("compact", keep=1).result == (3,)
+    assert replica.execute("compact", revision=2).result == (3,)
+    assert replica.execute("compact", keep=1_000).result == (3,)
+    assert replica.execute("compact").result == (4,)
 
 
 @pytest.mark.ci
@@ -152,20 +152,20 @@ def test_list_as_of_the_compacted_revision_is_complete() -> None:
     """The list finds each key by following its chain of versions backwards."""
     replica = create_replica("a", "-a", "b", "c", "-c", "d")
     # A page token holds the revision and the key at which to continue.
-    token = msgpack.packb((6, b""))
+    token = msgpack.packb((7, b""))
     for step in ("a", "b", "c", "-d", "d", "-b"):
         key = step.strip("-").encode()
         if step.startswith("-"):
             replica.execute("delete", key=key)
         else:
             replica.put(key, b"new")
-    replica.execute("compact", revision=6)
+    replica.execute("compact", revision=7)
     replica.run_compaction()
     page = replica.read("list", token=token)
-    assert (page.code, page.revision) == (Code.OK, 6)
+    assert (page.code, page.revision) == (Code.OK, 7)
     items, _count, _token = page.result
     assert [key for key, *_fields in items] == [b"b", b"d"]
-    assert replica.read("list", token=msgpack.packb((5, b""))).code is Code.COMPACTED
+    assert replica.read("list", token=msgpack.packb((6, b""))).code is Code.COMPACTED
 
 
 def test_compaction_is_done_in_small_steps() -> None:

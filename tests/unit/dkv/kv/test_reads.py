@@ -70,12 +70,12 @@ def test_item_is_key_value_and_revisions() -> None:
     replica = create_replica(b"a", b"b")
     replica.put(b"a", b"again")
     items, _count, _token = replica.read("list").result
-    assert items == ((b"a", b"again", 3, 1, 2), (b"b", b"of b", 2, 2, 1))
+    assert items == ((b"a", b"again", 4, 2, 2), (b"b", b"of b", 3, 3, 1))
 
 
 def test_keys_only_leaves_the_values_out() -> None:
     items, _count, _token = create_replica(b"a").read("list", keys_only=True).result
-    assert items == ((b"a", None, 1, 1, 1),)
+    assert items == ((b"a", None, 2, 2, 1),)
 
 
 def test_count_only_counts_the_whole_range_whatever_the_limit() -> None:
@@ -92,11 +92,11 @@ def test_page_token_pins_the_first_pages_revision() -> None:
     replica.put(b"c", b"later")
     replica.put(b"d", b"new")
     second = replica.read("list", token=ListResult(*first.result).token)
-    assert second.revision == first.revision == 3
+    assert second.revision == first.revision == 4
     items, _count, _token = second.result
     assert [(key, value, revision) for key, value, revision, *_fields in items] == [
-        (b"b", b"of b", 2),
-        (b"c", b"of c", 3),
+        (b"b", b"of b", 3),
+        (b"c", b"of c", 4),
     ]
     assert list_keys(replica) == [b"a", b"c", b"d"]
 
@@ -112,7 +112,7 @@ def test_list_is_consistent_despite_writes_between_steps() -> None:
     _code, revision, (items, count, _token, total, _current_revision), *_ = unpack_op_responses(
         packed
     )[0]
-    assert (revision, items[-1][0], count, total) == (450, b"448", 449, 450)
+    assert (revision, items[-1][0], count, total) == (451, b"448", 449, 450)
 
 
 def test_page_of_an_older_revision_shows_the_keys_of_that_revision() -> None:
@@ -129,7 +129,7 @@ def test_page_of_an_older_revision_shows_the_keys_of_that_revision() -> None:
     replica.execute("delete", key=b"d")
     replica.put(b"bb", b"new")
     token = ListResult(*first.result).token
-    old_items = ((b"b", b"of b", 2, 2, 1), (b"c", b"of c", 3, 3, 1), (b"d", b"second", 7, 4, 2))
+    old_items = ((b"b", b"of b", 3, 3, 1), (b"c", b"of c", 4, 4, 1), (b"d", b"second", 8, 5, 2))
     assert replica.read("list", token=token).result == (old_items, 3, b"")
     items_without_values = tuple((key, None, *rest) for key, _value, *rest in old_items)
     assert replica.read("list", token=token, keys_only=True).result == (
@@ -145,14 +145,14 @@ def test_list_can_show_a_given_revision() -> None:
     replica.execute("delete", key=b"a")
     replica.put(b"b", b"later")
     for limit in (1, 9):
-        assert list_keys(replica, revision=3, limit=limit) == [b"a", b"b", b"c"]
-        assert list_keys(replica, revision=1, limit=limit) == [b"a"]
-    items, count, _token = replica.read("list", revision=4).result
-    assert (items[0][:3], count) == ((b"b", b"of b", 2), 2)
-    assert list_keys(replica, revision=0) == list_keys(replica, revision=5) == [b"b", b"c"]
-    assert replica.read("list", revision=6).code is Code.FUTURE_REVISION
-    assert replica.execute("compact", revision=4).code is Code.OK
-    assert replica.read("list", revision=3).code is Code.COMPACTED
+        assert list_keys(replica, revision=4, limit=limit) == [b"a", b"b", b"c"]
+        assert list_keys(replica, revision=2, limit=limit) == [b"a"]
+    items, count, _token = replica.read("list", revision=5).result
+    assert (items[0][:3], count) == ((b"b", b"of b", 3), 2)
+    assert list_keys(replica, revision=0) == list_keys(replica, revision=6) == [b"b", b"c"]
+    assert replica.read("list", revision=7).code is Code.FUTURE_REVISION
+    assert replica.execute("compact", revision=5).code is Code.OK
+    assert replica.read("list", revision=4).code is Code.COMPACTED
 
 
 @pytest.mark.ci
@@ -185,14 +185,14 @@ def test_walking_long_history_takes_several_steps(size: int) -> None:
 
 def test_key_created_during_historical_list_is_excluded() -> None:
     replica = create_replica(*[b"k"] * 1_000)
-    stepped_read = SteppedRead(replica.state, (operation("list", revision=1),))
+    stepped_read = SteppedRead(replica.state, (operation("list", revision=2),))
     assert stepped_read.step() is None
     replica.put(b"j", b"new")
     packed = None
     while packed is None:
         packed = stepped_read.step()
     items, count, _token = unpack_op_responses(packed)[0].result
-    assert (items, count) == (((b"k", b"of k", 1, 1, 1),), 1)
+    assert (items, count) == (((b"k", b"of k", 2, 2, 1),), 1)
 
 
 class _CountingStore(MemoryStateStore):
@@ -211,7 +211,7 @@ class _CountingStore(MemoryStateStore):
 def test_deleted_key_is_neither_found_nor_listed() -> None:
     replica = create_replica(b"a", b"b")
     replica.execute("delete", key=b"a")
-    assert replica.read("get", key=b"a") == (Code.OK, 3, None, 0, "")
+    assert replica.read("get", key=b"a") == (Code.OK, 4, None, 0, "")
     assert list_keys(replica) == [b"b"]
 
 
@@ -221,7 +221,7 @@ def test_list_fails_if_its_revision_is_compacted_midway() -> None:
     stepped_read = SteppedRead(replica.state, (("list",),))
     assert stepped_read.step() is None
     replica.put(b"k", b"v")
-    replica.execute("compact", revision=451)
+    replica.execute("compact", revision=452)
     packed = stepped_read.step()
     assert packed is not None
     assert unpack_op_responses(packed)[0].code is Code.COMPACTED

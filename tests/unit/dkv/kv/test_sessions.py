@@ -42,7 +42,7 @@ def test_retry_returns_cached_response_without_executing() -> None:
     first = put_in_session(replica, session, sequence=1, value=b"1")
     put_in_session(replica, session, sequence=2, value=b"2")
     assert put_in_session(replica, session, sequence=1, value=b"1") == first
-    assert (replica.value(b"k"), replica.state.revision) == (b"2", 2)
+    assert (replica.value(b"k"), replica.state.revision) == (b"2", 3)
 
 
 def test_cached_responses_survive_restart() -> None:
@@ -52,7 +52,7 @@ def test_cached_responses_survive_restart() -> None:
     replica.state.commit()
     restarted_replica = replica.restart()
     assert put_in_session(restarted_replica, session, sequence=1, value=b"1") == first
-    assert restarted_replica.state.revision == 1
+    assert restarted_replica.state.revision == 2
 
 
 def test_pipelined_commands_execute_in_any_order() -> None:
@@ -60,10 +60,10 @@ def test_pipelined_commands_execute_in_any_order() -> None:
     session = replica.session()
     third = put_in_session(replica, session, sequence=3, value=b"3")
     first = put_in_session(replica, session, sequence=1, value=b"1")
-    assert (third.revision, first.revision) == (1, 2)
+    assert (third.revision, first.revision) == (2, 3)
     assert put_in_session(replica, session, sequence=3, value=b"3") == third
     assert put_in_session(replica, session, sequence=1, value=b"1") == first
-    assert put_in_session(replica, session, sequence=2, value=b"2").revision == 3
+    assert put_in_session(replica, session, sequence=2, value=b"2").revision == 4
 
 
 def test_acknowledged_sequence_number_is_rejected_as_stale() -> None:
@@ -77,7 +77,7 @@ def test_acknowledged_sequence_number_is_rejected_as_stale() -> None:
         put_in_session(replica, session, sequence=2, value=b"2", lowest_sequence=1).code is Code.OK
     )
     assert put_in_session(replica, session, sequence=1, value=b"1").code is Code.STALE_SEQUENCE
-    assert replica.state.revision == 2
+    assert replica.state.revision == 3
 
 
 def test_different_write_with_same_sequence_number_is_rejected() -> None:
@@ -117,7 +117,7 @@ def test_unknown_or_closed_session_returns_session_lost() -> None:
     assert put_in_session(replica, session, sequence=1, value=b"1").code is Code.SESSION_LOST
     assert replica.execute("keep_alive", session=session).code is Code.SESSION_LOST
     assert replica.execute("close_session", session=session).code is Code.SESSION_LOST
-    assert replica.state.revision == 0
+    assert replica.state.revision == 1
 
 
 def test_session_id_is_never_reused() -> None:
@@ -213,7 +213,7 @@ def test_principal_at_limit_evicts_its_longest_idle_session() -> None:
     assert replica.execute("put", header, key=b"k", value=b"1").code is Code.SESSION_LOST
     for session, author in ((first, "anna"), (third, "anna"), (other, "bert")):
         assert replica.execute("keep_alive", {"author": author}, session=session).code is Code.OK
-    assert replica.state.revision == 0
+    assert replica.state.revision == 1
 
 
 def test_global_limit_evicts_from_principal_with_most_sessions() -> None:
@@ -256,16 +256,16 @@ def test_multi_operation_request_is_deduplicated_as_a_unit() -> None:
     ops = tuple(("put", b"k%d" % n, b"") for n in range(3))
     header = {"session": session, "first_sequence": 5, "lowest_sequence": 1}
     responses = replica.request(*ops, **header)
-    assert [response.result for response in responses] == [1, 2, 3]
+    assert [response.result for response in responses] == [2, 3, 4]
     assert replica.request(*ops, **header) == responses
     overlapping_ranges = ((5, 2), (5, 4), (4, 2), (6, 1), (7, 3), (1, 9), (5, 3))
     for first, count in overlapping_ranges:
         other_ops = (ops * 3)[1 : count + 1]
         rejections = replica.request(*other_ops, session=session, first_sequence=first)
         assert {response.code for response in rejections} == {Code.SEQUENCE_REUSED}, (first, count)
-    assert replica.state.revision == 3
-    assert replica.request(*ops[:1], session=session, first_sequence=4)[0].result == 4
-    assert replica.request(*ops[:1], session=session, first_sequence=8)[0].result == 5
+    assert replica.state.revision == 4
+    assert replica.request(*ops[:1], session=session, first_sequence=4)[0].result == 5
+    assert replica.request(*ops[:1], session=session, first_sequence=8)[0].result == 6
 
 
 @pytest.mark.parametrize("lowest_sequence", [2, 5, 9, 10, 1_000, 2**62])
@@ -288,9 +288,9 @@ def test_partly_acknowledged_request_is_not_executed_again() -> None:
     replica.request(*ops, session=session, first_sequence=1)
     responses = replica.request(*ops[2:], session=session, first_sequence=3, lowest_sequence=3)
     assert {response.code for response in responses} == {Code.STALE_SEQUENCE}
-    assert replica.state.revision == 4
+    assert replica.state.revision == 5
     assert (
-        put_in_session(replica, session, sequence=5, value=b"next", lowest_sequence=3).result == 5
+        put_in_session(replica, session, sequence=5, value=b"next", lowest_sequence=3).result == 6
     )
 
 

@@ -14,5 +14,5 @@ def test_compaction_does_not_wait_for_a_backup_to_time_out() -> None:
             kv.put("k", bytes(CHUNK_BYTES // 2))
         download = SnapshotDownload(kv)
         cluster.compact()
-        assert fetch_head(kv).compact_revision == 6
+        assert fetch_head(kv).compact_revision == 7
         assert download.save(io.BytesIO()).versions == 6
