@@ -190,16 +190,16 @@ def _write_keys(log: _LogBuilder) -> None:
         _request(_put(b"a"), _put(b"\xff", b"")),
     )
     log.write("several requests", _request(_put(b"a", b"2")), _request(_put(b"b"), author="bert"))
-    log.write("conditions that hold", _request(_put(b"a", b"3", 3), _put(b"c", b"1", 0)))
+    log.write("conditions that hold", _request(_put(b"a", b"3", 4), _put(b"c", b"1", 0)))
     log.write(
         "conditions that fail do not stop the others",
-        _request(_put(b"a", b"4", 3), _put(b"a", b"4", 0), _put(b"no", b"4", 9), _put(b"d")),
+        _request(_put(b"a", b"4", 4), _put(b"a", b"4", 0), _put(b"no", b"4", 9), _put(b"d")),
     )
     delete = [operation("delete", key=key) for key in (b"a", b"a", b"never")]
     log.write("a key is deleted once", _request(*delete))
     log.write(
         "conditional deletes",
-        _request(("delete", b"b", 1), ("delete", b"b", 4), ("delete", b"b", 0)),
+        _request(("delete", b"b", 1), ("delete", b"b", 5), ("delete", b"b", 0)),
     )
     log.write("a deleted key is created again", _request(_put(b"a", b"again", 0)))
 
@@ -236,7 +236,7 @@ def _delete_ranges(log: _LogBuilder) -> None:
 
 
 def _compact(log: _LogBuilder) -> None:
-    log.write("compaction", _request(_put(b"a", b"5"), ("compact", 9)))
+    log.write("compaction", _request(_put(b"a", b"5"), ("compact", 10)))
     log.write("a compacted key is created again", _request(_put(b"r1"), _put(b"b")))
     log.write(
         "compaction is refused or has nothing to do",

@@ -44,6 +44,16 @@ def assert_rules_are_current(harness: AgentHarness) -> None:
     assert newest.access_tag == fetch_head(harness.kv).access_tag
 
 
+def test_backup_starts_before_the_first_write() -> None:
+    with agent_harness() as harness:
+        agent = harness.start_agent()
+        assert (harness.timeline.revision, harness.restore()) == (1, {})
+        harness.kv.put("a", "1")
+        agent.settle()
+        assert (harness.timeline.revision, harness.restore()) == (2, {b"a": b"1"})
+        assert [span.status for span in find_spans(harness.timeline)] == [Status.RESTORABLE]
+
+
 def test_idle_cluster_causes_no_uploads_and_few_listings(harness: AgentHarness) -> None:
     agent = harness.start_agent()
     operations: list[str] = []
