@@ -35,11 +35,11 @@ COMMANDS = {
     "move": "b/ c/",
     "txn": "--then 'add n' --then 'get a/b' --then 'list a/' --then 'revoke 2'",
     "history": "old/leased",
-    "watch": "old/leased --revision 3 --prev-kv --limit 1",
-    "diff": "old/ 2",
-    "revert --dry-run": "old/leased 2",
-    "revert": "old/leased 2",
-    "revert --prefix": "old/ 2 --yes",
+    "watch": "old/leased --revision 4 --prev-kv --limit 1",
+    "diff": "old/ 3",
+    "revert --dry-run": "old/leased 3",
+    "revert": "old/leased 3",
+    "revert --prefix": "old/ 3 --yes",
     "lease grant": "10m",
     "lease keep-alive": "1 --once",
     "lease list": "",
@@ -114,7 +114,7 @@ def describe_json_fields(directory: Path) -> Iterator[str]:
 
 
 def _write_history(cluster: Cluster) -> None:
-    """Grant leases 1 to 3 and write revisions 1 to 3, which `COMMANDS` refers to."""
+    """Grant leases 1 to 3 and write revisions 2 to 4, which `COMMANDS` refers to."""
     with cluster.client(timeout=20) as kv:
         kv.txn(
             then=[

@@ -31,7 +31,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S
 
 # The watermark file records the log's commit index, so that a node can detect lost entries.
 FILES = ("log.db", "state.db", "watermark")
-COMPACTED_REVISION = 11  # The oldest revision that can still be read.
+COMPACTED_REVISION = 12  # The oldest revision that can still be read.
 RETRIED_WRITE = ("put", b"in a session", b"once")
 # The keys of each lease, by lease id.
 LEASES = {1: [], 2**62 - 1: [b"leased/1", b"leased/2"]}

@@ -248,13 +248,13 @@ def test_export_equals_that_of_the_cluster_at_every_revision(backup: Backup) -> 
     backup.kv.put("b", "outside")
     backup.kv.delete("a/1")
     backup.ship()
-    for revision in range(1, 16):
+    for revision in range(1, 17):
         expected = io.BytesIO()
         summary = write_export(backup.kv, expected, b"a/", revision, ProgressBar())
         notes = backup.run(f"export a/ --file FILE --force --to-revision {revision}").stderr
         assert backup.file.read_bytes() == expected.getvalue()
         assert ("skipped 1 key" in notes) == bool(summary.leased_count)
-        assert ("deleted 1 key" in notes) == (revision == 15)
+        assert ("deleted 1 key" in notes) == (revision == 16)
     assert "0 keys" in backup.run("export a/ --file FILE --force --to-revision 0").stderr
 
 

@@ -244,7 +244,7 @@ def test_body_limit_allows_default_maximum_value_size() -> None:
             body = {
                 "key": to_base64(b"k"),
                 "value": to_base64(bytes(int(mib * 2**20))),
-                "expected": 1,
+                "expected": 2,
             }
             assert (await dashboard.post("/api/put", body, **token)).status == status
         assert await dashboard.value() == bytes(3 * 2**19)

@@ -177,7 +177,7 @@ def test_walking_long_history_takes_several_steps(size: int) -> None:
         assert len(step_costs) < 100, "the read makes no progress"
         replica.put(b"b", b"between")
     items, _count, _token = unpack_op_responses(packed)[0].result
-    assert items == ((b"b", b"of b", 2, 2, 1), (b"c", b"of c", 3, 3, 1))
+    assert items == ((b"b", b"of b", 3, 3, 1), (b"c", b"of c", 4, 4, 1))
     assert len(step_costs) >= 5
     assert max(versions for versions, _bytes in step_costs) <= 205
     assert max(read_bytes for _versions, read_bytes in step_costs) <= MAX_LIST_BYTES
@@ -276,7 +276,7 @@ def test_count_matches_model_for_any_range_and_revision(seed: int) -> None:
     rng = Random(seed)
     replica = create_bootstrapped_replica()
     all_keys = [b"%03d" % number for number in range(400)]
-    keys_by_revision: dict[int, set[bytes]] = {0: set()}
+    keys_by_revision: dict[int, set[bytes]] = {1: set()}
 
     def write() -> None:
         key = rng.choice(all_keys)
