@@ -76,7 +76,9 @@ class Code(IntEnum):
     TOO_MANY_MEMBERS = 48
     BAD_LEADER_TRANSFEREE = 49
     UPGRADE_REQUIRED = 50  # The joining node's version of dkv is too old.
-    CANNOT_GROW = 51  # The only member is still configured to bootstrap a new cluster by itself.
+    SINGLE_NODE_MODE = (
+        51  # The only member is still configured to bootstrap a new cluster by itself.
+    )
 
 
 class Rule(NamedTuple):
@@ -250,7 +252,7 @@ RULES: dict[Code, Rule] = {
         "node's version of dkv is too old for this cluster",
         "install the version that the other members run",
     ),
-    Code.CANNOT_GROW: Rule(
+    Code.SINGLE_NODE_MODE: Rule(
         "never",
         "single-node cluster is not configured to accept more members",
         "see docs/operations/members.md for how to expand a single-node cluster",

@@ -428,7 +428,7 @@ spec:
       metadata:
         name: data
         annotations:
-          dkv/founders: "3" # Records initialMembers. The key and value are immutable.
+          dkv/initial-members: "3" # The key and value are immutable.
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 8Gi}}

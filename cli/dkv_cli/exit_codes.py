@@ -23,7 +23,7 @@ class Exit(IntEnum):
     """An exit code of `dkvctl`. Scripts rely on these values.
 
     Attributes:
-        DONE: Success.
+        OK: Success.
         BUG: An unexpected exception.
         USAGE: Invalid arguments, configuration or input files.
         NOT_FOUND: The key, lease or member does not exist.
@@ -37,7 +37,7 @@ class Exit(IntEnum):
         INTERRUPTED: The command was interrupted by a signal.
     """
 
-    DONE = 0
+    OK = 0
     BUG = 1
     USAGE = 2
     NOT_FOUND = 3
@@ -87,7 +87,7 @@ _EXIT_BY_ERROR_CODE = {
     Code.LEARNER_NOT_READY: Exit.FAILED,
     Code.QUORUM_AT_RISK: Exit.FAILED,
     Code.TOO_MANY_MEMBERS: Exit.FAILED,
-    Code.CANNOT_GROW: Exit.FAILED,  # A single-node cluster is not set up to accept members.
+    Code.SINGLE_NODE_MODE: Exit.FAILED,  # A single-node cluster is not set up to accept members.
     Code.BAD_LEADER_TRANSFEREE: Exit.FAILED,
     Code.UPGRADE_REQUIRED: Exit.FAILED,
 }

@@ -14,9 +14,9 @@ from dkv.backup.repository import ObjectError, Repository
 from dkv.backup.restore_point import RestorePlan
 from dkv.ids import BACKUP_DIGEST_BYTES
 from dkv.kv.leases import LeasedKeys
-from dkv.kv.reads.backup import BackupLease
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Version
+from dkv.protocol.results import BackupLease
 
 # The TTL of a lease that ended before the agent could look it up.
 DEFAULT_LEASE_TTL_MS = 60_000

@@ -8,19 +8,17 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from typing import IO, Any, NamedTuple
 
-from msgspec import convert
-
 from dkv.backup.file_format import BackupSummary, parse_header, save_backup
 from dkv.client import Client
 from dkv.client.engine.calls import SERIALIZABLE
 from dkv.errors import Code, DkvError, RequestError
 from dkv.host.clock import now_ms
-from dkv.kv.reads.backup import BackupLease, ChangesMetadata, access_rules_tag
+from dkv.kv.reads.backup import access_rules_tag
 from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.kv.version import Version, version_bytes
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MIB
 from dkv.protocol import ops
-from dkv.protocol.results import SnapshotResult
+from dkv.protocol.results import BackupLease, BackupMetadata, ChangesMetadata, SnapshotResult
 
 ProgressCallback = Callable[[int, int, int], None]
 
@@ -87,7 +85,7 @@ class SnapshotDownload:
         self._is_finished = not self._first_part.versions
         metadata = self._first_part.metadata
         self.header = parse_header(metadata, now_ms())
-        self.last_write_ms: int = metadata["last_write_ms"]
+        self.last_write_ms = BackupMetadata.from_wire(metadata).last_write_ms
         self.access_tag = access_rules_tag(self.header.access)
 
     def save(
@@ -136,16 +134,11 @@ def fetch_versions(
     kv: Client, first_part: SnapshotResult, on_progress: ProgressCallback
 ) -> Iterator[list[Version]]:
     """Yield the versions of the first part, then request and yield each remaining part."""
-    metadata = first_part.metadata
-    # Every request identifies the snapshot, so another node can take over from a failed one.
-    snapshot_id = {
-        name: metadata[name]
-        for name in ("cluster_id", "applied_index", "revision", "compact_revision")
-    }
+    metadata = BackupMetadata.from_wire(first_part.metadata)
     # Restoring a cluster skips a range of revisions, a "gap". Gaps do not count as progress:
     # `count_through` counts only the revisions outside them, up to the given revision.
-    gaps = gaps_from_pairs(metadata["gaps"])
-    total_revisions = gaps.count_through(metadata["revision"])
+    gaps = gaps_from_pairs(metadata.gaps)
+    total_revisions = gaps.count_through(metadata.revision)
     version_count = 0
     serializable = kv.consistency == SERIALIZABLE
     part = first_part
@@ -155,7 +148,15 @@ def fetch_versions(
         # `last_id` is a version id: revision * MAX_SUB_REVISIONS + sub-revision.
         saved_revisions = gaps.count_through(part.last_id // MAX_SUB_REVISIONS)
         on_progress(version_count, saved_revisions, total_revisions)
-        op = ops.Snapshot(**snapshot_id, after=part.last_id, serializable=serializable)
+        # Every request identifies the snapshot, so another node can take over from a failed one.
+        op = ops.Snapshot(
+            cluster_id=metadata.cluster_id,
+            applied_index=metadata.applied_index,
+            revision=metadata.revision,
+            compact_revision=metadata.compact_revision,
+            after=part.last_id,
+            serializable=serializable,
+        )
         part = _fetch_part(kv, op)
 
 
@@ -246,4 +247,4 @@ def _request_changes_of(
 def _request_changes(kv: Client, **fields: Any) -> tuple[list[Version], ChangesMetadata]:
     # With a serializable read, a partitioned node would report that nothing has changed.
     part = _fetch_part(kv, ops.Snapshot(**fields))
-    return [Version(*row) for row in part.versions], convert(part.metadata, ChangesMetadata)
+    return [Version(*row) for row in part.versions], ChangesMetadata.from_wire(part.metadata)

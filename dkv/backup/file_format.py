@@ -30,12 +30,13 @@ from dkv.ids import BACKUP_DIGEST_BYTES
 from dkv.kv.access import unpack_access
 from dkv.kv.key_index import is_live
 from dkv.kv.keys import Keys, VersionChainError
-from dkv.kv.reads.backup import BackupLease, access_rules_tag
+from dkv.kv.reads.backup import access_rules_tag
 from dkv.kv.revision_gaps import Gap, merge_gaps
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Version, last_compacted_id, pack_versions
 from dkv.limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB
 from dkv.packing import pack, unpack
+from dkv.protocol.results import BackupLease
 
 OTHER_BACKUP_ADVICE = "Use another backup"
 FORMAT = 5

@@ -14,9 +14,10 @@ from dkv.backup import legacy
 from dkv.backup.catalog import BackupObject
 from dkv.backup.file_format import FORMAT, BackupError, RecordReader, pack_records, parse_lease
 from dkv.kv.access import unpack_access
-from dkv.kv.reads.backup import BackupLease, access_rules_tag
+from dkv.kv.reads.backup import access_rules_tag
 from dkv.kv.version import Version
 from dkv.packing import unpack
+from dkv.protocol.results import BackupLease
 
 _MAGIC = b"dkv-changes "
 _FIRST_LINE = _MAGIC + b"%d\n" % FORMAT

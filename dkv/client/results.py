@@ -221,7 +221,7 @@ class Event(NamedTuple):
         timestamp_ms: The wall-clock time of the change, in Unix milliseconds.
         lease: For a put, the key's lease. For a delete, the lease whose expiry or revocation
             caused it. Otherwise 0.
-        previous: The item before the change, if the watch has the option `prev_kv`.
+        prev_kv: The item before the change, if the watch has the option `prev_kv`.
         last: Whether this is the last event of its revision, or of the initial keys. If so, the
             events up to here add up to a state that the store really had.
     """
@@ -235,7 +235,7 @@ class Event(NamedTuple):
     author: str = ""
     timestamp_ms: int = 0
     lease: int = 0
-    previous: Item | None = None
+    prev_kv: Item | None = None
     last: bool = True
 
     @property
@@ -265,7 +265,7 @@ def parse_record(record_type: type[RecordT], fields: Sequence[Any]) -> RecordT:
     return record_type(*fields[: len(record_type._fields)])
 
 
-def to_event(item: Item, last: bool = True, previous: Item | None = None) -> Event:
+def to_event(item: Item, last: bool = True, prev_kv: Item | None = None) -> Event:
     """Build a put event, or a delete event if the item has no value."""
     kind = "delete" if item.value is None else "put"
     # Positional arguments are faster, and this runs for every event of a watch.
@@ -279,6 +279,6 @@ def to_event(item: Item, last: bool = True, previous: Item | None = None) -> Eve
         item.author,
         item.timestamp_ms,
         item.lease,
-        previous,
+        prev_kv,
         last,
     )

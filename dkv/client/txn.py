@@ -255,7 +255,7 @@ class Do:
         *,
         lease: HasId | int = 0,
         ignore_lease: bool = False,
-        stamp: bool = False,
+        sequential: bool = False,
     ) -> "Do":
         """Set a key.
 
@@ -264,8 +264,8 @@ class Do:
             value: The new value, or None to keep the current value.
             lease: The lease or lease id to attach the key to.
             ignore_lease: Keep the key attached to its current lease.
-            stamp: Append the revision and the change's index within it to the key. Such keys are
-                unique, and sort in the order of their creation.
+            sequential: Append the revision and the change's index within it to the key. Such keys
+                are unique, and sort in the order of their creation.
 
         Returns:
             An operation whose result is 1.
@@ -276,7 +276,7 @@ class Do:
             lease=lease_id(lease),
             ignore_lease=ignore_lease or False,
             ignore_value=value is None,
-            stamp=stamp or False,
+            sequential=sequential or False,
         )
         return Do(op)
 

@@ -12,14 +12,12 @@ from typing import Any
 
 from dkv.client import AsyncClient, Denied, RequestError
 from dkv.client.config.caller_identity import load_caller_identity
-from dkv.client.results import parse_record
 from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.dashboard.recent_log import CommandView, EntryTiming, EntryView
 from dkv.errors import Code, Misconfigured
 from dkv.host.clock import now_ms
-from dkv.kv.reads.tail import CommandSummary, EntrySummary
 from dkv.protocol import ops
-from dkv.protocol.results import TailResult
+from dkv.protocol.results import CommandSummary, EntrySummary, TailResult
 
 _LONG_POLL_MS = 1_500  # Must be less than the client's timeout.
 _POLL_INTERVAL_S = 0.05  # Lets a busy node batch many entries into each response.
@@ -112,8 +110,6 @@ class LogPoller:
             self._rewind_to_stored_log()
         self._was_source = is_source
         wait_ms = _LONG_POLL_MS if self._cursor else 0
-        # A brief page omits the commands. A page's "after" is the cursor for the next request, and
-        # its "applied" is the node's applied index.
         op = ops.Tail(after=self._cursor, wait_ms=wait_ms, brief=not is_source)
         page = TailResult.from_wire((await kv.execute(op)).result)
         self._node.update_from_tail(page)
@@ -158,23 +154,24 @@ class LogPoller:
 
     def _store_entry(self, entry: EntrySummary, page: TailResult, is_source: bool) -> None:
         recent_log = self._model.recent_log
-        index = entry["index"]
-        term = entry["term"]
+        index = entry.index
+        term = entry.term
         timing = EntryTiming(
-            received_at_ms=entry["received"],
-            persisted_ms=_to_ms(entry["saved_us"]),
-            committed_ms=_to_ms(entry["committed_us"]),
-            applied_ms=_to_ms(entry["applied_us"]),
+            received_at_ms=entry.received_at_ms,
+            persisted_ms=_to_ms(entry.persisted_us),
+            committed_ms=_to_ms(entry.committed_us),
+            applied_ms=_to_ms(entry.applied_us),
         )
         if is_source:
-            is_visible = entry["kind"] != "noop" or recent_log.starts_new_term(index, term)
+            is_visible = entry.kind != "noop" or recent_log.starts_new_term(index, term)
             commands = _describe_entry(entry) if is_visible else []
             # Only on the leader that proposed the entry does the time to apply it measure how
             # long the clients waited.
             is_proposer = page.role == "leader" and page.term == term
             latency_ms = timing.applied_ms if is_proposer else None
-            # "proposed" is when the leader proposed the entry, in Unix milliseconds.
-            is_new = recent_log.add(EntryView(index, term, entry["proposed"], commands, latency_ms))
+            is_new = recent_log.add(
+                EntryView(index, term, entry.timestamp_ms, commands, latency_ms)
+            )
             if is_new and latency_ms is not None:
                 write_count = sum(command.key is not None for command in commands)
                 self._model.record_latency(latency_ms, write_count)
@@ -195,11 +192,10 @@ def _to_ms(microseconds: int | None) -> float | None:
 
 
 def _describe_entry(entry: EntrySummary) -> list[CommandView]:
-    kind = entry["kind"]
+    kind = entry.kind
     if kind != "commands":
         return [CommandView(_ENTRY_LABELS.get(kind, kind))]
-    commands = [parse_record(CommandSummary, fields) for fields in entry["commands"]]
-    return [_describe_command(command) for command in commands if command.op != "lease_renew"]
+    return [_describe_command(command) for command in entry.commands if command.op != "lease_renew"]
 
 
 def _describe_command(command: CommandSummary) -> CommandView:

@@ -48,9 +48,9 @@ def event_to_json(event: Event) -> JsonObject:
 
 def watch_event_to_json(event: Event) -> JsonObject:
     """Return the fields that `dkvctl watch` prints for an event."""
-    previous = event.previous and item_to_json(event.previous)
+    prev_kv = event.prev_kv and item_to_json(event.prev_kv)
     # "last" marks the final event of a revision, or of a watch's initial keys.
-    return event_to_json(event) | {"previous": previous, "last": event.last}
+    return event_to_json(event) | {"prev_kv": prev_kv, "last": event.last}
 
 
 def format_event_value(record: JsonObject) -> bytes | str | None:

@@ -350,7 +350,7 @@ class Applier:
     def _put(self, op: ops.Put) -> int:
         state = self._state
         # Only the evaluator knows these options. A plain `put` bypasses it for speed.
-        if op.lease or op.ignore_lease or op.ignore_value or op.stamp:
+        if op.lease or op.ignore_lease or op.ignore_value or op.sequential:
             self._execute_as_txn(op)
             return state.revision
         if op.expected is not None:

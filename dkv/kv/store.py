@@ -100,6 +100,14 @@ class Meta(NamedTuple):
     feature_level: int = BOOTSTRAP_LEVEL
 
 
+class StoreSizes(NamedTuple):
+    """The size of a store's files, and of the database pages that are in use and free."""
+
+    total_bytes: int = 0
+    used_bytes: int = 0
+    free_bytes: int = 0
+
+
 class Store(Protocol):
     """Durable storage for one replica's state."""
 
@@ -233,8 +241,8 @@ class Store(Protocol):
         """Discard uncommitted changes, and synchronously store metadata with `diverged` set."""
 
     # -- the file --------------------------------------------------------------------------------
-    def sizes(self) -> dict[str, int]:
-        """Return the total (`state_bytes`), used (`live_bytes`) and free (`free_bytes`) space."""
+    def sizes(self) -> StoreSizes:
+        """Return the disk space that the store takes."""
 
     def close(self) -> None:
         """Close the store and discard uncommitted changes, which the Raft log can replay."""

@@ -111,8 +111,8 @@ class Put(Operation, frozen=True):
         lease: The lease to attach the key to, or 0.
         ignore_lease: Keep the key's current lease.
         ignore_value: Keep the key's current value.
-        stamp: Append a unique, increasing suffix to the key. Permissions are granted on prefixes,
-            so a permission for the key also covers the longer key.
+        sequential: Append a unique, increasing suffix to the key. Permissions are granted on
+            prefixes, so a permission for the key also covers the longer key.
     """
 
     kind = replace(_WRITE, needs_space=True)
@@ -123,7 +123,7 @@ class Put(Operation, frozen=True):
     lease: Annotated[int, Rules(0, MAX_LEASE_ID, scope=Scope.LEASE)] = 0
     ignore_lease: bool = False
     ignore_value: bool = False
-    stamp: bool = False
+    sequential: bool = False
 
 
 @register
@@ -758,7 +758,7 @@ class LeaderTransfer(Operation, frozen=True):
 
 @register
 class Join(Operation, frozen=True):
-    """Join the cluster as a node, with the data directory id `disk` and the feature level `level`.
+    """Join the cluster as a node that supports the levels up to `feature_level`.
 
     Any node with a certificate may send this request, even if it was never added as a member. The
     very high weight keeps such a node from taking much of the leader's time.
@@ -767,10 +767,10 @@ class Join(Operation, frozen=True):
     kind = replace(_LEADER, role=Role.NONE, allows_nodes=True, weight=16 * _HEAVY_WEIGHT)
 
     name: _Name
-    disk: _PositiveInt
+    disk_id: _PositiveInt
     peer_address: _Address = ""
     client_address: _Address = ""
-    level: int = BOOTSTRAP_LEVEL  # The lowest level, assumed for a node that reports none.
+    feature_level: int = BOOTSTRAP_LEVEL
 
 
 @register

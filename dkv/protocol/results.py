@@ -7,7 +7,7 @@ protocol (docs/protocol.md). Readers ignore fields that a newer node adds. In a 
 
 import json
 from collections.abc import Sequence
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from msgspec import Struct, convert, defstruct, structs
 
@@ -271,18 +271,127 @@ class SpaceResult(ArrayResult, frozen=True):
     token: bytes
 
 
+class BackupLease(NamedTuple):
+    """A lease in a backup. It has no deadline, because a restore restarts every TTL."""
+
+    lease: int
+    ttl_ms: int
+    owner: str
+
+
+class BackupMetadata(MapResult):
+    """The header of a full backup. `dkv.backup.file_format` documents the fields."""
+
+    cluster_id: bytes
+    applied_index: int
+    term: int
+    revision: int
+    compact_revision: int
+    id_sum: int
+    state_hash: int
+    session_count: int
+    access: bytes
+    gaps: tuple[tuple[int, int], ...]
+    leases: list[BackupLease]
+    unused_leases: list[BackupLease]  # Those without keys, which only etcd's file format stores.
+    last_write_ms: int = 0  # See `ChangesMetadata`.
+
+
+class ChangesMetadata(MapResult):
+    """The map that accompanies every part of an incremental backup.
+
+    Attributes:
+        cluster_id: The cluster id.
+        applied_index: The index of the last applied log entry.
+        revision: The store's current revision.
+        compact_revision: The compacted revision.
+        last_write_ms: The Unix time in milliseconds at which `revision` was written, or 0 if the
+            store has no version of that revision.
+        since_timestamp_ms: Likewise for the revision `since`.
+        leases: The leases that this part's puts use, if they still exist.
+        access_tag: The fingerprint of the current access rules.
+        access: The serialized rules, or None if the request carried their tag.
+    """
+
+    cluster_id: bytes
+    applied_index: int
+    revision: int
+    compact_revision: int
+    last_write_ms: int
+    since_timestamp_ms: int
+    leases: list[BackupLease]
+    access_tag: str
+    access: bytes | None
+
+
 class SnapshotResult(ArrayResult, frozen=True):
     """One part of a backup.
 
     Attributes:
         versions: Stored versions of keys, as the arrays that docs/protocol.md describes.
         last_id: The argument `after` for the next part, or 0 if the backup is complete.
-        metadata: A map that describes the backup. A full backup has it only in its first part.
+        metadata: A `BackupMetadata` in the first part of a full backup, a `ChangesMetadata` in
+            every part of an incremental one, and otherwise None. The caller converts it, because
+            only the request determines the type.
     """
 
     versions: Sequence[Any]
     last_id: int
     metadata: Any
+
+
+class CommandSummary(ArrayResult, frozen=True):
+    """One write in a log entry, without its value.
+
+    Attributes:
+        op: The operation's name.
+        key: The key. For a transaction, one of its keys.
+        author: The name of the client.
+        revision: The resulting revision.
+        value_bytes: The size of the values.
+        session: The client's session id, or 0.
+        code: "ok", or the error code with which the write was rejected.
+    """
+
+    op: str
+    key: bytes
+    author: str
+    revision: int
+    value_bytes: int
+    session: int
+    code: str
+
+
+class EntrySummary(MapResult):
+    """An applied log entry. The node's times are None unless it knows when the entry arrived.
+
+    Attributes:
+        index: The entry's index.
+        term: The entry's term.
+        kind: The entry's type.
+        proposer: The node that received the commands from clients.
+        size_bytes: The size of the payload.
+        timestamp_ms: When the leader appended the entry, in Unix milliseconds.
+        received_at_ms: When this node received it, in Unix milliseconds.
+        persisted_us: The time from receiving it until it was on this node's disk.
+        committed_us: The time from receiving it until this node knew it to be committed.
+        applied_us: The time from receiving it until this node had applied it.
+        command_count: The number of commands, regardless of the request's filters.
+        commands: The commands that match the filters. Empty if the request set `brief`.
+    """
+
+    index: int
+    term: int
+    kind: str
+    proposer: str
+    size_bytes: int
+    timestamp_ms: int
+    received_at_ms: int | None = None
+    persisted_us: int | None = None
+    committed_us: int | None = None
+    applied_us: int | None = None
+    command_count: int = 0
+    commands: Sequence[CommandSummary] = ()
 
 
 class TailResult(MapResult):
@@ -303,7 +412,7 @@ class TailResult(MapResult):
         applied_index: Its last applied index.
     """
 
-    items: Sequence[Any]
+    items: Sequence[EntrySummary]
     after: int
     first_index: int
     cluster_id: bytes

@@ -87,9 +87,9 @@ class MemberList(MapResult):
         config_index: The log index of the latest configuration.
         change_pending: Whether that configuration is still uncommitted.
         removed: The names of recently removed members.
-        cannot_grow: Why no member can be added, or "". It is set if the only member's command-line
-            options name no other node. If that member lost its data directory after the cluster had
-            grown, it would bootstrap a second cluster.
+        member_add_error: Why no member can be added, or "". It is set if the only member's
+            command-line options name no other node. If that member lost its data directory after
+            the cluster had grown, it would bootstrap a second cluster.
         warnings: Configuration problems that an operator should know about.
     """
 
@@ -101,7 +101,7 @@ class MemberList(MapResult):
     feature_level: int = 0
     removed: list[str] = field(default_factory=list)
     members: list[MemberReport] = field(default_factory=list)
-    cannot_grow: str = ""
+    member_add_error: str = ""
     warnings: list[str] = field(default_factory=list)
 
 

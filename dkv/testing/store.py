@@ -7,7 +7,7 @@ written or deleted. Their ids increase in the order of the changes.
 from collections.abc import Iterable
 
 from dkv.kv.sorted_set import SortedSet
-from dkv.kv.store import SLICE_BYTES, Meta, RecordId
+from dkv.kv.store import SLICE_BYTES, Meta, RecordId, StoreSizes
 from dkv.kv.version import Version, version_bytes
 from dkv.limits import INT_MAX
 
@@ -87,6 +87,6 @@ class DictStore:
         """Return True, because commits complete immediately."""
         return True
 
-    def sizes(self) -> dict[str, int]:
+    def sizes(self) -> StoreSizes:
         """Report that no disk space is used."""
-        return dict.fromkeys(("state_bytes", "live_bytes", "free_bytes"), 0)
+        return StoreSizes()

@@ -49,7 +49,7 @@ groups:
             {{ $labels.instance }} is {{ $value }} log entries behind the leader.
           runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvreplicationlag'
 
-      - alert: DkvReplicasDiffer
+      - alert: DkvReplicasDiverged
         expr: max(max_over_time(dkv_raft_diverged_members[1m])) > 0
         labels: {severity: page}
         annotations:
@@ -57,7 +57,7 @@ groups:
           description: >-
             The data on {{ $value }} voters has diverged, and no copy has a majority. Clients may get
             different results from different nodes.
-          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvreplicasdiffer'
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvreplicasdiverged'
 
       - alert: DkvDuplicateNode
         expr: rate(dkv_actor_events_total{event="peer_duplicate_process"}[1m]) > 0

@@ -40,7 +40,7 @@ class CertsCli:
     def run_ok(self, subcommand: str, *args: str) -> None:
         """Run a subcommand and assert that it succeeds."""
         result = self.run(subcommand, *args)
-        assert result.code == Exit.DONE, result.stderr
+        assert result.code == Exit.OK, result.stderr
 
     def file(self, name: str) -> str:
         return str(self.path / name)
@@ -57,7 +57,7 @@ class CertsCli:
 
 def parse_secrets(result: CommandResult) -> dict[str, dict[str, bytes]]:
     """Return the files of each Kubernetes Secret, asserting that stdout contains nothing else."""
-    assert (result.code, _SECRET_YAML.sub("", result.stdout)) == (Exit.DONE, ""), result.stderr
+    assert (result.code, _SECRET_YAML.sub("", result.stdout)) == (Exit.OK, ""), result.stderr
     return {
         name: {file: b64decode(text) for file, text in re.findall(r"  (\S+): (\S+)", data)}
         for name, data in _SECRET_YAML.findall(result.stdout)

@@ -86,7 +86,7 @@ def build_operation(name: str, prefix: bytes) -> RawOp:
         "member_replace": {"name": "n9"},
         "member_update": {"name": "n9"},
         "leader_transfer": {},
-        "join": {"name": "n9", "disk": 1},
+        "join": {"name": "n9", "disk_id": 1},
         "join_info": {},
         "authenticate": {"certificate": b"not:a:certificate"},
     }

@@ -127,7 +127,6 @@ class GatewayHarness:
                 self.actor_messages += decode_batch(encode_batch([msg]))
 
     def set_leader(self, leader: str, term: int = 1) -> None:
-        # `level` is the cluster version, which determines the available operations.
         self.handle(LeaderChanged(term, leader, True, (), CURRENT_RELEASE.level))
 
     def wait(self, us: int) -> None:

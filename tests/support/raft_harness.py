@@ -149,8 +149,7 @@ class RaftHarness:
         It has one entry for each of `terms`. `term`, `commit` and `match` are the leader's term,
         its commit index, and its match index for this node.
         """
-        # `raft.tail` is the node's in-memory view of its Raft log.
-        tail = self.raft.tail
+        tail = self.raft.log
         prev_entry = tail.get(prev)
         prev_checksum = prev_entry.checksum if prev_entry else bytes(8)
         prev_term = prev_entry.term if prev_entry else term

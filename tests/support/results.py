@@ -36,7 +36,7 @@ class ListPage(NamedTuple):
 
 
 class WatchEvent(NamedTuple):
-    """A change to a key. `previous` has the fields of the previous `Item`, if requested."""
+    """A change to a key. `prev_kv` has the fields of the previous `Item`, if requested."""
 
     key: bytes
     value: bytes | None
@@ -47,7 +47,7 @@ class WatchEvent(NamedTuple):
     timestamp_ms: int
     lease: int
     sub_revision: int
-    previous: tuple[Any, ...] | None
+    prev_kv: tuple[Any, ...] | None
 
 
 class WatchPage(NamedTuple):

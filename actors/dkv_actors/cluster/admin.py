@@ -279,14 +279,12 @@ class Admin:
         self, leader: Leader, command: Join, request: AdminRequest
     ) -> MembershipChange | None:
         raft = self._raft
-        # The feature level determines which features are in use. `command.level` is the highest
-        # level that the joining node supports.
         level = raft.config.feature_level
-        if command.level < level:
+        if command.feature_level < level:
             message = (
                 f"the cluster is at feature level {level}, but {command.name} only supports level "
-                f"{command.level}; upgrade it to dkv {raft.settings.release.version}, which the "
-                "leader runs"
+                f"{command.feature_level}; upgrade it to dkv {raft.settings.release.version}, "
+                "which the leader runs"
             )
             raise MembershipError(Code.UPGRADE_REQUIRED, message)
         if command.name != raft.name:
@@ -294,7 +292,7 @@ class Admin:
             # leader's command-line options, which a restart may have changed since.
             self._check_can_grow()
         record = _to_record(command)._replace(
-            disk_id=command.disk, key=request.key, certificate=request.certificate
+            disk_id=command.disk_id, key=request.key, certificate=request.certificate
         )
         record = self._validate_certificate(record)
         is_alive = member_health.get_health(raft, leader, command.name).alive
@@ -338,7 +336,7 @@ class Admin:
         had joined it would still form the old cluster, so there would be two.
         """
         if problem := bootstrap_guard.growth_problem(self._raft):
-            raise MembershipError(Code.CANNOT_GROW, problem)
+            raise MembershipError(Code.SINGLE_NODE_MODE, problem)
 
     def _validate_certificate(self, record: MemberRecord) -> MemberRecord:
         """Reject a revoked or superseded key, which may have been stolen.
@@ -361,7 +359,7 @@ class Admin:
                 "latest key and certificate, or issue new ones with `dkvctl certs renew "
                 f"--new-key {record.name}`"
             )
-            self._raft.counters.add("replaced_keys_refused")
+            self._raft.counters.add("replaced_keys_rejected")
             raise MembershipError(Code.CERTIFICATE_REFUSED, message)
         member = config.record(record.name)
         if (

@@ -51,12 +51,12 @@ class Join(CommandWithAddresses):
     """Register the requesting node, or update its addresses and key.
 
     Attributes:
-        disk: The id of the node's data directory.
-        level: The highest feature level that the node supports.
+        disk_id: The id of the node's data directory.
+        feature_level: The highest level that the node supports.
     """
 
-    disk: int
-    level: int
+    disk_id: int
+    feature_level: int
 
 
 @dataclass(frozen=True)

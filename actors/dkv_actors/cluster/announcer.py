@@ -78,11 +78,11 @@ class Announcer:
             op="join",
             fields={
                 "name": raft.name,
-                "disk": raft.disk_id,
+                "disk_id": raft.disk_id,
                 "peer_address": address.peer_address,
                 "client_address": address.client_address,
                 # The newest version of the feature set that this node supports.
-                "level": raft.settings.release.level,
+                "feature_level": raft.settings.release.level,
             },
             principal=raft.name,
             key=address.key,

@@ -27,7 +27,7 @@ def list_members(
             _describe_member(raft, leader, address_book, record, record.name in diverged_voters)
             for record in config.records
         ],
-        cannot_grow=bootstrap_guard.growth_problem(raft),
+        member_add_error=bootstrap_guard.growth_problem(raft),
         warnings=bootstrap_guard.member_warnings(raft, leader),
     )
 

@@ -345,7 +345,7 @@ class Consensus:
             term=raft.term,
             voted_for=raft.voted_for,
             leader=role.leader.name if role.leader else "",
-            last_index=raft.tail.last.index,
+            last_index=raft.log.last.index,
             commit_index=raft.commit_index,
             persisted_index=raft.persisted_index,
             dispatched_index=raft.state_machine.dispatched_index,

@@ -362,7 +362,7 @@ class Admission:
                 "received the cluster's current feature level yet"
             )
             error = InvalidRequestError(Code.NOT_READY, reason)
-        self._counters.add(f"refused_{error.code.name.lower()}")
+        self._counters.add(f"rejected_{error.code.name.lower()}")
         sender_name = sender.name if sender else ""
         return RejectedRequest(reply_to, error.code, error.message, sender_name, raw_op)
 

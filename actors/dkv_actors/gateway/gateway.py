@@ -272,7 +272,7 @@ class Gateway:
     def _accept(self, request: PendingRequest) -> int:
         """Route or reject an admitted request, and return the cost to charge its sender."""
         if rejection := self._find_rejection(request):
-            self.counters.add(f"refused_{rejection.code.name.lower()}")
+            self.counters.add(f"rejected_{rejection.code.name.lower()}")
             self._replies.reject(request, rejection.code, rejection.message)
             # The request was only decoded, so do not charge `weight`, the cost of executing it.
             return request.cost - request.weight

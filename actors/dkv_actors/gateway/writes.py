@@ -257,7 +257,7 @@ class ClientWrites:
                 # The keys and values are stored both in the log and in the state.
                 max_write_bytes += 2 * request.size + key_count * VERSION_METADATA_BYTES
         self._counters.add("batches")
-        self._counters.add("commands", op_count)  # The metrics call operations "commands".
+        self._counters.add("commands", op_count)
         msg = Propose(
             batch=number,
             ttl_ms=max((deadline_us - now_us) // MS, 1),

@@ -470,7 +470,7 @@ class Log:
             last_index=self._last_index,
             watermark_index=self._watermark.index,
             disk_pressure=self._disk.disk_pressure.value,
-            **self._log_store.sizes(),
+            **self._log_store.stats()._asdict(),
             counters=self.counters.as_dict(),
         )
 

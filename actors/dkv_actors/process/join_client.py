@@ -44,9 +44,9 @@ class NetworkJoinClient:
         peer_address, client_address = self._own_addresses()
         op = ops.Join(
             name=self._settings.name,
-            disk=disk_id,
+            disk_id=disk_id,
             # The highest feature level, or cluster version, that this release supports.
-            level=self._settings.raft.release.level,
+            feature_level=self._settings.raft.release.level,
             peer_address=peer_address,
             client_address=client_address,
         )

@@ -17,8 +17,7 @@ from dkv_actors.raft.configuration import Configuration, pack_configuration, unp
 from dkv_actors.settings import Settings
 from dkv_actors.storage.local_settings import LocalSettings
 
-# The setting that stores the results of DNS lookups. Its name is part of the file format.
-_DNS_CACHE_KEY = "numbers"
+_DNS_CACHE_KEY = "dns_cache"
 
 
 class MemberAddresses:

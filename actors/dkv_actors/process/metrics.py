@@ -329,7 +329,7 @@ _DEDICATED_COUNTERS = {
 }
 # The counters that the event loop keeps for every actor. Each has its own metric.
 _EVENT_LOOP_COUNTERS = ("turns", "messages", "busy_us", "turn_us_max")
-_REFUSAL_PREFIX = "refused_"
+_REJECTION_PREFIX = "rejected_"
 
 
 class MetricSources(NamedTuple):
@@ -471,8 +471,8 @@ def _counter_samples(actor: str, counts: Mapping[str, int]) -> Iterator[_Sample]
         if owner == actor:
             yield _Sample(name, [], counts.get(counter, 0))
     for event, count in counts.items():
-        if event.startswith(_REFUSAL_PREFIX) and actor == "gateway":
-            yield _Sample("dkv_rejections_total", [event.removeprefix(_REFUSAL_PREFIX)], count)
+        if event.startswith(_REJECTION_PREFIX) and actor == "gateway":
+            yield _Sample("dkv_rejections_total", [event.removeprefix(_REJECTION_PREFIX)], count)
         elif not (event in _EVENT_LOOP_COUNTERS or (actor, event) in _DEDICATED_COUNTERS):
             yield _Sample("dkv_actor_events_total", [actor, event], count)
 

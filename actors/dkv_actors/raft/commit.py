@@ -15,10 +15,10 @@ from dkv_actors.raft.roles import Leader
 def handle_append_accepted(raft: Raft, leader: Leader, sender: Peer, msg: AppendAccepted) -> None:
     """Advance a follower's match index, and commit what a majority now has."""
     progress = leader.find_progress(sender)
-    # Check the acknowledged entry against `raft.tail`, the in-memory end of the leader's log.
-    if progress is None or msg.index > raft.tail.last.index:
+    # Check the acknowledged entry against `raft.log`, the in-memory end of the leader's log.
+    if progress is None or msg.index > raft.log.last.index:
         return
-    checksum = raft.tail.checksum_at(msg.index)
+    checksum = raft.log.checksum_at(msg.index)
     if checksum is not None and checksum != msg.checksum:
         # The logs have diverged. The next AppendEntries carries the leader's checksum for this
         # index, which makes the follower notice the divergence and stop.

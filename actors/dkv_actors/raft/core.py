@@ -126,7 +126,7 @@ class Raft:
         commit_latency: Microseconds from appending an entry to committing it, as leader.
         role: The state of the current role. Available after `start`.
         failover: Set while this node helps to replace a leader that is known to have exited.
-        tail: The in-memory end of the log.
+        log: The log, of which only the last entries are in memory.
         leader_commit_index: The commit index that a leader has reported most recently.
         min_match_index: The highest committed index that every member is known to have.
         trimmed_index: The log actor has been asked to delete the entries through this index.
@@ -174,14 +174,14 @@ class Raft:
         self.term = state.term
         self.voted_for = state.voted_for
         self.failover: Failover | None = None
-        self.tail = LogTail(state.base, state.term_runs, state.entries)
+        self.log = LogTail(state.base, state.term_runs, state.entries)
         self.log_size = LogSize(state.segments)
         self.log_writer = LogWriter(
             state.term, state.voted_for, state.commit_index, state.acknowledged
         )
         self.state_machine = StateMachineTracker(state.applied_index)
         self.commit_index = state.commit_index
-        self.persisted_index = self.tail.last.index
+        self.persisted_index = self.log.last.index
         self.leader_commit_index = 0
         self.min_match_index = 0
         self.trimmed_index = state.base.index
@@ -291,8 +291,8 @@ class Raft:
         self.voted_for = self.disk_id
         request = RequestVote(
             term=self.term,
-            last_index=self.tail.last.index,
-            last_term=self.tail.last.term,
+            last_index=self.log.last.index,
+            last_term=self.log.last.term,
             transfer=is_transfer,
             acknowledged=self.member_acks,
         )
@@ -307,7 +307,7 @@ class Raft:
             me=self.me,
             timing=self.timing,
             now_us=self.now.us,
-            first_index=self.tail.last.index + 1,
+            first_index=self.log.last.index + 1,
             cluster_time_ms=self.cluster_time_ms,
             durable_index=self.state_machine.durable_index,
         )
@@ -341,7 +341,7 @@ class Raft:
         A configuration takes effect here, not when it is committed (thesis §4.1).
         """
         self.log_writer.add(entry)
-        size = self.tail.append(entry)
+        size = self.log.append(entry)
         self.log_size.add(entry.index, size)
         # After a truncation, the new entry may have an earlier timestamp than the entries that it
         # replaces. The time must then move backwards too, because keeping the later time would make
@@ -358,9 +358,9 @@ class Raft:
         """
         if index <= self.commit_index:
             raise_divergence(f"the leader tried to overwrite committed entry {index}")
-        bytes_before = self.tail.bytes
-        self.tail.truncate(index)
-        self.log_size.truncate(index, bytes_before - self.tail.bytes)
+        bytes_before = self.log.bytes
+        self.log.truncate(index)
+        self.log_size.truncate(index, bytes_before - self.log.bytes)
         self._switch_to_config(self.config_history.truncate(index))
         self.persisted_index = min(self.persisted_index, index - 1)
         self.log_writer.invalidate_after(index - 1)
@@ -375,8 +375,8 @@ class Raft:
     def complete_trim(self, base: LogPosition) -> None:
         """Record that the log actor has deleted the entries through `base`."""
         # A snapshot may have advanced the base even further in the meantime.
-        if base.index > self.tail.base.index:
-            self.tail.rebase(base)
+        if base.index > self.log.base.index:
+            self.log.rebase(base)
             self.log_size.trim(base.index)
 
     def restore_snapshot(self, snapshot: Installed) -> None:
@@ -385,8 +385,8 @@ class Raft:
         If the log contains the snapshot's last entry, the log is kept. Otherwise it is discarded.
         """
         index = snapshot.index
-        is_in_range = self.tail.base.index <= index <= self.tail.last.index
-        if not is_in_range or self.tail.term_at(index) != snapshot.term:
+        is_in_range = self.log.base.index <= index <= self.log.last.index
+        if not is_in_range or self.log.term_at(index) != snapshot.term:
             self._reset_log(snapshot)
         self.commit_index = max(self.commit_index, index)
         self.config_history.commit_to(self.commit_index)
@@ -396,7 +396,7 @@ class Raft:
         """Replace the log with an empty log that starts after the snapshot."""
         base = LogPosition(snapshot.index, snapshot.term, snapshot.checksum)
         assert base.index > self.state_machine.dispatched_index, base
-        self.tail = LogTail(base, term_runs=(), entries=())
+        self.log = LogTail(base, term_runs=(), entries=())
         self.log_size = LogSize()
         self.config_history = ConfigurationHistory([unpack_configuration(snapshot.configuration)])
         self._switch_to_config(self.config_history.latest)
@@ -410,7 +410,7 @@ class Raft:
     @property
     def snapshot_index(self) -> int:
         """The last entry that a follower can only get as part of a snapshot."""
-        return self.tail.base.index
+        return self.log.base.index
 
     # -- Persisting ------------------------------------------------------------------------------
     def persist(
@@ -430,7 +430,7 @@ class Raft:
         """
         request = self.log_writer.start_write(
             now_us=self.now.us,
-            last_index=self.tail.last.index,
+            last_index=self.log.last.index,
             term=self.term,
             voted_for=self.voted_for,
             commit_index=self.commit_index,
@@ -468,7 +468,7 @@ class Raft:
     # -- Committing ------------------------------------------------------------------------------
     def commit_to(self, index: int) -> None:
         """Advance the commit index. The log must be known to match the leader's through `index`."""
-        index = min(index, self.tail.last.index)
+        index = min(index, self.log.last.index)
         if index > self.commit_index:
             self.commit_index = index
             if self.config is not self.config_history.committed:
@@ -490,9 +490,9 @@ class Raft:
     @property
     def has_caught_up(self) -> bool:
         """Whether this node has reached the leader's commit index, with an entry of this term."""
-        if self.commit_index < max(self.leader_commit_index, self.tail.base.index):
+        if self.commit_index < max(self.leader_commit_index, self.log.base.index):
             return False
-        return self.tail.term_at(self.commit_index) == self.term
+        return self.log.term_at(self.commit_index) == self.term
 
     # -- Members ---------------------------------------------------------------------------------
     @property
@@ -535,7 +535,7 @@ class Raft:
             if progress is None or not progress.can_bind(disk_id):
                 progress = Progress(
                     name,
-                    next_index=max(leader.first_index, self.tail.last.index),
+                    next_index=max(leader.first_index, self.log.last.index),
                     now_us=self.now.us,
                     required_index=self.acknowledged.get(disk_id),
                 )
@@ -588,11 +588,11 @@ class Raft:
             True if entries were lost. The log actor is then told to record the loss and stop the
             node, and the caller must not vote or acknowledge anything.
         """
-        if required_index <= self.tail.last.index:
+        if required_index <= self.log.last.index:
             return False
         message = (
             "this node has lost acknowledged log entries: its last entry is "
-            f"{self.tail.last.index}, but it previously acknowledged entry {required_index}. The "
+            f"{self.log.last.index}, but it previously acknowledged entry {required_index}. The "
             "data directory may have been rolled back to an old copy or disk snapshot; replace "
             f"the member with `dkvctl member replace {self.name}`"
         )

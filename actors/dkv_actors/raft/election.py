@@ -54,11 +54,10 @@ def pre_campaign(raft: Raft) -> None:
     if raft.failover is not None:
         # Voters refuse until they, too, have given up on the leader.
         pre_candidate.reschedule_election(raft.now.us + raft.failover.retry_interval_us)
-    # `raft.tail` is the in-memory end of the log.
     request = PreVote(
         term=raft.term + 1,
-        last_index=raft.tail.last.index,
-        last_term=raft.tail.last.term,
+        last_index=raft.log.last.index,
+        last_term=raft.log.last.term,
         acknowledged=raft.member_acks,
     )
     for peer in _other_voters(raft):
@@ -159,7 +158,7 @@ def handle_pre_vote(raft: Raft, role: Role, sender: Peer, msg: PreVote) -> None:
 
     # The sender may lack the last leader's newest entries, and so may be unable to win. If this
     # node has a newer log, it campaigns at once instead of waiting for its own election timeout.
-    is_ahead = (raft.tail.last.term, raft.tail.last.index) > (msg.last_term, msg.last_index)
+    is_ahead = (raft.log.last.term, raft.log.last.index) > (msg.last_term, msg.last_index)
     if raft.failover is not None:
         if granted:
             granted = _support_if_best(raft, raft.failover, _rank(sender, msg))
@@ -213,7 +212,7 @@ def _rank(candidate: Peer, msg: PreVote | RequestVote) -> Rank:
 
 
 def _own_rank(raft: Raft, term: int) -> Rank:
-    return Rank(term, raft.tail.last.term, raft.tail.last.index, raft.name)
+    return Rank(term, raft.log.last.term, raft.log.last.index, raft.name)
 
 
 def has_active_leader(raft: Raft) -> bool:
@@ -237,6 +236,6 @@ def _is_log_up_to_date(raft: Raft, candidate: Peer, msg: PreVote | RequestVote) 
     The candidate must also still have all entries that it is known to have acknowledged; see
     `dkv_actors.raft.rollback_detection`.
     """
-    last = raft.tail.last
+    last = raft.log.last
     is_up_to_date = (msg.last_term, msg.last_index) >= (last.term, last.index)
     return is_up_to_date and msg.last_index >= raft.acknowledged.get(candidate.disk_id)

@@ -8,7 +8,7 @@ A follower also performs a rollback check. The leader's messages state how much 
 acknowledged (`match_index`). If the log is shorter than that, the disk was rolled back to an older
 copy.
 
-The checks never wait for the disk. They use `raft.tail`, which keeps the recent entries in memory,
+The checks never wait for the disk. They use `raft.log`, which keeps the recent entries in memory,
 as well as all terms back to the log's `base`, the last compacted entry.
 """
 
@@ -44,10 +44,10 @@ def handle_append_entries(raft: Raft, follower: Follower, sender: Peer, msg: App
 
     # If the disk or the log is full, drop the entries silently. The leader will send them again.
     if msg.entries and raft.disk_pressure >= DiskPressure.CRITICAL:
-        raft.counters.add("appends_refused_disk_critical")
+        raft.counters.add("appends_rejected_disk_critical")
         return
     if msg.entries and log_retention.is_full(raft):
-        raft.counters.add("appends_refused_log_full")
+        raft.counters.add("appends_rejected_log_full")
         return
     if not _matches_previous_entry(raft, msg):
         _reject_append(raft, sender, msg)
@@ -55,19 +55,19 @@ def handle_append_entries(raft: Raft, follower: Follower, sender: Peer, msg: App
 
     truncate_from = _append_new_entries(raft, msg)
     # Compacted entries are committed, so the logs match at least through the base.
-    index = max(msg.prev_index + len(msg.entries), raft.tail.base.index)
+    index = max(msg.prev_index + len(msg.entries), raft.log.base.index)
     # This advances `verified_index`, up to which the log is known to match the current leader's.
     follower.confirm_match(index)
     raft.commit_to(min(msg.commit_index, follower.verified_index))
 
-    checksum = raft.tail.checksum_at(index)
+    checksum = raft.log.checksum_at(index)
     if checksum is None:
         # The acknowledgement needs a checksum, but this entry is no longer in memory. Only entries
         # before the commit index are evicted, so acknowledge the commit index instead. That entry
         # is still in memory. It is committed, so the leader is certain to have it too.
         index = raft.commit_index
-        checksum = raft.tail.checksum_at(index)
-    assert checksum is not None, (index, raft.tail.first_cached_index)
+        checksum = raft.log.checksum_at(index)
+    assert checksum is not None, (index, raft.log.first_cached_index)
     # The log actor, which writes the log to disk, sends the acknowledgement after its sync. Even an
     # empty AppendEntries takes this path, because earlier entries may not be on disk yet.
     ack = AppendAccepted(term=raft.term, index=index, checksum=checksum)
@@ -76,7 +76,7 @@ def handle_append_entries(raft: Raft, follower: Follower, sender: Peer, msg: App
 
 def _matches_previous_entry(raft: Raft, msg: AppendEntries) -> bool:
     """Return whether the log contains the entry that precedes the new entries."""
-    tail = raft.tail
+    tail = raft.log
     index = msg.prev_index
     if index < tail.base.index:
         return True  # The entry was compacted, so it is committed and applied.
@@ -96,12 +96,12 @@ def _matches_previous_entry(raft: Raft, msg: AppendEntries) -> bool:
 
 def _reject_append(raft: Raft, leader: Peer, msg: AppendEntries) -> None:
     """Reject an AppendEntries, with a hint that lets the leader skip whole conflicting terms."""
-    hint_index = raft.tail.find_conflict_by_term(msg.prev_index, msg.prev_term)
+    hint_index = raft.log.find_conflict_by_term(msg.prev_index, msg.prev_term)
     rejection = AppendRejected(
         term=raft.term,
         prev_index=msg.prev_index,
-        last_index=raft.tail.last.index,
-        hint_term=raft.tail.term_at(hint_index),
+        last_index=raft.log.last.index,
+        hint_term=raft.log.term_at(hint_index),
         hint_index=hint_index,
     )
     raft.send(leader, rejection)
@@ -113,7 +113,7 @@ def _append_new_entries(raft: Raft, msg: AppendEntries) -> int:
     The log is truncated only where a term really conflicts. A delayed or duplicated message that
     ends before the log does must not remove later entries, which may have been acknowledged.
     """
-    tail = raft.tail
+    tail = raft.log
     truncate_from = 0
     for index, leader_entry in enumerate(msg.entries, start=msg.prev_index + 1):
         if index <= tail.last.index:
@@ -137,11 +137,11 @@ def _append_new_entries(raft: Raft, msg: AppendEntries) -> int:
 
 def _has_entry(raft: Raft, index: int, leader_entry: ReplicatedEntry) -> bool:
     """Return whether the existing entry at `index` is the same as the leader's."""
-    if index <= raft.tail.base.index:
+    if index <= raft.log.base.index:
         return True
-    if raft.tail.term_at(index) != leader_entry.term:
+    if raft.log.term_at(index) != leader_entry.term:
         return False
-    entry = raft.tail.get(index)
+    entry = raft.log.get(index)
     if entry is not None and ReplicatedEntry.from_entry(entry) != leader_entry:
         raise_divergence(f"entry {index} (term {entry.term}) has different content on the leader")
     return True

@@ -51,8 +51,7 @@ def handle_read_index_response(
     raft: Raft, _role: Role, _sender: Peer, msg: ReadIndexResponse
 ) -> None:
     """Relay the read index to the gateway, unless a full disk keeps this node from reaching it."""
-    # `raft.tail` is the in-memory end of the log.
-    if raft.disk_pressure >= DiskPressure.CRITICAL and msg.index > raft.tail.last.index:
+    if raft.disk_pressure >= DiskPressure.CRITICAL and msg.index > raft.log.last.index:
         raft.send(GATEWAY, Refused(batch=msg.batch, code=Code.DISK_LOW))
     else:
         raft.send(GATEWAY, msg)

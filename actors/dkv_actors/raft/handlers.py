@@ -164,7 +164,7 @@ def _reject_stale_message(raft: Raft, sender: Peer, msg: MessageWithTerm) -> Non
         rejection = AppendRejected(
             term=raft.term,
             prev_index=msg.prev_index,
-            last_index=raft.tail.last.index,
+            last_index=raft.log.last.index,
             hint_term=0,
             hint_index=0,
         )

@@ -42,6 +42,5 @@ def track_replication(raft: Raft, progress: Progress) -> None:
     """
     if progress.installing or not is_alive(raft, progress):
         progress.reset_stall_timer()
-    # `raft.tail` is the in-memory end of the leader's log.
-    elif progress.match_index < raft.tail.last.index:
+    elif progress.match_index < raft.log.last.index:
         progress.start_stall_timer(raft.now.us)

@@ -3,7 +3,7 @@
 A proposal is a batch of client requests from a node's gateway. The leader stamps each entry with
 the cluster time, which it continues from the last entry in the log.
 
-This module only appends entries to `raft.tail`, the in-memory end of the log. Once all the messages
+This module only appends entries to `raft.log`, the in-memory end of the log. Once all the messages
 that arrived together have been handled, `dkv_actors.raft.turn.finish` sends the new entries to the
 followers and then to the leader's own disk, so that the writes run in parallel (thesis §10.2.1).
 """
@@ -44,7 +44,7 @@ def handle_propose(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> No
     payload = pack_batch(sender.name, sender.boot_id, msg.batch, msg.requests)
     append_entry(raft, leader, EntryKind.COMMANDS, payload)
     if is_forwarded:
-        leader.record_forwarded_request(sender, raft.tail.last.index, raft.now.us)
+        leader.record_forwarded_request(sender, raft.log.last.index, raft.now.us)
 
 
 def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code | None:
@@ -59,7 +59,7 @@ def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code |
     if leader.transfer.target:
         return Code.NOT_LEADER
     backlog_bytes = raft.log_size.bytes_between(
-        raft.state_machine.durable_index, raft.tail.last.index
+        raft.state_machine.durable_index, raft.log.last.index
     )
     if backlog_bytes > MAX_BACKLOG_BYTES * (1 if needs_space else 2):
         return Code.BUSY
@@ -74,7 +74,7 @@ def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code |
 
 
 def _reserve_disk_space(raft: Raft, leader: Leader, size: int) -> Code | None:
-    return leader.disk_reservations.reserve(raft.tail.last.index + 1, size, raft.disk)
+    return leader.disk_reservations.reserve(raft.log.last.index + 1, size, raft.disk)
 
 
 def append_entry(raft: Raft, leader: Leader, kind: EntryKind, payload: bytes = b"") -> None:
@@ -87,8 +87,8 @@ def append_entry(raft: Raft, leader: Leader, kind: EntryKind, payload: bytes = b
         payload: The encoded content, in the format that `kind` prescribes.
     """
     entry = create_entry(
-        raft.tail.last.checksum,
-        index=raft.tail.last.index + 1,
+        raft.log.last.checksum,
+        index=raft.log.last.index + 1,
         term=raft.term,
         kind=kind,
         cluster_time_ms=leader.clock.advance(raft.now.us),
@@ -130,7 +130,7 @@ def _propose_expiry(raft: Raft, leader: Leader) -> None:
     if leader.lease_timer.is_due(expiry, time_ms, raft.now.us):
         if _reserve_disk_space(raft, leader, MAX_IMPLICIT_DELETE_BYTES) is None:
             append_entry(raft, leader, EntryKind.EXPIRE)
-            leader.lease_timer.await_entry(raft.tail.last.index)
+            leader.lease_timer.await_entry(raft.log.last.index)
     elif expiry.has_leases and time_ms - raft.cluster_time_ms >= CLOCK_CHECKPOINT_INTERVAL_MS:
         # The next leader continues the cluster time from the last entry, which may be old in an
         # idle cluster. An election would then set the clock back and so extend every lease. This

@@ -16,8 +16,8 @@ preferred from then on. After each periodic heartbeat, all members are sent the 
 so that the fastest majority wins. Entries are not delayed while Raft has housekeeping pending
 (`raft.needs_maintenance`), as it does during a membership change or a leadership transfer.
 
-Entries are normally sent from `raft.tail`, the in-memory end of the log. Older entries are fetched
-from disk. Those through `raft.tail.base` are compacted, so a member that needs them is offered a
+Entries are normally sent from `raft.log`, the in-memory end of the log. Older entries are fetched
+from disk. Those through `raft.log.base` are compacted, so a member that needs them is offered a
 snapshot instead.
 """
 
@@ -52,7 +52,7 @@ def replicate(raft: Raft, leader: Leader) -> None:
         _start_round(raft, leader)
     is_delay_over = raft.now.us >= schedule.release_deadline_us
     if is_delay_over or raft.needs_maintenance:
-        schedule.release_delayed(raft.tail.last.index)
+        schedule.release_delayed(raft.log.last.index)
 
     has_delayed_updates = False
     for progress in leader.followers:
@@ -68,7 +68,7 @@ def _send_updates(raft: Raft, leader: Leader, progress: Progress, is_delay_over:
     priority = progress.priority
     is_delayed = False
 
-    if progress.next_index <= raft.tail.last.index:
+    if progress.next_index <= raft.log.last.index:
         is_urgent = priority.in_write_quorum or raft.now.us < priority.has_clients_until_us
         due_index = max(leader.send_schedule.released_index, priority.awaited_index)
         if is_urgent or progress.next_index <= due_index:
@@ -123,7 +123,7 @@ def handle_expedite(raft: Raft, leader: Leader, _sender: Peer, msg: Expedite) ->
 # -- Entries -------------------------------------------------------------------------------------
 def _send_entries(raft: Raft, progress: Progress) -> None:
     """Send as many entries as flow control allows, or offer a snapshot if they are compacted."""
-    tail = raft.tail
+    tail = raft.log
     if progress.next_index <= raft.snapshot_index and not progress.installing:
         snapshots.offer(raft, progress)
     while progress.next_index <= tail.last.index and progress.can_send:
@@ -149,7 +149,7 @@ def send_fetched_entries(raft: Raft, leader: Leader, msg: Fetched) -> None:
         progress.resume_after_fetch()
         entries = [entry for entry in msg.entries if _is_still_in_log(raft, entry)]
         prev_index = progress.next_index - 1
-        prev_checksum = raft.tail.checksum_at(prev_index)
+        prev_checksum = raft.log.checksum_at(prev_index)
         if prev_checksum is None and entries and entries[0].index == prev_index:
             prev_checksum = entries[0].checksum
         entries = [entry for entry in entries if entry.index > prev_index]
@@ -160,7 +160,7 @@ def send_fetched_entries(raft: Raft, leader: Leader, msg: Fetched) -> None:
 
 def _is_still_in_log(raft: Raft, entry: Entry) -> bool:
     """Return whether an entry has been neither truncated nor compacted since it was read."""
-    tail = raft.tail
+    tail = raft.log
     return (
         tail.base.index < entry.index <= tail.last.index and tail.term_at(entry.index) == entry.term
     )
@@ -174,7 +174,7 @@ def _send_append(
     msg = AppendEntries(
         term=raft.term,
         prev_index=prev_index,
-        prev_term=raft.tail.term_at(prev_index),
+        prev_term=raft.log.term_at(prev_index),
         prev_checksum=prev_checksum,
         entries=tuple(map(ReplicatedEntry.from_entry, entries)),
         commit_index=_choose_commit_index(raft, progress),
@@ -202,7 +202,7 @@ def handle_append_rejected(raft: Raft, leader: Leader, sender: Peer, msg: Append
     if not progress.match_index < msg.prev_index < progress.next_index:
         raft.counters.add("stale_append_rejections")
         return
-    possible_match = raft.tail.find_conflict_by_term(msg.hint_index, msg.hint_term)
+    possible_match = raft.log.find_conflict_by_term(msg.hint_index, msg.hint_term)
     progress.probe_from(min(possible_match, msg.last_index, msg.prev_index - 1) + 1)
 
 
@@ -216,7 +216,7 @@ def _retransmit(raft: Raft, progress: Progress) -> None:
     if progress.installing or progress.next_index <= raft.snapshot_index:
         snapshots.offer(raft, progress)
         return
-    prev_checksum = raft.tail.checksum_at(progress.next_index - 1)
+    prev_checksum = raft.log.checksum_at(progress.next_index - 1)
     if progress.probing:
         progress.probe_from(progress.next_index)
     elif prev_checksum is None:  # The previous entry is no longer in memory.
@@ -243,7 +243,7 @@ def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
     _start_round(raft, leader)
     leader.record_periodic_heartbeat(raft.now.us)
     # Send the next entry to all members at once, to find the fastest majority.
-    leader.send_schedule.start_race(raft.tail.last.index)
+    leader.send_schedule.start_race(raft.log.last.index)
     timing = raft.timing
     for progress in leader.followers:
         progress.prioritize_writes()

@@ -103,7 +103,7 @@ def handle_chunk(raft: Raft, follower: Follower, sender: Peer, msg: Chunk) -> No
     if follower.leader is None or sender.name != follower.leader.name:
         return
     if raft.disk_pressure >= DiskPressure.CRITICAL:
-        raft.counters.add("chunks_refused_disk_critical")
+        raft.counters.add("chunks_rejected_disk_critical")
         return
     raft.send(STATE_MACHINE, msg)
 
@@ -125,12 +125,12 @@ def _acknowledge_dispatched(raft: Raft, follower: Follower) -> None:
     """Send an unsolicited acknowledgement, which makes the leader resume normal replication.
 
     The acknowledgement needs the checksum of the last dispatched entry, which comes from
-    `raft.tail`, the in-memory end of the log. After a restart, or while the state machine lags,
+    `raft.log`, the in-memory end of the log. After a restart, or while the state machine lags,
     that entry may not be in memory. Then nothing is sent, and the leader repeats its offer.
     """
     index = _last_dispatched_index(raft)
     # The log starts at `base`, the last compacted entry, so earlier checksums are unknown.
-    checksum = raft.tail.checksum_at(index) if index >= raft.tail.base.index else None
+    checksum = raft.log.checksum_at(index) if index >= raft.log.base.index else None
     if follower.leader is not None and checksum is not None:
         follower.confirm_match(index)
         ack = AppendAccepted(term=raft.term, index=index, checksum=checksum)

@@ -33,14 +33,14 @@ def start(raft: Raft, leader: Leader, target: str) -> None:
 def advance(raft: Raft, leader: Leader) -> None:
     """Send TimeoutNow if the target has caught up, or abort the transfer if it has timed out.
 
-    The target has caught up when it has `raft.tail.last`, the leader's last log entry.
+    The target has caught up when it has `raft.log.last`, the leader's last log entry.
     """
     transfer = leader.transfer
     progress = leader.progress.get(transfer.target)
     if progress is None or raft.now.us >= transfer.deadline_us:
         raft.counters.add("transfers_aborted")
         transfer.abort()
-    elif not transfer.timeout_now_sent and progress.match_index == raft.tail.last.index:
+    elif not transfer.timeout_now_sent and progress.match_index == raft.log.last.index:
         raft.send(raft.peer(transfer.target), TimeoutNow(raft.term))
         transfer.await_election()
 
@@ -78,7 +78,6 @@ def target_problem(raft: Raft, leader: Leader, name: str) -> str:
     space is at least as low.
     """
     health = get_health(raft, leader, name)
-    # `disk_pressure` is the voter's disk pressure: 0 is enough space, and higher is worse.
     if health.disk_pressure <= raft.disk_pressure:
         health = health._replace(disk_pressure=0)
     return health.write_problem

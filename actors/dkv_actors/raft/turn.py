@@ -47,11 +47,11 @@ def finish(raft: Raft) -> int:
         raft.persist()
     ready_index = raft.applicable_index  # The last entry that is both committed and persisted.
     if raft.state_machine.dispatched_index < ready_index:
-        raft.state_machine.dispatch(raft.tail, raft.log_size, ready_index, raft.outbox)
-    if raft.tail.bytes > WINDOW_BYTES:
+        raft.state_machine.dispatch(raft.log, raft.log_size, ready_index, raft.outbox)
+    if raft.log.bytes > WINDOW_BYTES:
         # Shrink the in-memory end of the log. Committed, persisted entries can be read back from
         # disk if they are needed again.
-        raft.tail.evict(WINDOW_BYTES, ready_index)
+        raft.log.evict(WINDOW_BYTES, ready_index)
     return deadline
 
 

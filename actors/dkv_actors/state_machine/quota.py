@@ -27,7 +27,7 @@ class Quota:
         if not self.size:
             return
         limit = self.size - self.size // _HYSTERESIS_DIVISOR if self.is_reached else self.size
-        used_bytes = state.store.sizes()["live_bytes"]
+        used_bytes = state.store.sizes().used_bytes
         # Compaction keeps ("pins") the latest revision's tombstones until a newer revision exists.
         # Suppose a client deletes all keys, and these tombstones alone fill the quota. If they
         # counted, every `put` would be rejected, and no key would be left to delete. Nothing could

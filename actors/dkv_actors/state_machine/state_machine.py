@@ -17,6 +17,8 @@ never observe a partially applied entry.
 from functools import partial
 from typing import Any
 
+from msgspec import msgpack
+
 from dkv.counters import Counters
 from dkv.kv.access import Access
 from dkv.kv.compaction import is_compaction_due
@@ -49,7 +51,6 @@ from dkv.messages.messages import (
     TailQuery,
     TailResponse,
 )
-from dkv.packing import pack
 from dkv.protocol.status import StateMachineStatus
 from dkv_actors.state_machine.commit_scheduler import CommitScheduler
 from dkv_actors.state_machine.compactor import Compactor
@@ -188,7 +189,10 @@ class StateMachine:
         applied = self._entries.applied
         items, after = applied.describe(query, now)
         return TailResponse(
-            items=pack(items), after=after, first_index=applied.first, applied_index=applied.last
+            items=msgpack.encode(items),
+            after=after,
+            first_index=applied.first,
+            applied_index=applied.last,
         )
 
     def _publish_access(self, state: State) -> None:
@@ -363,8 +367,8 @@ class StateMachine:
             receiving_snapshot=self._receiver.store is not None,
             waiting_for_space=self._receiver.waits_for_space,
             waiting_reads=len(self._reads),
-            state_bytes=sizes["state_bytes"],
-            db_size=sizes["live_bytes"] + sizes["free_bytes"],
-            db_size_in_use=sizes["live_bytes"],
+            state_bytes=sizes.total_bytes,
+            db_size=sizes.used_bytes + sizes.free_bytes,
+            db_size_in_use=sizes.used_bytes,
             counters=self.counters.as_dict(),
         )

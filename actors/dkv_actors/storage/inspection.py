@@ -85,12 +85,12 @@ def _fill_report(directory: Path, log_store: SqliteLogStore, report: JsonObject)
     hard_state = _read_hard_state(log_store)
     report |= {
         "node": hard_state.name,
-        "disk": f"{hard_state.disk_id:016x}",  # The data directory's random id.
+        "disk_id": f"{hard_state.disk_id:016x}",
         "format": hard_state.format,
         "joined": hard_state.joining,  # Whether the node was added to an existing cluster.
         "term": hard_state.term,
-        "vote": f"{hard_state.voted_for:016x}" if hard_state.voted_for else None,
-        "log_base": hard_state.base.index,  # The last entry removed by log compaction.
+        "voted_for": f"{hard_state.voted_for:016x}" if hard_state.voted_for else None,
+        "base_index": hard_state.base.index,
     }
     # The watermark file records what the log must at least contain, in order to detect data loss.
     watermark_store = FileWatermarkStore(directory / "watermark")
@@ -98,14 +98,14 @@ def _fill_report(directory: Path, log_store: SqliteLogStore, report: JsonObject)
     report["watermark"] = watermark and {
         "index": watermark.index,
         "term": watermark.term,
-        "promised_term": watermark.current_term,  # The node's own term, not that of an entry.
+        "current_term": watermark.current_term,
     }
     store = open_state(directory, hard_state.disk_id).current
     meta = store.meta()
     report |= {
-        "applied": meta.applied_index,
+        "applied_index": meta.applied_index,
         "revision": meta.revision,
-        "compacted": meta.compacted_revision,
+        "compact_revision": meta.compacted_revision,
         "state_hash": f"{meta.state_hash & (2**64 - 1):016x}",
         **access_summary(dict(store.records()).get(ACCESS_RECORD, b"")),
     }
@@ -131,12 +131,12 @@ def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> JsonOb
             "term": recovered.last.term,
             "checksum": recovered.last.checksum.hex(),
         },
-        "cluster": incarnation.cluster_id.hex(),
-        "token": recovered.seed.token,  # Like etcd's --initial-cluster-token.
-        "salt": recovered.seed.salt.hex() or None,  # Only a restored cluster has a salt.
+        "cluster_id": incarnation.cluster_id.hex(),
+        "cluster_token": recovered.seed.token,
+        "restore_salt": recovered.seed.salt.hex() or None,
         "secured": bool(recovered.seed.authority),  # Whether the cluster has a CA.
         "members": [
-            {"name": name, "disk": f"{disk_id:016x}" if disk_id else None}
+            {"name": name, "disk_id": f"{disk_id:016x}" if disk_id else None}
             for name, disk_id in recovered.start.config_history[-1].members
         ],
     }

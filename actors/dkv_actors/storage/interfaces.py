@@ -117,6 +117,16 @@ def rebase_hard_state(
     return hard_state._replace(base=base, base_cluster_time_ms=cluster_time_ms)
 
 
+class LogStats(NamedTuple):
+    """The fields of `LogStatus` that the store measures."""
+
+    log_bytes: int
+    syncs: int = 0
+    sync_us: int = 0
+    last_sync_us: int = 0
+    last_sync_ago_ms: int = 0
+
+
 class LogStore(Protocol):
     """Stores log entries and the hard state.
 
@@ -158,7 +168,7 @@ class LogStore(Protocol):
     def to_fatal_error(self, error: Exception) -> FatalError:
         """Convert an exception of type `errors` into the error with which the node exits."""
 
-    def sizes(self) -> dict[str, int]:
+    def stats(self) -> LogStats:
         """Return the file size and sync statistics for the `status` response."""
 
     def maybe_checkpoint(self, *, idle: bool) -> None:

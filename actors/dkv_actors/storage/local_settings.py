@@ -112,7 +112,7 @@ def _open(path: Path) -> SqliteDict:
     def operation() -> SqliteDict:
         file = SqliteDict(
             str(path),
-            tablename="notes",  # The name is part of the file format.
+            tablename="settings",
             encode=_encode,
             decode=_decode,
             outer_stack=False,  # Do not record the caller's stack trace for each statement.

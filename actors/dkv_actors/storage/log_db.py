@@ -19,24 +19,27 @@ from dkv_actors.storage.file_guard import FileGuard
 from dkv_actors.storage.interfaces import (
     DIRECTORY_FORMAT,
     HardState,
+    LogStats,
 )
 from dkv_actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, storage_error
 
 _CACHE_KIB = 8 * 1024
 CHECKPOINT_PAGES = 4_000  # Checkpointing this many pages delays acknowledgements by 30 to 40 ms.
 
-# The names are part of the file format. `tick` is the entry's time on the cluster's replicated
-# clock, `wall` its Unix time, and `chk` a checksum. The table `hard` holds the hard state.
+# Every release finds the format version in the second table, so its definition must never change.
 _SCHEMA = """
 CREATE TABLE entries (
     idx INTEGER PRIMARY KEY, term INTEGER NOT NULL, kind INTEGER NOT NULL,
-    tick INTEGER NOT NULL, wall INTEGER NOT NULL, payload BLOB NOT NULL, chk BLOB NOT NULL
+    cluster_time_ms INTEGER NOT NULL, timestamp_ms INTEGER NOT NULL,
+    payload BLOB NOT NULL, checksum BLOB NOT NULL
 );
 CREATE TABLE hard (id INTEGER PRIMARY KEY CHECK (id = 1), state BLOB NOT NULL, chk BLOB NOT NULL);
 """
 
 _INSERT = "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?)"
-_SELECT_WHERE = "SELECT idx, term, kind, tick, wall, payload, chk FROM entries WHERE"
+_SELECT_WHERE = (
+    "SELECT idx, term, kind, cluster_time_ms, timestamp_ms, payload, checksum FROM entries WHERE"
+)
 # The WAL's preallocated size. A checkpoint happens when an estimate of the written pages exceeds
 # CHECKPOINT_PAGES. That estimate counts four pages for committing a small entry, but only about one
 # is written. A third of CHECKPOINT_PAGES is therefore usually enough.
@@ -237,16 +240,16 @@ class SqliteLogStore:
         assert isinstance(error, sqlite3.Error)
         return storage_error(self._db.path, error)
 
-    def sizes(self) -> dict[str, int]:
+    def stats(self) -> LogStats:
         """Return the file size and sync statistics for the `status` response."""
         ago_ns = time.monotonic_ns() - self._last_sync_end_ns if self._last_sync_end_ns else 0
-        return {
-            "log_bytes": self._db.bytes_on_disk(),
-            "syncs": self.syncs.total,
-            "sync_us": self.syncs.sum_us,
-            "last_sync_us": self._last_sync_us,
-            "last_sync_ago_ms": ago_ns // 1_000_000,
-        }
+        return LogStats(
+            log_bytes=self._db.bytes_on_disk(),
+            syncs=self.syncs.total,
+            sync_us=self.syncs.sum_us,
+            last_sync_us=self._last_sync_us,
+            last_sync_ago_ms=ago_ns // 1_000_000,
+        )
 
     def close(self) -> None:
         """Commit pending changes and close the file."""

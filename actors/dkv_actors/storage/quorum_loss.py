@@ -14,6 +14,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from msgspec.structs import asdict
+
 from dkv.backup.file_format import parse_header, save_backup
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.kv.apply import Applier
@@ -229,7 +231,7 @@ def save(state: State, file: IO[bytes], timestamp_ms: int, unconfirmed: Gap | No
             "nothing to recover: this node joined the cluster but never received any data; use "
             "another member's data directory"
         )
-    header = parse_header(backup_metadata(state), timestamp_ms)
+    header = parse_header(asdict(backup_metadata(state)), timestamp_ms)
     if unconfirmed is not None:
         header = header._replace(gaps=(*header.gaps, unconfirmed))
     save_backup(file, header, _all_versions(state))

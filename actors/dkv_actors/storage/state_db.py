@@ -3,7 +3,7 @@
 Most of the data consists of key versions. Each `put` or `delete` of a key adds one version, whose
 id combines its revision and sub-revision.
 
-There are three tables, and every row has a checksum (`chk`):
+There are three tables, and every row has a checksum:
 
     chunks    About one page of consecutive key versions per row (`chunks.py`). A chunk's id is a
               lower bound on the ids of its versions. Compaction removes superseded versions.
@@ -32,7 +32,7 @@ from dkv.counters import Histogram
 from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv.kv.records import record_checksum
 from dkv.kv.sorted_set import SortedSet
-from dkv.kv.store import READ_AHEAD_VERSIONS, SLICE_BYTES, Meta, RecordId
+from dkv.kv.store import READ_AHEAD_VERSIONS, SLICE_BYTES, Meta, RecordId, StoreSizes
 from dkv.kv.version import Version, unpack_newest_versions, unpack_versions, version_bytes
 from dkv.limits import INT_MAX, SPACE_AMPLIFICATION, VERSION_METADATA_BYTES
 from dkv.packing import pack, unpack
@@ -56,17 +56,19 @@ from dkv_actors.storage.state_writer import (
 FORMAT = 5
 
 _SCHEMA = """
-CREATE TABLE chunks (id INTEGER PRIMARY KEY, body BLOB NOT NULL, chk INTEGER NOT NULL);
+CREATE TABLE chunks (id INTEGER PRIMARY KEY, body BLOB NOT NULL, checksum INTEGER NOT NULL);
 CREATE TABLE records (
-    kind INTEGER NOT NULL, id INTEGER NOT NULL, state BLOB NOT NULL, chk INTEGER NOT NULL,
+    kind INTEGER NOT NULL, id INTEGER NOT NULL, state BLOB NOT NULL, checksum INTEGER NOT NULL,
     PRIMARY KEY (kind, id)
 );
-CREATE TABLE meta (id INTEGER PRIMARY KEY CHECK (id = 1), state BLOB NOT NULL, chk INTEGER NOT NULL)
+CREATE TABLE meta (
+    id INTEGER PRIMARY KEY CHECK (id = 1), state BLOB NOT NULL, checksum INTEGER NOT NULL
+)
 """
 _SELECT_CHUNK = "SELECT body FROM chunks WHERE id = ?"
 # SQLite knows the length of a body without reading it, so skipping large chunks is cheap.
 _SELECT_SMALL_CHUNKS = "SELECT id, body FROM chunks WHERE id IN ({}) AND length(body) <= 16384"
-_SELECT_CHUNKS_AFTER = "SELECT id, body, chk FROM chunks WHERE id > ? ORDER BY id"
+_SELECT_CHUNKS_AFTER = "SELECT id, body, checksum FROM chunks WHERE id > ? ORDER BY id"
 
 # SQLite clears the read-only connection's page cache after each commit. The cache is kept small,
 # because clearing 64 MiB would take 5 ms.
@@ -139,7 +141,7 @@ class SqliteStateStore:
         return self._meta
 
     def _read_meta(self) -> Meta:
-        packed, checksum = self._read("SELECT state, chk FROM meta").fetchone() or (None, None)
+        packed, checksum = self._read("SELECT state, checksum FROM meta").fetchone() or (None, None)
         if not isinstance(packed, bytes) or crc32(packed) != checksum:
             raise self._corruption_error("the metadata row")
         state_format, *fields = unpack(packed, use_list=False)
@@ -154,7 +156,9 @@ class SqliteStateStore:
     def records(self) -> Iterable[tuple[RecordId, bytes]]:
         """Return the id and encoded content of every record, waiting for a commit in flight."""
         self.poll_commit(wait=True)
-        rows = self._read("SELECT kind, id, state, chk FROM records ORDER BY kind, id").fetchall()
+        rows = self._read(
+            "SELECT kind, id, state, checksum FROM records ORDER BY kind, id"
+        ).fetchall()
         records = []
         for kind, number, packed, checksum in rows:
             record_id = RecordId(kind, number)
@@ -468,15 +472,15 @@ class SqliteStateStore:
         assert isinstance(error, sqlite3.Error)
         return storage_error(self._db.path, error)
 
-    def sizes(self) -> dict[str, int]:
+    def sizes(self) -> StoreSizes:
         """Return the total, used and free size of the database for the `status` response."""
         pages = self._writer.pages
         free = self._writer.free_pages
-        return {
-            "state_bytes": self._db.bytes_on_disk(),
-            "live_bytes": (pages - free) * PAGE_BYTES,
-            "free_bytes": free * PAGE_BYTES,
-        }
+        return StoreSizes(
+            total_bytes=self._db.bytes_on_disk(),
+            used_bytes=(pages - free) * PAGE_BYTES,
+            free_bytes=free * PAGE_BYTES,
+        )
 
     @property
     def durations(self) -> Histogram:

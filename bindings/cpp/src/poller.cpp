@@ -12,7 +12,7 @@ constexpr std::int64_t wait_ms_max = 20'000;
 // Unlike a plain revision, a cursor lets the watch detect that the cluster was recreated.
 constexpr Milliseconds short_wait{10};
 constexpr Milliseconds poll_timeout{5000};
-constexpr std::size_t previous_index = 9;
+constexpr std::size_t prev_kv_index = 9;
 
 Milliseconds random_wait() {
   thread_local std::minstd_rand random{std::random_device{}()};
@@ -23,8 +23,8 @@ Event read_event(const msgpack::object& change) {
   Event event{read_item(change)};
   const auto& parts = change.via.array;
   event.deleted = parts.ptr[1].is_nil();
-  if (parts.size > previous_index && !parts.ptr[previous_index].is_nil())
-    event.previous = read_item(parts.ptr[previous_index]);
+  if (parts.size > prev_kv_index && !parts.ptr[prev_kv_index].is_nil())
+    event.prev_kv = read_item(parts.ptr[prev_kv_index]);
   return event;
 }
 
@@ -35,14 +35,14 @@ Poller::Poller(std::shared_ptr<Engine> engine, Range range, std::optional<std::i
     : engine_(std::move(engine)),
       range_(std::move(range)),
       after_(after),
-      include_previous_(prev_kv) {}
+      prev_kv_(prev_kv) {}
 
 Arguments Poller::arguments() const {
   const auto wait = cursor_.empty() || !partial_.empty() ? short_wait : random_wait();
   const auto revision = cursor_.empty() && after_ ? Argument(*after_ + 1) : nullptr;
   const auto cursor = cursor_.empty() ? nullptr : Argument(cursor_);
   return {range_.start, range_.end, revision, cursor,
-          wait.count(), nullptr,    nullptr,  include_previous_};
+          wait.count(), nullptr,    nullptr,  prev_kv_};
 }
 
 std::vector<Event> Poller::consume(const msgpack::object& result) {

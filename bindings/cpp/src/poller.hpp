@@ -37,7 +37,7 @@ class Poller : public std::enable_shared_from_this<Poller> {
   const std::shared_ptr<Engine> engine_;
   const Range range_;
   const std::optional<std::int64_t> after_;
-  const bool include_previous_;
+  const bool prev_kv_;
   std::string cursor_;
   std::int64_t complete_revision_ = 0;
   std::vector<Event> partial_;

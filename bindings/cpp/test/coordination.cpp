@@ -119,7 +119,7 @@ void test_watches(dkv::Client& kv) {
   auto one = kv.watch(dkv::key("w/a"), {.initial = true});
   check(!now.next(10ms), "nothing has happened yet");
   kv.txn({.then = {Do::put("w/ab", "2"), Do::erase("w/a")}});
-  check(!now.next()->previous && now.next()->previous.value().value == "1",
+  check(!now.next()->prev_kv && now.next()->prev_kv.value().value == "1",
         "a watch starts at the current revision");
   check(next_events(after, 3) == "w/b=1;w/ab=2 -w/a;", "a watch starts after a given revision");
   check(next_events(all, 4) == "w/a=1 w/b=1;w/ab=2 -w/a;", "a watch starts with the existing keys");

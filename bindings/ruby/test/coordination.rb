@@ -115,7 +115,7 @@ class WatchTest < ClusterCase
     %w[1 2 3].each { |it| @kv.put(key, it) }
     assert_equal "1", watch.each { |event| break event.value }
     assert_equal "2", watch.each.next.value
-    assert_equal %w[2], watch.lazy.map { |it| it.previous.value }.first(1)
+    assert_equal %w[2], watch.lazy.map { |it| it.prev_kv.value }.first(1)
   end
 
   def test_revision_split_across_responses_has_one_last_event

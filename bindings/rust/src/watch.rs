@@ -39,7 +39,7 @@ pub struct Event {
     /// The key after a put; `None` after a deletion.
     pub item: Option<Item>,
     /// The item before the change, if it existed and [`WatchBuilder::prev_kv`] is set.
-    pub previous: Option<Item>,
+    pub prev_kv: Option<Item>,
     /// Marks the last event of a revision or of the initial keys. A local cache is consistent here.
     pub is_last: bool,
 }
@@ -51,8 +51,8 @@ impl Event {
         let mut fields = elements(value)?;
         let key = bytes(fields.next()?)?;
         let item = Item::decode(fields.by_ref().take(7))?;
-        let previous = fields.nth(1).and_then(elements).and_then(|it| Item::decode(it.skip(1)));
-        Some(Event { key, revision, item: is_put.then_some(item), previous, is_last: false })
+        let prev_kv = fields.nth(1).and_then(elements).and_then(|it| Item::decode(it.skip(1)));
+        Some(Event { key, revision, item: is_put.then_some(item), prev_kv, is_last: false })
     }
 }
 
@@ -114,7 +114,7 @@ impl WatchBuilder {
         WatchBuilder { start_position: StartPosition::Initial, ..self }
     }
 
-    /// Includes the [replaced item](Event::previous) in each event.
+    /// Includes the [replaced item](Event::prev_kv) in each event.
     pub fn prev_kv(self) -> Self {
         WatchBuilder { prev_kv: true, ..self }
     }
@@ -292,7 +292,7 @@ impl Watch {
             key,
             revision: item.mod_revision,
             item: Some(item),
-            previous: None,
+            prev_kv: None,
             is_last: position == self.initial,
         }));
     }

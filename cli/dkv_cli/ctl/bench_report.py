@@ -1,9 +1,4 @@
-"""Formats the results of `dkvctl bench`, as JSON or as tables and histograms.
-
-In the JSON report, "plan" holds the benchmark's parameters, and a node's "us" is its CPU time per
-operation in microseconds. That time is split between `THREAD_GROUPS`: the event loop and the I/O
-threads.
-"""
+"""Formats the results of `dkvctl bench`, as JSON or as tables and histograms."""
 
 from typing import Any
 
@@ -76,7 +71,7 @@ def _histogram_to_json(histogram: LatencyHistogram, seconds: float) -> JsonObjec
 
 def _cost_to_json(cost: NodeCost) -> JsonObject:
     fields = cost._asdict()
-    for name in ("us", "turns_per_entry"):
+    for name in ("cpu_us_per_op", "turns_per_entry"):
         if fields[name]:
             fields[name] = {k: round(v, 2) for k, v in fields[name].items()}
     return {k: round(v, 2) if isinstance(v, float) else v for k, v in fields.items()}
@@ -116,10 +111,9 @@ def format_report(report: JsonObject, measurement: Measurement, *, stages: bool)
 
 def _format_summary(report: JsonObject) -> str:
     plan = report["plan"]
-    # "outstanding" is the number of operations in flight, and "single" disables batching.
     load = f"{plan['outstanding']} in flight on {plan['clients']} connection"
     load += "s" if plan["clients"] > 1 else ""
-    load += ", no batching" if plan["single"] else ""
+    load += ", no batching" if plan["no_batching"] else ""
     return (
         f"{report['operations']:,} operations in {report['seconds']:.2f} s: "
         f"{report['per_second']:,.0f} per second ({load})"
@@ -160,7 +154,7 @@ def _cpu_table(report: JsonObject) -> Table:
         thread = f"{client['thread']:.1f}"
         table.add_row("this client", f"{client['process']:.1f}", thread, f"{io_us:.1f}")
     for name, cost in report["nodes"].items():
-        cpu_us = cost and cost["us"]
+        cpu_us = cost and cost["cpu_us_per_op"]
         cells = (
             [f"{cpu_us[group]:.1f}" for group in ("process", *THREAD_GROUPS)]
             if cpu_us

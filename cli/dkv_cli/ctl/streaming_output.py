@@ -43,4 +43,4 @@ class RowStream:
 
 def _exit_when_pipe_closes() -> None:
     if wait_for_reader_exit(sys.stdout.fileno()):
-        os._exit(Exit.DONE)
+        os._exit(Exit.OK)

@@ -46,10 +46,9 @@ _ETCDCTL_ALIASES = {
     "mod": "mod_revision",
     "del": "delete",
 }
-# Among dkv's additions to etcdctl's syntax, `put --stamp` appends the transaction's revision to the
-# key, and `add` increments a key's integer value.
+# `put --sequential` and `add` are among dkv's additions to etcdctl's syntax.
 _USAGES = {
-    "put": "KEY VALUE [--lease=ID] [--ignore-lease] [--stamp]",
+    "put": "KEY VALUE [--lease=ID] [--ignore-lease] [--sequential]",
     "get": "KEY [--prefix]",
     "list": "PREFIX",
     "delete": "KEY [--prefix]",
@@ -125,7 +124,10 @@ def _build_operation(name: str, tokens: list[bytes], options: dict[str, int]) ->
     operation = None
     match name, tokens:
         case "put", [key, value]:
-            flags = {"ignore_lease": "--ignore-lease" in options, "stamp": "--stamp" in options}
+            flags = {
+                "ignore_lease": "--ignore-lease" in options,
+                "sequential": "--sequential" in options,
+            }
             operation = Do.put(key, value, lease=options.get("--lease", 0), **flags)
         case "get", [key] if not options:
             operation = Do.get(key)

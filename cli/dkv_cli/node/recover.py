@@ -153,12 +153,12 @@ def _print_survivor(survivor: Survivor, loss: Loss) -> None:
     last = survivor.last
     fields = {
         "node": hard_state.name,
-        "disk id": f"{hard_state.disk_id:016x}",  # The random id of the data directory.
+        "disk id": f"{hard_state.disk_id:016x}",
         "term": hard_state.term,
-        "log base": hard_state.base.index,  # The last entry that was trimmed from the log.
+        "base index": hard_state.base.index,
         "last entry": f"index {last.index}, term {last.term}",
         "watermark": f"entry {survivor.watermark} was committed",
-        "applied": survivor.applied,
+        "applied index": survivor.applied,
         "possibly uncommitted": _format_entries(survivor.unconfirmed_entries),
         "revision": survivor.revision,
         "keys": survivor.keys,

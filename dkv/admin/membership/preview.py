@@ -116,7 +116,7 @@ def addition_problem(member_list: MemberList, name: str) -> str:
 
 def growth_problem(member_list: MemberList) -> str:
     """Return why a single-node cluster's settings rule out a second node, or ""."""
-    return member_list.cannot_grow
+    return member_list.member_add_error
 
 
 def promotion_problem(member_list: MemberList, name: str) -> str:

@@ -5,14 +5,14 @@ identical on all nodes, so the first response wins, and a slow or failed node ca
 """
 
 import asyncio
-from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple, Protocol, TypedDict
+from collections.abc import Iterator
+from typing import Any, NamedTuple, Protocol
 
 from dkv.admin.monitoring.node_set import NodeSet, query_nodes, select_nodes
 from dkv.client import AsyncClient, Denied, RequestError, Unavailable
 from dkv.errors import Code
 from dkv.protocol import ops
-from dkv.protocol.results import TailResult
+from dkv.protocol.results import CommandSummary, EntrySummary, TailResult
 
 _TIMEOUT_S = 2.5
 # A pause between polls makes a busy node send fewer, larger responses.
@@ -23,66 +23,18 @@ _MAX_BACKOFF_S = 5.0
 _GENESIS_INDEX = 1
 
 
-class TailEntry(TypedDict):
-    """A node's description of an applied log entry.
-
-    Attributes:
-        index: The entry's index.
-        term: The entry's term.
-        kind: The entry's type.
-        origin: The node that received the commands from clients.
-        bytes: The entry's size.
-        proposed: When the leader proposed the entry, in Unix milliseconds.
-        received: When this node received the entry, in Unix milliseconds.
-        applied_us: The time from receiving the entry to applying it, if known.
-        commands: The fields of a `CommandSummary` for each command in the entry.
-    """
-
-    index: int
-    term: int
-    kind: str
-    origin: str
-    bytes: int
-    proposed: int
-    received: int
-    applied_us: int | None
-    commands: Sequence[Sequence[Any]]
-
-
-class CommandSummary(NamedTuple):
-    """A client command without its value. An entry without commands has only `op` and `size`.
-
-    Attributes:
-        op: The operation's name, or the type of an entry without commands.
-        key: The key. For a transaction, one of its keys.
-        author: The name in the client's certificate.
-        revision: The resulting revision.
-        size: The size in bytes.
-        session: The client's session id.
-        code: "ok", or the error code with which the command was rejected.
-    """
-
-    op: str
-    key: bytes | None = None
-    author: str | None = None
-    revision: int | None = None
-    size: int = 0
-    session: int | None = None
-    code: str | None = None
-
-
 class AppliedCommand(NamedTuple):
     """One line of the tail.
 
     Attributes:
         node: The node that reported the entry first.
         entry: The log entry.
-        command: One of the entry's commands.
+        command: One of the entry's commands, or None if it has none.
     """
 
     node: str
-    entry: TailEntry
-    command: CommandSummary
+    entry: EntrySummary
+    command: CommandSummary | None
 
 
 class IndexRange(NamedTuple):
@@ -102,11 +54,11 @@ class TailListener(Protocol):
         """Handle a change of leader, membership or reachability, or a gap in the log."""
 
 
-def apply_latency_us(entry: TailEntry) -> int | None:
+def apply_latency_us(entry: EntrySummary) -> int | None:
     """Return the time from proposing an entry to applying it. Clock skew affects the result."""
-    if entry["applied_us"] is None:
+    if entry.received_at_ms is None or entry.applied_us is None:
         return None
-    return int(max(entry["received"] - entry["proposed"], 0) * 1_000 + entry["applied_us"])
+    return max(entry.received_at_ms - entry.timestamp_ms, 0) * 1_000 + entry.applied_us
 
 
 class LogMerger:
@@ -185,8 +137,8 @@ class LogMerger:
         commands = [
             AppliedCommand(name, entry, command)
             for entry in page.items
-            if entry["index"] > self.last_index
-            for command in self._parse_commands(entry)
+            if entry.index > self.last_index
+            for command in self._commands_to_report(entry)
         ]
         self.last_index = max(self.last_index, page.after)
         self._listener.on_commands(commands)
@@ -210,11 +162,10 @@ class LogMerger:
             self._listener.on_event("left", f"{name} is no longer a member", node=name)
         self.members = names
 
-    def _parse_commands(self, entry: TailEntry) -> Iterator[CommandSummary]:
-        for fields in entry["commands"]:
-            yield CommandSummary(*fields)
-        if not entry["commands"] and self._include_internal:
-            yield CommandSummary(op=entry["kind"], size=entry["bytes"])
+    def _commands_to_report(self, entry: EntrySummary) -> Iterator[CommandSummary | None]:
+        yield from entry.commands
+        if not entry.commands and self._include_internal:
+            yield None
 
 
 async def follow_log(

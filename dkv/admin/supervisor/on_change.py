@@ -98,7 +98,7 @@ class WatchRunner:
                     changes.clear()
                 if event.kind != "progress":
                     oldest = changes.pop(event.key, event)
-                    changes[event.key] = event._replace(previous=oldest.previous)
+                    changes[event.key] = event._replace(prev_kv=oldest.prev_kv)
                 revision = max(revision, event.revision) if event.key else event.revision
                 if event.last:
                     batch_ready.set()

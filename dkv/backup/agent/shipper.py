@@ -16,7 +16,7 @@ from dkv.backup.download import (
 )
 from dkv.client import Client
 from dkv.errors import Compacted
-from dkv.kv.reads.backup import ChangesMetadata
+from dkv.protocol.results import ChangesMetadata
 
 logger = logging.getLogger(__name__)
 

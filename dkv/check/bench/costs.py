@@ -19,7 +19,7 @@ class NodeCost(NamedTuple):
     Attributes:
         node: The node's name.
         role: The node's Raft role after the run.
-        us: CPU microseconds per operation, by stage. The total is under "process".
+        cpu_us_per_op: The CPU time by stage. The total is under "process".
         entries: The number of log entries written.
         commands_per_entry: The mean number of write operations batched into an applied entry.
         turns_per_entry: How often the event loop called each actor, per log entry.
@@ -29,7 +29,7 @@ class NodeCost(NamedTuple):
 
     node: str
     role: str
-    us: dict[str, float] | None
+    cpu_us_per_op: dict[str, float] | None
     entries: int
     commands_per_entry: float | None
     turns_per_entry: dict[str, float] | None
@@ -54,7 +54,7 @@ def compute_cost(
     return NodeCost(
         node=after.node.name,
         role=after.consensus.role,
-        us=_cpu_per_operation(before.node.cpu, after.node.cpu, operations),
+        cpu_us_per_op=_cpu_per_operation(before.node.cpu, after.node.cpu, operations),
         entries=entries,
         commands_per_entry=ratio(commands, applied_entries),
         turns_per_entry=turns_per_entry,

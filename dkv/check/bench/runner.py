@@ -37,27 +37,27 @@ class BenchPlan(NamedTuple):
     """The parameters of a benchmark. The field names also appear in the JSON report.
 
     Attributes:
-        what: The workload: "put", "get" or "mixed".
+        workload: "put", "get" or "mixed".
         clients: The number of connections.
         outstanding: The number of operations in flight, across all connections.
         keys: The number of distinct keys.
         value_size: The size of each value in bytes.
         seconds: The duration of the measurement.
         warmup: The duration of the warm-up in seconds.
-        single: Whether to disable batching, and send one operation per message.
+        no_batching: Whether to disable batching, and send one operation per message.
         route: "leader" to connect only to the leader, or "spread" to use all nodes.
         gets: The percentage of operations that are reads.
         session: Whether writes use a client session, which deduplicates retries.
     """
 
-    what: str
+    workload: str
     clients: int
     outstanding: int
     keys: int
     value_size: int
     seconds: float
     warmup: float
-    single: bool
+    no_batching: bool
     route: str
     gets: int
     session: bool
@@ -122,13 +122,13 @@ class Benchmark:
         request_open_files()
         plan = self._plan
         target = self._prepare()
-        if plan.what != "put":
+        if plan.workload != "put":
             self._notify(f"preloading {plan.keys:,} keys under {escape(self._prefix)} ...")
             self._preload(target)
         before = self._fetch_statuses(target)
         self._notify(f"measuring for {plan.seconds:g}s after a {plan.warmup:g}s warm-up ...")
         concurrency = Concurrency(
-            plan.clients, plan.outstanding, plan.what != "get" and plan.session
+            plan.clients, plan.outstanding, plan.workload != "get" and plan.session
         )
         generator = LoadGenerator(target, concurrency, self._random_load())
         with self._interruptible(generator):
@@ -210,7 +210,7 @@ class Benchmark:
             for number in numbers
         ]
         return self._build_load(
-            cycle(operations).__next__, lambda _operation: None, single=plan.single
+            cycle(operations).__next__, lambda _operation: None, no_batching=plan.no_batching
         )
 
     def _preload(self, target: Target) -> None:
@@ -225,7 +225,7 @@ class Benchmark:
             number = next(numbers, None)
             return None if number is None else LoadOperation(is_put=True, key=self._key(number))
 
-        load = self._build_load(next_operation, retries.append, single=False)
+        load = self._build_load(next_operation, retries.append, no_batching=False)
         outstanding = min(_PRELOAD_OUTSTANDING, 8 * load.batch_size)
         generator = LoadGenerator(target, Concurrency(1, outstanding, plan.session), load)
         with self._interruptible(generator):
@@ -240,7 +240,7 @@ class Benchmark:
         next_operation: Callable[[], LoadOperation | None],
         on_failure: Callable[[LoadOperation], None],
         *,
-        single: bool,
+        no_batching: bool,
     ) -> Load:
         plan = self._plan
         key = self._key(0)
@@ -253,7 +253,7 @@ class Benchmark:
             get = build_template("get", key, serializable=True)
         size = len(key) + len(value)
         # Use the same batch limits as the client library.
-        batch_size = 1 if single else min(max(MAX_GROUP_BYTES // size, 1), MAX_GROUP_CALLS)
+        batch_size = 1 if no_batching else min(max(MAX_GROUP_BYTES // size, 1), MAX_GROUP_CALLS)
         return Load(next_operation, on_failure, put, get, plan.value_size, batch_size, ttl_ms)
 
     @contextmanager

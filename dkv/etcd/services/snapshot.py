@@ -10,11 +10,11 @@ import asyncio
 import logging
 import os
 import shutil
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from hashlib import sha256
 from tempfile import TemporaryFile, gettempdir
-from typing import IO, Any
+from typing import IO
 
 from dkv.backup.file_format import BackupError, BackupHeader, parse_header
 from dkv.client import RequestError
@@ -27,11 +27,10 @@ from dkv.etcd.snapshot.access_rules import export_access
 from dkv.etcd.snapshot.writer import SnapshotWriter
 from dkv.host.clock import now_ms
 from dkv.kv.access import Access, unpack_access
-from dkv.kv.reads.backup import BackupLease
 from dkv.kv.version import Version
 from dkv.limits import INT_MAX, KIB, LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
 from dkv.protocol import ops
-from dkv.protocol.results import SnapshotResult
+from dkv.protocol.results import BackupMetadata, SnapshotResult
 
 logger = logging.getLogger(__name__)
 
@@ -93,7 +92,8 @@ async def _build(call: Call, file: IO[bytes]) -> int:
     spool = call.node.singleton(_Spool)
     part = SnapshotResult.from_wire((await call.execute(ops.Snapshot())).result)
     header = await asyncio.to_thread(parse_header, part.metadata, now_ms())
-    writer = await asyncio.to_thread(_create_writer, call, header, part.metadata)
+    metadata = BackupMetadata.from_wire(part.metadata)
+    writer = await asyncio.to_thread(_create_writer, call, header, metadata)
     while rows := part.versions:
         for start in range(0, len(rows), _VERSIONS_PER_STEP):
             writer.add_versions([Version(*row) for row in rows[start : start + _VERSIONS_PER_STEP]])
@@ -114,7 +114,7 @@ async def _build(call: Call, file: IO[bytes]) -> int:
     return header.revision
 
 
-def _create_writer(call: Call, header: BackupHeader, metadata: Mapping[str, Any]) -> SnapshotWriter:
+def _create_writer(call: Call, header: BackupHeader, metadata: BackupMetadata) -> SnapshotWriter:
     """Convert everything but the keys, and log what etcd would not restore."""
     settings = call.node.settings
     access = unpack_access(header.access)
@@ -127,7 +127,7 @@ def _create_writer(call: Call, header: BackupHeader, metadata: Mapping[str, Any]
     for warning in warnings:
         logger.warning("if this snapshot is restored into etcd, %s", warning)
     writer = SnapshotWriter(header, auth)
-    writer.add_leases(sorted([*header.leases, *map(BackupLease._make, metadata["unused_leases"])]))
+    writer.add_leases(sorted([*header.leases, *metadata.unused_leases]))
     return writer
 
 

@@ -26,7 +26,6 @@ from dkv.formatting.text import format_count
 from dkv.host.text import quote_key
 from dkv.ids import CLUSTER_ID_BYTES
 from dkv.kv.leases import NO_OWNER
-from dkv.kv.reads.backup import BackupLease
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Version, version_bytes
 from dkv.limits import (
@@ -38,6 +37,7 @@ from dkv.limits import (
     MIN_LEASE_TTL_MS,
 )
 from dkv.packing import unpack
+from dkv.protocol.results import BackupLease
 
 _HASH_BYTES = 32
 _SECTOR_BYTES = 512  # A database's size is a multiple of this, which reveals an appended hash.

@@ -9,10 +9,10 @@ from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.snapshot import layout
 from dkv.etcd.snapshot.access_rules import EtcdAuth, write_auth
 from dkv.etcd.snapshot.bolt import BoltWriter
-from dkv.kv.reads.backup import BackupLease
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Version
 from dkv.limits import MAX_SUB_REVISIONS
+from dkv.protocol.results import BackupLease
 
 
 class SnapshotWriter(BoltWriter):

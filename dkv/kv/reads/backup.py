@@ -16,15 +16,12 @@ revision. A backup agent polls this every few seconds, so its cost depends only 
 
 from functools import lru_cache
 from hashlib import blake2b
-from typing import NamedTuple, NotRequired, TypedDict
 
-from msgspec import Struct
 from msgspec.structs import astuple
 
 from dkv.errors import Code
 from dkv.kv.records import ACCESS_RECORD
 from dkv.kv.response import pack_response
-from dkv.kv.revision_gaps import Gap
 from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US
 from dkv.kv.store import SUM_MASK
@@ -32,60 +29,7 @@ from dkv.kv.version import Version, last_compacted_id, last_id_in
 from dkv.messages.messages import CHUNK_BYTES
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.results import SnapshotResult
-
-
-class BackupLease(NamedTuple):
-    """A lease in a backup. It has no deadline, because a restore restarts every TTL."""
-
-    lease: int
-    ttl_ms: int
-    owner: str
-
-
-class BackupMetadata(TypedDict):
-    """The wire form of a backup's header. `dkv.backup.file_format` documents the fields."""
-
-    cluster_id: bytes
-    applied_index: int
-    term: int
-    revision: int
-    compact_revision: int
-    id_sum: int
-    state_hash: int
-    session_count: int
-    access: bytes
-    gaps: tuple[Gap, ...]
-    leases: list[BackupLease]
-    unused_leases: list[BackupLease]  # Those without keys, which only etcd's file format stores.
-    last_write_ms: NotRequired[int]  # See `ChangesMetadata`.
-
-
-class ChangesMetadata(Struct, frozen=True):
-    """The map that accompanies every part of an incremental backup.
-
-    Attributes:
-        cluster_id: The cluster id.
-        applied_index: The index of the last applied log entry.
-        revision: The store's current revision.
-        compact_revision: The compacted revision.
-        last_write_ms: The Unix time in milliseconds at which `revision` was written, or 0 if the
-            store has no version of that revision.
-        since_timestamp_ms: Likewise for the revision `since`.
-        leases: The leases that this part's puts use, if they still exist.
-        access_tag: The fingerprint of the current access rules.
-        access: The serialized rules, or None if the request carried their tag.
-    """
-
-    cluster_id: bytes
-    applied_index: int
-    revision: int
-    compact_revision: int
-    last_write_ms: int
-    since_timestamp_ms: int
-    leases: list[BackupLease]
-    access_tag: str
-    access: bytes | None
+from dkv.protocol.results import BackupLease, BackupMetadata, ChangesMetadata, SnapshotResult
 
 
 def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
@@ -115,7 +59,7 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
         revision = state.revision
         after_id = 0
         metadata = backup_metadata(state)
-        metadata["last_write_ms"] = _write_time_ms(state, revision)
+        metadata.last_write_ms = _write_time_ms(state, revision)
         # Collecting the metadata is slow, so count it as a full time slice of the event loop.
         state.budget.charge(TURN_WORK_US)
     elif state.purging_id > max(last_compacted_id(op.compact_revision), after_id):
@@ -206,17 +150,17 @@ def backup_metadata(state: State) -> BackupMetadata:
     for lease, record in sorted(state.leases.by_id.items()):
         group = leases if state.leased_keys.count(lease) else unused_leases
         group.append(BackupLease(lease, record.ttl_ms, record.owner))
-    return {
-        "cluster_id": state.incarnation.cluster_id,
-        "applied_index": state.applied_index,
-        "term": state.term,
-        "revision": state.revision,
-        "compact_revision": state.compacted_revision,
-        "id_sum": state.id_sum & SUM_MASK,
-        "state_hash": state.state_hash & SUM_MASK,
-        "session_count": len(state.sessions),
-        "access": access,
-        "gaps": state.incarnation.gaps.ranges,
-        "leases": leases,
-        "unused_leases": unused_leases,
-    }
+    return BackupMetadata(
+        cluster_id=state.incarnation.cluster_id,
+        applied_index=state.applied_index,
+        term=state.term,
+        revision=state.revision,
+        compact_revision=state.compacted_revision,
+        id_sum=state.id_sum & SUM_MASK,
+        state_hash=state.state_hash & SUM_MASK,
+        session_count=len(state.sessions),
+        access=access,
+        gaps=state.incarnation.gaps.ranges,
+        leases=leases,
+        unused_leases=unused_leases,
+    )

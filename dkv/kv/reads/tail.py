@@ -1,14 +1,14 @@
 """A buffer of recently applied log entries, and their summaries for the `tail` operation.
 
 Buffering an entry only stores references. When a client requests the entry, it is decoded and each
-of its write operations ("commands" in the response) is summarized. Summaries never contain values.
+of its commands is summarized. Summaries never contain values.
 
 The log can contain malformed operations, so this module inspects operations in their raw form. An
 unknown operation name is replaced by a placeholder.
 """
 
 from collections.abc import Iterator
-from typing import NamedTuple, NotRequired, TypedDict
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -22,6 +22,7 @@ from dkv.messages.messages import EntryTimes, TailQuery
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import UNKNOWN_OPERATION, operation_name
+from dkv.protocol.results import CommandSummary, EntrySummary
 from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.txn import READS, decode_txn
 from dkv.protocol.validation import Validator
@@ -31,40 +32,6 @@ _ENTRY_OVERHEAD_BYTES = 768
 _OPERATION_OVERHEAD_BYTES = 128
 # One query decodes only a small part of the buffer, to avoid blocking the event loop.
 _MAX_BYTES_PER_QUERY = TAIL_HISTORY_BYTES // 64
-
-
-class CommandSummary(NamedTuple):
-    """One operation and its outcome. The field order is part of the client protocol."""
-
-    op: str
-    key: bytes
-    author: str
-    revision: int
-    value_bytes: int
-    session: int
-    code: str
-
-
-class EntrySummary(TypedDict):
-    """One item of a `tail` response (see docs/protocol.md).
-
-    `proposed` and `received` are Unix times in milliseconds. The durations are measured from
-    `received`, and are None if this node does not know when it received the entry. `saved_us` ends
-    when the entry is on disk. `origin` is the proposing node, and `count` the number of operations.
-    """
-
-    index: int
-    term: int
-    kind: str
-    origin: str
-    bytes: int
-    proposed: int
-    received: int | None
-    saved_us: int | None
-    committed_us: int | None
-    applied_us: int | None
-    count: int
-    commands: NotRequired[list[CommandSummary]]
 
 
 class _OperationInfo(NamedTuple):
@@ -153,7 +120,7 @@ class AppliedEntries:
                 continue
             summary = _summarize_entry(item, now)
             if not query.brief:
-                summary["commands"] = commands
+                summary.commands = commands
             summaries.append(summary)
         return summaries, index
 
@@ -248,19 +215,19 @@ class AppliedEntries:
 
 def _summarize_entry(item: _BufferedEntry, now: Instant) -> EntrySummary:
     received_us = item.times.received_us
-    return {
-        "index": item.entry.index,
-        "term": item.entry.term,
-        "kind": EntryKind(item.entry.kind).name.lower(),
-        "origin": item.results.node,
-        "bytes": len(item.entry.payload),
-        "proposed": item.entry.timestamp_ms,
-        "received": now.wall_ms - (now.us - received_us) // MS if received_us else None,
-        "saved_us": item.times.persisted_us - received_us if received_us else None,
-        "committed_us": max(item.committed_us - received_us, 0) if received_us else None,
-        "applied_us": max(item.applied_us - received_us, 0) if received_us else None,
-        "count": item.results.operation_count,
-    }
+    return EntrySummary(
+        index=item.entry.index,
+        term=item.entry.term,
+        kind=EntryKind(item.entry.kind).name.lower(),
+        proposer=item.results.node,
+        size_bytes=len(item.entry.payload),
+        timestamp_ms=item.entry.timestamp_ms,
+        received_at_ms=now.wall_ms - (now.us - received_us) // MS if received_us else None,
+        persisted_us=item.times.persisted_us - received_us if received_us else None,
+        committed_us=max(item.committed_us - received_us, 0) if received_us else None,
+        applied_us=max(item.applied_us - received_us, 0) if received_us else None,
+        command_count=item.results.operation_count,
+    )
 
 
 def _inspect_raw(raw_op: RawOp) -> _OperationInfo:

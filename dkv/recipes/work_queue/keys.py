@@ -6,7 +6,7 @@
     NAME/.workers/LEASE      the lock on which idle workers wait
 
 A position starts with a revision in hexadecimal, so key order is queue order. A job's id is its
-first position, which the cluster assigns (see `stamp` in `Do.put`).
+first position, which the cluster assigns (see `sequential` in `Do.put`).
 """
 
 from dkv.client import Code, Event, Invalid

@@ -85,7 +85,7 @@ class AsyncWorkQueue:
             Uncertain: The job may have been added, so calling `put` again may add it twice.
         """
         outcome = await self._kv.txn(then=[self.put_operation(value)], timeout=timeout)
-        # This is the stamp of a revision's first change (docs/protocol.md).
+        # This is the key suffix of a revision's first change (docs/protocol.md).
         return f"{outcome.revision:016x}-000"
 
     def put_operation(self, value: Key) -> Do:
@@ -97,7 +97,7 @@ class AsyncWorkQueue:
         Returns:
             An operation for `AsyncClient.txn` or `AsyncJob.ack`.
         """
-        return Do.put(self._keys.jobs, to_bytes(value), stamp=True)
+        return Do.put(self._keys.jobs, to_bytes(value), sequential=True)
 
     async def count(self) -> int:
         """Count the jobs that have not been acknowledged.

@@ -139,7 +139,7 @@ spec:
       metadata:
         name: data
         annotations:
-          dkv/founders: "{{ .Values.initialMembers }}" # Records initialMembers. The key and value are immutable.
+          dkv/initial-members: "{{ .Values.initialMembers }}" # The key and value are immutable.
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: {{ .Values.storage.size }}}}

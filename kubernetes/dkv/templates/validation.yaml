@@ -9,11 +9,11 @@
 
 {{- /*
 An annotation on the volumes preserves `initialMembers`, even after `helm uninstall`. Its key must remain
-"dkv/founders", because Kubernetes rejects any change to the volumeClaimTemplates of an existing StatefulSet.
+"dkv/initial-members", because Kubernetes rejects any change to the volumeClaimTemplates of an existing StatefulSet.
 */}}
 {{- $claims := dig "spec" "volumeClaimTemplates" list (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
 {{- $claim := first $claims | default (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name)) }}
-{{- $installedInitialMembers := dig "metadata" "annotations" "dkv/founders" "" $claim | int }}
+{{- $installedInitialMembers := dig "metadata" "annotations" "dkv/initial-members" "" $claim | int }}
 {{- if and $installedInitialMembers (ne $installedInitialMembers $initialMembers) }}
 {{- fail (printf "This cluster was installed with initialMembers=%d, which cannot be changed. Keep --set initialMembers=%d, and use `replicas` to scale the cluster." $installedInitialMembers $installedInitialMembers) }}
 {{- end }}

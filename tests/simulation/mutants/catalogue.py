@@ -362,8 +362,7 @@ CATALOGUE = (
                 replication,
                 "_send_updates",
                 "Commit(term=raft.term, commit_index=raft.commit_index)",
-                # `raft.tail` is the node's in-memory view of its Raft log.
-                "Commit(term=raft.term, commit_index=raft.tail.last.index)",
+                "Commit(term=raft.term, commit_index=raft.log.last.index)",
             ),
         ),
     ),
@@ -403,7 +402,7 @@ CATALOGUE = (
                 "replicate",
                 "    is_delay_over =",
                 "    if leader.own_progress is not None:\n"
-                "        leader.own_progress.record_ack(raft.disk_id, raft.tail.last.index)\n"
+                "        leader.own_progress.record_ack(raft.disk_id, raft.log.last.index)\n"
                 "    is_delay_over =",
             ),
         ),
@@ -913,8 +912,8 @@ CATALOGUE = (
                 snapshots,
                 "handle_installed",
                 "    raft.restore_snapshot(msg)\n",
-                "    is_in_range = raft.tail.base.index <= msg.index <= raft.tail.last.index\n"
-                "    if not is_in_range or raft.tail.term_at(msg.index) != msg.term:\n"
+                "    is_in_range = raft.log.base.index <= msg.index <= raft.log.last.index\n"
+                "    if not is_in_range or raft.log.term_at(msg.index) != msg.term:\n"
                 "        return\n"
                 "    raft.restore_snapshot(msg)\n",
             ),

@@ -34,7 +34,7 @@ from tests.support.simulator import fault_profiles
 EXPIRY_FORGOTTEN = Edit(
     proposals,
     "_propose_expiry",
-    "leader.lease_timer.await_entry(raft.tail.last.index)",
+    "leader.lease_timer.await_entry(raft.log.last.index)",
     "raft.state_machine.observe(type(expiry)(0, expiry.applied_index, expiry.has_leases))",
 )
 

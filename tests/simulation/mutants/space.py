@@ -67,7 +67,7 @@ SPACE = (
                 proposals,
                 "rejection_reason",
                 # The backlog should extend to the last index of the Raft log.
-                "raft.tail.last.index",
+                "raft.log.last.index",
                 "raft.state_machine.dispatched_index",
             ),
         ),

@@ -292,10 +292,10 @@ def test_move_of_key_with_another_principals_lease_is_denied(world: Authenticate
 
 
 def test_stamped_put_is_authorized_by_key_without_suffix(world: AuthenticatedWorld) -> None:
-    """`stamp` appends the zero-padded revision to the key, like a ZooKeeper sequential node."""
-    world.execute_all(("access_grant", "web", b"queue/0", True))  # A stamp begins with 0.
-    assert_rejected(world, operation("put", key=b"queue/", value=b"v", stamp=True))
-    world.execute_all(operation("put", key=b"web/", value=b"v", stamp=True), identity=WEB)
+    """The suffix of a sequential key is the zero-padded revision."""
+    world.execute_all(("access_grant", "web", b"queue/0", True))  # The suffix begins with 0.
+    assert_rejected(world, operation("put", key=b"queue/", value=b"v", sequential=True))
+    world.execute_all(operation("put", key=b"web/", value=b"v", sequential=True), identity=WEB)
     assert parse_list(world.call_as(WEB, operation("list", **WEB_RANGE))).key_count == 3
 
 

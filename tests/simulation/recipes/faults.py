@@ -99,7 +99,7 @@ def _kill_leader(world: World) -> str:
     assert leader is not None
     raft = world.nodes[leader].raft
     deadline_us = world.now_us + SECOND
-    world.run_until(lambda: raft.tail.last.index > raft.commit_index or world.now_us > deadline_us)
+    world.run_until(lambda: raft.log.last.index > raft.commit_index or world.now_us > deadline_us)
     world.run(world.random_int(0, 2_000))
     world.rng.choice((world.kill, world.crash))(leader)
     return leader

@@ -7,7 +7,7 @@ False.
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import SECOND, LogRetention
 from tests.support.next_release import NEXT
-from tests.support.simulator.plans import update_plan
+from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import HeldFrame, World
 
 # Keep only about 4 to 8 Raft log entries, so that lagging members need snapshots.
@@ -54,8 +54,7 @@ def is_purged(world: World) -> bool:
 
 def set_max_feature_level(world: World, name: str, level: int | None) -> None:
     """Set --feature-level-max for the node's next start."""
-    # A node's `plan` is the configuration with which it starts.
-    world.nodes[name].plan = update_plan(world.nodes[name].plan, max_feature_level=level)
+    world.nodes[name].spec = update_spec(world.nodes[name].spec, max_feature_level=level)
 
 
 def wait_for_upgrade(world: World) -> None:

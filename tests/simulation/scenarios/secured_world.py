@@ -50,8 +50,7 @@ class SecuredWorld(World):
         self.disconnects: list[Disconnect] = []
         self._delayed_applies: list[tuple[str, Apply]] = []
         for node in self.nodes.values():
-            # A node's `plan` is the configuration with which it starts.
-            node.plan = node.plan._replace(verify=verifier)
+            node.spec = node.spec._replace(verify=verifier)
         self.initial_leader = self.serve()
         self.follower = next(name for name in self.names if name != self.initial_leader)
         # Wait until the feature level enables all features.

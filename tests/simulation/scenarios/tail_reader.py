@@ -5,7 +5,7 @@
 
 from typing import Any
 
-from dkv.kv.reads.tail import CommandSummary
+from dkv.protocol.results import CommandSummary
 from tests.support.outcome import Outcome
 from tests.support.simulator.world import World
 
@@ -53,5 +53,5 @@ class TailReader:
         return [
             CommandSummary(*fields)
             for _index, entry in sorted(self.entries.items())
-            for fields in entry.get("commands", ())
+            for fields in entry["commands"]
         ]

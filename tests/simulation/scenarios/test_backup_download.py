@@ -26,7 +26,7 @@ from dkv_actors.state_machine.compactor import BACKUP_TIMEOUT_US
 from tests.support.requests import txn
 from tests.support.seeds import seeds
 from tests.support.simulator.backups import restore_node, take_backup
-from tests.support.simulator.plans import update_plan
+from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World
 
 KEY_COUNT = 8
@@ -55,9 +55,9 @@ def connect(world: World, choose_node: Callable[[], str] = lambda: "n1") -> Clie
     return cast(Client, _SimulatedClient(world, choose_node))
 
 
-def single_node(seed: int = 1, **plan: Any) -> World:
+def single_node(seed: int = 1, **spec: Any) -> World:
     world = World(seed=seed, names=["n1"])
-    world.nodes["n1"].plan = update_plan(world.nodes["n1"].plan, **plan)
+    world.nodes["n1"].spec = update_spec(world.nodes["n1"].spec, **spec)
     world.serve()
     return world
 

@@ -25,7 +25,7 @@ from tests.simulation.scenarios.secured_world import (
     parse_certificate,
 )
 from tests.support.simulator.forgery import send_forged_messages
-from tests.support.simulator.plans import update_plan
+from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World, accept_all
 
 # The fake certificate of the node's own etcd API server. EVE and ROOT are those of two admins.
@@ -54,9 +54,8 @@ def verify_all(text: bytes, user: str, wall_s: int) -> Principal:
 def send_entries_singly(world: World) -> None:
     """Limit AppendEntries to one entry, so that a test can stop replication at any index."""
     for node in world.nodes.values():
-        # A node's `plan` is the configuration with which it starts.
-        node.plan = update_plan(node.plan, max_append_bytes=1)
-        node.raft.settings = node.plan.settings.raft
+        node.spec = update_spec(node.spec, max_append_bytes=1)
+        node.raft.settings = node.spec.settings.raft
 
 
 def cluster_with_a_secret() -> SecuredWorld:
@@ -189,8 +188,7 @@ def new_member_ignores_former_members(seed: int, *, is_replaced: bool = True) ->
         world.run(100 * MS)
         assert node.exit_error is None
         assert node.raft.term == world.nodes[leader].raft.term
-        # `raft.tail` is the node's in-memory view of its Raft log.
-        assert node.raft.tail.last.index == last
+        assert node.raft.log.last.index == last
     world.peer_filter = accept_all
     assert world.put("n4", b"k", b"v").ok
 

@@ -11,7 +11,7 @@ import pytest
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.limits import SECOND
-from tests.support.simulator.plans import update_plan
+from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World
 
 
@@ -79,15 +79,14 @@ def test_existing_data_directory_rejects_changed_settings(setting: str) -> None:
     world.serve()
     world.crash("n2")
     changes, expected_message = RESTART_MISMATCHES[setting]
-    # A node's `plan` is the configuration with which it starts.
-    plan = world.nodes["n2"].plan
-    world.start_node("n2", update_plan(plan, **changes))
+    spec = world.nodes["n2"].spec
+    world.start_node("n2", update_spec(spec, **changes))
     error = world.nodes["n2"].exit_error
     assert isinstance(error, Misconfigured | FatalError)
     assert error.exit_code in (ExitCode.MISCONFIGURED, ExitCode.WRONG_DIRECTORY)
     assert expected_message in str(error)
     # The failed start must have left the directory usable.
-    world.start_node("n2", plan)
+    world.start_node("n2", spec)
     world.run_until(world.is_serving)
 
 
@@ -98,14 +97,14 @@ def test_initial_members_are_checked_only_until_bootstrap() -> None:
     world.run(SECOND)
     world.crash("n2")
     changes = {"seed": ClusterSeed(b"", "", ("n1", "n2", "n4"))}
-    plan = world.nodes["n2"].plan
-    world.start_node("n2", update_plan(plan, **changes))
+    spec = world.nodes["n2"].spec
+    world.start_node("n2", update_spec(spec, **changes))
     expected_message = "lists n1, n2, n4, but the members recorded in /data/n2 are n1, n2, n3"
     assert expected_message in str(world.nodes["n2"].exit_error)
-    world.nodes["n2"].plan = plan
+    world.nodes["n2"].spec = spec
     world.serve()
     world.crash("n2")
-    world.start_node("n2", update_plan(plan, **changes))
+    world.start_node("n2", update_spec(spec, **changes))
     world.run_until(world.is_serving)
     assert world.put("n2", b"k", b"v").ok
 
@@ -131,9 +130,9 @@ BOOTSTRAP_MISMATCHES: dict[str, tuple[dict[str, Any], str]] = {
 def test_bootstrap_logs_which_settings_differ(setting: str) -> None:
     world = World(seed=4)
     changes, expected_message = BOOTSTRAP_MISMATCHES[setting]
-    plan = world.nodes["n2"].plan
+    spec = world.nodes["n2"].spec
     world.start("n1", "n3")
-    world.start_node("n2", update_plan(plan, **changes))
+    world.start_node("n2", update_spec(spec, **changes))
     world.run(10 * SECOND)
     # `invariants.leaders` records the leader of every term so far.
     assert world.invariants.leaders == {}
@@ -151,5 +150,5 @@ def test_bootstrap_logs_which_settings_differ(setting: str) -> None:
     # A mismatch must not be mistaken for corruption.
     assert all(node.exit_error is None for node in world.nodes.values())
     world.wipe("n2")
-    world.start_node("n2", plan)
+    world.start_node("n2", spec)
     world.run_until(world.is_serving)

@@ -17,7 +17,7 @@ from tests.support.requests import session_header
 from tests.support.results import parse_list
 from tests.support.seeds import seeds
 from tests.support.simulator.backups import take_backup
-from tests.support.simulator.plans import update_plan
+from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World
 
 KEYS = [b"k%02d" % n for n in range(12)]
@@ -26,8 +26,7 @@ KEYS = [b"k%02d" % n for n in range(12)]
 def create_world(policy: RetentionPolicy, seed: int) -> World:
     world = World(seed)
     for node in world.nodes.values():
-        # A node's `plan` is the configuration with which it starts.
-        node.plan = update_plan(node.plan, policy=policy)
+        node.spec = update_spec(node.spec, policy=policy)
     return world
 
 

@@ -103,15 +103,14 @@ def test_full_disks_reject_all_writes_but_serve_reads() -> None:
     set_disk_pressure(world, CRITICAL)
     assert world.call(leader, "delete", key=b"nothing").ok
     world.run(SECOND)
-    # `raft.tail` is the node's in-memory view of its Raft log.
-    last = world.nodes[leader].raft.tail.last.index
+    last = world.nodes[leader].raft.log.last.index
     for name in world.names:
         put = world.submit(name, "put", key=b"k", value=b"w")
         delete = world.submit(name, "delete", key=b"k")
         for rejection in map(world.wait_for_outcome, (put, delete)):
             assert (rejection.code, rejection.applied) == ("disk_low", "no")
         assert world.get(name, b"k").item.value == b"v"
-    assert world.nodes[leader].raft.tail.last.index == last
+    assert world.nodes[leader].raft.log.last.index == last
     set_disk_pressure(world, DiskPressure.NONE)
     world.run(3 * SECOND)
     assert world.put("n1", b"k", b"w").ok
@@ -133,7 +132,6 @@ def test_leader_low_on_space_transfers_leadership(level: DiskPressure) -> None:
         # The full node cannot append entries, so it cannot serve linearizable reads either.
         for rejection in (world.put(name, b"k", b"v"), world.get(name, b"k")):
             assert (rejection.code, rejection.applied) == ("disk_low", "no")
-    # This counts the leadership transfers that a lack of disk space has caused.
     assert world.nodes[leader].raft.counters.get("transfers_disk_pressure") == 1
 
 
@@ -156,7 +154,7 @@ def test_one_full_disk_of_three_does_not_stop_others() -> None:
     for number in range(20):
         assert world.put(leader, b"%d" % number, b"").ok
     world.run(SECOND)
-    assert world.nodes[follower].raft.tail.last.index < world.nodes[leader].raft.tail.last.index
+    assert world.nodes[follower].raft.log.last.index < world.nodes[leader].raft.log.last.index
     rejection = world.put(follower, b"through it", b"")
     assert (rejection.code, rejection.applied) == ("disk_low", "no")
     set_disk_pressure(world, DiskPressure.NONE)

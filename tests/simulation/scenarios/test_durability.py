@@ -41,8 +41,7 @@ def test_empty_append_during_sync_is_acknowledged_only_after_next_sync() -> None
     # The follower is now syncing "a", so "b" has to wait for the next fsync.
     world.run(20 * MS)
     second = world.submit(leader, "put", key=b"b", value=b"")
-    # `raft.tail` is the node's in-memory view of its Raft log.
-    index = world.nodes[leader].raft.tail.last.index + 1
+    index = world.nodes[leader].raft.log.last.index + 1
 
     def has_sent_empty_append() -> bool:
         empty_appends = [
@@ -62,7 +61,7 @@ def test_empty_append_during_sync_is_acknowledged_only_after_next_sync() -> None
 
     world.run_until(has_sent_empty_append)
     world.run(20 * MS)
-    assert world.nodes[slow].raft.tail.last.index == index
+    assert world.nodes[slow].raft.log.last.index == index
     assert index not in world.nodes[slow].disk.entries
     assert not is_acknowledged()
     assert world.get_outcome(first) is world.get_outcome(second) is None

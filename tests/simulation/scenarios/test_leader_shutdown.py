@@ -118,8 +118,7 @@ def test_in_flight_writes_complete_during_shutdown(seed: int) -> None:
         world.submit(leader, "put", key=b"%d" % number, value=b"v") for number in range(20)
     ]
     raft = world.nodes[leader].raft
-    # `raft.tail` is the node's in-memory view of its Raft log.
-    world.run_until(lambda: raft.commit_index < raft.tail.last.index)
+    world.run_until(lambda: raft.commit_index < raft.log.last.index)
     world.stop(leader)
     assert all(world.wait_for_outcome(request_id).ok for request_id in request_ids)
 

@@ -24,15 +24,14 @@ def test_write_is_immediately_readable_at_the_same_node() -> None:
 def test_writes_through_followers_are_batched_into_few_entries() -> None:
     world = World(seed=2)
     leader = world.serve()  # Start all nodes, and wait until they serve clients.
-    # `raft.tail` is the node's in-memory view of its Raft log.
-    before = world.nodes[leader].raft.tail.last.index
+    before = world.nodes[leader].raft.log.last.index
     request_ids = [
         world.submit(name, "put", key=b"%d" % i, value=b"")
         for i in range(50)
         for name in world.names
     ]
     assert all(world.wait_for_outcome(request_id).ok for request_id in request_ids)
-    assert world.nodes[leader].raft.tail.last.index - before <= 6
+    assert world.nodes[leader].raft.log.last.index - before <= 6
 
 
 @pytest.mark.parametrize("proposal_state", ["in flight", "perhaps in the leader's log"])
@@ -121,11 +120,11 @@ def test_restarted_follower_of_idle_cluster_serves_without_any_write() -> None:
     follower = next(name for name in world.names if name != leader)
     assert world.put(leader, b"k", b"v").ok
     world.run(20 * MS)  # Too short for the follower to persist the commit index.
-    last = world.nodes[leader].raft.tail.last.index
+    last = world.nodes[leader].raft.log.last.index
     world.restart(follower)
     world.run_until(world.is_serving, 2 * SECOND)
     assert world.get(follower, b"k").item.value == b"v"
-    assert world.nodes[leader].raft.tail.last.index == last
+    assert world.nodes[leader].raft.log.last.index == last
 
 
 @pytest.mark.parametrize("size", [1, 2, 5])

@@ -28,7 +28,7 @@ from tests.simulation.scenarios.lost_revisions import (
 from tests.support.seeds import seeds
 from tests.support.simulator.backups import take_backup
 from tests.support.simulator.client_process import ClientProcess
-from tests.support.simulator.plans import update_plan
+from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World
 
 YEAR_MS = 365 * 86_400_000
@@ -96,9 +96,9 @@ def test_watch_from_lost_revision_fails_despite_wrong_clocks(
 def test_snapshot_includes_revision_gaps() -> None:
     world = World(1, traced=False)
     for node in world.nodes.values():
-        # A node's `plan` is the configuration with which it starts. Keep at most about eight log
+        # Keep at most about eight log
         # entries, so that a lagging node needs a snapshot.
-        node.plan = update_plan(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
+        node.spec = update_spec(node.spec, retention=LogRetention(tail=4, entries=8, step=4))
     world.serve()
     start = restore_cluster(world, back_up(world))
     world.crash("n3")
@@ -145,7 +145,7 @@ def test_compaction_does_not_count_lost_revisions(world: World) -> None:
 def test_retention_does_not_count_lost_revisions(world: World) -> None:
     data = back_up(world)
     node = world.nodes["n1"]
-    node.plan = update_plan(node.plan, policy=RetentionPolicy(keep_revisions=4, keep_age_ms=0))
+    node.spec = update_spec(node.spec, policy=RetentionPolicy(keep_revisions=4, keep_age_ms=0))
     restore_cluster(world, data)
     write(world, 1)
     world.run(5 * SECOND)

@@ -14,7 +14,7 @@ from dkv.kv.retention import RetentionPolicy
 from dkv.limits import MS, SECOND, StateLimits
 from dkv.messages.messages import DiskPressure
 from tests.support.seeds import seeds
-from tests.support.simulator.plans import update_plan
+from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World, accept_all
 
 
@@ -51,9 +51,8 @@ def test_compaction_for_quota_is_retried_after_disk_was_full(
     """The quota rejects all puts, so no new entry triggers another retention check."""
     world = World(seed)
     for node in world.nodes.values():
-        # A node's `plan` is the configuration with which it starts.
-        node.plan = update_plan(
-            node.plan,
+        node.spec = update_spec(
+            node.spec,
             policy=RetentionPolicy(keep_revisions=100_000, keep_age_ms=600_000, quota=50_000),
         )
     leader = world.serve()

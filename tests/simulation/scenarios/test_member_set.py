@@ -94,7 +94,7 @@ class MemberSetHarness:
                 world.start(name)
             addresses = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
             disk_id = getattr(world.nodes[name].actors, "disk_id", 0)
-            world.submit_admin(str(leader), "join", name=name, disk=disk_id, **addresses)
+            world.submit_admin(str(leader), "join", name=name, disk_id=disk_id, **addresses)
         world.run(int(seconds * SECOND))
 
 

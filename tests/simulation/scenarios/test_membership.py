@@ -88,7 +88,7 @@ def test_join_is_rejected_for_uninvited_node_or_unknown_disk() -> None:
     assert world.request_join("n4", leader) is Code.MEMBER_NOT_ADDED
     follower = next(name for name in world.names if name != leader)
     response = world.wait_for_admin_response(
-        world.submit_admin(leader, "join", name=follower, **join_fields(follower, disk=99))
+        world.submit_admin(leader, "join", name=follower, **join_fields(follower, disk_id=99))
     )
     assert response.code == Code.DISK_ID_MISMATCH
     assert f"dkvctl member replace {follower}`".encode() in response.result
@@ -197,7 +197,7 @@ def test_working_disk_stays_member_after_mistaken_replace(is_down: bool) -> None
     assert world.voters() == ["n1", "n2", "n3"]
     assert world.nodes[leader].raft.config.get_disk_id(name) == disk_id
     response = world.wait_for_admin_response(
-        world.submit_admin(leader, "join", name=name, **join_fields(name, disk=99))
+        world.submit_admin(leader, "join", name=name, **join_fields(name, disk_id=99))
     )
     assert response.code == Code.DISK_ID_MISMATCH, "the member is still replaceable"
 
@@ -213,7 +213,7 @@ def test_new_disk_cannot_replace_working_disk() -> None:
     world.run(SECOND)
     assert world.nodes[leader].raft.config.record(name).is_replaceable
     response = world.wait_for_admin_response(
-        world.submit_admin(leader, "join", name=name, **join_fields(name, disk=99))
+        world.submit_admin(leader, "join", name=name, **join_fields(name, disk_id=99))
     )
     assert response.code == Code.CHANGE_PENDING
     assert b"is still running" in response.result
@@ -550,14 +550,13 @@ def test_member_with_new_address_announces_it_to_all() -> None:
 def restart_with_address(world: World, name: str, peer: str) -> None:
     """Restart a node so that it advertises the given peer address, reachable or not."""
     node = world.nodes[name]
-    # A node's `plan` is the configuration with which it starts.
     members = tuple(
         member._replace(peer_address=peer) if member.name == name else member
-        for member in node.plan.peer_list.members
+        for member in node.spec.peer_list.members
     )
     world.crash(name)
     world.start_node(
-        name, node.plan._replace(peer_list=structs.replace(node.plan.peer_list, members=members))
+        name, node.spec._replace(peer_list=structs.replace(node.spec.peer_list, members=members))
     )
 
 
@@ -658,7 +657,7 @@ def test_configuration_survives_restarts() -> None:
         b"\x01",
         pack_request(AdminRequest("member_remove", {}, "x")),
         pack_request(AdminRequest("member_add", {"name": 5, "learner": 1}, "x")),
-        pack_request(AdminRequest("join", {"name": "n4", "disk": "5"}, "x")),
+        pack_request(AdminRequest("join", {"name": "n4", "disk_id": "5"}, "x")),
         pack_request(AdminRequest("nonsense", {}, "x")),
     ],
 )

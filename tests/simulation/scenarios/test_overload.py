@@ -30,7 +30,7 @@ from dkv_actors.log.log import MAX_FETCH_BYTES
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.requests import execute_op, leased_put, pick_follower, txn
 from tests.support.seeds import seeds
-from tests.support.simulator.plans import update_plan
+from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import Node, World
 
 # A limit may be exceeded by one entry plus data that has not been counted yet.
@@ -43,8 +43,7 @@ def log_bytes(node: Node) -> int:
 
 def have_applied_all(world: World) -> bool:
     nodes = [world.nodes[name] for name in world.running()]
-    # `raft.tail` is the node's in-memory view of its Raft log.
-    last = max(node.raft.tail.last.index for node in nodes)
+    last = max(node.raft.log.last.index for node in nodes)
     return all(node.state.applied_index == last for node in nodes)
 
 
@@ -87,8 +86,7 @@ def test_restart_with_lower_limit_trims_idle_log() -> None:
     for _ in range(3):
         assert world.put(leader, b"k", bytes(MIB)).ok
     world.run(5 * SECOND)
-    # A node's `plan` is the configuration with which it starts.
-    follower.plan = update_plan(follower.plan, retention=RETENTION._replace(bytes=2 * MIB))
+    follower.spec = update_spec(follower.spec, retention=RETENTION._replace(bytes=2 * MIB))
     world.restart(follower.name)
     world.run(SECOND)
     assert log_bytes(follower) <= 2 * MIB
@@ -116,7 +114,7 @@ def entries_in_memory(node: Node) -> int:
     """Return the bytes of the entries that consensus and the state machine hold."""
     machine = node.runners[Local.STATE_MACHINE]
     entries = [
-        *node.raft.tail._entries.values(),
+        *node.raft.log._entries.values(),
         *(item.entry for item in machine.actor._entries.waiting),
     ]
     entries += [entry for msg in machine.mailbox if isinstance(msg, Apply) for entry in msg.entries]
@@ -159,7 +157,7 @@ def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
         if at_leader:
             raft = slow_node.raft
             backlog = raft.log_size.bytes_between(
-                raft.state_machine.durable_index, raft.tail.last.index
+                raft.state_machine.durable_index, raft.log.last.index
             )
             assert backlog <= MAX_BACKLOG_BYTES + _SLACK_BYTES, "the leader accepted too many puts"
     slow_node.runners[Local.STATE_MACHINE].slow_us = 0

@@ -137,9 +137,9 @@ def test_keys_of_two_replaced_nodes_are_ignored() -> None:
 
 
 # -- Replaced keys ---------------------------------------------------------------------------------
-# Arguments of `join`. "level" is the newest cluster version that the joining node supports.
+# Arguments of `join`.
 ATTACKER_FIELDS = {
-    "level": CURRENT_RELEASE.level,
+    "feature_level": CURRENT_RELEASE.level,
     "peer_address": "attacker:1",
     "client_address": "attacker:2",
 }
@@ -148,18 +148,17 @@ ATTACKER_FIELDS = {
 def rotate_key(world: World, leader: str, name: str) -> None:
     """Give a member a new key, and make all nodes reload their certificates."""
     for node in world.nodes.values():
-        # A node's `plan` is the configuration with which it starts.
         members = tuple(
             member._replace(key=fake_key(name, 1)) if member.name == name else member
-            for member in node.plan.peer_list.members
+            for member in node.spec.peer_list.members
         )
         certificate_by_name = {
-            **dict(node.plan.peer_list.certificates),
+            **dict(node.spec.peer_list.certificates),
             name: fake_certificate(name, 1),
         }
         certificates = tuple(MemberCertificate(*pair) for pair in certificate_by_name.items())
         peer_list = PeerList(members, certificates=certificates)
-        node.plan = node.plan._replace(peer_list=peer_list)
+        node.spec = node.spec._replace(peer_list=peer_list)
         world.deliver(node.name, Local.CONSENSUS, peer_list)
     world.run_until(lambda: get_record(world, leader, name).key == fake_key(name, 1))
 
@@ -186,8 +185,8 @@ def test_rotated_key_cannot_take_over_member(seed: int, disk_is_lost: bool) -> N
     assert before.certificate == fake_certificate(name, 1)
     disk_id = world.nodes[name].raft.disk_id
     for op, fields in (
-        ("join", {"disk": disk_id, **ATTACKER_FIELDS}),
-        ("join", {"disk": 4711, **ATTACKER_FIELDS}),
+        ("join", {"disk_id": disk_id, **ATTACKER_FIELDS}),
+        ("join", {"disk_id": 4711, **ATTACKER_FIELDS}),
         ("member_update", {"certificate": b"old"}),
     ):
         rejection = world.call_admin(leader, op, certificate_number=0, name=name, **fields)
@@ -201,7 +200,7 @@ def test_outdated_certificate_file_does_not_restore_rotated_key() -> None:
     world = World(seed=3)
     leader = world.serve()
     name, other = (name for name in world.names if name != leader)
-    old = world.nodes[other].plan
+    old = world.nodes[other].spec
     rotate_key(world, leader, name)
     world.run_until(lambda: get_record(world, other, name).key == fake_key(name, 1))
     world.run(SECOND)
@@ -218,7 +217,7 @@ def test_older_certificate_of_same_key_updates_only_the_address() -> None:
     name = next(name for name in world.names if name != leader)
     before = get_record(world, leader, name)
     older = fake_certificate(name, -1)
-    fields = {"name": name, "disk": before.disk_id, **ATTACKER_FIELDS}
+    fields = {"name": name, "disk_id": before.disk_id, **ATTACKER_FIELDS}
     request = pack_request(AdminRequest("join", fields, name, before.key, older))
     world.deliver(leader, Local.CONSENSUS, AdminCall(1, 5_000, 0, request))
     world.run_until(lambda: get_record(world, leader, name).peer_address == "attacker:1")
@@ -498,8 +497,7 @@ def test_introduced_members_cannot_complete_commit_quorum() -> None:
     world.run_until(lambda: raft.persisted_index > commit_index)
     world.deliver(leader, Local.CONSENSUS, frame)
     for record in forged_records:
-        # `raft.tail` is the node's in-memory view of its Raft log.
-        last = raft.tail.last
+        last = raft.log.last
         ack = AppendAccepted(raft.term, last.index, last.checksum)
         world.deliver(leader, Local.CONSENSUS, impersonate(frame, record, ack))
     world.run(100 * MS)
@@ -572,7 +570,7 @@ def test_original_recovers_after_clone_exits(seed: int, clone_joins: bool) -> No
     announce_clone(world, original)
     if clone_joins:
         addresses = {"peer_address": "copy:1", "client_address": "copy:2"}
-        world.submit_admin(leader, "join", name=original, disk=node.raft.disk_id, **addresses)
+        world.submit_admin(leader, "join", name=original, disk_id=node.raft.disk_id, **addresses)
     world.run_until(lambda: world.nodes[leader].peer_addresses[original] == "copy:1")
     world.resume(original)
     world.run(5 * SECOND)

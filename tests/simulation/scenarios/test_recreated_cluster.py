@@ -18,7 +18,7 @@ from tests.simulation.scenarios.recreated_cluster import (
 )
 from tests.support.seeds import seeds
 from tests.support.simulator.client_process import ClientProcess
-from tests.support.simulator.plans import update_plan
+from tests.support.simulator.node_specs import update_spec
 
 
 @pytest.mark.ci
@@ -60,8 +60,8 @@ def test_cluster_id_is_empty_until_bootstrap() -> None:
 def test_new_member_gets_cluster_id_from_snapshot() -> None:
     world = create_world(1, CURRENT_RELEASE)
     node = world.nodes["n1"]
-    # `plan` is the node's startup configuration. With so short a log, n2 will need a snapshot.
-    node.plan = update_plan(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
+    # With so short a log, n2 will need a snapshot.
+    node.spec = update_spec(node.spec, retention=LogRetention(tail=4, entries=8, step=4))
     world.serve()
     fill(world)
     # These requests use sessions, cursors and page tokens, which are valid only in this cluster.

@@ -31,8 +31,7 @@ ADMIN_REQUESTS = {
     "member_add": {"name": "n4"},
     "member_remove": {"name": "n1"},
     "leader_transfer": {},
-    # "disk" is the id of the joining node's data directory.
-    "join": {"name": "n4", "disk": 1},
+    "join": {"name": "n4", "disk_id": 1},
 }
 
 

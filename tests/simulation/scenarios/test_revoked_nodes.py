@@ -53,8 +53,7 @@ def test_follower_that_lags_does_not_forward_join_of_revoked_node() -> None:
     assert world.call_as(ROOT, world.initial_leader, "member_add", name="n4").ok
     world.pause_apply()  # Only `world.follower` stops applying entries.
     world.revoke("n4")
-    # `disk` is the id of the joining node's data directory.
-    request_id = world.submit_as("n4:node", world.follower, "join", name="n4", disk=1)
+    request_id = world.submit_as("n4:node", world.follower, "join", name="n4", disk_id=1)
     world.wait(100 * MS)
     world.resume_apply()
     assert is_revoked(world.wait_for_outcome(request_id))
@@ -72,8 +71,7 @@ def test_peer_port_ignores_revoked_key_from_certificate_directory() -> None:
     world.deliver(leader, Local.CONSENSUS, peer_list)
     node = world.nodes[name]
     # From now on, the node sends its messages with the revoked key.
-    # A node's `plan` is the configuration with which it starts.
-    node.plan = node.plan._replace(peer_list=peer_list)
+    node.spec = node.spec._replace(peer_list=peer_list)
     world.run(2 * SECOND)
     members = world.call_admin(leader, "member_list").members
     assert [info.name for info in members if not info.alive] == [name]

@@ -19,10 +19,10 @@ def check_frozen_leader(seed: int) -> None:
         event = app.start(app.kv.watch("next").next())
         world.run(Random(seed).randint(100, 300) * MS)
 
-        last_index = world.nodes[leader].raft.tail.last.index
+        last_index = world.nodes[leader].raft.log.last.index
         write = app.start(app.kv.put("k", "v"))
         world.run_until(
-            lambda: any(world.nodes[name].raft.tail.last.index > last_index for name in followers)
+            lambda: any(world.nodes[name].raft.log.last.index > last_index for name in followers)
         )
         world.pause(leader)
         world.run_until(lambda: any(world.nodes[name].is_leader for name in followers))

@@ -8,14 +8,13 @@ lost its data directory. With other members, that would be a split brain.
 
 from dkv.errors import Code
 from dkv.limits import SECOND
-from tests.support.simulator.plans import update_plan
+from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World
 
 
 def restart_first_node(world: World, *, bootstraps_alone: bool) -> None:
     world.crash("n1")
-    # A node's `plan` is the configuration with which it starts.
-    world.start_node("n1", update_plan(world.nodes["n1"].plan, bootstraps_alone=bootstraps_alone))
+    world.start_node("n1", update_spec(world.nodes["n1"].spec, bootstraps_alone=bootstraps_alone))
     world.run(3 * SECOND)
 
 
@@ -25,14 +24,17 @@ def growth_needs_safe_options(seed: int) -> None:
     restart_first_node(world, bootstraps_alone=True)
     assert world.call_admin("n1", "member_list").warnings == []
     for learner in (False, True):
-        assert world.call_admin("n1", "member_add", name="n2", learner=learner) is Code.CANNOT_GROW
+        assert (
+            world.call_admin("n1", "member_add", name="n2", learner=learner)
+            is Code.SINGLE_NODE_MODE
+        )
 
     restart_first_node(world, bootstraps_alone=False)
     assert not isinstance(world.call_admin("n1", "member_add", name="n2"), Code)
     world.create_joining_node("n2")
     restart_first_node(world, bootstraps_alone=True)
     world.start("n2")
-    assert world.request_join("n2", "n1") is Code.CANNOT_GROW
+    assert world.request_join("n2", "n1") is Code.SINGLE_NODE_MODE
 
 
 def test_node_that_bootstraps_alone_rejects_second_member() -> None:

@@ -27,7 +27,7 @@ oversized_writes = pytest.mark.parametrize(
 
 def restart_with(world: World, limits: RequestLimits, *names: str) -> None:
     for name in names:
-        spec = world.nodes[name].plan
+        spec = world.nodes[name].spec
         world.crash(name)
         world.start_node(name, spec._replace(settings=spec.settings._replace(limits=limits)))
         world.run_until(world.is_serving)
@@ -119,6 +119,6 @@ def test_value_above_lowered_limit_stays_usable() -> None:
         async def delete_and_watch() -> bytes:
             async with process.kv.watch("k", prev_kv=True) as watch:
                 await process.kv.delete("k")
-                return bytes((await anext(watch)).previous.value)
+                return bytes((await anext(watch)).prev_kv.value)
 
         assert process.run(delete_and_watch()) == LARGE_VALUE

@@ -21,7 +21,7 @@ from dkv.protocol.status import NodeStatus
 from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, put_values
 from tests.support.requests import session_header
 from tests.support.seeds import seeds
-from tests.support.simulator.plans import update_plan
+from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World, accept_all
 from tests.support.stores import FaultInjector
 
@@ -43,9 +43,9 @@ def start_with_lagging_follower(world: World, values: int = 30) -> tuple[str, st
 
 
 def needs_snapshot(world: World, leader: str, lagging: str) -> bool:
-    # `raft.tail` is the node's in-memory view of its Raft log. `base` is the last trimmed entry.
-    base = world.nodes[leader].raft.tail.base.index
-    return bool(base > world.nodes[lagging].raft.tail.last.index)
+    # `base` is the last trimmed entry.
+    base = world.nodes[leader].raft.log.base.index
+    return bool(base > world.nodes[lagging].raft.log.last.index)
 
 
 def count_installs(world: World, name: str) -> int:
@@ -131,10 +131,10 @@ def test_sender_accepts_writes_and_trims_log_during_transfer(seed: int) -> None:
     world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader, lagging = start_with_lagging_follower(world)
     start_transfer(world, lagging, 3)
-    base = world.nodes[leader].raft.tail.base.index
+    base = world.nodes[leader].raft.log.base.index
     put_values(world, leader, 60)
     world.run(2 * SECOND)
-    assert world.nodes[leader].raft.tail.base.index > base
+    assert world.nodes[leader].raft.log.base.index > base
     check_convergence(world)
     assert count_installs(world, lagging) >= 1
 
@@ -299,8 +299,7 @@ def test_last_chunk_is_ignored_after_catching_up_from_log() -> None:
     world = World(3, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader = world.serve()
     lagging, full_log_node = (name for name in world.names if name != leader)
-    # A node's `plan` is the configuration with which it starts.
-    world.nodes[full_log_node].plan = update_plan(world.nodes[full_log_node].plan, retention=None)
+    world.nodes[full_log_node].spec = update_spec(world.nodes[full_log_node].spec, retention=None)
     world.restart(full_log_node)
     world.run(SECOND)
     world.partition(lagging)
@@ -368,7 +367,7 @@ def test_member_stops_waiting_for_space_after_catching_up_from_log() -> None:
     world = World(3, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader = world.serve()
     lagging, full_log_node = (name for name in world.names if name != leader)
-    world.nodes[full_log_node].plan = update_plan(world.nodes[full_log_node].plan, retention=None)
+    world.nodes[full_log_node].spec = update_spec(world.nodes[full_log_node].spec, retention=None)
     world.restart(full_log_node)
     world.run(SECOND)
     world.partition(lagging)

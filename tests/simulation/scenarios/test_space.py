@@ -111,9 +111,9 @@ class StateMachineHarness:
         self.run_until_idle()
 
     def check_space(self, live_bytes: int) -> None:
-        # The store's "live_bytes" is the size of all SQLite pages in use, whereas the argument
+        # The store counts whole SQLite pages, whereas the argument
         # counts only the current keys and values.
-        in_use = self.store.sizes()["live_bytes"]
+        in_use = self.store.sizes().used_bytes
         assert in_use <= 2 * live_bytes + OVERHEAD_BYTES, f"{in_use} in use for {live_bytes} bytes"
 
     def stop(self) -> None:
@@ -242,7 +242,7 @@ def test_fragmented_file_is_defragmented_while_idle(tmp_path: Path) -> None:
             file.execute("INSERT OR REPLACE INTO chunks VALUES (?, ?, ?)", row)
     commit_meta(tmp_path, meta)
     harness = StateMachineHarness(tmp_path)
-    assert harness.store.sizes()["live_bytes"] > 200 * KIB
+    assert harness.store.sizes().used_bytes > 200 * KIB
     harness.run_until_idle()
     harness.check_space(live_bytes(values))
     assert harness.store.meta() == meta
@@ -265,7 +265,7 @@ def test_dropping_cached_session_responses_frees_pages(tmp_path: Path) -> None:
         for session in sessions:
             harness.execute(*[failing_delete] * count, session=session, first_sequence=first)
         harness.run_until_idle()
-        assert count == 1 or harness.store.sizes()["live_bytes"] > 150 * KIB
+        assert count == 1 or harness.store.sizes().used_bytes > 150 * KIB
     harness.check_space(0)
     harness.stop()
 

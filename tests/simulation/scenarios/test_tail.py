@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from dkv.kv.reads.tail import CommandSummary
 from dkv.limits import MS, SECOND, TAIL_HISTORY_BYTES
+from dkv.protocol.results import CommandSummary, EntrySummary
 from tests.simulation.scenarios.helpers import SHORT_LOG
 from tests.simulation.scenarios.tail_reader import TailReader
 from tests.support.entry_budget import MAX_KEYS, small_budget
@@ -42,14 +42,12 @@ def test_put_is_shown_at_every_node_with_its_author_and_times() -> None:
     for reader in readers:
         page = reader.read(wait_ms=1_000)
         (item,) = page["items"]
-        assert item["commands"] == (put_summary(b"key", value_bytes=5),)
+        assert EntrySummary.from_wire(item).commands == [put_summary(b"key", value_bytes=5)]
         # The origin is the node that received the request from the client.
-        assert (item["origin"], item["kind"], item["count"]) == (follower, "commands", 1)
-        # The "_us" fields are the delays until each stage. "proposed" (by the leader) and
-        # "received" (by this node) are wall-clock times in milliseconds.
-        assert item["saved_us"] >= 0
+        assert (item["proposer"], item["kind"], item["command_count"]) == (follower, "commands", 1)
+        assert item["persisted_us"] >= 0
         assert 0 < item["committed_us"] <= item["applied_us"]
-        assert 0 <= item["received"] - item["proposed"] < 10
+        assert 0 <= item["received_at_ms"] - item["timestamp_ms"] < 10
         assert (
             page["last_index"] == page["persisted_index"] == page["applied_index"] == item["index"]
         )
@@ -67,7 +65,7 @@ def test_request_that_spans_entries_shows_each_operation_once() -> None:
     prefixes = b"a", b"b", b"c"
     with small_budget():
         world.call_many("n1", *[("delete_range", key, key + b"~") for key in prefixes], **header)
-    assert [item["count"] for item in reader.read()["items"]] == [1, 1, 1]
+    assert [item["command_count"] for item in reader.read()["items"]] == [1, 1, 1]
     assert [(each.key, each.code) for each in reader.commands] == [(key, "ok") for key in prefixes]
 
 
@@ -159,8 +157,8 @@ def test_entry_that_is_replaced_is_never_shown() -> None:
     page = reader.read()
     assert [command.key for command in reader.commands] == [b"before", b"kept"]
     entry = reader.entries[page["items"][-1]["index"]]
-    assert entry["received"] >= entry["proposed"]
-    assert entry["saved_us"] > 0
+    assert entry["received_at_ms"] >= entry["timestamp_ms"]
+    assert entry["persisted_us"] > 0
 
 
 def test_history_is_bounded_and_reports_its_first_index() -> None:
@@ -301,7 +299,7 @@ def test_filters_leave_out_commands_and_position_advances() -> None:
     assert len(TailReader(world, leader, author="insecure").read(after=1)["items"]) == 4
     # With `brief`, entries have only the number of their commands.
     brief = TailReader(world, leader, prefix=b"b/", brief=True).read(after=1)["items"]
-    assert [(i["count"], "commands" in i) for i in brief] == [(1, False)]
+    assert [(i["command_count"], i["commands"]) for i in brief] == [(1, ())]
 
 
 def test_pages_have_at_most_limit_entries_and_no_gaps() -> None:
@@ -323,8 +321,7 @@ def test_large_entries_come_one_at_time() -> None:
     for n in range(3):
         assert world.put(leader, b"%d" % n, bytes(400_000)).ok
     reader = TailReader(world, leader)
-    # `raft.tail` is the node's in-memory view of its Raft log, not the `tail` operation.
-    first = world.nodes[leader].raft.tail.last.index - 3
+    first = world.nodes[leader].raft.log.last.index - 3
     assert [len(reader.read(after=first + n)["items"]) for n in range(4)] == [1, 1, 1, 0]
 
 

@@ -8,11 +8,10 @@ docs/decisions/data-model.md lists the failure modes that these tests cover.
 import pytest
 
 from dkv.errors import Code
-from dkv.kv.reads.tail import CommandSummary
 from dkv.limits import KIB, SECOND
 from dkv.messages.messages import DiskPressure
 from dkv.protocol.ops import operation
-from dkv.protocol.results import TxnResult
+from dkv.protocol.results import CommandSummary, TxnResult
 from dkv.protocol.schema import RawOp
 from tests.support.next_release import NEXT
 from tests.support.outcome import GetResult
@@ -76,9 +75,9 @@ def test_deleted_keys_do_not_count_against_txn_limit() -> None:
 @pytest.mark.parametrize(
     "ops",
     [
-        # `stamp` appends the transaction's revision (3) and the write's position in it (1) to the
-        # key, so both puts write the same key.
-        (("put", b"q%016x-001" % 3, b""), operation("put", key=b"q", value=b"", stamp=True)),
+        # The suffix is the revision (3) and the write's position in it (1),
+        # so both puts write the same key.
+        (("put", b"q%016x-001" % 3, b""), operation("put", key=b"q", value=b"", sequential=True)),
         (("put", b"b/k", b""), ("copy", b"a/", b"b/")),
         (("copy", b"a/", b"b/"), ("put", b"a/new", b"")),
         (("copy", b"a/", b"b/"), txn(("delete", b"b/k"))),
@@ -182,7 +181,6 @@ def test_tail_shows_no_value_of_transaction() -> None:
         txn(("put", b"a", b"secret"), ("add", b"b", 77), when=(("version", "=", 0, b"c"),)),
     )
     execute_op(world, "n1", ("add", b"b"))
-    # `tail` lists the operations ("commands") in recent log entries.
     items = world.call("n1", "tail", after=1, prefix=b"b").result["items"]
     commands = [CommandSummary(*row) for item in items for row in item["commands"]]
     assert commands == [

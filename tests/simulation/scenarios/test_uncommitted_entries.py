@@ -32,8 +32,7 @@ def create_conflicting_logs(seed: int) -> tuple[World, str, int]:
     for key in UNCOMMITTED_KEYS:
         world.submit(old_leader, "put", {"ttl_ms": 500}, key=key, value=b"")
         world.run(1_000)
-    # `raft.tail` is the node's in-memory view of its Raft log.
-    assert world.nodes[old_leader].raft.tail.last.index == shared_index + len(UNCOMMITTED_KEYS)
+    assert world.nodes[old_leader].raft.log.last.index == shared_index + len(UNCOMMITTED_KEYS)
     world.run_until(lambda: world.leader() != old_leader)
     new_leader = world.leader()
     assert new_leader is not None

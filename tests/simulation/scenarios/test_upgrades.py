@@ -87,8 +87,7 @@ class NewFeatureClient:
 
     def _was_executed(self, outcome: Outcome) -> bool:
         """Return whether the operation was executed, which requires all nodes to be upgraded."""
-        # A node's `plan` is the configuration with which it starts.
-        releases = {node.plan.settings.raft.release for node in self._world.nodes.values()}
+        releases = {node.spec.settings.raft.release for node in self._world.nodes.values()}
         assert not outcome.ok or releases == {NEXT}, f"seed {self._world.seed}: {releases}"
         return outcome.ok
 

@@ -160,7 +160,7 @@ def test_deletion_at_compacted_revision_is_delivered() -> None:
     assert world.call("n1", "watch", revision=2).error["oldest_revision"] == 3
     assert world.call("n1", "watch", revision=3, prev_kv=True).error["oldest_revision"] == 4
     # Only the tombstone remains, so the value's space has been freed.
-    assert world.nodes["n1"].state.store.sizes()["live_bytes"] == 1
+    assert world.nodes["n1"].state.store.sizes().used_bytes == 1
 
 
 @pytest.mark.ci
@@ -200,7 +200,7 @@ def test_response_with_large_values_splits_a_revision() -> None:
         page = parse_watch(world.call("n1", "watch", cursor=cursor, prev_kv=True))
         cursor = page.cursor
         (event,) = page.events
-        previous_size = len(Item(*event.previous).value)
+        previous_size = len(Item(*event.prev_kv).value)
         pages.append((event.key, previous_size, page.complete_revision, page.is_at_revision_end))
     assert pages == [(b"a", MIB, 4, False), (b"b", MIB, 4, False), (b"c", MIB, 5, True)]
 

@@ -35,8 +35,7 @@ UNKNOWN_OPS = ("secret", LARGE_PAYLOAD), ("secret",)
 
 
 def last_index(world: World) -> int:
-    # `raft.tail` is the node's in-memory view of its Raft log.
-    return max(int(world.nodes[name].raft.tail.last.index) for name in world.running())
+    return max(int(world.nodes[name].raft.log.last.index) for name in world.running())
 
 
 @pytest.mark.ci
@@ -134,7 +133,6 @@ def test_tail_hides_unknown_operation_names_and_oversized_keys() -> None:
     before = last_index(world)
     ops = DELETE, ("secret", b"value"), (b"put", b"k"), ("delete", LARGE_PAYLOAD)
     world.call_many(leader, *ops, **session_header(session))
-    # `tail` lists the operations ("commands") in recent log entries.
     (item,) = world.call(leader, "tail", after=before).result["items"]
     commands = [(op, key) for op, key, *_ in item["commands"]]
     assert commands == [("delete", b"k"), ("unknown", b""), ("unknown", b""), ("delete", b"")]

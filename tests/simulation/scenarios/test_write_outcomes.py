@@ -39,8 +39,7 @@ def test_result_from_before_restart_is_not_matched_to_new_request() -> None:
     world.run_until(world.is_serving)
     second = world.submit(origin, "put", key=b"second", value=b"")
     world.run(20 * MS)
-    # `raft.tail` is the node's in-memory view of its Raft log.
-    assert world.nodes[leader].raft.tail.last.index == world.nodes[leader].raft.commit_index + 2
+    assert world.nodes[leader].raft.log.last.index == world.nodes[leader].raft.commit_index + 2
     world.release_held_frames()
     # The result of a put is its revision.
     assert world.wait_for_outcome(second).result == 3

@@ -37,7 +37,7 @@ from tests.storage.corruption.baseline import Baseline, Files, write_files
 from tests.support.replica import SteppedRead
 from tests.support.storage_workload.history import live_data
 from tests.support.storage_workload.marks import LogState
-from tests.support.storage_workload.workload import build_plan
+from tests.support.storage_workload.workload import build_spec
 from tests.support.stores import MemoryDiskSpace, SimDisk
 
 STARTED = "started"
@@ -109,7 +109,7 @@ class Node:
         disk_space = MemoryDiskSpace(SimDisk())
         # Create the node's actors from the workload's node configuration.
         self.actors = assemble(
-            build_plan(directory),
+            build_spec(directory),
             self.log_store,
             self.watermark_store,
             disk_space,

@@ -21,7 +21,7 @@ from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.state_db import SqliteStateStore
 from tests.support.storage_workload.history import History, live_data
 from tests.support.storage_workload.marks import LogState
-from tests.support.storage_workload.workload import WAL_BYTES, build_plan
+from tests.support.storage_workload.workload import WAL_BYTES, build_spec
 from tests.support.stores import MemoryDiskSpace, SimDisk
 
 _NOW = Instant(1_000_000, 0)
@@ -50,7 +50,7 @@ class _RecoveredNode:
         disk_space = MemoryDiskSpace(SimDisk())
         # Create the node's actors from the workload's node configuration.
         self.actors = assemble(
-            build_plan(directory),
+            build_spec(directory),
             self.log_store,
             self.watermark_store,
             disk_space,

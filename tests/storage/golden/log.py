@@ -1,8 +1,7 @@
 """The golden log: entries that cover every state machine input, and their results.
 
 `generate_records` builds the log for the current release. `replay` applies a recorded log with the
-current code, so that the results can be compared. In a record, "about" describes the entry and
-"answers" holds its responses.
+current code, so that the results can be compared.
 
 A session deduplicates retried writes by their sequence numbers and a digest of their operations. A
 grant gives a principal access to a key prefix.
@@ -131,8 +130,8 @@ class _LogBuilder:
             state.checksum,
         )
         state_hash, responses = _summarize(state, results)
-        record = {"about": description, "entry": pack(entry).hex(), "hash": state_hash}
-        self.records.append(record | {"answers": responses})
+        record = {"description": description, "entry": pack(entry).hex(), "hash": state_hash}
+        self.records.append(record | {"responses": responses})
         self.last_compared_hash = state.hash_to_compare() or self.last_compared_hash
 
     def write(self, description: str, *requests: bytes) -> list[Any]:
@@ -141,7 +140,7 @@ class _LogBuilder:
             description, EntryKind.COMMANDS, pack_batch("n1", 7, len(self.records), requests)
         )
         results: list[Any]
-        _errors, _revision, results = self.records[-1]["answers"][0]
+        _errors, _revision, results = self.records[-1]["responses"][0]
         return results
 
     def advance_time(self, ms: int) -> None:

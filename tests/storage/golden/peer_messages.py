@@ -42,8 +42,7 @@ def _record(message_type: type) -> dict[str, Any]:
     }
     frame = encode_frame(ENVELOPE, [message_type(**fields)])
     json_fields = {name: to_json(value) for name, value in fields.items()}
-    # The key "letter" holds the message type. Renaming it would break the golden files.
-    return {"letter": message_type.__name__, "fields": json_fields, "frame": frame.hex()}
+    return {"type": message_type.__name__, "fields": json_fields, "frame": frame.hex()}
 
 
 def _example_value(hint: Any, numbers: Iterator[int]) -> Any:

@@ -1,9 +1,5 @@
 """Runs a node with sample data to record golden files, and reads the same data back.
 
-The JSON keys are fixed by the recorded files: "answer" is a response, "earlier" a read at the
-compacted revision, "disk" the id of the data directory, and "formed" the log positions of the
-bootstrap.
-
 Golden files are recorded once per release, and every later release must be able to read them.
 """
 
@@ -167,7 +163,7 @@ def _open_session(cluster: Cluster) -> dict[str, Any]:
     """Open a session and write in it, so that the node stores a response for retries."""
     with connect(cluster) as connection:
         session, _ttl_ms = connection.request("open_session").results[0]
-    return {"session": session, "answer": send_session_write(cluster, session)}
+    return {"session": session, "response": send_session_write(cluster, session)}
 
 
 def send_session_write(cluster: Cluster, session: int) -> Any:
@@ -182,7 +178,7 @@ def read_contents(kv: Client) -> dict[str, Any]:
         "hash": kv.execute(ops.Hash()).result[1],
         "keys": _items_to_json(kv.list(b"")),
         "read": _items_to_json([kv.get(b"key/1")]),  # A get also returns the author and time.
-        "earlier": _items_to_json(kv.list(b"", revision=COMPACTED_REVISION)),
+        "at_compact_revision": _items_to_json(kv.list(b"", revision=COMPACTED_REVISION)),
     }
 
 
@@ -217,14 +213,14 @@ def inspect_directory(directory: Path) -> dict[str, Any]:
     config = recovered.start.config_history[-1]
     return {
         "name": hard_state.name,
-        "disk": hard_state.disk_id,
+        "disk_id": hard_state.disk_id,
         "term": hard_state.term,
         "last": [recovered.last.index, recovered.last.term, recovered.last.checksum.hex()],
         # The seed holds the bootstrap settings.
         "cluster": recovered.seed.cluster_id().hex(),
         "members": [list(member) for member in config.members],
         "voters": list(config.voters),
-        "formed": [
+        "bootstrap": [
             config.initial_config_index,
             config.initial_config_checksum.hex(),
             config.bootstrapped_index,

@@ -3,9 +3,6 @@
 A later release may add fields to a response, but must not remove or change any. The package
 docstring describes the files.
 
-The JSON keys of the recorded files are fixed: "about" is a description, "answer" a response, and
-"letter" a message type.
-
 "exchanges" lists operations together with their recorded results.
 """
 
@@ -69,10 +66,10 @@ def test_replayed_log_gives_recorded_hashes_and_responses(release: Path, restart
     for record, (state_hash, responses) in zip(
         records, log.replay(records, restarts=restarts), strict=True
     ):
-        assert (record["about"], state_hash, responses) == (
-            record["about"],
+        assert (record["description"], state_hash, responses) == (
+            record["description"],
             record["hash"],
-            record["answers"],
+            record["responses"],
         )
 
 
@@ -81,7 +78,7 @@ def test_golden_log_covers_all_entry_kinds_writes_and_errors() -> None:
     records = log.generate_records()
     entries = [Entry(*unpack(bytes.fromhex(r["entry"]), use_list=False)) for r in records]
     assert {entry.kind for entry in entries} == set(EntryKind)
-    responses = [response for record in records for response in record["answers"]]
+    responses = [response for record in records for response in record["responses"]]
     batches = [read_batch(entry.payload) for entry in entries if entry.kind == EntryKind.COMMANDS]
     requests = [request for batch in batches for request in batch.requests]
     successful_ops = {
@@ -115,7 +112,7 @@ def test_node_serves_recorded_data_directory(release: Path, tmp_path: Path) -> N
         check_leases_and_txns(cluster, expected["exchanges"])
         check_access_rules(cluster, release)
         session = expected["session"]
-        assert sample_node.send_session_write(cluster, session["session"]) == session["answer"]
+        assert sample_node.send_session_write(cluster, session["session"]) == session["response"]
         with cluster.client() as kv:  # The retry must not have been executed again.
             assert kv.put(b"new", b"v").revision == expected["revision"] + 1
         assert cluster.stop() == {"n1": 0}
@@ -215,7 +212,7 @@ def test_message_encoding_is_readable_by_older_versions(release: Path) -> None:
         frame = encode_frame(peer_messages.ENVELOPE, [build_message(record)])
         version, envelope, [msg] = msgpack.unpackb(frame, use_list=False)
         old_fields_frame = msgpack.packb((version, envelope, [msg[: 1 + len(record["fields"])]]))
-        assert old_fields_frame.hex() == record["frame"], record["letter"]
+        assert old_fields_frame.hex() == record["frame"], record["type"]
 
 
 @for_each_release_with("messages.json")

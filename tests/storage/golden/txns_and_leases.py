@@ -68,9 +68,8 @@ STEPS: dict[str, list[RawOp] | int] = {
         _put(b"t/1", b"5", ignore_lease=True),
         _put(b"t/2", lease=1, ignore_value=True),
         _put(b"t/2", b"detached"),
-        # `stamp` appends a unique, increasing suffix to the key.
-        _put(b"q/", stamp=True),
-        txn(*[_put(b"q/", stamp=True)] * 11),
+        _put(b"q/", sequential=True),
+        txn(*[_put(b"q/", sequential=True)] * 11),
     ],
     "options of put that are refused": [
         _put(b"no", ignore_lease=True),
@@ -78,7 +77,7 @@ STEPS: dict[str, list[RawOp] | int] = {
         _put(b"no", lease=99),
         _put(b"q", b"v", ignore_value=True),
         _put(b"q", lease=1, ignore_lease=True),
-        _put(b"too long", stamp=True),
+        _put(b"too long", sequential=True),
         _put(b"q", expected=0, lease=1),
     ],
     "counters": [("add", b"t/1", -7), ("add", b"n", INT_MAX - 1), ("add", b"n"), ("add", b"n", 0)],

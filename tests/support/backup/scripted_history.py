@@ -7,8 +7,9 @@ from dkv.backup.encryption import encrypting
 from dkv.backup.file_format import BackupHeader, pack_backup
 from dkv.backup.object_store import ObjectStore
 from dkv.backup.segments import SegmentHeader, pack_segment
-from dkv.kv.reads.backup import BackupLease, access_rules_tag
+from dkv.kv.reads.backup import access_rules_tag
 from dkv.kv.version import Version, id_at
+from dkv.protocol.results import BackupLease
 
 
 class ScriptedHistory:

@@ -101,9 +101,8 @@ class TxnGenerator:
 
     def _put_options(self) -> dict[str, Any]:
         rng = self._rng
-        # `stamp` appends the revision to the key, like a ZooKeeper sequential node.
         options = {
-            flag: self._maybe(True, 0.05) for flag in ("ignore_lease", "ignore_value", "stamp")
+            flag: self._maybe(True, 0.05) for flag in ("ignore_lease", "ignore_value", "sequential")
         }
         options["lease"] = self._maybe(self._lease(exists=True), 0.3)
         is_empty = options["ignore_value"] and rng.random() < 0.9

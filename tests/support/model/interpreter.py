@@ -141,8 +141,7 @@ class Interpreter:
         ignore_lease = flags["ignore_lease"]
         ignore_value = flags["ignore_value"]
         reject_if((ignore_lease and lease) or (ignore_value and value), "invalid")
-        # `stamp` makes the key unique by appending the revision and the index within it.
-        if flags["stamp"]:
+        if flags["sequential"]:
             key += f"{self._revision:016x}-{len(self.changes):03x}".encode()
         old = self._get_for_write(key)
         reject_if(lease in self._revoked, CONFLICT)

@@ -128,8 +128,8 @@ class Rules(NamedTuple):
             case "hash":
                 yield self.can_access_prefix(caller, b"")
             case "put":
-                # With `stamp`, the store appends a suffix to the key, so the key acts as a prefix.
-                can_access = self.can_access_prefix if fields["stamp"] else self.can_access_key
+                # A sequential key gets a suffix, so it acts as a prefix.
+                can_access = self.can_access_prefix if fields["sequential"] else self.can_access_key
                 yield can_access(caller, fields["key"], True)
                 yield self.owns(caller, fields["lease"])
             case "add" | "delete":

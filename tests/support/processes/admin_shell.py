@@ -51,7 +51,7 @@ class AdminShell:
 
     def roles(self) -> dict[str, str]:
         code, members, _ = self.run("member", "list")
-        assert code == Exit.DONE
+        assert code == Exit.OK
         return {m["name"]: m["role"] for m in members}
 
     def run_and_start_node(self, name: str, *args: str) -> AdminResult:

@@ -26,14 +26,14 @@ from dkv_actors.assembly import assemble
 from dkv_actors.cluster.admin_requests import AdminRequest, pack_request
 from tests.support import next_release
 from tests.support.next_release import NEXT
-from tests.support.simulator.plans import update_plan
+from tests.support.simulator.node_specs import update_spec
 
 # A gateway numbers the batches that it sends to the consensus actor. Admin request ids use the same
 # message field, so they start far above those numbers.
 FIRST_ADMIN_BATCH = 1 << 40
 _DEFAULTS: dict[str, dict[str, Any]] = {
     "member_add": {"peer_address": "", "client_address": "", "learner": False},
-    "join": {"level": CURRENT_RELEASE.level},
+    "join": {"feature_level": CURRENT_RELEASE.level},
     "member_remove": {"force": False},
     "member_promote": {"force": False},
     "member_update": {"peer_address": "", "client_address": "", "certificate": b""},
@@ -86,16 +86,15 @@ class AdminMixin:
             MemberCertificate(peer, text) for peer, text in certificates.items()
         )
         peer_list = PeerList(members, certificates=member_certificates)
-        # A node's `plan` is the configuration with which it starts.
-        plan = next(iter(self.nodes.values())).plan
-        plan = update_plan(
-            plan, name=name, peer_list=peer_list, data_dir=Path("/data", name), joining=True
+        spec = next(iter(self.nodes.values())).spec
+        spec = update_spec(
+            spec, name=name, peer_list=peer_list, data_dir=Path("/data", name), joining=True
         )
         # `join_config` is the membership that a node receives on joining. This node has none yet.
-        plan = plan._replace(join_config=None)
+        spec = spec._replace(join_config=None)
         old_node = self.nodes.get(name)
-        self.nodes[name] = type(next(iter(self.nodes.values())))(plan)
-        self.install(name, plan.settings.raft.release)
+        self.nodes[name] = type(next(iter(self.nodes.values())))(spec)
+        self.install(name, spec.settings.raft.release)
         if old_node is not None:
             # A node's `incarnation` changes at every start and crash.
             self.nodes[name].incarnation = old_node.incarnation
@@ -163,15 +162,15 @@ class AdminMixin:
         actors = self.nodes[name].actors
         assert actors is not None
         addresses = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
-        level = self.nodes[name].plan.settings.raft.release.level
+        level = self.nodes[name].spec.settings.raft.release.level
         return self.call_admin(
-            via, "join", name=name, disk=actors.disk_id, level=level, **addresses
+            via, "join", name=name, disk_id=actors.disk_id, feature_level=level, **addresses
         )
 
     def install(self, name: str, release: Release) -> None:
         """Install a release on a stopped node."""
         node = self.nodes[name]
-        node.plan = update_plan(node.plan, release=release)
+        node.spec = update_spec(node.spec, release=release)
         # `assemble` creates a node's actors. NEXT is a made-up future release for upgrade tests.
         node.assemble = next_release.assemble if release == NEXT else assemble
 

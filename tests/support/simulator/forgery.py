@@ -63,8 +63,7 @@ _NON_MEMBER = MemberRecord("n0", 7, key=fake_key("n0"))
 def forge_messages(raft: Any, stolen_identity: MemberRecord, rng: Random) -> list[Any]:
     """Return forged messages that are tailored to the target's Raft state."""
     term = raft.term
-    # `raft.tail` is the node's in-memory view of its Raft log.
-    last = raft.tail.last
+    last = raft.log.last
     # Guess the id of a request batch for which the target awaits a response.
     batch = rng.randint(1, 50)
     request = pack_write_request(ATTACKER, 0, 0, 0, (("put", b"forged", b"forged"),))
@@ -141,12 +140,11 @@ def send_forged_messages(world: Any, rng: Random, *others: MemberRecord) -> bool
 
 def _get_effective_config(node: Any, config: Any) -> Any:
     """Return `config`, or the configuration that the node received on joining if that is newer."""
-    # `plan` holds the node's startup settings, and `join_config` the membership it was sent.
-    return max(config, node.plan.join_config or config, key=lambda candidate: candidate.index)
+    return max(config, node.spec.join_config or config, key=lambda candidate: candidate.index)
 
 
 def _can_impersonate_member(node: Any, stolen_identity: MemberRecord) -> bool:
-    if node.plan.settings.joining:
+    if node.spec.settings.joining:
         return False
     book = node.address_book
     config = node.raft.config

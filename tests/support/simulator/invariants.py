@@ -163,8 +163,7 @@ class Invariants:
 
         An entry's checksum also covers all earlier entries, so only the last must be compared.
         """
-        # `raft.tail` is the node's in-memory view of its Raft log.
-        tail = leader.raft.tail
+        tail = leader.raft.log
         # Entries up to `base` have been compacted away.
         if index <= tail.base.index:
             return
@@ -257,7 +256,7 @@ class Invariants:
             # A configuration takes effect before its entry is persisted.
             # A node's `actors` are None while the node is down.
             if node.actors is not None:
-                newest = node.raft.tail.get(node.raft.config.index)
+                newest = node.raft.log.get(node.raft.config.index)
                 if newest is not None and newest.index > self._config.index:
                     yield apply_entry(newest, self._config)
 

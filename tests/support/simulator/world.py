@@ -124,9 +124,9 @@ class SimulatedActor:
 class Node:
     """A simulated node: its disk, and its actors while it runs."""
 
-    def __init__(self, plan: NodeSpec) -> None:
-        self.plan = plan  # The configuration with which the node starts.
-        self.name = plan.settings.name
+    def __init__(self, spec: NodeSpec) -> None:
+        self.spec = spec
+        self.name = spec.settings.name
         self.assemble = assemble  # Builds the actors. Replaced to simulate another dkv version.
         self.disk = SimDisk()
         # Incremented at every start and crash, so that events for an earlier process are ignored.
@@ -151,14 +151,14 @@ class Node:
     @property
     def key(self) -> bytes:
         """The public key in the node's certificate."""
-        for name, _peer, key, _client in self.plan.peer_list.members:
+        for name, _peer, key, _client in self.spec.peer_list.members:
             if name == self.name:
                 return key
         raise KeyError(self.name)
 
     @property
     def certificate(self) -> bytes:
-        return dict(self.plan.peer_list.certificates).get(self.name, b"")
+        return dict(self.spec.peer_list.certificates).get(self.name, b"")
 
     @property
     def raft(self) -> Any:
@@ -270,11 +270,10 @@ class World(AdminMixin, Network):
             else:
                 raft = node.raft
                 role = type(raft.role).__name__
-                # `raft.tail` is the node's in-memory view of its Raft log.
                 summary[name] = (
                     role,
                     raft.term,
-                    raft.tail.last.index,
+                    raft.log.last.index,
                     raft.commit_index,
                     raft.state_machine.dispatched_index,
                 )
@@ -285,9 +284,9 @@ class World(AdminMixin, Network):
         for name in names or self.names:
             self.start_node(name)
 
-    def start_node(self, name: str, plan: NodeSpec | None = None) -> None:
+    def start_node(self, name: str, spec: NodeSpec | None = None) -> None:
         node = self.nodes[name]
-        node.plan = plan or node.plan
+        node.spec = spec or node.spec
         node.incarnation += 1
         node.exit_error = None
         node.refuses_connections = False
@@ -297,7 +296,7 @@ class World(AdminMixin, Network):
         disk.all_versions = self.all_versions
         try:
             node.actors = node.assemble(
-                node.plan,
+                node.spec,
                 MemoryLogStore(disk),
                 # The watermark records the log's position, to detect lost entries.
                 MemoryWatermarkStore(disk),
@@ -379,9 +378,9 @@ class World(AdminMixin, Network):
         self.new_addresses[name] = addresses[name]
         members = tuple(
             MemberAddress(n, addresses.get(n, peer), key, client)
-            for n, peer, key, client in node.plan.peer_list.members
+            for n, peer, key, client in node.spec.peer_list.members
         )
-        self.start_node(name, node.plan._replace(peer_list=PeerList(members)))
+        self.start_node(name, node.spec._replace(peer_list=PeerList(members)))
 
     def wipe(self, name: str) -> None:
         self.crash(name)
@@ -418,7 +417,7 @@ class World(AdminMixin, Network):
         if kind is AdminResponse and address is Local.GATEWAY and msg.batch >= FIRST_ADMIN_BATCH:
             self.admin_responses[msg.batch] = msg
             return
-        if kind is FromPeer and node.plan.settings.joining and not self._has_joined(node):
+        if kind is FromPeer and node.spec.settings.joining and not self._has_joined(node):
             return
         accepts = self.message_filter
         if node.actors is not None and (accepts is accept_all or accepts(name, address, msg)):
@@ -441,18 +440,18 @@ class World(AdminMixin, Network):
         if node.actors is None or node.raft.config.has_initial_config:
             return True
         disk_id = node.actors.disk_id
-        if node.plan.join_config is not None and node.plan.join_config.is_member(
+        if node.spec.join_config is not None and node.spec.join_config.is_member(
             node.name, disk_id
         ):
             return True
         for name in self.running():
             config = self.nodes[name].raft.config_history.committed
             if config.get_disk_id(node.name) == disk_id:
-                plan = node.plan._replace(join_config=config)
+                spec = node.spec._replace(join_config=config)
                 old = node.actors.consensus
                 identity = old._peer_filter.identity
-                consensus = type(old)(node.raft, identity, plan.peer_list, plan.read_serial, config)
-                node.plan = plan
+                consensus = type(old)(node.raft, identity, spec.peer_list, spec.read_serial, config)
+                node.spec = spec
                 node.actors = node.actors._replace(consensus=consensus)
                 node.runners[_CONSENSUS].actor = consensus
                 return True

@@ -80,8 +80,7 @@ _LEASES = (1, 2, 3, 4)
 _HANG_TIMEOUT_S = 150
 
 
-def build_plan(directory: Path) -> NodeSpec:
-    # The "plan" is the configuration with which the node starts.
+def build_spec(directory: Path) -> NodeSpec:
     peer_list = PeerList(
         tuple(MemberAddress(name, f"{name}:2380", b"", f"{name}:3000") for name in NAMES)
     )
@@ -110,7 +109,7 @@ class Workload:
             self.log_store._db.execute("PRAGMA synchronous=NORMAL")
         self.watermark_store = watermark_store
         actors = assemble(
-            build_plan(directory),
+            build_spec(directory),
             self.log_store,
             watermark_store,
             MemoryDiskSpace(SimDisk()),
@@ -123,7 +122,6 @@ class Workload:
         self._load_recovered_state()
 
     def _stores(self, data_directory: DataDirectory) -> Any:
-        # `disk_id` is the random id of the data directory.
         def open_state_store(disk_id: int) -> Any:
             self.state_store = data_directory.state_store(disk_id)
             return self.state_store

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 
 from dkv.errors import ExitCode, FatalError
 from dkv.messages.entries import Entry
-from dkv_actors.storage.interfaces import HardState
+from dkv_actors.storage.interfaces import HardState, LogStats
 from tests.support.stores.base import MemoryStoreBase
 from tests.support.stores.corruption import CorruptItem
 from tests.support.stores.disk import LOG, UndoRecord
@@ -86,8 +86,8 @@ class MemoryLogStore(MemoryStoreBase):
         """Return False, because there are no free pages to release."""
         return False
 
-    def sizes(self) -> dict[str, int]:
-        return {"log_bytes": sum(len(entry.payload) for entry in self.disk.entries.values())}
+    def stats(self) -> LogStats:
+        return LogStats(log_bytes=sum(len(entry.payload) for entry in self.disk.entries.values()))
 
     def close(self) -> None:
         self.commit()

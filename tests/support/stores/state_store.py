@@ -14,7 +14,7 @@ from msgspec.structs import astuple
 from sortedcontainers import SortedList
 
 from dkv.errors import ExitCode, FatalError
-from dkv.kv.store import Meta, RecordId
+from dkv.kv.store import Meta, RecordId, StoreSizes
 from dkv.kv.version import Version, version_bytes
 from dkv.limits import INT_MAX, SPACE_AMPLIFICATION
 from dkv.packing import new_packer
@@ -211,11 +211,11 @@ class MemoryStateStore(MemoryStoreBase):
         self._version_ids.remove(version_id)
         self._record_undo("version", version_id, self.file.versions.pop(version_id))
 
-    def sizes(self) -> dict[str, int]:
+    def sizes(self) -> StoreSizes:
         live_bytes = sum(
             len(v.key) + len(v.value or b"") for v, _checksum in self.file.versions.values()
         )
-        return {"state_bytes": live_bytes, "live_bytes": live_bytes, "free_bytes": 0}
+        return StoreSizes(total_bytes=live_bytes, used_bytes=live_bytes)
 
     def close(self) -> None:
         self._finish_commit(self._commits_started)

@@ -36,21 +36,21 @@ def test_member_replace_can_be_interrupted_and_repeated(
     assert f"--name {name}" in first_attempt.stderr.readline()
     first_attempt.send_signal(signal.SIGINT)
     first_attempt.communicate()
-    assert admin.run(*replace_args, "--wait", "0").code == Exit.DONE
+    assert admin.run(*replace_args, "--wait", "0").code == Exit.OK
 
     cluster.prepare_join(name)
     cluster.start(name)
     code, _, stderr = admin.run(*replace_args)
-    assert (code, admin.roles()[name]) == (Exit.DONE, "voter"), stderr
+    assert (code, admin.roles()[name]) == (Exit.OK, "voter"), stderr
 
     # Repeating the completed command must not evict the new node, even while that node is down.
     for is_down in (False, True):
         if is_down:
             cluster.kill(name)
         code, _, stderr = admin.run(*replace_args, "--wait", "0")
-        assert code == Exit.DONE, stderr
+        assert code == Exit.OK, stderr
     cluster.start(name)
-    wait_until(lambda: admin.run("health").code == Exit.DONE, "all members are healthy")
+    wait_until(lambda: admin.run("health").code == Exit.OK, "all members are healthy")
     assert set(admin.roles().values()) == {"leader", "voter"}
     assert len(admin.roles()) == 3
 
@@ -70,13 +70,13 @@ def test_health_fails_until_replacement_is_voter(tmp_path: Path) -> None:
         wait_until(
             lambda: admin.run("health").code == Exit.UNHEALTHY, "health reports the lost node"
         )
-        assert admin.run("member", "replace", name, name, "--wait", "0").code == Exit.DONE
+        assert admin.run("member", "replace", name, name, "--wait", "0").code == Exit.OK
         cluster.prepare_join(name)
         cluster.start(name)
 
         def read_report_if_healthy() -> JsonObject | None:
             result = admin.run("health")
-            return result.json if result.code == Exit.DONE else None
+            return result.json if result.code == Exit.OK else None
 
         report = wait_until(read_report_if_healthy, "health succeeds", timeout_s=120)
         assert report["voters"] == 3, report
@@ -84,7 +84,7 @@ def test_health_fails_until_replacement_is_voter(tmp_path: Path) -> None:
 
 def test_membership_commands_are_idempotent(cluster: Cluster) -> None:
     admin = AdminShell(cluster)
-    assert admin.run_and_start_node("n4", "member", "add", "n4").code == Exit.DONE
+    assert admin.run_and_start_node("n4", "member", "add", "n4").code == Exit.OK
     removed_node = cluster.follower()
     for args in (
         ("member", "add", "n4"),
@@ -96,7 +96,7 @@ def test_membership_commands_are_idempotent(cluster: Cluster) -> None:
         ("leader", "transfer", "n4"),
     ):
         code, _, stderr = admin.run(*args)
-        assert code == Exit.DONE, (args, stderr)
+        assert code == Exit.OK, (args, stderr)
         if removed_node in args and removed_node in cluster.processes:
             # Until the removed node exits, it accepts requests that no leader will handle.
             assert cluster.wait(removed_node) == ExitCode.REMOVED

@@ -51,16 +51,19 @@ def test_old_key_cannot_change_member_address(cluster: Cluster) -> None:
             reply = attacker.request(
                 "join",
                 name=name,
-                disk=member.disk_id,
-                # The highest feature level that the node supports.
-                level=CURRENT_RELEASE.level,
+                disk_id=member.disk_id,
+                feature_level=CURRENT_RELEASE.level,
                 **real_addresses,
             )
             return reply_code(reply) == "certificate_refused"
 
         wait_until(is_refused, "the old key is refused")
         reply = attacker.request(
-            "join", name=name, disk=member.disk_id, level=CURRENT_RELEASE.level, **forged_addresses
+            "join",
+            name=name,
+            disk_id=member.disk_id,
+            feature_level=CURRENT_RELEASE.level,
+            **forged_addresses,
         )
         assert reply_code(reply) == "certificate_refused", z85.encode(stolen_pair.public)
     cluster.wait_serving()

@@ -55,7 +55,6 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         with cluster.client() as kv:
             kv.put(b"big", bytes(MIB))
             kv.get(b"big")
-            # "last" is the index of the newest log entry.
             index_before_long_keys = kv.execute(ops.Tail()).result["last_index"]
             for number in range(70):
                 kv.put(b"%04d" % number * 1_000, b"")

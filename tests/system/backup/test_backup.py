@@ -82,12 +82,12 @@ def test_backup_taken_under_load_restores_to_the_same_hash(
             assert process.poll() is None
             file.write_bytes(first_chunk + process.stdout.buffer.read())
             _out, err = process.communicate(timeout=60)
-        assert process.returncode == Exit.DONE, err
+        assert process.returncode == Exit.OK, err
         load.max_puts = load.acknowledged + 20
         wait_until(lambda: load.acknowledged >= load.max_puts, "20 more puts")
     assert "hash " in err
     code, output = ctl.run("snapshot", "inspect", "a.dkv", "-o", "json")
-    assert code == Exit.DONE, output
+    assert code == Exit.OK, output
     metadata = json.loads(output)
     assert 3_000 <= metadata["keys"] <= 3_050
     cluster.start("n3")
@@ -112,7 +112,7 @@ def test_backup_taken_under_load_restores_to_the_same_hash(
         with new_cluster.client() as kv:
             # A restore skips at least FIXED_JUMP revisions, so that no revision is used twice.
             assert kv.put(b"new", b"v").revision > metadata["revision"] + FIXED_JUMP
-        assert Ctl(new_cluster, tmp_path).run("check", "hash").code == Exit.DONE
+        assert Ctl(new_cluster, tmp_path).run("check", "hash").code == Exit.OK
         new_cluster.stop("n2")
         new_cluster.start("n2")
         new_cluster.wait_serving("n2")
@@ -123,7 +123,7 @@ def test_backup_with_a_flipped_bit_is_rejected(node: Cluster, tmp_path: Path) ->
     file = tmp_path / "a.dkv"
     with node.client() as kv:
         fill(kv, 200, 2_000)
-    assert ctl.run("snapshot", "save", "a.dkv").code == Exit.DONE
+    assert ctl.run("snapshot", "save", "a.dkv").code == Exit.OK
     assert [p.name for p in tmp_path.glob("a.dkv*")] == ["a.dkv"]
     assert file.stat().st_mode & 0o777 == 0o600
     original = file.read_bytes()
@@ -153,8 +153,8 @@ def test_save_requires_an_admin_and_overwrites_only_with_force(
     code, output = ctl.run("snapshot", "save", "a.dkv")
     assert (code, "--force" in output) == (Exit.USAGE, True)
     assert file.read_text() == "precious"
-    assert ctl.run("snapshot", "save", "a.dkv", "--force").code == Exit.DONE
-    assert ctl.run("snapshot", "inspect", "a.dkv").code == Exit.DONE
+    assert ctl.run("snapshot", "save", "a.dkv", "--force").code == Exit.OK
+    assert ctl.run("snapshot", "inspect", "a.dkv").code == Exit.OK
     certs = node.directory / "certs"
     writer = [f"--cert={certs / 'writer.cert'}", f"--key={certs / 'writer.key'}"]
     assert ctl.run("snapshot", "save", "b.dkv", *writer).code == Exit.DENIED
@@ -171,14 +171,14 @@ def test_export_and_import_round_trip(node: Cluster, tmp_path: Path) -> None:
         for key, value in pairs.items():
             revision = kv.put(key, value).revision
         kv.put(b"a/text", b"later")
-    assert ctl.run("export", "all.jsonl", f"--revision={revision}").code == Exit.DONE
+    assert ctl.run("export", "all.jsonl", f"--revision={revision}").code == Exit.OK
     assert ctl.run("export", "all.jsonl").code == Exit.USAGE
     code, output = ctl.run("export", "-", "--prefix=a/", "-o", "table")
-    assert (code, output.count('"key"'), "later" in output) == (Exit.DONE, 3, True)
+    assert (code, output.count('"key"'), "later" in output) == (Exit.OK, 3, True)
     code, output = ctl.run("export", "-", "--revision=99999")
     assert (code, "99999" in output) == (Exit.FAILED, True), output
     with node.client() as kv:
         kv.delete_prefix(b"")
-    assert ctl.run("import", "all.jsonl").code == Exit.DONE
+    assert ctl.run("import", "all.jsonl").code == Exit.OK
     with node.client() as kv:
         assert {i.key: i.value for i in kv.list(b"")} == pairs

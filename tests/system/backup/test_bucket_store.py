@@ -80,6 +80,6 @@ def test_snapshots_are_encrypted_and_never_overwritten(
     url = f"{store.url}/single.dkv"
     write_object(store, "single.dkv")
     assert "--force" in ctl.run(*save, url).output
-    assert ctl.run(*save, url, "--force").code == Exit.DONE
+    assert ctl.run(*save, url, "--force").code == Exit.OK
     assert read_object(store, "single.dkv").startswith(AGE_MAGIC)
-    assert ctl.run("snapshot", "inspect", url, "--identity=key").code == Exit.DONE
+    assert ctl.run("snapshot", "inspect", url, "--identity=key").code == Exit.OK

@@ -103,7 +103,7 @@ def test_interrupted_command_keeps_the_previous_file(
     assert (shell.directory / "all").read_bytes() == b"good"
     if signum == signal.SIGKILL:  # The next run removes the leftover temporary file.
         assert len(_list_files(shell)) == 2
-        assert shell.ctl("export", "--force", "all").returncode == Exit.DONE
+        assert shell.ctl("export", "--force", "all").returncode == Exit.OK
     assert _list_files(shell) == ["all"]
 
 
@@ -131,10 +131,10 @@ def test_overlapping_saves_leave_a_valid_backup(shell: Shell, insecure_node: Clu
     save = partial(_stall_halfway, shell, insecure_node, "snapshot", "save", "--force", "backup")
     with save() as (first, resume_first), save() as (second, _resume_second):
         resume_first.set()
-        assert first.wait(WAIT_TIMEOUT_S) == Exit.DONE
-        assert shell.ctl("snapshot", "inspect", "backup").returncode == Exit.DONE
+        assert first.wait(WAIT_TIMEOUT_S) == Exit.OK
+        assert shell.ctl("snapshot", "inspect", "backup").returncode == Exit.OK
         second.kill()
-    assert shell.ctl("snapshot", "inspect", "backup").returncode == Exit.DONE
+    assert shell.ctl("snapshot", "inspect", "backup").returncode == Exit.OK
 
 
 def test_broken_pipe_is_not_an_error(shell: Shell) -> None:
@@ -145,7 +145,7 @@ def test_broken_pipe_is_not_an_error(shell: Shell) -> None:
             assert process.stdout.read(1)
             process.stdout.close()
             assert process.stderr.read() == b""
-        assert process.returncode == Exit.DONE
+        assert process.returncode == Exit.OK
 
 
 # Standard streams
@@ -159,17 +159,17 @@ def test_dash_means_a_standard_stream_wherever_a_file_is_expected(
         backup = shell.ctl("snapshot", "save", name)
         assert backup.stdout.startswith(b"dkv-backup 5\n")
         assert b"hash" in backup.stderr
-    assert shell.ctl("snapshot", "inspect", "-", input_data=backup.stdout).returncode == Exit.DONE
+    assert shell.ctl("snapshot", "inspect", "-", input_data=backup.stdout).returncode == Exit.OK
     restore = ("restore", "-", "--name=n1", "--initial-cluster=n1=127.0.0.1:9", "--insecure")
     assert shell.run("dkv", *restore, input_data=backup.stdout).returncode == 0
     assert shell.run("dkv", "inspect", "n1.dkv").returncode == 0
     recovery = shell.run("dkv", "recover", "n1.dkv", "--save", "-")
     assert recovery.stdout.startswith(b"dkv-backup 5\n")
     assert b"n1.dkv" in recovery.stderr
-    assert shell.ctl("put", "k", "--file", "-", input_data=b"value").returncode == Exit.DONE
+    assert shell.ctl("put", "k", "--file", "-", input_data=b"value").returncode == Exit.OK
     assert shell.ctl("get", "k").stdout == b"value"
     history = shell.ctl("check", "linearizable", "--seconds=0.2", "--history=-")
-    assert shell.ctl("check", "history", "-", input_data=history.stdout).returncode == Exit.DONE
+    assert shell.ctl("check", "history", "-", input_data=history.stdout).returncode == Exit.OK
     assert _list_files(shell) == ["n1.dkv"]
 
 
@@ -178,7 +178,7 @@ def test_certificate_can_be_read_from_a_pipe(shell: Shell) -> None:
     assert shell.run("dkvctl", "certs", "node", "n1").returncode == 0
     text = (shell.directory / "certs" / "n1.cert").read_bytes()
     result = shell.run("dkvctl", "certs", "verify", "-", "--cacert=certs/trust", input_data=text)
-    assert result.returncode == Exit.DONE
+    assert result.returncode == Exit.OK
     assert b"n1" in result.stdout
 
 
@@ -187,7 +187,7 @@ def test_descriptor_of_a_closed_standard_stream_is_not_reused(shell: Shell) -> N
     for fd in (0, 1, 2):
         close_stream = partial(os.close, fd)
         result = shell.ctl("export", "all", "--force", preexec_fn=close_stream)
-        assert result.returncode == Exit.DONE
+        assert result.returncode == Exit.OK
         assert (shell.directory / "all").read_bytes().startswith(b'{"dkv_export": 1')
         assert shell.ctl("put", "k", "v", preexec_fn=close_stream).returncode == 0
 

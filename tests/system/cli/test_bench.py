@@ -1,6 +1,6 @@
 """`dkvctl bench` reports consistent numbers on a running cluster, with and without faults.
 
-The `node` fixture is a running single-node cluster.
+The `node` fixture is a running no_batching-node cluster.
 """
 
 import json
@@ -23,7 +23,7 @@ def parse_report(out: str) -> dict[str, Any]:
 
 def run_bench(ctl: Ctl, *args: str) -> dict[str, Any]:
     code, output = ctl.run("bench", *args, "-o", "json")
-    assert code == Exit.DONE, output
+    assert code == Exit.OK, output
     return parse_report(output)
 
 
@@ -35,9 +35,7 @@ def test_each_put_is_one_revision_and_no_key_is_left_behind(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     ctl = Ctl(cluster, tmp_path)
-    # --single sends one operation per message, --route=spread uses all nodes, and --no-session
-    # disables the deduplication of retries.
-    for extra_args in ((), ("--single", "--clients=2", "--route=spread"), ("--no-session",)):
+    for extra_args in ((), ("--no-batching", "--clients=2", "--route=spread"), ("--no-session",)):
         report = run_bench(ctl, "put", "--seconds=1.5", "--warmup=0.2s", *extra_args)
         assert report["errors"] == {}
         assert report["puts"]["count"] == report["operations"] > 0
@@ -48,7 +46,7 @@ def test_each_put_is_one_revision_and_no_key_is_left_behind(
         assert roles.count("leader") == 1
         for node in report["nodes"].values():
             # CPU microseconds for the whole process, and for each of its parts.
-            cpu_us = node["us"]
+            cpu_us = node["cpu_us_per_op"]
             assert cpu_us["process"] == pytest.approx(
                 sum(cpu_us.values()) - cpu_us["process"], abs=0.1
             )

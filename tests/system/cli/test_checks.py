@@ -20,7 +20,7 @@ def test_linearizability_check_passes_and_removes_its_keys(
 ) -> None:
     ctl = Ctl(shared_cluster, tmp_path)
     code, output = ctl.run("check", "linearizable", "--seconds=1", "--history=h.jsonl")
-    assert code == Exit.DONE, output
+    assert code == Exit.OK, output
     assert "h.jsonl: linearizable" in output
     history = read_history((tmp_path / "h.jsonl").read_text().splitlines())
     assert history
@@ -56,7 +56,7 @@ def test_hash_check_compares_nodes_and_reports_unreachable_ones(
         for n in range(10):
             kv.put(b"k%d" % n, b"v")
     code, output = ctl.run("check", "hash", "-o", "json")
-    assert code == Exit.DONE
+    assert code == Exit.OK
     rows = json.loads(output)
     assert [row["node"] for row in rows] == cluster.names
     assert {row["verdict"] for row in rows} == {"equal"}

@@ -32,7 +32,7 @@ def broken_config(request: pytest.FixtureRequest, shell: Shell) -> tuple[Shell, 
     kind = request.param
     config = Path(shell.environment["XDG_CONFIG_HOME"])
     if kind == "corrupt":
-        assert shell.ctl("context", "save", "production").returncode == Exit.DONE
+        assert shell.ctl("context", "save", "production").returncode == Exit.OK
         (config / "dkv" / "contexts" / "production.json").write_text("{")
     elif kind == "a file":
         config.write_text("")
@@ -54,7 +54,7 @@ def test_contexts_are_not_read_if_all_options_are_given(broken_config: tuple[She
     needs_unknown_user = message == CONFIG_ERRORS["no home"]
     run_as = {"user": UNKNOWN_UID} if needs_unknown_user and can_start_as(UNKNOWN_UID) else {}
     with privileges() if run_as else nullcontext():
-        assert shell.ctl("put", "k", "v", **run_as).returncode == Exit.DONE
+        assert shell.ctl("put", "k", "v", **run_as).returncode == Exit.OK
         shell.options = ()
         result = shell.ctl("get", "k", **run_as)
     if run_as or not needs_unknown_user:
@@ -66,11 +66,11 @@ def test_reading_a_saved_context_changes_no_file(shell: Shell) -> None:
     def modification_times() -> dict[Path, int]:
         return {path: path.stat().st_mtime_ns for path in shell.directory.rglob("*")}
 
-    assert shell.ctl("context", "save", "here").returncode == Exit.DONE
+    assert shell.ctl("context", "save", "here").returncode == Exit.OK
     before = modification_times()
     shell.options = ()
-    assert shell.ctl("put", "k", "v").returncode == Exit.DONE
-    assert shell.ctl("context", "list").returncode == Exit.DONE
+    assert shell.ctl("put", "k", "v").returncode == Exit.OK
+    assert shell.ctl("context", "list").returncode == Exit.OK
     assert modification_times() == before
 
 
@@ -78,13 +78,13 @@ def test_options_override_variables_and_variables_override_contexts(
     shell: Shell, insecure_node: Cluster
 ) -> None:
     endpoint = insecure_node.endpoints()[0]
-    assert shell.ctl("context", "save", "here").returncode == Exit.DONE
+    assert shell.ctl("context", "save", "here").returncode == Exit.OK
     shell.options = ()
     bad_env = {"DKVCTL_ENDPOINT": "127.0.0.1:1"}
     assert shell.ctl("put", "k", "v", "--timeout=0.2s", env=bad_env).returncode == Exit.UNAVAILABLE
-    assert shell.ctl("put", "k", "v", "--context=here", env=bad_env).returncode == Exit.DONE
-    assert shell.ctl("put", "k", "v", f"--endpoint={endpoint}", env=bad_env).returncode == Exit.DONE
+    assert shell.ctl("put", "k", "v", "--context=here", env=bad_env).returncode == Exit.OK
+    assert shell.ctl("put", "k", "v", f"--endpoint={endpoint}", env=bad_env).returncode == Exit.OK
     certificates = {"DKVCTL_CERT": "a", "DKVCTL_KEY": "b", "DKVCTL_CACERT": "c"}
-    assert shell.ctl("put", "k", "v", "--insecure", env=certificates).returncode == Exit.DONE
+    assert shell.ctl("put", "k", "v", "--insecure", env=certificates).returncode == Exit.OK
     result = shell.ctl("put", "k", "v", "--cert=none", env={"DKVCTL_INSECURE": "1"})
     assert b"--key, --cacert" in result.stderr

@@ -42,7 +42,7 @@ CLIENT_MODULES = {"dkv.client", "dkv.security.identity", "nacl", "zmq"}
 def _trace_imports(shell: Shell, program: str, *args: str, **env: str) -> set[str]:
     """Run a command, and return the modules that it imports, including their parent packages."""
     result = shell.run(program, *args, env={"PYTHONPROFILEIMPORTTIME": "1", **env})
-    assert result.returncode == Exit.DONE, result.stderr.decode()
+    assert result.returncode == Exit.OK, result.stderr.decode()
     return set(_parse_import_log(result.stderr.decode()))
 
 
@@ -55,8 +55,8 @@ def _parse_import_log(lines: str) -> Iterator[str]:
 
 def test_get_with_a_saved_context_loads_only_what_it_needs(shell: Shell) -> None:
     # A context is a saved set of endpoints and credentials, as in kubectl.
-    assert shell.ctl("context", "save", "here").returncode == Exit.DONE
-    assert shell.ctl("put", "k", "v").returncode == Exit.DONE
+    assert shell.ctl("context", "save", "here").returncode == Exit.OK
+    assert shell.ctl("put", "k", "v").returncode == Exit.OK
     modules = _trace_imports(shell, "dkvctl", "get", "k")
     assert modules >= {"dkv.client", "dkv.client.config.contexts"}
     assert modules & SLOW_MODULES == set()

@@ -75,14 +75,14 @@ def test_health_of_unreachable_members_comes_from_the_leader(
 ) -> None:
     leader = cluster.leader()
     code, rows, stderr = dkvctl(cluster, load_balancer, "status")
-    assert code == Exit.DONE, stderr
+    assert code == Exit.OK, stderr
     assert {row["node"]: row["address"] for row in rows} == unreachable_addresses
     assert sorted(row["role"] for row in rows) == ["follower", "follower", "leader"]
     # dkvctl reaches only the one node to which the load balancer has connected it.
     assert sum(bool(row["unreachable_reason"]) for row in rows) == 2
     assert all(row["node"] in stderr for row in rows if row["unreachable_reason"])
     assert "showing the status reported by the leader" in stderr
-    assert dkvctl(cluster, load_balancer, "health")[0] == Exit.DONE
+    assert dkvctl(cluster, load_balancer, "health")[0] == Exit.OK
 
     follower = next(name for name in cluster.names if name != leader)
     cluster.kill(follower)
@@ -95,7 +95,7 @@ def test_health_of_unreachable_members_comes_from_the_leader(
 
 def test_reachable_members_report_their_own_status(cluster: Cluster, load_balancer: str) -> None:
     code, rows, stderr = dkvctl(cluster, load_balancer, "status")
-    assert (code, [row["address"] for row in rows]) == (Exit.DONE, cluster.endpoints()), stderr
+    assert (code, [row["address"] for row in rows]) == (Exit.OK, cluster.endpoints()), stderr
     # Only the member itself reports its applied index.
     assert None not in [row["applied_index"] for row in rows]
 

@@ -96,7 +96,7 @@ def test_command_has_the_terminal_and_gets_ctrl_c_once(start: Start) -> None:
     assert holder.read_line() == "typed"
     os.write(keyboard, b"\x03")
     assert holder.read_line() == "SIGINT"
-    assert holder.finish(Exit.DONE, SIGUSR2) == ""
+    assert holder.finish(Exit.OK, SIGUSR2) == ""
     for fd in (keyboard, terminal):
         os.close(fd)
 
@@ -122,7 +122,7 @@ def test_command_receives_a_signal_once_via_dkvctl_or_the_process_group(
         assert holder.read_line() == signum.name
         holder.process.send_signal(SIGINT)  # A duplicate signal would be printed before this one.
         assert holder.read_line() == "SIGINT"
-    assert holder.finish(Exit.DONE, SIGUSR2) == ""
+    assert holder.finish(Exit.OK, SIGUSR2) == ""
 
 
 @linux_only("/proc")
@@ -131,7 +131,7 @@ def test_command_does_not_inherit_the_locale_coerced_by_python(
 ) -> None:
     for name in ("LANG", "LC_ALL", "LC_CTYPE"):
         standalone_shell.environment.pop(name, None)
-    assert start(LOCK, "echo ${LC_CTYPE-none}").finish(Exit.DONE) == "none\n"
+    assert start(LOCK, "echo ${LC_CTYPE-none}").finish(Exit.OK) == "none\n"
 
 
 def test_command_can_clean_up_after_the_lock_is_lost(start: Start, kv: Client) -> None:
@@ -191,7 +191,7 @@ def test_command_is_killed_if_dkvctl_is_paused_past_the_ttl(start: Start, tmp_pa
 
 @pytest.mark.nightly  # The command runs for longer than the default TTL.
 def test_command_outlasts_the_ttl(start: Start) -> None:
-    assert start("lock job", "sleep 12; echo done").finish(Exit.DONE) == "done\n"
+    assert start("lock job", "sleep 12; echo done").finish(Exit.OK) == "done\n"
 
 
 def test_program_that_cannot_start_frees_the_lock(start: Start, kv: Client, tmp_path: Path) -> None:
@@ -213,8 +213,8 @@ def test_observer_sees_each_leader(start: Start, kv: Client) -> None:
     assert leader
     kv.lease_revoke(leader.lease)
     assert '"web"' in first.finish(Exit.OUTCOME_UNKNOWN)
-    second.finish(Exit.DONE)
-    leaders = [json.loads(line)["value"] for line in observer.finish(Exit.DONE).splitlines()]
+    second.finish(Exit.OK)
+    leaders = [json.loads(line)["value"] for line in observer.finish(Exit.OK).splitlines()]
     assert leaders == ["n1", os.uname().nodename, None]
 
 

@@ -76,7 +76,7 @@ def test_top_shows_node_progress_and_actor_load(cluster: Cluster, tmp_path: Path
 
     def sample_if_writing() -> list[Any] | None:
         code, output = ctl.run("top", "--once", "--interval=0.5s", "-o", "json")
-        assert code == Exit.DONE, output
+        assert code == Exit.OK, output
         nodes = json.loads(output)["nodes"]
         return nodes if any(node.get("write_p99_us") for node in nodes) else None
 
@@ -85,7 +85,7 @@ def test_top_shows_node_progress_and_actor_load(cluster: Cluster, tmp_path: Path
         nodes = wait_until(sample_if_writing, "top shows the benchmark's writes")
         live_nodes = [node for node in nodes if "error" not in node]
         code, table = ctl.run("top", "--once", "--interval=0.5s")
-    assert code == Exit.DONE, table
+    assert code == Exit.OK, table
     assert len(live_nodes) == len(nodes) - 1 == 2
     assert {node["role"] for node in live_nodes} == {"leader", "follower"}
     for node in live_nodes:

@@ -32,7 +32,7 @@ def test_watch_flushes_each_event_and_exits_when_the_pipe_closes(
     assert "second" in watch.read_line()
     assert watch.process.stdout is not None
     watch.process.stdout.close()
-    assert watch.finish(Exit.DONE) == ""
+    assert watch.finish(Exit.OK) == ""
 
 
 @pytest.mark.parametrize("signum", [SIGINT, SIGTERM], ids=lambda signum: signum.name)
@@ -52,7 +52,7 @@ def test_command_runs_for_each_event_even_if_it_fails(start: Start, kv: Client) 
     kv.put("k $(x)", "v")
     kv.delete("k $(x)")
     script = 'printf "%s\n" "$DKV_REVISION $DKV_EVENT $DKV_KEY $DKV_KEY_HEX $(head -c 5)"; exit 3'
-    lines = start("watch --prefix k --revision 1 --limit 3", script).finish(Exit.DONE).splitlines()
+    lines = start("watch --prefix k --revision 1 --limit 3", script).finish(Exit.OK).splitlines()
     assert lines[:3] == [
         r"2 put k\x00 6b00 large",
         "3 put k $(x) 6b2024287829 v",
@@ -66,7 +66,7 @@ def test_command_receives_event_metadata_in_its_environment(start: Start, kv: Cl
     kv.put("a", "1")
     kv.txn(then=[Do.put("a", "2"), Do.put("b", "1", lease=lease)])
     script = "echo $DKV_KEY $DKV_LAST $DKV_CREATE_REVISION $DKV_KEY_VERSION $DKV_LEASE"
-    output = start("watch --prefix '' --revision 3 --limit 2", script).finish(Exit.DONE)
+    output = start("watch --prefix '' --revision 3 --limit 2", script).finish(Exit.OK)
     assert output.splitlines() == ["a 0 2 2", f"b 1 3 1 {lease:x}"]
 
 
@@ -83,7 +83,7 @@ def test_batch_groups_initial_keys_and_coalesces_later_changes(
     def next_run() -> list[tuple[str, str | None, str | None]]:
         """Return the key, previous value and value of each event passed to the next run."""
         events = map(json.loads, iter(watch.read_line, "end"))
-        return [(e["key"], e["previous"] and e["previous"]["value"], e["value"]) for e in events]
+        return [(e["key"], e["prev_kv"] and e["prev_kv"]["value"], e["value"]) for e in events]
 
     assert next_run() == [(f"k/{index:02}", None, "first") for index in range(keys)]
     for index in range(1, 41):
@@ -147,6 +147,6 @@ def test_daemon_started_by_the_command_keeps_running(
     kv.put("k", "v")
     os.mkfifo(tmp_path / "go")
     watch = start("watch k --initial --limit 1", "cat go &")
-    assert watch.process.wait(WAIT_TIMEOUT_S) == Exit.DONE
+    assert watch.process.wait(WAIT_TIMEOUT_S) == Exit.OK
     (tmp_path / "go").write_text("still here")
-    assert watch.finish(Exit.DONE) == "still here"
+    assert watch.finish(Exit.OK) == "still here"

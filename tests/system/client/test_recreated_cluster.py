@@ -44,4 +44,4 @@ def test_clients_and_tail_continue_in_the_new_cluster(tmp_path: Path) -> None:
                 tail.send_signal(signal.SIGINT)
         cluster.stop()
         report = CliRunner().invoke(inspect, [str(cluster.data_dir("n1")), "-o", "json"])
-        assert json.loads(report.output)["cluster"] == cluster_id.hex()
+        assert json.loads(report.output)["cluster_id"] == cluster_id.hex()

@@ -94,8 +94,8 @@ def test_watch(kv: Client) -> None:
         put = next(watch)
         delete = next(watch)
     # `last` marks the last event of a revision.
-    assert (put.kind, put.key, put.previous, put.last) == ("put", b"w/b", None, False)
-    assert (delete.kind, delete.previous.value, delete.last) == ("delete", b"0", True)
+    assert (put.kind, put.key, put.prev_kv, put.last) == ("put", b"w/b", None, False)
+    assert (delete.kind, delete.prev_kv.value, delete.last) == ("delete", b"0", True)
     assert [*watch] == []
     assert next(kv.watch(prefix="", revision=start_revision, only="deletes")).key == b"w/a"
     progress = next(kv.watch("quiet", progress=True))

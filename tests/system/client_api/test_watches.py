@@ -52,7 +52,7 @@ def test_revision_split_across_responses_has_one_last_event(kv: Client) -> None:
         kv.put(key, key * 300_000)
     watch = kv.watch(prefix="", prev_kv=True)
     kv.delete_prefix("")
-    events = [(event.previous.value[:1], event.last) for event in islice(watch, 4)]
+    events = [(event.prev_kv.value[:1], event.last) for event in islice(watch, 4)]
     assert events == [(b"a", False), (b"b", False), (b"c", False), (b"d", True)]
 
 

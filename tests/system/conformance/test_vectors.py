@@ -19,7 +19,6 @@ from tests.system.conformance.vectors import from_json, load_vectors
 VECTORS = {vector["name"]: vector for vectors in load_vectors().values() for vector in vectors}
 MESSAGES = [name for name in VECTORS if name.startswith("message: ")]
 REPLIES = [name for name in VECTORS if name.startswith("reply: ")]
-# `level` is the cluster version, which determines the available operations.
 VALIDATOR = Validator(RequestLimits(), CURRENT_RELEASE.level)
 
 

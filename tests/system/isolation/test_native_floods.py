@@ -47,7 +47,7 @@ def test_mixed_flood(node: Cluster) -> None:
     ]
     store_data(node)
     messages = cycle(build_messages(["put", "list", "space"]))
-    arrivals = ["put ok", "list ok", "space ok", "refused_certificate_required"]
+    arrivals = ["put ok", "list ok", "space ok", "rejected_certificate_required"]
     assert_isolated(node, flood(node, messages, attackers), arrivals, duration_s=SHORT_FLOOD_S)
 
 
@@ -64,7 +64,7 @@ def test_flood_of_permitted_operations(node: Cluster, names: list[str]) -> None:
 def test_flood_of_all_operations_on_forbidden_keys(node: Cluster) -> None:
     attackers = [Attacker(authenticated=True, reads=True, connections=1_000)]
     messages = cycle(build_messages(OPERATIONS, VICTIM_PREFIX))
-    arrivals = ["refused_denied", "put denied", "members ok"]
+    arrivals = ["rejected_denied", "put denied", "members ok"]
     assert_isolated(node, flood(node, messages, attackers), arrivals)
 
 
@@ -73,7 +73,7 @@ def test_flood_of_unread_responses(node: Cluster) -> None:
     attackers = [Attacker(authenticated=True, reads=False, connections=1_000)]
     store_data(node)
     messages = cycle(build_messages(["get"]))
-    assert_isolated(node, flood(node, messages, attackers), ["get ok", "refused_busy"])
+    assert_isolated(node, flood(node, messages, attackers), ["get ok", "rejected_busy"])
 
 
 @pytest.mark.nightly
@@ -81,7 +81,7 @@ def test_flood_of_logins(node: Cluster) -> None:
     """The certificate is genuine, but belongs to another key."""
     attackers = [Attacker(authenticated=False, reads=True, connections=1_000)]
     message = pack_message(1, (("authenticate", read_certificate_file(node, VICTIM)),))
-    assert_isolated(node, flood(node, repeat(message), attackers), ["refused_certificate_refused"])
+    assert_isolated(node, flood(node, repeat(message), attackers), ["rejected_certificate_refused"])
 
 
 @pytest.mark.nightly
@@ -91,7 +91,7 @@ def test_flood_of_tiny_messages(node: Cluster, authenticated: bool) -> None:
         Attacker(authenticated, reads, connections=100, burst=1_000) for reads in (True, False)
     ]
     messages = repeat(pack_message(1, (("get", ATTACKER_PREFIX),)))
-    arrivals = ["get ok" if authenticated else "refused_certificate_required"]
+    arrivals = ["get ok" if authenticated else "rejected_certificate_required"]
     assert_isolated(node, flood(node, messages, attackers), arrivals)
 
 

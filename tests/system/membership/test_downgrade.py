@@ -111,7 +111,6 @@ class Scenario:
         cluster = self.cluster
         assert cluster.stop(name) == {name: 0}
         first_missing_index = self.kv.execute(ops.Hash()).result[0] + 1
-        # "base" is the index of the last entry that was trimmed from the log.
         while any(
             self.status(other).log.base_index <= first_missing_index for other in cluster.processes
         ):

@@ -34,7 +34,7 @@ def test_first_node_of_grown_cluster_rejoins_after_disk_loss(tmp_path: Path) -> 
         for name in ("n2", "n3"):
             cluster.prepare_join(name)
             cluster.start(name)
-        assert admin.run("member", "set", "n1", "n2", "n3").code == Exit.DONE
+        assert admin.run("member", "set", "n1", "n2", "n3").code == Exit.OK
         cluster.wait_serving()
         assert RESTART_ADVICE not in admin.run("health").stderr
         assert "denied" not in cluster.read_log("n1")
@@ -56,6 +56,6 @@ def test_first_node_of_grown_cluster_rejoins_after_disk_loss(tmp_path: Path) -> 
         cluster.wait_serving("n2", "n3")
         # This time, --initial-cluster lists all three nodes.
         cluster.start("n1", initial_cluster_state="existing")
-        assert admin.run("member", "replace", "n1").code == Exit.DONE
+        assert admin.run("member", "replace", "n1").code == Exit.OK
         with cluster.client("n1") as kv:
             assert kv.get("k") is not None

@@ -28,7 +28,7 @@ def test_member_add_and_interrupted_replace_complete(
     cluster = start_cluster(secure=secure)
     admin = AdminShell(cluster)
     code, _, stderr = admin.run_and_start_node("n4", "member", "add", "n4")
-    assert (code, admin.roles()["n4"]) == (Exit.DONE, "voter"), stderr
+    assert (code, admin.roles()["n4"]) == (Exit.OK, "voter"), stderr
     assert "--name n4" in stderr
     assert "n4 is a voter" in stderr
     assert "n4 joined the cluster" in cluster.log_messages("n4", "joining", "info")[0]
@@ -37,7 +37,7 @@ def test_member_add_and_interrupted_replace_complete(
     assert (code, admin.roles()["n5"]) == (Exit.FAILED, "invited"), stderr
     assert admin.run("health").code == Exit.UNHEALTHY
     code, _, stderr = admin.run_and_start_node("n5", "member", "replace", "n4", "n5")
-    assert code == Exit.DONE, stderr
+    assert code == Exit.OK, stderr
     assert cluster.wait("n4") == ExitCode.REMOVED
     assert sorted(admin.roles()) == ["n1", "n2", "n3", "n5"]
     code, report, stderr = admin.run("health")
@@ -55,7 +55,7 @@ def test_node_killed_while_joining_resumes_with_same_options(
 ) -> None:
     """The node is killed at three stages of joining, and finally loses its local settings file."""
     admin = AdminShell(cluster)
-    assert admin.run("member", "add", "n4", "--wait", "0").code == Exit.DONE
+    assert admin.run("member", "add", "n4", "--wait", "0").code == Exit.OK
     cluster.prepare_join("n4")
     directory = cluster.data_dir("n4")
     for has_reached_stage in (
@@ -81,7 +81,7 @@ def test_dry_run_shows_steps_and_changes_nothing(shared_cluster: Cluster) -> Non
     admin = AdminShell(shared_cluster)
     code, steps, _ = admin.run("member", "replace", "n3", "n4", "--dry-run")
     quorum_sizes = [(step["voters"], step["quorum"], step["fault_tolerance"]) for step in steps]
-    assert (code, quorum_sizes) == (Exit.DONE, [(3, 2, 1), (3, 2, 1), (4, 3, 1), (3, 2, 1)])
+    assert (code, quorum_sizes) == (Exit.OK, [(3, 2, 1), (3, 2, 1), (4, 3, 1), (3, 2, 1)])
     for args in (
         "member remove n9",
         "member promote n9",
@@ -122,9 +122,9 @@ def test_dead_member_fails_health_and_blocks_removal_of_another(cluster: Cluster
     admin = AdminShell(cluster)
     leader = cluster.leader()
     dead_node, live_follower = (n for n in cluster.names if n != leader)
-    assert admin.run("health").code == Exit.DONE
+    assert admin.run("health").code == Exit.OK
     # --may-stop checks whether the cluster would keep its quorum without this member.
-    assert admin.run("health", "--may-stop", live_follower).code == Exit.DONE
+    assert admin.run("health", "--may-stop", live_follower).code == Exit.OK
     assert admin.run("health", "--may-stop", "n9").code == Exit.NOT_FOUND
     cluster.kill(dead_node)
     assert admin.run("health", "--may-stop", live_follower).code == Exit.UNHEALTHY
@@ -134,9 +134,9 @@ def test_dead_member_fails_health_and_blocks_removal_of_another(cluster: Cluster
     for args in (("--dry-run",), ()):
         code, _, stderr = admin.run("member", "remove", live_follower, *args)
         assert code == Exit.FAILED, stderr
-    assert admin.run("health", "--ready").code == Exit.DONE
+    assert admin.run("health", "--ready").code == Exit.OK
     cluster.kill(live_follower)
-    assert admin.run("health", "--live").code == Exit.DONE
+    assert admin.run("health", "--live").code == Exit.OK
     assert admin.run("health", "--ready", "--timeout=0.5s").code == Exit.UNHEALTHY
     assert admin.run("health", "--timeout=0.5s").code == Exit.UNHEALTHY
 
@@ -155,7 +155,7 @@ def test_health_detects_member_that_just_died(cluster: Cluster, pin: tuple[str, 
     result = CliRunner().invoke(cli, args)
     report = json.loads(result.stdout)
     assert (report["voters"], report["healthy"], report["fault_tolerance"]) == (3, 2, 0)
-    assert result.exit_code != Exit.DONE
+    assert result.exit_code != Exit.OK
 
 
 @pytest.mark.nightly
@@ -189,10 +189,10 @@ def test_health_counts_member_that_only_the_leader_can_reach(cluster: Cluster) -
     unreachable_node = cluster.follower()
     assert (
         admin.run("member", "update", unreachable_node, "--client-address=127.0.0.1:1").code
-        == Exit.DONE
+        == Exit.OK
     )
     code, report, stderr = admin.run("health")
-    assert (code, report["healthy"]) == (Exit.DONE, 3), stderr
+    assert (code, report["healthy"]) == (Exit.OK, 3), stderr
 
 
 def test_leadership_is_shown_and_transferred(cluster: Cluster) -> None:
@@ -200,7 +200,7 @@ def test_leadership_is_shown_and_transferred(cluster: Cluster) -> None:
     leader = admin.run("leader", "show").json["leader"]
     transferee = next(n for n in cluster.names if n != leader)
     code, report, stderr = admin.run("leader", "transfer", transferee)
-    assert (code, report["leader"]) == (Exit.DONE, transferee), stderr
+    assert (code, report["leader"]) == (Exit.OK, transferee), stderr
     assert admin.run("leader", "show").json["leader"] == transferee
 
 
@@ -223,26 +223,26 @@ def test_member_set_works_as_used_by_helm_hooks(tmp_path: Path) -> None:
             ]
             early_command = pool.submit(CliRunner().invoke, cli, args)
             cluster.start()
-        assert early_command.result().exit_code == Exit.DONE, early_command.result().output
+        assert early_command.result().exit_code == Exit.OK, early_command.result().output
         for name in ("n4", "n5"):
             cluster.prepare_join(name)
             cluster.start(name)
         admin = AdminShell(cluster)
         code, _, stderr = admin.run("member", "set", *all_nodes)
-        assert code == Exit.DONE, stderr
+        assert code == Exit.OK, stderr
         roles = admin.roles()
         assert sorted(roles.values()) == ["leader", *4 * ["voter"]]
 
         remaining_nodes = [name for name in all_nodes if roles[name] == "voter"][1:]
         code, steps, stderr = admin.run("member", "set", *remaining_nodes, "--dry-run")
-        assert (code, [step["voters"] for step in steps]) == (Exit.DONE, [5, 4, 3]), stderr
+        assert (code, [step["voters"] for step in steps]) == (Exit.OK, [5, 4, 3]), stderr
         unconfirmed_result = CliRunner().invoke(
             cli, [*global_options, "member", "set", *remaining_nodes]
         )
         assert (unconfirmed_result.exit_code, sorted(admin.roles())) == (Exit.USAGE, all_nodes)
         for _ in range(2):
             code, _, stderr = admin.run("member", "set", *remaining_nodes, "--no-wait", "--yes")
-            assert (code, sorted(admin.roles())) == (Exit.DONE, remaining_nodes), stderr
+            assert (code, sorted(admin.roles())) == (Exit.OK, remaining_nodes), stderr
 
 
 @pytest.mark.nightly
@@ -250,10 +250,10 @@ def test_member_set_does_not_trust_stale_member_list(cluster: Cluster) -> None:
     """Once the command succeeds, Helm deletes the pods that are not in the list."""
     admin = AdminShell(cluster)
     cluster.kill("n3")
-    assert admin.run("member", "set", "n1", "n2", "n3", "n4", "--no-wait").code == Exit.DONE
+    assert admin.run("member", "set", "n1", "n2", "n3", "n4", "--no-wait").code == Exit.OK
     cluster.stop("n1", "n2")
     cluster.start("n3")
-    assert admin.run("health", "--live").code == Exit.DONE
+    assert admin.run("health", "--live").code == Exit.OK
     args = ["member", "set", "n1", "n2", "n3", "--no-wait", "--yes", "--wait=1s", "--timeout=1s"]
     code, _, stderr = admin.run(*args)
     assert code == Exit.UNAVAILABLE, stderr

@@ -120,7 +120,6 @@ def test_leadership_is_transferred_on_request_and_when_the_leader_stops(cluster:
         kv.put(b"k", b"v")
         status = [kv.status(index) for index in range(len(others))]
     counters = [s.consensus.counters for s in status]
-    # "transfer_elections" counts the elections that a leadership transfer has started.
     assert sum(c.get("transfer_elections", 0) for c in counters) >= 1
 
 
@@ -146,10 +145,8 @@ def test_invalid_membership_requests_return_specific_codes(shared_node: Cluster)
         assert (
             error_code(lambda: kv.execute(ops.MemberUpdate(**fields))) is Code.CERTIFICATE_REFUSED
         )
-        # A join carries the id of the node's data directory and its feature level. CANNOT_GROW
-        # means that the only member is still configured to bootstrap a cluster by itself.
-        join_fields = {"name": "n4", "disk": 5, "level": CURRENT_RELEASE.level}
-        assert error_code(lambda: kv.execute(ops.Join(**join_fields))) is Code.CANNOT_GROW
+        join_fields = {"name": "n4", "disk_id": 5, "feature_level": CURRENT_RELEASE.level}
+        assert error_code(lambda: kv.execute(ops.Join(**join_fields))) is Code.SINGLE_NODE_MODE
 
 
 @pytest.mark.nightly

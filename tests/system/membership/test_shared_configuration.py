@@ -169,9 +169,10 @@ def test_node_removed_before_its_first_entry_rejoins_with_new_disk_id(
     with NodeClient(
         cluster.endpoints(*INITIAL_MEMBERS), timeout=cluster.wait_timeout_s, **files
     ) as kv:
-        # Join on behalf of the stopped node. `level` is the newest cluster version that it
-        # supports.
-        kv.execute(ops.Join(name="4", disk=hard_state.disk_id, level=CURRENT_RELEASE.level))
+        # Join on behalf of the stopped node.
+        kv.execute(
+            ops.Join(name="4", disk_id=hard_state.disk_id, feature_level=CURRENT_RELEASE.level)
+        )
     run_admin_op(cluster, "member_remove", "4")
     run_admin_op(cluster, "member_add", "4")
     cluster.start("4")

@@ -61,7 +61,7 @@ FAULTS = {
     "DkvMembersDown": {"dkv_raft_members": "3x50 stale"},
     "DkvFrequentElections": {"dkv_raft_term": "50x50 54x9"},
     "DkvReplicationLag": {"dkv_state_applied_index": "0+100x60"},
-    "DkvReplicasDiffer": {"dkv_raft_diverged_members": "2x60"},
+    "DkvReplicasDiverged": {"dkv_raft_diverged_members": "2x60"},
     "DkvDuplicateNode": {DUPLICATES: "0+1x60"},
     "DkvStalled": {'dkv_stalled{part="log"}': "1x60"},
     "DkvHighErrorRate": {TIMEOUTS: "0+6x60"},

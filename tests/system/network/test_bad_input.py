@@ -105,7 +105,6 @@ class AttackHarness:
             if same_leader:
                 assert after.term == before[name].term
                 assert after.leader == before[name].leader
-            # "last" is the index of the last log entry.
             assert after.last_index >= before[name].last_index, "the log was truncated"
             assert after.commit_index >= before[name].commit_index
         for name, process in self.cluster.processes.items():

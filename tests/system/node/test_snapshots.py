@@ -68,7 +68,6 @@ def test_snapshot_transfer_resumes_after_follower_is_killed(
 
             def is_trimmed() -> bool:
                 kv.put(b"last", b"")
-                # "base" is the index of the last entry that was trimmed from the log.
                 return bool(kv.status().log.base_index > first_missing_index)
 
             wait_until(is_trimmed, "the log is trimmed")

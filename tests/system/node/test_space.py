@@ -28,7 +28,9 @@ def test_compaction_deletes_history_keeps_keys_and_survives_a_restart(tmp_path: 
             kv.delete_prefix(b"tree/4")
             first_page = kv.page(limit=5)
             kv.put(b"later", b"")
-            assert json.loads(cluster.ctl("compact --dry-run --output=json"))["compacted"] == 0
+            assert (
+                json.loads(cluster.ctl("compact --dry-run --output=json"))["compact_revision"] == 0
+            )
             cluster.ctl("compact")
             wait_until(lambda: is_compaction_done(kv), "the history is deleted")
             with pytest.raises(Rejected) as exc_info:

@@ -269,11 +269,11 @@ def test_a_node_certificate_only_allows_its_node_to_join(cluster: Cluster) -> No
         assert reply_code(client.request("join_info")) == "ok"
         assert reply_code(client.request("get", key=b"k")) == "denied"
         assert reply_code(client.request("put", key=b"k", value=b"v")) == "denied"
-        # `disk` is the id of the node's data directory. "disk_id_mismatch" means that the member is
-        # registered with a different id. `level` is the newest cluster version that it supports.
-        assert reply_code(client.request("join", name="n3", disk=5)) == "denied"
+        assert reply_code(client.request("join", name="n3", disk_id=5)) == "denied"
         assert (
-            reply_code(client.request("join", name="n2", disk=5, level=CURRENT_RELEASE.level))
+            reply_code(
+                client.request("join", name="n2", disk_id=5, feature_level=CURRENT_RELEASE.level)
+            )
             == "disk_id_mismatch"
         )
 

@@ -66,7 +66,6 @@ def add_member_by_snapshot(cluster: Cluster) -> None:
 
         def is_trimmed() -> bool:
             kv.put("filler", "")
-            # "base" is the index of the last entry that was trimmed from the log.
             return bool(kv.status().log.base_index > last_index)
 
         wait_until(is_trimmed, "the revocation is trimmed from the log")

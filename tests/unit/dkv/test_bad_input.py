@@ -175,7 +175,7 @@ class ConsensusHarness:
             raft.term,
             raft.voted_for,
             raft.commit_index,
-            raft.tail.last.index,  # `tail` is the in-memory view of the Raft log.
+            raft.log.last.index,
             raft.persisted_index,
         )
 
@@ -400,8 +400,13 @@ def test_commit_index_is_capped_at_last_matched_entry() -> None:
 @pytest.mark.parametrize("address", ["n2", "n2:0", "n2:2380/x", "n 2:2380", ":2380"])
 def test_join_request_with_invalid_address_is_rejected(address: str) -> None:
     """A member's key may be stolen, and an invalid address in the log would crash every node."""
-    # "level" is the highest cluster version that the node supports, and "disk" is its disk id.
-    fields = {"name": "n2", "level": 2, "disk": 12, "peer_address": "n2:2380", "client_address": ""}
+    fields = {
+        "name": "n2",
+        "feature_level": 2,
+        "disk_id": 12,
+        "peer_address": "n2:2380",
+        "client_address": "",
+    }
     assert (
         admin_requests.read_request(admin_requests.pack_request(AdminRequest("join", fields, "n2")))
         is not None

@@ -479,7 +479,7 @@ def test_volume_claim_metadata_is_stable() -> None:
     """Kubernetes rejects an upgrade that changes a StatefulSet's volumeClaimTemplates."""
     stateful_set = _render("initialMembers=5,replicas=5")["StatefulSet/dkv"]
     [claim] = stateful_set["spec"]["volumeClaimTemplates"]
-    assert claim["metadata"] == {"name": "data", "annotations": {"dkv/founders": "5"}}
+    assert claim["metadata"] == {"name": "data", "annotations": {"dkv/initial-members": "5"}}
 
 
 def test_large_number_in_env_keeps_its_notation(tmp_path: Path) -> None:

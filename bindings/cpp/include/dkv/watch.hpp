@@ -15,7 +15,7 @@ struct Event : Item {
   bool deleted = false;
   /// Marks the last event of a revision or of the initial keys. A local cache is consistent here.
   bool last = true;
-  std::optional<Item> previous = {};  ///< The replaced item, if `WatchOptions::prev_kv` is set.
+  std::optional<Item> prev_kv = {};  ///< The replaced item, if `WatchOptions::prev_kv` is set.
 };
 
 struct WatchOptions {

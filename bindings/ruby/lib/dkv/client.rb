@@ -193,7 +193,7 @@ module Dkv
     # @param prefix [String, nil]
     # @option options [Integer] :after start after this revision
     # @option options [Boolean] :initial start with an event for each existing key
-    # @option options [Boolean] :previous include the replaced item in each event
+    # @option options [Boolean] :prev_kv include the replaced item in each event
     # @yieldparam event [Event] each change, until the block breaks
     # @return [Watch] without a block, a watch that the caller must close
     # @raise [Unavailable] if no node responds when the watch starts; see also {Watch#pop}

@@ -5,10 +5,10 @@ require_relative "item"
 require_relative "latch"
 
 module Dkv
-  # A change to a key, with the fields of an {Item}. A deletion has a nil value. `previous` is the
+  # A change to a key, with the fields of an {Item}. A deletion has a nil value. `prev_kv` is the
   # replaced Item, if requested. `last` marks the last event of a revision or of the initial keys.
   Event = Struct.new(:key, :value, :revision, :create_revision, :version, :author, :timestamp_ms,
-                     :lease, :previous, :last) do
+                     :lease, :prev_kv, :last) do
     def put? = !delete?
     def delete? = value.nil?
   end

@@ -22,7 +22,7 @@ fn a_watch_honours_each_start_position() {
 
     let event = next(&mut now);
     assert_eq!(
-        (event.revision, event.item, event.previous.unwrap().value),
+        (event.revision, event.item, event.prev_kv.unwrap().value),
         (deleted, None, b"1".into())
     );
     assert_eq!([(); 3].map(|()| next(&mut after).revision), [a, a + 1, deleted]);

@@ -20,7 +20,7 @@ _OVERHEAD_BYTES = 1 * KIB  # A generous estimate of an operation's size without 
 
 
 @click.command(cls=CtlCommand, context_settings={"show_default": True})
-@click.argument("what", type=click.Choice(("put", "get", "mixed")))
+@click.argument("workload", type=click.Choice(("put", "get", "mixed")))
 @click.option(
     "--clients", type=click.IntRange(1, 256), default=1, help="Number of client connections."
 )
@@ -53,7 +53,7 @@ _OVERHEAD_BYTES = 1 * KIB  # A generous estimate of an operation's size without 
     help="Duration of the warm-up before the measurement, such as 5s.",
 )
 @click.option(
-    "--single",
+    "--no-batching",
     is_flag=True,
     help="Disable batching, and send each request in its own message. By default, requests are "
     "batched as they are in the client libraries.",
@@ -89,7 +89,7 @@ _OVERHEAD_BYTES = 1 * KIB  # A generous estimate of an operation's size without 
 def bench(
     global_options: GlobalOptions,
     /,
-    what: str,
+    workload: str,
     prefix: bytes,
     no_session: bool,
     keep: bool,
@@ -104,15 +104,14 @@ def bench(
     completes. Failed operations are counted but not retried. Ctrl-C stops the run and prints the
     results so far.
     """
-    if gets is not None and what != "mixed":
+    if gets is not None and workload != "mixed":
         raise click.UsageError("--gets can only be used with the mixed workload")
-    if no_session and what == "get":
+    if no_session and workload == "get":
         raise click.UsageError(
             "--no-session cannot be used with the get workload, because only writes use sessions"
         )
-    get_percent = {"put": 0, "get": 100}.get(what, 50 if gets is None else gets)
-    # Collect the benchmark's parameters. `what` is the workload: "put", "get" or "mixed".
-    plan = BenchPlan(what=what, gets=get_percent, session=not no_session, **plan_options)
+    get_percent = {"put": 0, "get": 100}.get(workload, 50 if gets is None else gets)
+    plan = BenchPlan(workload=workload, gets=get_percent, session=not no_session, **plan_options)
     _validate_plan(plan)
     max_outstanding = plan.clients * max_in_flight(plan.value_size)
     plan = plan._replace(outstanding=min(plan.outstanding, max_outstanding))
@@ -138,7 +137,7 @@ def _validate_plan(plan: BenchPlan) -> None:
     if plan.outstanding * size > _MAX_IN_FLIGHT_BYTES:
         message = "the benchmark would have more than 64 MiB in flight"
         raise click.UsageError(f"{message}; reduce --outstanding or --value-size")
-    if plan.what != "put" and plan.keys * size > _MAX_PRELOAD_BYTES:
+    if plan.workload != "put" and plan.keys * size > _MAX_PRELOAD_BYTES:
         message = "the benchmark would have to preload more than 4 GiB"
         raise click.UsageError(f"{message}; reduce --keys or --value-size")
 

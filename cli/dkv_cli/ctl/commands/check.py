@@ -119,7 +119,7 @@ def _print_workload_report(
         "verdict": report.verdict.name.lower(),
         "operations": report.operations,
         "unknown": report.unknown,
-        "refused": result.rejected,
+        "rejected": result.rejected,
         "nodes": dict(_count_by_node(result)),
         "silent": result.unresponsive_nodes,
         "window": counterexample,

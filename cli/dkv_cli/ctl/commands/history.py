@@ -41,7 +41,6 @@ def history(global_options: GlobalOptions, key: bytes, limit: int | None) -> Non
 
 
 def _format_history_cells(record: JsonObject) -> JsonObject:
-    # "timestamp_ms" is the wall-clock time of the change, in Unix milliseconds.
     timestamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(record["timestamp_ms"] // 1_000))
     return record | {"time": timestamp, "op": record["event"], "value": format_event_value(record)}
 

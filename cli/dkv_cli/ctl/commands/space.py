@@ -42,7 +42,7 @@ def compact(
         compact_revision = client.compact(revision, keep=keep)
     print_result(
         global_options.output_format,
-        {"compacted": compact_revision},
+        {"compact_revision": compact_revision},
         f"compacted history up to revision {compact_revision}",
     )
 
@@ -68,7 +68,7 @@ def _print_compaction_preview(
             f"would compact history up to revision {new_start} (last compacted at {old_start}, "
             f"current revision {latest})"
         )
-    record = {"revision": latest, "compacted": old_start, "compacted_after": new_start}
+    record = {"revision": latest, "compact_revision": old_start, "new_compact_revision": new_start}
     print_result(output_format, record, message)
 
 

@@ -1,8 +1,4 @@
-"""`dkvctl tail`: print the writes and cluster events that `dkv.admin.monitoring.log_tail` reports.
-
-In the JSON output, "timestamp_ms" is the time of the proposal in Unix milliseconds, "origin" is the
-node that received the write from its client.
-"""
+"""`dkvctl tail`: print writes and cluster events as they are applied."""
 
 import asyncio
 import sys
@@ -118,18 +114,18 @@ def _command_to_json(applied_command: AppliedCommand) -> JsonObject:
     entry = applied_command.entry
     command = applied_command.command
     return {
-        "index": entry["index"],
-        "term": entry["term"],
-        "timestamp_ms": entry["proposed"],
-        "op": command.op,
-        "key": command.key,
-        "author": command.author,
-        "revision": command.revision,
-        "bytes": command.size,
-        "session": command.session,
-        "code": command.code,
+        "index": entry.index,
+        "term": entry.term,
+        "timestamp_ms": entry.timestamp_ms,
+        "op": command.op if command else entry.kind,
+        "key": command.key if command else None,
+        "author": command.author if command else None,
+        "revision": command.revision if command else None,
+        "bytes": command.value_bytes if command else entry.size_bytes,
+        "session": command.session if command else None,
+        "code": command.code if command else None,
         "took_us": apply_latency_us(entry),
-        "origin": entry["origin"],
+        "proposer": entry.proposer,
         "node": applied_command.node,
     }
 

@@ -81,7 +81,6 @@ async def _top(
             if global_options.output_format == "table":
                 console.print(render_screen(results))
             else:
-                # "timestamp_ms" is the wall-clock time of the sample.
                 click.echo(dump_json({"timestamp_ms": now_ms(), "nodes": results}))
             if once:
                 return

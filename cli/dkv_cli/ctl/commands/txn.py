@@ -68,15 +68,15 @@ def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Line
 
     \b
     Operations:
-      put KEY VALUE [--lease=ID] [--ignore-lease] [--stamp]
+      put KEY VALUE [--lease=ID] [--ignore-lease] [--sequential]
       get KEY        delete KEY [--prefix]    copy PREFIX TO    revoke ID
       list PREFIX    add KEY [NUMBER]         move PREFIX TO
 
     Values are compared lexicographically, so 10 < 9. Any comparison with the value of a missing key
     is false, even !=.
 
-    Quote arguments that contain spaces. Double quotes support the escapes \\n and \\xNN. --stamp
-    appends the revision to KEY.
+    Quote arguments that contain spaces. Double quotes support the escapes \\n and \\xNN.
+    --sequential appends the revision to KEY.
 
     \b
     Example:

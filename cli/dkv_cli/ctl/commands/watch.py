@@ -141,15 +141,15 @@ async def _watch_events(
             is_initial = False
 
 
-async def _print_events(output_format: str, events: AsyncIterator[Event], previous: bool) -> None:
+async def _print_events(output_format: str, events: AsyncIterator[Event], prev_kv: bool) -> None:
     stream = RowStream(
-        output_format, ("revision", "op", "key", *(["previous"] if previous else []), "value")
+        output_format, ("revision", "op", "key", *(["prev_kv"] if prev_kv else []), "value")
     )
     async for event in events:
         if event.kind == "progress":
             continue
         record = watch_event_to_json(event)
-        cells = record | {"op": event.kind, "previous": event.previous and event.previous.value}
+        cells = record | {"op": event.kind, "prev_kv": event.prev_kv and event.prev_kv.value}
         if output_format == "table":
             cells |= {"op": f"{event.kind:6}", "value": format_event_value(record)}
         stream.add(record, cells)

@@ -148,7 +148,7 @@ class Churn:
         disk = hard_state.disk_id if hard_state else 0
         return {
             "name": name,
-            "disk": disk,
+            "disk_id": disk,
             "peer_address": f"{name}:2380",
             "client_address": f"{name}:3000",
         }

@@ -319,8 +319,7 @@ class SeedRun:
     def _has_converged(self) -> bool:
         """Return whether all nodes have applied the leader's log and finished compaction."""
         leader = self.world.leader()
-        # `raft.tail` is the node's in-memory view of its Raft log.
-        last = self.world.nodes[leader].raft.tail.last.index if leader else 0
+        last = self.world.nodes[leader].raft.log.last.index if leader else 0
         states = [self.world.nodes[name].state for name in self.healthy_members]
         # Compacted versions are deleted in the background. `purged_id` tracks the progress.
         is_compacted = all(state.purged_id == state.compacted_id for state in states)

@@ -29,8 +29,8 @@ class SeedWorld(World):
         self._max_rate = max(1.0, *[node.clock_rate for node in self.nodes.values()])
 
     def start_node(self, name: str, plan: NodeSpec | None = None) -> None:
-        # A node's `plan` is the configuration with which it starts. `verify` makes it accept fake
+        # `verify` makes it accept fake
         # certificates of the form NAME:ROLE.
-        super().start_node(name, (plan or self.nodes[name].plan)._replace(verify=verify))
+        super().start_node(name, (plan or self.nodes[name].spec)._replace(verify=verify))
         # Authenticate the connection that `send` uses, by presenting a fake admin certificate.
         self.send(name, ("authenticate", f"{INSECURE_PRINCIPAL}:admin".encode()))

@@ -95,10 +95,9 @@ def inspect_node(cluster: ScriptCluster, name: str) -> dict[str, Any]:
         # A vote names the candidate by the id of its data directory.
         "vote": cluster.find_disk_owner(raft.voted_for),
         "leader": role.leader.name if role.leader else "none",
-        # `raft.tail` is the node's in-memory view of its Raft log.
-        "last": f"{raft.tail.last.index}/{raft.tail.last.term}",
-        "last-index": raft.tail.last.index,
-        "trimmed-index": raft.tail.base.index,
+        "last": f"{raft.log.last.index}/{raft.log.last.term}",
+        "last-index": raft.log.last.index,
+        "trimmed-index": raft.log.base.index,
         "snapshots": raft.counters.get("snapshots_installed"),
         "commit": raft.commit_index,
         "persisted": raft.persisted_index,
@@ -226,7 +225,7 @@ def _check_equal(cluster: ScriptCluster, names: list[str]) -> str | None:
             return f"{name} is down"
         state = node.state
         raft = node.raft
-        states[name] = (raft.tail.last, state.applied_index, state.checksum, state.state_hash)
+        states[name] = (raft.log.last, state.applied_index, state.checksum, state.state_hash)
     if len(set(states.values())) == 1:
         return None
     return f"the nodes differ: {states}"

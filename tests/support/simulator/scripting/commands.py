@@ -350,7 +350,7 @@ class Interpreter:
         if op == "join":
             disk = self._world.nodes[name].actors.disk_id
             address = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
-            fields = {"name": name, "disk": disk, **address}
+            fields = {"name": name, "disk_id": disk, **address}
         fields |= {arg: True for arg in args if arg in ("force", "learner")}
         operation_name = {"transfer": "leader_transfer", "join": "join"}.get(op, f"member_{op}")
         request_id = self._world.submit_admin(node, operation_name, **fields)

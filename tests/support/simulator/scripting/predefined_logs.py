@@ -41,10 +41,9 @@ def write_logs(world: World, logs: dict[str, list[int]], current_terms: dict[str
 def _build_disk(
     world: World, name: str, disk_ids: dict[str, int], terms: list[int], term: int
 ) -> SimDisk:
-    # A node's `plan` is the configuration with which it starts.
-    plan = world.nodes[name].plan
-    # `plan.seed` is not a random seed: it holds the bootstrap settings that define the cluster id.
-    genesis_entry = genesis(plan.seed)
+    spec = world.nodes[name].spec
+    # `spec.seed` is not a random seed: it holds the bootstrap settings that define the cluster id.
+    genesis_entry = genesis(spec.seed)
     entries = [genesis_entry]
     for index, entry_term in enumerate(terms, 2):
         kind, payload = _build_payload(index, entry_term, disk_ids)

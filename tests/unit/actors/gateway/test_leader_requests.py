@@ -150,12 +150,12 @@ def test_only_nodes_and_admins_can_fetch_join_information(role: str, is_allowed:
 # -- Forwarded requests ----------------------------------------------------------------------------
 def test_join_carries_key_and_certificate_of_connection() -> None:
     request = capture_admin_request(
-        create_gateway("node"), operation("join", name="n4", disk=7, peer_address="h:1")
+        create_gateway("node"), operation("join", name="n4", disk_id=7, peer_address="h:1")
     )
     assert (request.op, request.principal, request.key) == ("join", "n4", b"curve")
     assert request.certificate == b"n4:node:k"
     addresses = {"peer_address": "h:1", "client_address": ""}
-    assert request.fields == {"name": "n4", "disk": 7, "level": 1, **addresses}
+    assert request.fields == {"name": "n4", "disk_id": 7, "feature_level": 1, **addresses}
 
 
 def test_member_update_carries_key_of_new_certificate() -> None:
@@ -186,7 +186,7 @@ def test_invalid_address_is_not_forwarded(op: str, field: str, address: str) -> 
     harness = create_gateway("admin")
     fields: dict[str, Any] = {"name": "n4", field: address}
     if op == "join":
-        fields["disk"] = 7
+        fields["disk_id"] = 7
     harness.send(operation(op, **fields), user="k")
     assert harness.error() == ("bad_request", "no")
 

@@ -104,7 +104,7 @@ def test_join_costs_more_than_other_expensive_requests() -> None:
     harness = create_secure_gateway()
     harness.authenticate("anna", "admin", "root")
     # `disk` identifies the joining node's data directory, and `level` its supported features.
-    harness.send(*[operation("join", name="n1", disk=5, level=1)] * 1_000, user="root")
+    harness.send(*[operation("join", name="n1", disk_id=5, feature_level=1)] * 1_000, user="root")
     assert 0 < 1_000 - harness.codes().count("busy") < MAX_EXPENSIVE_REQUESTS_PER_CONNECTION
 
 

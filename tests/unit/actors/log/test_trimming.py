@@ -174,14 +174,14 @@ def test_trim_releases_disk_space(tmp_path: Path, is_idle: bool) -> None:
 
     log.handle([next_persist(MIB) for _ in range(10)], Instant(0, 0))
     log.handle([AdvanceBase(len(entries) - 1)], Instant(0, 0))
-    assert 10 * MIB < log_store.sizes()["log_bytes"] < 23 * MIB
+    assert 10 * MIB < log_store.stats().log_bytes < 23 * MIB
     if is_idle:
         while log.deadline < 1_000 * MS:
             log.handle([], Instant(log.deadline, 0))
     else:
         for now_us in range(0, 3_000 * MS, 100 * MS):
             log.handle([next_persist(100)], Instant(now_us, 0))
-    assert log_store.sizes()["log_bytes"] < 5 * MIB
+    assert log_store.stats().log_bytes < 5 * MIB
     assert list(log_store.entries(1, len(entries))) == entries[last.index + 9 :]
     log_store.close()
 

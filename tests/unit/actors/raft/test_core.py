@@ -4,7 +4,7 @@
 Messages from `N1` come from the node's own actors: the log, the state machine, and the gateway.
 Heartbeats are numbered in rounds, with which the leader confirms its leadership for reads.
 
-`raft.tail` is the in-memory end of the log. A boot id identifies one run of a member's process. A
+`raft.log` is the in-memory end of the log. A boot id identifies one run of a member's process. A
 heartbeat carries the follower's `match_index`, and in `min_match_index` that of the slowest member.
 
 `harness.append(*terms, prev=N)` builds an AppendEntries with entries of these terms after index N.
@@ -214,7 +214,7 @@ def test_entries_matched_in_previous_term_must_be_matched_again() -> None:
 def test_old_or_short_append_truncates_nothing() -> None:
     harness = RaftHarness(1, 1, 1)
     outbox = harness.receive(N2, harness.append(1, prev=1, term=1))
-    assert harness.raft.tail.last.index == 4
+    assert harness.raft.log.last.index == 4
     assert [(write.truncate_from, write.entries) for write in persist_requests(outbox)] == [(0, ())]
     assert sent_after_sync(outbox) == [
         (N2, AppendAccepted(term=1, index=2, checksum=build_log(1)[1].checksum))
@@ -228,7 +228,7 @@ def test_conflict_truncates_log_from_conflicting_entry() -> None:
     assert [(write.truncate_from, write.entries) for write in persist_requests(outbox)] == [
         (3, (expected,))
     ]
-    assert harness.raft.tail.last == entry_position(expected)
+    assert harness.raft.log.last == entry_position(expected)
 
 
 def test_truncation_lowers_persisted_index() -> None:
@@ -249,7 +249,7 @@ def test_committed_entry_is_never_replaced() -> None:
     with pytest.raises(FatalError, match="overwrite committed entry") as raised:
         harness.receive(N2, harness.append(2, prev=2, term=2))
     assert raised.value.exit_code is ExitCode.DIVERGED
-    assert harness.raft.tail.last.index == 3
+    assert harness.raft.log.last.index == 3
 
 
 def test_different_entry_with_same_index_and_term_is_fatal() -> None:
@@ -319,7 +319,7 @@ def test_append_with_stale_term_is_rejected_with_current_term() -> None:
     assert sent_to(N2, outbox) == [
         AppendRejected(term=5, prev_index=2, last_index=2, hint_term=0, hint_index=0)
     ]
-    assert harness.raft.tail.last.index == 2
+    assert harness.raft.log.last.index == 2
 
 
 def test_term_above_maximum_is_dropped() -> None:
@@ -331,7 +331,6 @@ def test_term_above_maximum_is_dropped() -> None:
         assert harness.receive(N2, msg) == []
     harness.receive(N2, PreVoteResponse(term=2**62, requested_term=2, granted=False))
     assert harness.raft.term == 1
-    # This counts messages whose term exceeds MAX_TERM.
     assert harness.counters.get("terms_out_of_range") == 2
 
 
@@ -355,7 +354,7 @@ def test_inconsistent_append_is_dropped(
         min_match_index=0,
     )
     assert harness.receive(N2, msg) == []
-    assert (harness.raft.tail.last.index, harness.raft.commit_index) == (3, 1)
+    assert (harness.raft.log.last.index, harness.raft.commit_index) == (3, 1)
     assert harness.counters.get("appends_malformed") == 1
 
 
@@ -363,8 +362,8 @@ def test_inconsistent_append_is_dropped(
 def test_leader_appends_an_entry_of_its_own_term_at_once() -> None:
     harness = RaftHarness(1)
     harness.become_leader()
-    assert harness.raft.tail.get(3) is not None
-    assert (harness.raft.tail.last.index, harness.raft.tail.last.term) == (3, 2)
+    assert harness.raft.log.get(3) is not None
+    assert (harness.raft.log.last.index, harness.raft.log.last.term) == (3, 2)
 
 
 def test_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
@@ -373,7 +372,7 @@ def test_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     harness.become_leader()
     harness.receive(N2, AppendAccepted(term=2, index=2, checksum=build_log(1)[1].checksum))
     assert harness.raft.commit_index == 1
-    last = harness.raft.tail.last
+    last = harness.raft.log.last
     harness.receive(N2, AppendAccepted(term=2, index=3, checksum=last.checksum))
     harness.persist()
     assert harness.raft.commit_index == 3
@@ -382,7 +381,7 @@ def test_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
 def test_leader_counts_itself_only_after_persisting() -> None:
     harness = RaftHarness(1)
     harness.become_leader()
-    last = harness.raft.tail.last
+    last = harness.raft.log.last
     harness.receive(N2, AppendAccepted(term=2, index=3, checksum=last.checksum))
     assert harness.raft.commit_index == 1
     # The two followers form a majority without the leader.
@@ -396,7 +395,6 @@ def test_acknowledgement_of_an_older_term_is_ignored() -> None:
     harness.receive(N2, AppendAccepted(term=1, index=2, checksum=build_log(1)[1].checksum))
     assert isinstance(harness.raft.role, Leader)
     assert harness.raft.role.progress["n2"].match_index == 0
-    # This counts messages with a stale term. The name is part of the status output.
     assert harness.counters.get("messages_with_stale_term") == 1
 
 
@@ -413,7 +411,7 @@ def test_acknowledgement_from_unknown_disk_id_is_ignored() -> None:
     harness.become_leader()
     harness.receive(
         Peer("n2", disk_id=99, boot_id=5),
-        AppendAccepted(term=2, index=3, checksum=harness.raft.tail.last.checksum),
+        AppendAccepted(term=2, index=3, checksum=harness.raft.log.last.checksum),
     )
     assert harness.raft.role.progress["n2"].match_index == 0  # type: ignore[union-attr]
 
@@ -449,7 +447,7 @@ def test_leader_log_does_not_count_for_its_replacement() -> None:
 def test_rejection_at_or_below_match_index_is_ignored() -> None:
     harness = RaftHarness(1)
     harness.become_leader()
-    harness.receive(N2, AppendAccepted(term=2, index=3, checksum=harness.raft.tail.last.checksum))
+    harness.receive(N2, AppendAccepted(term=2, index=3, checksum=harness.raft.log.last.checksum))
     harness.receive(
         N2, AppendRejected(term=2, prev_index=3, last_index=1, hint_term=0, hint_index=1)
     )
@@ -466,7 +464,7 @@ def test_read_waits_for_an_entry_of_the_leaders_own_term() -> None:
     )
     harness.persist()
     outbox = harness.receive(
-        N2, AppendAccepted(term=2, index=3, checksum=harness.raft.tail.last.checksum)
+        N2, AppendAccepted(term=2, index=3, checksum=harness.raft.log.last.checksum)
     )
     assert ReadIndexResponse(batch=1, index=3) in sent_to(Local.GATEWAY, outbox)
 
@@ -526,7 +524,7 @@ def create_leader() -> RaftHarness:
     """Return a leader whose first entry is replicated and known to be committed on all nodes."""
     harness = RaftHarness(1)
     harness.become_leader()
-    last = harness.raft.tail.last
+    last = harness.raft.log.last
     for peer in (N1, N2, N3):
         harness.receive(peer, AppendAccepted(harness.raft.term, last.index, last.checksum))
     harness.persist()
@@ -537,7 +535,7 @@ def create_leader() -> RaftHarness:
 
 def acknowledge_last(harness: RaftHarness, *peers: Peer) -> list[tuple[Any, Any]]:
     """Deliver acknowledgements of the last entry in one batch, and return the outbox."""
-    last = harness.raft.tail.last
+    last = harness.raft.log.last
     acknowledgement = AppendAccepted(harness.raft.term, last.index, last.checksum)
     for peer in peers[:-1]:
         handlers.receive(harness.raft, peer, acknowledgement)
@@ -558,7 +556,7 @@ def test_forwarding_follower_is_notified_of_commit_before_others() -> None:
     )
     outbox = acknowledge_last(harness, N1, N2)
     commit = Commit(harness.raft.term, harness.raft.commit_index)
-    assert harness.raft.commit_index == harness.raft.tail.last.index
+    assert harness.raft.commit_index == harness.raft.log.last.index
     assert (sent_to(N2, outbox), sent_to(N3, outbox)) == ([], [commit])
     # No client waits at n2, so n2 is notified only after a short delay.
     outbox = harness.wait(harness.raft.timing.append_delay_us)
@@ -572,7 +570,7 @@ def test_commit_of_local_proposal_is_not_announced_immediately() -> None:
         N1, Propose(batch=1, ttl_ms=1_000, round=0, needs_space=True, requests=(b"command",))
     )
     outbox = acknowledge_last(harness, N1, N2)
-    assert harness.raft.commit_index == harness.raft.tail.last.index
+    assert harness.raft.commit_index == harness.raft.log.last.index
     assert (sent_to(N2, outbox), sent_to(N3, outbox)) == ([], [])
 
 
@@ -587,7 +585,7 @@ def test_commit_is_announced_if_queued_append_has_older_commit_index() -> None:
             batch=1, ttl_ms=1_000, round=leader.round, needs_space=True, requests=(b"command",)
         ),
     )
-    entry = raft.tail.get(raft.tail.last.index)
+    entry = raft.log.get(raft.log.last.index)
     leader.progress["n3"].probe_from(entry.index)
     # The leader is waiting for the log actor to read this entry from disk for n3.
     leader.progress["n3"].fetch_index = entry.index
@@ -647,13 +645,13 @@ def test_follower_behind_trimmed_log_gets_snapshot_even_if_entries_are_cached() 
     """
     harness = RaftHarness(1)
     harness.become_leader()
-    last = harness.raft.tail.last
+    last = harness.raft.log.last
     harness.receive(N3, AppendAccepted(harness.raft.term, last.index, last.checksum))
     for batch in range(MAX_INFLIGHT_MESSAGES + 4):
         harness.receive(
             N1, Propose(batch, ttl_ms=1_000, round=0, needs_space=True, requests=(b"x",))
         )
-    last = harness.raft.tail.last
+    last = harness.raft.log.last
     harness.raft.now = Instant(harness.raft.now.us + 500 * MS, wall_ms=0)
     # The log's base is its last trimmed entry.
     outbox = harness.receive(N1, BaseAdvanced(last))

@@ -88,7 +88,6 @@ def create_follower_with_large_entries(
 
 
 @pytest.mark.parametrize(
-    # `DiskPressure.LOW` means that free space is low.
     ("disk_pressure", "retained_count"),
     [(DiskPressure.NONE, 16), (DiskPressure.LOW, 1)],
 )
@@ -138,10 +137,9 @@ def test_nothing_is_trimmed_without_retention_policy() -> None:
 @pytest.mark.parametrize("count", [0, 2])
 def test_duplicate_of_evicted_entries_is_acknowledged_with_correct_checksum(count: int) -> None:
     harness = RaftHarness(*[1] * 9, term=1, commit=8)
-    # `raft.tail` is the in-memory cache of the log, and is unrelated to `LogRetention.tail`.
-    checksums = {index: harness.raft.tail.checksum_at(index) for index in range(1, 11)}
+    checksums = {index: harness.raft.log.checksum_at(index) for index in range(1, 11)}
     duplicate = harness.append(*[1] * count, prev=4, term=1)
-    harness.raft.tail.evict(0, 8)
+    harness.raft.log.evict(0, 8)
     ((_leader, response),) = sent_after_sync(harness.receive(N2, duplicate))
     assert response == AppendAccepted(
         term=1, index=response.index, checksum=checksums[response.index]

@@ -4,8 +4,7 @@ A flipped bit can change a column's type or the schema. That must not surface as
 exception, which would look like a bug in dkv. A chunk is a row of state.db with several key
 versions.
 
-The column `chk` holds a checksum, and the table `hard` holds Raft's hard state. A version id
-combines a revision and a sub-revision, as in `id_at(revision, sub_revision)`.
+A version id combines a revision and a sub-revision, as in `id_at(revision, sub_revision)`.
 """
 
 import shutil
@@ -126,7 +125,7 @@ def test_entry_with_wrong_column_type_is_not_intact(
 
 @pytest.mark.ci
 @pytest.mark.parametrize("value", ["text", b"bytes", 0.5])
-@pytest.mark.parametrize("column", ["body", "chk"])
+@pytest.mark.parametrize("column", ["body", "checksum"])
 def test_chunk_with_wrong_column_type_is_a_storage_fault(
     tmp_path: Path, column: str, value: object
 ) -> None:

@@ -52,7 +52,7 @@ def test_no_other_process_can_open_the_file(path: Path) -> None:
     settings, _warnings = open_local_settings(path)
     script = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute(sys.argv[2])"
     # The settings are stored in a table named `notes`.
-    command = [sys.executable, "-c", script, path, "SELECT * FROM notes"]
+    command = [sys.executable, "-c", script, path, "SELECT * FROM settings"]
     assert "database is locked" in subprocess.run(command, capture_output=True, text=True).stderr
     settings.close()
     assert subprocess.run(command, capture_output=True, text=True).stderr == ""

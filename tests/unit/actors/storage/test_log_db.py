@@ -3,9 +3,6 @@
 The genesis entry is the first entry of every log. The INITIAL_CONFIG and BOOTSTRAPPED entries
 follow while a cluster bootstraps. The base is the last entry that was trimmed.
 `replace(index, entries)` truncates the log from `index`, unless that is 0, and then appends.
-
-In the SQL schema, `hard` is Raft's hard state, `chk` is a checksum, and `tick` is an entry's
-`cluster_time_ms`.
 """
 
 import shutil
@@ -257,9 +254,9 @@ def corrupt(path: Path, statement: str) -> SqliteLogStore:
         "UPDATE entries SET payload = x'70' WHERE idx = 5",
         "UPDATE entries SET term = 2 WHERE idx = 4",
         "UPDATE entries SET payload = 'payload' WHERE idx = 4",  # Text instead of a blob.
-        "UPDATE entries SET tick = 'x' WHERE idx = 4",
-        "UPDATE entries SET chk = 0 WHERE idx = 4",
-        "UPDATE entries SET chk = x'0000000000000000' WHERE idx = 5",
+        "UPDATE entries SET cluster_time_ms = 'x' WHERE idx = 4",
+        "UPDATE entries SET checksum = 0 WHERE idx = 4",
+        "UPDATE entries SET checksum = x'0000000000000000' WHERE idx = 5",
         "DELETE FROM entries WHERE idx = 3",
         "DELETE FROM entries WHERE idx >= 4",  # The watermark file proves that entry 5 existed.
     ],
@@ -320,11 +317,11 @@ def test_another_format_is_refused_with_advice(
 def test_empty_commits_are_not_counted_as_syncs(tmp_path: Path) -> None:
     log_store = SqliteLogStore(tmp_path / "log.db")
     log_store.create(HARD_STATE, [GENESIS])
-    before = log_store.sizes()
+    before = log_store.stats()
     log_store.commit()  # There is nothing to commit yet.
     log_store.replace(0, LOG[1:])
     log_store.commit()
-    after = log_store.sizes()
+    after = log_store.stats()
     log_store.close()
-    assert after["syncs"] - before["syncs"] == 1
-    assert after["sync_us"] > before["sync_us"]
+    assert after.syncs - before.syncs == 1
+    assert after.sync_us > before.sync_us

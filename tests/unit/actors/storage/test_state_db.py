@@ -5,7 +5,7 @@ In SQLite, consecutive key versions are packed together into rows called chunks.
 A version id combines a revision and a sub-revision, as in `id_at(revision, sub_revision)`. The id
 is 4096 times the revision if the sub-revision is 0. `Meta` is the metadata that each commit stores,
 and its `id_sum`, the sum of all version ids, reveals missing versions. Records are other serialized
-state, such as client sessions. The column `chk` holds a row's checksum.
+state, such as client sessions.
 """
 
 import sqlite3
@@ -325,10 +325,10 @@ def _alter(path: Path, statement: str) -> None:
         "body = substr(body, 2)",
         "body = CAST(substr(body, 1, 20) || x'ff' || substr(body, 22) AS BLOB)",
         "body = (SELECT body FROM chunks WHERE id = 4096)",  # Another row's contents.
-        "chk = chk + 1",
-        "chk = 0.5",
+        "checksum = checksum + 1",
+        "checksum = 0.5",
         "body = 'x'",  # A flipped bit in a row header can change the type.
-        "chk = 'x'",
+        "checksum = 'x'",
     ],
 )
 def test_corrupt_chunk_is_detected_at_startup(tmp_path: Path, change: str) -> None:
@@ -367,7 +367,7 @@ def test_stale_chunk_is_detected_on_read(tmp_path: Path) -> None:
     """After a lost write, the old chunk still matches the checksum in its row."""
     store = open_corrupt_store(tmp_path)
     load_all(store)
-    select = "SELECT id, body, chk FROM chunks"
+    select = "SELECT id, body, checksum FROM chunks"
     (old_row,) = store._db.execute(select).fetchall()
     store.drop([id_at(1, 0)])
     commit(store, META, [], [])
@@ -403,7 +403,7 @@ def test_stale_chunk_is_detected_at_startup(tmp_path: Path) -> None:
     old_body = pack_versions(unpack_versions(body)[:-1])
     first = id_at(1, 0)
     store._db.execute(
-        "UPDATE chunks SET body = ?, chk = ?", (old_body, chunk_checksum(first, old_body))
+        "UPDATE chunks SET body = ?, checksum = ?", (old_body, chunk_checksum(first, old_body))
     )
     with pytest.raises(FatalError, match="versions are missing"):
         run_startup_check(store)
@@ -414,7 +414,7 @@ def test_stale_chunk_is_detected_at_startup(tmp_path: Path) -> None:
 def test_unsupported_format_is_refused(tmp_path: Path, number: int) -> None:
     packed = msgpack.packb((number, *Meta(DISK_ID)))
     store = SqliteStateStore(tmp_path / "state.db", DISK_ID)
-    store._db.execute("UPDATE meta SET state = ?, chk = ?", (packed, crc32(packed)))
+    store._db.execute("UPDATE meta SET state = ?, checksum = ?", (packed, crc32(packed)))
     store.close()
     with pytest.raises(FatalError, match=f"format {number}") as caught:
         SqliteStateStore(tmp_path / "state.db", DISK_ID)
@@ -423,7 +423,8 @@ def test_unsupported_format_is_refused(tmp_path: Path, number: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "change", ["state = x'6f6f6f'", "state = 'one'", "chk = chk + 1", "id = 2", "kind = 2"]
+    "change",
+    ["state = x'6f6f6f'", "state = 'one'", "checksum = checksum + 1", "id = 2", "kind = 2"],
 )
 def test_corrupt_record_is_a_storage_fault(tmp_path: Path, change: str) -> None:
     store = open_corrupt_store(tmp_path, f"UPDATE records SET {change}")
@@ -434,7 +435,7 @@ def test_corrupt_record_is_a_storage_fault(tmp_path: Path, change: str) -> None:
 
 @pytest.mark.parametrize(
     "statement",
-    ["UPDATE meta SET chk = chk + 1", "UPDATE meta SET state = 7", "DELETE FROM meta"],
+    ["UPDATE meta SET checksum = checksum + 1", "UPDATE meta SET state = 7", "DELETE FROM meta"],
 )
 def test_corrupt_meta_row_is_a_storage_fault(tmp_path: Path, statement: str) -> None:
     with pytest.raises(FatalError, match="meta"):

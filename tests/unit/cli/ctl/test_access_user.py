@@ -26,7 +26,7 @@ def ctl(cluster: MemoryCluster) -> Iterator[Ctl]:
     with cluster.client() as kv:
         kv.access.user("web", "writer", cheap_hash("sesame"))
 
-        def run(line: str, stdin: str = "", code: Exit = Exit.DONE) -> str:
+        def run(line: str, stdin: str = "", code: Exit = Exit.OK) -> str:
             options = ["--insecure", f"--endpoint={cluster.endpoint}", "--timeout=20s"]
             result = CliRunner().invoke(cli, [*options, *line.split()], input=stdin)
             assert result.exit_code == code, result.output

@@ -57,17 +57,17 @@ class Backup:
     def corrupt(self, item: BackupObject) -> None:
         self.store.objects[item.name] = self.store.objects[item.name][:-1]
 
-    def run(self, line: str, code: Exit = Exit.DONE) -> Result:
+    def run(self, line: str, code: Exit = Exit.OK) -> Result:
         environment = {"DKV_BACKUP_URL": self.store.url}
         arguments = ["backup", *line.replace("FILE", str(self.file)).split()]
         result = CliRunner().invoke(cli, arguments, env=environment, catch_exceptions=False)
         assert result.exit_code == code, result.output
         return result
 
-    def records(self, line: str, code: Exit = Exit.DONE) -> list[Any]:
+    def records(self, line: str, code: Exit = Exit.OK) -> list[Any]:
         return list(map(json.loads, self.run(f"{line} -o jsonl", code).stdout.splitlines()))
 
-    def log(self, options: str = "", code: Exit = Exit.DONE) -> list[object]:
+    def log(self, options: str = "", code: Exit = Exit.OK) -> list[object]:
         """Return the revision of each change, and a tuple for each absent range."""
         return [
             line["revision"] if "key" in line else tuple(line.values())

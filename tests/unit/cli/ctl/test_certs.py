@@ -59,8 +59,8 @@ def test_keys_are_private_and_certificates_are_world_readable(
 @pytest.mark.parametrize(
     ("args", "code", "message"),
     [
-        (("init",), Exit.DONE, "unchanged"),
-        (("node", "n1"), Exit.DONE, "unchanged"),
+        (("init",), Exit.OK, "unchanged"),
+        (("node", "n1"), Exit.OK, "unchanged"),
         (("client", "n1"), Exit.USAGE, "already exists (name n1, role node)"),
     ],
 )
@@ -150,15 +150,15 @@ def test_invalid_name_creates_no_file(certs: CertsCli, name: str) -> None:
 @pytest.mark.ci
 def test_encrypted_ca_key_prompts_for_passphrase(tmp_path: Path) -> None:
     certs = CertsCli(tmp_path / "certs")
-    assert certs.run("init", "--lock", stdin="correct\ncorrect\n").code == Exit.DONE
+    assert certs.run("init", "--lock", stdin="correct\ncorrect\n").code == Exit.OK
     result = certs.run("node", "n1", stdin="wrong\n")
     assert result.code == Exit.USAGE
     assert "wrong passphrase" in result.stderr
-    assert certs.run("node", "n1", stdin="correct\n").code == Exit.DONE
+    assert certs.run("node", "n1", stdin="correct\n").code == Exit.OK
 
 
 def test_verify_reports_encrypted_key(certs: CertsCli) -> None:
-    assert certs.run("client", "anna", "--lock", stdin="a\na\n").code == Exit.DONE
+    assert certs.run("client", "anna", "--lock", stdin="a\na\n").code == Exit.OK
     result = certs.run("verify", certs.file("anna.cert"))
     assert "private key not checked (encrypted)" in result.stdout
 
@@ -167,7 +167,7 @@ def test_show_describes_certificates_and_trust_files(certs: CertsCli) -> None:
     certs.run_ok("server")
     certs.run_ok("client", "anna", "--role=reader", "--days=9")
     result = certs.run("show", certs.file("anna.cert"), certs.file("trust"))
-    assert result.code == Exit.DONE
+    assert result.code == Exit.OK
     assert "name anna, role reader" in result.stdout
     assert "trust file" in result.stdout
     assert "name server, role server" in result.stdout
@@ -178,7 +178,7 @@ def test_verify_accepts_valid_certificate_and_key(
 ) -> None:
     certs.run_ok("node", "n1")
     result = certs.run("verify", certs.file("n1.cert"))
-    assert (result.code, result.stderr) == (Exit.DONE, "")
+    assert (result.code, result.stderr) == (Exit.OK, "")
     assert "OK, name n1, role node" in result.stdout
     assert "private key matches" in result.stdout
 
@@ -192,7 +192,7 @@ def test_verify_ignores_directory_named_revoked(certs: CertsCli) -> None:
 def test_verify_warns_of_expiry_within_30_days(certs: CertsCli) -> None:
     certs.run_ok("node", "n1", "--days=29")
     result = certs.run("verify", certs.file("n1.cert"))
-    assert result.code == Exit.DONE
+    assert result.code == Exit.OK
     assert "warning" in result.stderr
     assert "in 29 days" in result.stderr or "in 28 days" in result.stderr
 
@@ -260,9 +260,9 @@ def test_new_key_prompts_for_passphrase_if_old_key_had_one(certs: CertsCli) -> N
     certs.run("client", "anna", "--lock", stdin="old\nold\n")
     before = certs.read_files()
     with patch("click.prompt", side_effect=click.Abort):
-        assert certs.run("renew", "--new-key", "anna").code != Exit.DONE
+        assert certs.run("renew", "--new-key", "anna").code != Exit.OK
     assert certs.read_files() == before
-    assert certs.run("renew", "--new-key", "anna", stdin="new\nnew\n").code == Exit.DONE
+    assert certs.run("renew", "--new-key", "anna", stdin="new\nnew\n").code == Exit.OK
     assert is_encrypted(certs.path / "anna.key")
     assert read_secret(certs.path / "anna.key", CURVE_KEY_KIND, "new")
 

@@ -174,7 +174,7 @@ def test_bundle_requires_key_and_server_certificate(certs: CertsCli) -> None:
 
 
 def test_encrypted_key_stays_encrypted(certs: CertsCli) -> None:
-    assert certs.run(*WRITE_BUNDLE, "--lock", stdin="sesame\nsesame\n").code == Exit.DONE
+    assert certs.run(*WRITE_BUNDLE, "--lock", stdin="sesame\nsesame\n").code == Exit.OK
     with pytest.raises(CertificateError, match="no passphrase was provided"):
         bundle_credentials(BUNDLE).load(now())
     assert bundle_credentials(BUNDLE, "sesame").load(now()).keys

@@ -131,8 +131,8 @@ def test_interrupted_renewal_is_completed(certs: CertsCli) -> None:
 def test_issuing_requires_ca_passphrase(tmp_path: Path) -> None:
     certs = CertsCli(tmp_path)
     certs.run("init", "--lock", stdin="sesame\nsesame\n")
-    assert certs.run("etcd", "web", stdin="wrong\n").code != Exit.DONE
-    assert certs.run("etcd", "web", stdin="sesame\n").code == Exit.DONE
+    assert certs.run("etcd", "web", stdin="wrong\n").code != Exit.OK
+    assert certs.run("etcd", "web", stdin="sesame\n").code == Exit.OK
 
 
 @pytest.mark.ci
@@ -152,7 +152,7 @@ def test_issuing_requires_ca_passphrase(tmp_path: Path) -> None:
 def test_invalid_arguments_change_nothing(certs: CertsCli, args: str, message: str) -> None:
     before = certs.read_files()
     result = certs.run(*args.split())
-    assert result.code != Exit.DONE
+    assert result.code != Exit.OK
     assert message in result.stderr
     assert certs.read_files() == before
 

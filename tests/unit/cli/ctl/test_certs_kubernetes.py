@@ -93,7 +93,7 @@ def test_encrypted_key_is_rejected_and_suggested_command_fixes_it(certs: CertsCl
     result = certs.run("kubernetes")
     assert (result.code, result.stdout) == (Exit.USAGE, "")
     assert "`dkvctl certs renew --new-key admin --dir " in result.stderr
-    assert certs.run("renew", "--new-key", "admin", stdin="\n\n").code == Exit.DONE
+    assert certs.run("renew", "--new-key", "admin", stdin="\n\n").code == Exit.OK
     assert parse_secrets(certs.run("kubernetes"))
 
 

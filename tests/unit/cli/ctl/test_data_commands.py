@@ -194,8 +194,8 @@ def test_txn_exit_code_reflects_the_branch_taken(ctl: Ctl) -> None:
 def test_txn_accepts_the_etcdctl_input_format(ctl: Ctl) -> None:
     text = b'mod("k") > "0"\n\nput k "over written"\ndel j\n\nput "k" "new"\nput j 1\n\n'
     ctl.run("txn", Exit.FAILED, text)
-    ctl.run("txn", Exit.DONE, text.replace(b"\n", b"\r\n"))
-    ctl.run("txn", Exit.DONE, b"\nput \xff always")
+    ctl.run("txn", Exit.OK, text.replace(b"\n", b"\r\n"))
+    ctl.run("txn", Exit.OK, b"\nput \xff always")
     assert "three sections" in ctl.run("txn", Exit.USAGE, text + b"del k").stderr
     assert ctl.keys() == {b"k": b"over written", b"\xff": b"always"}
 
@@ -295,7 +295,7 @@ def test_watch_escapes_bytes_and_shows_why_a_key_was_deleted(ctl: Ctl) -> None:
         == b"2\tput\t-\xff\t\x1b[2J\n\n3\tdelete\t-\xff\t\n"
     )
     last = json.loads(ctl.lines(f"{line} '' --prev-kv -o json")[1])
-    assert (last["key"], last["previous"]["value"]) == ({"base64": "Lf8="}, "\x1b[2J\n")
+    assert (last["key"], last["prev_kv"]["value"]) == ({"base64": "Lf8="}, "\x1b[2J\n")
 
 
 def test_compacted_history_is_an_unmet_condition(ctl: Ctl) -> None:

@@ -97,7 +97,7 @@ def test_only_the_newline_added_by_the_editor_is_dropped(
     if old is not None:
         harness.kv.put("k", old)
     result = harness.edit(f"""printf '{editor_output}' > "$0"; cp "$0" "$0~" """)
-    assert result == (Exit.DONE, f"k  revision {1 + bool(old)}\n", "")
+    assert result == (Exit.OK, f"k  revision {1 + bool(old)}\n", "")
     assert (harness.value(), harness.has_no_temp_files()) == (new, True)
 
 
@@ -172,7 +172,7 @@ def test_draft_is_kept_if_the_write_is_denied(harness: EditHarness) -> None:
 @pytest.mark.ci
 @pytest.mark.parametrize("name", ["INT", "QUIT"])
 def test_terminal_signals_are_left_to_the_editor(harness: EditHarness, name: str) -> None:
-    assert harness.edit(f"kill -{name} $PPID; {SAVE_SCRIPT}").code == Exit.DONE
+    assert harness.edit(f"kill -{name} $PPID; {SAVE_SCRIPT}").code == Exit.OK
     assert harness.value() == b"mine"
 
 
@@ -193,7 +193,7 @@ def test_signal_after_a_failure_does_not_delete_the_draft(harness: EditHarness) 
 
 
 def test_long_key_fits_into_a_file_name(harness: EditHarness) -> None:
-    assert harness.edit(SAVE_SCRIPT, "k" * 300).code == Exit.DONE
+    assert harness.edit(SAVE_SCRIPT, "k" * 300).code == Exit.OK
 
 
 @pytest.mark.ci

@@ -15,7 +15,7 @@ from dkv.admin.monitoring.load import compute_load
 from dkv.admin.monitoring.log_tail import IndexRange, LogMerger, apply_latency_us
 from dkv.admin.monitoring.rates import Sample
 from dkv.errors import Unavailable
-from dkv.protocol.results import TailResult
+from dkv.protocol.results import CommandSummary, EntrySummary, TailResult
 from dkv.protocol.status import (
     ConsensusStatus,
     CpuTime,
@@ -31,13 +31,21 @@ from dkv_cli.ctl.commands.tail import TailPrinter
 
 def make_entry(index: int, *keys: bytes, applied_us: int | None = 1_500, delay_ms: int = 0) -> Any:
     """Build a log entry as `tail` reports it: one put per key, or a no-op without keys."""
-    # The fields are operation, key, user, revision, value size, session id and status code.
-    commands = [["put", key, "anna", index, 3, 0, "ok"] for key in keys]
-    proposed_ms = 1_700_000_000_000
-    times = {"proposed": proposed_ms, "received": proposed_ms + delay_ms, "applied_us": applied_us}
-    # The origin is the node that received the request from the client.
-    metadata = {"kind": "commands" if keys else "noop", "origin": "n1", "bytes": 9}
-    return {"index": index, "term": 2, **metadata, **times, "commands": commands}
+    timestamp_ms = 1_700_000_000_000
+    return EntrySummary(
+        index=index,
+        term=2,
+        kind="commands" if keys else "noop",
+        proposer="n1",
+        size_bytes=9,
+        timestamp_ms=timestamp_ms,
+        received_at_ms=timestamp_ms + delay_ms,
+        applied_us=applied_us,
+        commands=[
+            CommandSummary("put", key, "anna", index, value_bytes=3, session=0, code="ok")
+            for key in keys
+        ],
+    )
 
 
 def make_page(*items: Any, after: int, first: int = 1, leader: str = "n1", term: int = 2) -> Any:
@@ -100,7 +108,7 @@ def test_table_omits_lease_renewals_and_noops(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     entry = make_entry(2, b"k")
-    entry["commands"].append(["lease_renew", b"", "anna", 2, 0, 0, "ok"])
+    entry.commands.append(CommandSummary("lease_renew", b"", "anna", 2, 0, 0, "ok"))
     LogMerger(TailPrinter("table"), include_internal=True).add_page(
         "n1", make_page(make_entry(1), entry, after=2)
     )

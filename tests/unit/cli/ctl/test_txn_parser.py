@@ -1,7 +1,6 @@
 """Parsing the comparisons and operations of `dkvctl txn`.
 
-The client's `If` and `Do` build comparisons and operations. `--stamp` appends a unique, increasing
-suffix to the key. Lease ids are hexadecimal.
+The client's `If` and `Do` build comparisons and operations. Lease ids are hexadecimal.
 """
 
 import click
@@ -34,8 +33,14 @@ def test_parse_compare(text: bytes, expected: Compare) -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        (b'put k {"a":1} --lease ff --stamp', Do.put("k", '{"a":1}', lease=255, stamp=True)),
-        (rb"put 'a\n' '--stamp' --ignore-lease", Do.put(r"a\n", "--stamp", ignore_lease=True)),
+        (
+            b'put k {"a":1} --lease ff --sequential',
+            Do.put("k", '{"a":1}', lease=255, sequential=True),
+        ),
+        (
+            rb"put 'a\n' '--sequential' --ignore-lease",
+            Do.put(r"a\n", "--sequential", ignore_lease=True),
+        ),
         (b"put --lease=1 -- k --x", Do.put("k", "--x", lease=1)),
         (b"del --prefix a", Do.delete_prefix("a")),
         (b"add n -5", Do.add("n", -5)),
@@ -63,7 +68,7 @@ def test_parse_operation(text: bytes, expected: Do) -> None:
         rb'put k "\q"',
         b"del a b",
         b"del a --prefix=false",
-        b"del a --stamp",
+        b"del a --sequential",
         b"put k v --lease",
         b"add n x",
     ],

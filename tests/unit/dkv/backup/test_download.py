@@ -6,20 +6,27 @@ from dkv.backup.download import fetch_versions
 from dkv.client import Response
 from dkv.kv.version import Version
 from dkv.limits import MAX_SUB_REVISIONS
-from dkv.protocol.results import SnapshotResult
+from dkv.protocol.results import BackupMetadata, SnapshotResult
 
 
 def test_progress_excludes_revisions_skipped_by_a_restore() -> None:
     # A restored cluster skips a range of revisions, called a gap. Here 40 revisions precede the gap
     # and 60 follow it, so the total is 100.
     gap_end = 10**14
-    metadata = {
-        "cluster_id": b"",
-        "applied_index": 1,
-        "revision": gap_end + 60,
-        "compact_revision": 0,
-    }
-    metadata["gaps"] = [(41, gap_end)]
+    metadata = BackupMetadata(
+        cluster_id=b"",
+        applied_index=1,
+        revision=gap_end + 60,
+        compact_revision=0,
+        gaps=((41, gap_end),),
+        term=1,
+        id_sum=0,
+        state_hash=0,
+        session_count=0,
+        access=b"",
+        leases=[],
+        unused_leases=[],
+    )
     version = (0,) * len(Version.__struct_fields__)
     # A position is a revision times MAX_SUB_REVISIONS, plus an index within that revision.
     first_part, *other_parts = [

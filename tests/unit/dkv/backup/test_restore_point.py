@@ -16,10 +16,10 @@ from dkv.backup.encryption import Identity
 from dkv.backup.file_format import BackupError
 from dkv.backup.repository import IdentityError, Repository
 from dkv.backup.restore_point import NotRestorableError, Target, read_point, select_timeline
-from dkv.kv.reads.backup import BackupLease
 from dkv.kv.version import Version
 from dkv.limits import MIB
 from dkv.packing import pack
+from dkv.protocol.results import BackupLease
 from dkv.testing import MemoryCluster
 from tests.support.backup.memory_store import MemoryStore
 from tests.support.backup.scripted_history import ScriptedHistory

@@ -7,8 +7,8 @@ import pytest
 from dkv.backup.catalog import BackupObject, Kind
 from dkv.backup.file_format import BackupError
 from dkv.backup.segments import SegmentHeader, SegmentReader, pack_segment
-from dkv.kv.reads.backup import BackupLease
 from dkv.kv.version import Version, id_at
+from dkv.protocol.results import BackupLease
 
 ITEM = BackupObject(b"c", Kind.CHANGES, after=1, revision=2, log_index=3, created_ms=4)
 HEADER = SegmentHeader(ITEM.name, compact_revision=1, leases=(BackupLease(7, 5_000, "alice"),))

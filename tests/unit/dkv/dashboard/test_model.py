@@ -26,8 +26,8 @@ from dkv.dashboard.recent_log import (
     EntryView,
     RecentLog,
 )
-from dkv.kv.reads.tail import CommandSummary
 from dkv.protocol.ops import Tail
+from dkv.protocol.results import CommandSummary
 
 NO_FILTER = EntryFilter()
 
@@ -257,11 +257,19 @@ class FakeLog:
     def write(self, term: int = 1, op: str = "put") -> None:
         index = len(self.entries) + 1
         kind = "noop" if op == "noop" else "commands"
-        times = {"received": 5, "saved_us": 10, "committed_us": 20, "applied_us": 1_500}
+        times = {"received_at_ms": 5, "persisted_us": 10, "committed_us": 20, "applied_us": 1_500}
         command = CommandSummary(
             op, b"k%d" % index, "web", revision=index * 10, value_bytes=3, session=0, code="ok"
         )
-        item = {"index": index, "term": term, "kind": kind, "proposed": 5, "commands": [command]}
+        item = {
+            "index": index,
+            "term": term,
+            "kind": kind,
+            "proposer": "n1",
+            "size_bytes": 9,
+            "timestamp_ms": 5,
+            "commands": [command],
+        }
         self.entries.append(item | times)
 
     def apply(self, through: int) -> None:

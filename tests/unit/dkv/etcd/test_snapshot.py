@@ -17,9 +17,9 @@ from dkv.etcd.snapshot.bolt import BoltReader, BoltWriter
 from dkv.etcd.snapshot.detection import open_backup
 from dkv.etcd.snapshot.writer import SnapshotWriter
 from dkv.kv.access import UNRESTRICTED, Grant, Revocation, unpack_access
-from dkv.kv.reads.backup import BackupLease
 from dkv.kv.version import Version, id_at
 from dkv.limits import MAX_LEASE_ID, MAX_SUB_REVISIONS, MIB
+from dkv.protocol.results import BackupLease
 from dkv_actors.storage.restore_file import restore_verified
 from dkv_actors.storage.restore_source import Reporter, RestoreSource, open_verified
 from tests.support.sample_backup import SEED

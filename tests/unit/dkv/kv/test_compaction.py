@@ -195,11 +195,11 @@ def test_sqlite_reuses_deleted_space_and_returns_it_when_idle(tmp_path: Path) ->
 
     fill(10)
     initial_sizes = store.sizes()
-    assert initial_sizes["free_bytes"] > 3 * initial_sizes["live_bytes"]
+    assert initial_sizes.free_bytes > 3 * initial_sizes.used_bytes
     fill(8)
     sizes = store.sizes()
-    assert sizes["live_bytes"] + sizes["free_bytes"] <= 1.2 * (
-        initial_sizes["live_bytes"] + initial_sizes["free_bytes"]
+    assert sizes.used_bytes + sizes.free_bytes <= 1.2 * (
+        initial_sizes.used_bytes + initial_sizes.free_bytes
     )
     _items, count, _token = replica.read("list", keys_only=True).result
     assert count == 200
@@ -214,8 +214,8 @@ def test_sqlite_reuses_deleted_space_and_returns_it_when_idle(tmp_path: Path) ->
     assert vacuum_steps > 0
     final_sizes = store.sizes()
     assert (
-        final_sizes["free_bytes"]
-        <= (final_sizes["free_bytes"] + final_sizes["live_bytes"]) / 4 + 256 * 4_096
+        final_sizes.free_bytes
+        <= (final_sizes.free_bytes + final_sizes.used_bytes) / 4 + 256 * 4_096
     )
     assert store._db.execute("PRAGMA integrity_check").fetchone() == ("ok",)
     store.close()

@@ -16,8 +16,8 @@ from dkv.protocol.txn import _ALLOWED, TARGETS, Compare, TxnBody
 _UNSCOPED_ARGUMENTS = {
     # These refer to no key. `by` is the increment of `add`.
     *("value", "by", "ttl_ms", "session", "id", "certificate"),
-    # These apply to the operation's key, which has a scope. `stamp` appends a unique suffix to it.
-    *("expected", "ignore_lease", "ignore_value", "stamp"),
+    # These apply to the operation's key, which has a scope.
+    *("expected", "ignore_lease", "ignore_value", "sequential"),
     # These only affect when responses arrive.
     *("lazy", "credit"),
     # These select within the operation's range, which has a scope.

@@ -38,8 +38,8 @@ def changes_after(
                 and is_selected
                 and is_within(item.key, fields["start"], fields["end"])
             ):
-                previous = model.snapshots[revision - 1].get(item.key)
-                yield version_id, item, previous if fields["prev_kv"] else None
+                prev_kv = model.snapshots[revision - 1].get(item.key)
+                yield version_id, item, prev_kv if fields["prev_kv"] else None
 
 
 def last_id_before(revision: int) -> int:
@@ -83,8 +83,8 @@ def check_poll(model: ModelStore, call: CallRecord, result: Any, counts: Counter
     ), result
     changes = changes_after(model, fields, after_id) if cursor or revision else ()
     expected = [
-        (*item, version_id % MAX_SUB_REVISIONS, previous)
-        for version_id, item, previous in changes
+        (*item, version_id % MAX_SUB_REVISIONS, prev_kv)
+        for version_id, item, prev_kv in changes
         if version_id <= end_id
     ]
     assert [*page.events] == expected, f"a watch got {page.events}, expected {expected}"
@@ -135,8 +135,8 @@ class WatchCheck:
         self.position, *expected = next(
             changes_after(self._model, self._fields, after_id), (after_id,)
         )
-        previous = event.previous and astuple(event.previous)
-        assert [_event_to_item(event), previous] == expected, (
+        prev_kv = event.prev_kv and astuple(event.prev_kv)
+        assert [_event_to_item(event), prev_kv] == expected, (
             f"a watch yields {event}, not {expected}"
         )
         next_item = self.next_change()

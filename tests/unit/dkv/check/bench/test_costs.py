@@ -9,7 +9,7 @@ from tests.unit.dkv.check.bench.statuses import AFTER, BEFORE
 def test_cost_is_counter_delta_per_operation() -> None:
     cost = compute_cost(BEFORE, AFTER, 100)
     assert cost is not None
-    assert cost.us == {"process": 20, "event_loop": 10, "io": 10}
+    assert cost.cpu_us_per_op == {"process": 20, "event_loop": 10, "io": 10}
     # Entries are Raft log entries, commands are the client writes in them, and syncs are fsyncs.
     assert cost.entries == 10
     assert cost.commands_per_entry == 100 / 8
@@ -28,7 +28,7 @@ def test_restarted_or_unreachable_node_has_no_cost() -> None:
 def test_idle_node_has_no_ratios() -> None:
     idle = compute_cost(BEFORE, BEFORE, 0)
     assert idle is not None
-    assert (idle.us, idle.turns_per_entry, idle.us_per_sync) == (None, None, None)
+    assert (idle.cpu_us_per_op, idle.turns_per_entry, idle.us_per_sync) == (None, None, None)
 
 
 def test_the_revision_is_the_highest_of_all_nodes() -> None:

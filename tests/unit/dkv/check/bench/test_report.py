@@ -13,8 +13,7 @@ from dkv_cli.ctl.commands.bench import _raise_if_failed
 from dkv_cli.exit_codes import CommandError
 from tests.unit.dkv.check.bench.statuses import AFTER, BEFORE
 
-# "outstanding" is the number of operations in flight, and "single" disables batching.
-BENCH_OPTIONS: dict[str, Any] = {"outstanding": 4, "clients": 2, "single": True}
+BENCH_OPTIONS: dict[str, Any] = {"outstanding": 4, "clients": 2, "no_batching": True}
 
 EXPECTED_REPORT = """\
 30 operations in 2.00 s: 15 per second (4 in flight on 2 connections, no batching)

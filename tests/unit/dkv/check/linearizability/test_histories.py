@@ -30,7 +30,7 @@ def test_recorded_histories_get_their_known_verdict(name: str) -> None:
     result = CliRunner().invoke(cli, ("check", "history", str(DIRECTORY / name)))
     verdict = "linearizable" if VERDICTS[name] else "NOT linearizable"
     assert result.stdout.splitlines()[0] == f"{DIRECTORY / name}: {verdict}"
-    assert result.exit_code == (Exit.DONE if VERDICTS[name] else Exit.UNHEALTHY)
+    assert result.exit_code == (Exit.OK if VERDICTS[name] else Exit.UNHEALTHY)
 
 
 @pytest.mark.ci
