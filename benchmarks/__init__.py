@@ -3,7 +3,7 @@
 These modules are the commands behind the Makefile's targets:
 
     compare    `make bench`: dkv against etcd
-    check      `make bench-check`: CPU regression check against an earlier commit
+    check      `make bench-check`: CPU time against an earlier commit, with `check_worker`
     scale      `make bench-scale`: cost by data size, cluster size and connections
     tail       `make bench-tail`: tail latency
     backup     `make bench-backup`: data loss, cost and restore time of continuous backup

@@ -3,11 +3,13 @@
     python -m benchmarks.check BASE [--rounds 5] [--seconds 3] [--allow 10]
 
 Throughput is noisy on a shared machine, so only the nodes' CPU time per operation is compared. Both
-clusters run in interleaved rounds under the working tree's load generator. The exit code is 0
-without a regression, 1 with a regression, and 2 if the measurement failed.
+trees run in interleaved rounds. Each uses its own load generator, so their protocols may differ.
+The exit code is 0 without a regression, 1 with a regression, and 2 if the measurement failed.
 """
 
 import argparse
+import compileall
+import os
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -18,10 +20,7 @@ from typing import NamedTuple
 from benchmarks.harness import cleanup, machine, results
 from benchmarks.harness.closed_loop import RunFailedError
 from benchmarks.harness.machine import SetupError
-from benchmarks.harness.processes import StartupError
 from benchmarks.harness.workloads import Workload
-from benchmarks.raw import measure_run
-from benchmarks.systems.dkv import Dkv
 
 WORKLOADS = (
     Workload("put", 1),
@@ -32,7 +31,8 @@ WORKLOADS = (
 )
 _EXIT_REGRESSION = 1
 _EXIT_NOT_MEASURED = 2
-_PACKAGES = ("dkv", "actors", "cli")
+_PACKAGES = ("dkv", "actors", "cli", "benchmarks", "tests/support")
+_WORKER_SCRIPT = Path(__file__).with_name("check_worker.py")
 
 
 def check_out(base: str, directory: Path, stack: ExitStack) -> Path:
@@ -57,15 +57,40 @@ def check_out(base: str, directory: Path, stack: ExitStack) -> Path:
     return tree
 
 
-def start_cluster(name: str, directory: Path, source: Path, stack: ExitStack) -> Dkv:
-    """Start a cluster that runs the source tree `source`, or raise SetupError."""
-    nodes = Dkv(directory, source=source)
-    stack.callback(nodes.close)
-    try:
-        nodes.start()
-    except (StartupError, RunFailedError) as error:
-        raise SetupError(f"failed to start the cluster for {name}: {error}") from error
-    return nodes
+class Worker:
+    """A process that runs a cluster and its load from the tree `source`, until `stack` closes.
+
+    Raises:
+        RunFailedError: The cluster failed to start.
+    """
+
+    def __init__(self, name: str, source: Path, stack: ExitStack) -> None:
+        self._name = name
+        # A new checkout has no bytecode, and its nodes should start like the working tree's.
+        for package in _PACKAGES:
+            compileall.compile_dir(source / package, quiet=1)
+        self._process = subprocess.Popen(
+            [sys.executable, "-P", _WORKER_SCRIPT],
+            env=os.environ | {"PYTHONPATH": f"{source}:{source}/actors:{source}/cli"},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        stack.callback(self._process.communicate)  # The worker exits at the end of its input.
+        self._read_line()
+
+    def measure_cpu_us(self, workload: Workload, seconds: float) -> float:
+        """Return the nodes' CPU time per operation in one run, or raise RunFailedError."""
+        request = f"{workload.operation} {workload.outstanding} {seconds}"
+        print(request, file=self._process.stdin, flush=True)
+        return float(self._read_line())
+
+    def _read_line(self) -> str:
+        assert self._process.stdout
+        line: str = self._process.stdout.readline()
+        if not line:
+            raise RunFailedError(f"could not measure {self._name}: see the error above")
+        return line
 
 
 class Sample(NamedTuple):
@@ -78,7 +103,7 @@ class Sample(NamedTuple):
 class Comparison:
     """Measures two clusters in alternating order and collects samples for each workload."""
 
-    def __init__(self, base: Dkv, current: Dkv, seconds: float) -> None:
+    def __init__(self, base: Worker, current: Worker, seconds: float) -> None:
         self._trees = {"base": base, "this": current}
         self._seconds = seconds
         self.samples: dict[str, list[Sample]] = {w.name: [] for w in WORKLOADS}
@@ -95,7 +120,7 @@ class Comparison:
                 print(f"  {number + 1}  {workload.name:<8} {costs}", flush=True)
 
     def _cost_us(self, tree: str, workload: Workload) -> float:
-        return measure_run(self._trees[tree], "python", workload, self._seconds).cpu_us
+        return self._trees[tree].measure_cpu_us(workload, self._seconds)
 
 
 def relative_change(samples: list[Sample]) -> float:
@@ -136,14 +161,14 @@ def main() -> None:
         with ExitStack() as stack:
             directory = cleanup.create_scratch_directory(stack)
             source = check_out(args.base, directory, stack)
-            base = start_cluster(args.base, directory / "base-nodes", source, stack)
-            current = start_cluster("this tree", directory / "this-nodes", machine.ROOT, stack)
+            base = Worker(args.base, source, stack)
+            current = Worker("the working tree", machine.ROOT, stack)
             comparison = Comparison(base, current, args.seconds)
             comparison.run(args.rounds)
             if has_regression(comparison, tolerance):
                 print("possible regression: repeating the rounds to confirm")
                 comparison.run(args.rounds)
-    except (SetupError, RunFailedError, ValueError) as error:
+    except (SetupError, RunFailedError, BrokenPipeError, ValueError) as error:
         print(f"benchmark failed: {error}", file=sys.stderr)
         sys.exit(_EXIT_NOT_MEASURED)
     report = format_comparison(comparison, tolerance)

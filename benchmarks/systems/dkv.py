@@ -1,7 +1,6 @@
 """A dkv cluster with encryption and certificates enabled, and its load generator.
 
-The load comes from the generator of `dkvctl bench`, running in this process. The nodes can run
-another source tree, but the generator is always the working tree's.
+The load comes from the generator of `dkvctl bench`, running in this process.
 """
 
 import asyncio
@@ -53,11 +52,11 @@ class Dkv:
 
     name = "dkv"
 
-    def __init__(self, directory: Path, *, source: Path = machine.ROOT, size: int = 3) -> None:
+    def __init__(self, directory: Path, *, size: int = 3) -> None:
         self.directory = directory
         self._request_numbers = count()
         self.cluster = Cluster(directory, size)
-        use_source(self.cluster, source)
+        use_source(self.cluster, machine.ROOT)
 
     @staticmethod
     def missing_packages() -> list[str]:
