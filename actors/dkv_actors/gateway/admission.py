@@ -114,6 +114,7 @@ class Admission:
         self.access = UNRESTRICTED
         self.is_access_current = verify is None
         self._limits = limits
+        self._max_request_bytes = limits.request_bytes_max
         self._is_level_stale = True
         # Accepts every operation that this release knows, even if the cluster has not enabled it.
         self._max_level_validator = Validator(limits, INT_MAX)
@@ -200,7 +201,7 @@ class Admission:
                 principal = self._authenticate(msg.user_id, message, now)
             if message.user:
                 principal = self._impersonate_user(principal, message)
-            max_bytes = self._limits.request_bytes_max
+            max_bytes = self._max_request_bytes
             if len(msg.frame) > max_bytes:
                 reason = f"request is too large ({len(msg.frame)} bytes, limit {max_bytes})"
                 raise InvalidRequestError(Code.TOO_LARGE, reason)

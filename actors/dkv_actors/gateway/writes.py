@@ -248,11 +248,12 @@ class ClientWrites:
         deadline_us = 0
         # The requests of an entry share one budget for implicit writes.
         max_write_bytes = requests[0].flags.implicit_bytes
+        writes_keys = _writes_keys(requests[0])
         for request in requests:
             payloads.append(request.payload)
             op_count += request.op_count
             deadline_us = max(deadline_us, request.deadline_us)
-            if _writes_keys(request):
+            if writes_keys:
                 key_count = request.op_count + request.flags.parts
                 # The keys and values are stored both in the log and in the state.
                 max_write_bytes += 2 * request.size + key_count * VERSION_METADATA_BYTES

@@ -170,20 +170,22 @@ class Log:
         """Return whether handling this batch may take more than about 2 ms.
 
         The event loop handles such a batch on a background thread. Only small appends to a fast
-        disk are handled inline.
+        disk, and measurements of the free space, are handled inline.
         """
         size = 0
+        needs_sync = False
         for msg in batch:
             if isinstance(msg, AppliedUpTo):
                 continue
             if not isinstance(msg, Persist) or msg.truncate_from:
                 return True
+            needs_sync = True
             for entry in msg.entries:
                 size += len(entry.payload)
         return (
             size > _LARGE_WRITE_BYTES
             or now_us >= self.deadline
-            or self._sync_latency.is_slow(now_us)
+            or (needs_sync and self._sync_latency.is_slow(now_us))
         )
 
     def handle(self, batch: list[Message], now: Instant) -> Outbox:

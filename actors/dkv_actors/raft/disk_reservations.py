@@ -6,14 +6,15 @@ here. After that, the log actor's measurements include what it has really writte
 """
 
 from collections import deque
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from dkv.errors import Code
 from dkv.limits import MAX_IMPLICIT_DELETE_BYTES, SPACE_AMPLIFICATION
 from dkv.messages.messages import DiskSpaceChanged
 
 
-class _Reservation(NamedTuple):
+class _Reservation(Struct, frozen=True):
     entry_index: int
     size: int
 

@@ -6,14 +6,15 @@ into segments of about 1 MiB. A query counts a segment either completely or not 
 
 from collections import deque
 from collections.abc import Iterable
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from dkv.limits import MIB
 
 _SEGMENT_BYTES = 1 * MIB
 
 
-class Segment(NamedTuple):
+class Segment(Struct, frozen=True):
     """Consecutive log entries that end at `last_index` and take `size` bytes in total."""
 
     last_index: int

@@ -9,7 +9,8 @@ before that index, the member has lost data.
 """
 
 from collections import deque
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from dkv.messages.address import Peer
 from dkv.messages.entries import Entry
@@ -31,8 +32,7 @@ class WriteRequest(Message, frozen=True):
     send_after_sync: tuple[tuple[Peer, Message], ...]
 
 
-@dataclass(slots=True)
-class PendingWrite:
+class PendingWrite(Struct):
     """A write that the log actor has not confirmed yet.
 
     Attributes:

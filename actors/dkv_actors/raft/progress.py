@@ -12,6 +12,8 @@ Replication to a member is in one of three states:
 from collections import deque
 from dataclasses import dataclass
 
+from msgspec import Struct
+
 from dkv.ids import UNKNOWN
 from dkv.limits import MS
 from dkv.messages.address import Peer
@@ -31,8 +33,7 @@ _MAX_VERSION_LENGTH = 64
 _MAX_COMPONENT_LENGTH = 32
 
 
-@dataclass(slots=True)
-class _Inflight:
+class _Inflight(Struct):
     last_index: int
     size: int
     sent_us: int

@@ -5,8 +5,9 @@ be reset. The `become_*` methods of `core.Raft` change the role.
 """
 
 from collections import deque
-from dataclasses import dataclass
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from dkv.counters import Histogram
 from dkv.ids import UNKNOWN
@@ -145,8 +146,7 @@ class _SentHeartbeat(NamedTuple):
     sent_us: int
 
 
-@dataclass(slots=True)
-class _UncommittedEntry:
+class _UncommittedEntry(Struct):
     index: int
     appended_us: int
 

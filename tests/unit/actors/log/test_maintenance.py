@@ -15,7 +15,7 @@ from dkv.counters import Counters
 from dkv.limits import KIB, MS
 from dkv.messages.address import Instant
 from dkv.messages.entries import EntryKind, create_entry, entry_position
-from dkv.messages.messages import DiskPressure, DiskSpaceChanged, Fetch, Persist
+from dkv.messages.messages import AppliedUpTo, DiskPressure, DiskSpaceChanged, Fetch, Persist
 from dkv_actors.log.log import IDLE_MAINTENANCE_INTERVAL_US, MAINTENANCE_INTERVAL_US, Log
 from dkv_actors.storage.interfaces import Watermark
 from tests.support.sample_log import GENESIS, HARD_STATE
@@ -88,6 +88,7 @@ def test_only_small_writes_to_fast_disk_are_predicted_fast() -> None:
     harness.disk.sync_us = 10 * MS
     harness.handle(small)
     assert log.may_be_slow([small], 0)
+    assert not log.may_be_slow([AppliedUpTo(1)], 0)
     harness.disk.sync_us = 300
     for _ in range(3):
         harness.handle(harness.next_persist())

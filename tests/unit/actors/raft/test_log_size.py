@@ -17,7 +17,7 @@ def build_log_size(entry_count: int, entry_bytes: int) -> LogSize:
 
 def test_small_entries_share_a_segment() -> None:
     log_size = build_log_size(4_096, 1_024)
-    assert [last for last, _size in log_size.segments] == [1_024, 2_048, 3_072, 4_096]
+    assert [segment.last_index for segment in log_size.segments] == [1_024, 2_048, 3_072, 4_096]
     assert log_size.bytes == 4 * MIB
 
 
