@@ -23,13 +23,10 @@ def trim(raft: Raft) -> None:
     if retention is None or durable_index <= raft.trimmed_index:
         return
 
-    # `retention.tail` is a count: that many entries are kept even though all members have them.
-    # For a lagging member, up to `retention.entries` are kept. `raft.log` is unrelated to that
-    # count: it is the in-memory end of the log.
     index_by_count = max(
-        raft.min_match_index - retention.tail, raft.log.last.index - retention.entries
+        raft.min_match_index - retention.catch_up_entries, raft.log.last.index - retention.entries
     )
-    index_by_count = min(index_by_count, durable_index - retention.tail)
+    index_by_count = min(index_by_count, durable_index - retention.catch_up_entries)
     if index_by_count - raft.trimmed_index < retention.step:
         index_by_count = 0  # Wait until enough entries can be deleted in one transaction.
 

@@ -112,11 +112,11 @@ def _parse_metrics_address(text: str) -> Address | None:
 
 def _build_log_retention(entries: int, mib: int) -> LogRetention:
     """Build the log retention, scaling down its other thresholds if `entries` is small."""
-    # `tail` entries are kept even if no member needs them. The log is trimmed in multiples of
+    # `catch_up_entries` entries are kept even if no member needs them. The log is trimmed in multiples of
     # `step`.
-    tail = min(RETENTION.tail, entries // 2)
+    catch_up_entries = min(RETENTION.catch_up_entries, entries // 2)
     step = min(RETENTION.step, max(entries // 8, 1))
-    return LogRetention(tail, entries, step, mib * MIB)
+    return LogRetention(catch_up_entries, entries, step, mib * MIB)
 
 
 class _Topology(NamedTuple):

@@ -24,8 +24,8 @@ SPACE = (
                 "trim",
                 "(retention.bytes, durable_index)",
                 # The log may be trimmed up to `durable_index`, which the state machine has on disk.
-                # The mutant always spares a fixed number (`retention.tail`) of entries before that.
-                "(retention.bytes, durable_index - retention.tail)",
+                # The mutant always spares a fixed number of entries before that.
+                "(retention.bytes, durable_index - retention.catch_up_entries)",
             ),
         ),
     ),

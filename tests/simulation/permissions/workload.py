@@ -31,7 +31,9 @@ class Workload:
         # The label in the seed is arbitrary, but changing it would alter every recorded run.
         self._rng = Random(f"rights {seed}")
         # Keep only 2 to 4 Raft log entries, so that a lagging node needs a snapshot.
-        self._world = AuthenticatedWorld(seed, retention=LogRetention(tail=2, entries=4, step=1))
+        self._world = AuthenticatedWorld(
+            seed, retention=LogRetention(catch_up_entries=2, entries=4, step=1)
+        )
         self._checker = PermissionChecker(self._world)
         self._generator = RequestGenerator(self._rng, self._checker.model)
         self._serial = 1_000  # The serial number of the latest certificate.

@@ -11,7 +11,7 @@ from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import HeldFrame, World
 
 # Keep only about 4 to 8 Raft log entries, so that lagging members need snapshots.
-SHORT_LOG = LogRetention(tail=4, entries=8, step=4)
+SHORT_LOG = LogRetention(catch_up_entries=4, entries=8, step=4)
 PUT_NEW = ("put_new", b"new", b"v")  # Only `NEXT`, a made-up future release, has this operation.
 
 

@@ -98,7 +98,9 @@ def test_snapshot_includes_revision_gaps() -> None:
     for node in world.nodes.values():
         # Keep at most about eight log
         # entries, so that a lagging node needs a snapshot.
-        node.spec = update_spec(node.spec, retention=LogRetention(tail=4, entries=8, step=4))
+        node.spec = update_spec(
+            node.spec, retention=LogRetention(catch_up_entries=4, entries=8, step=4)
+        )
     world.serve()
     start = restore_cluster(world, back_up(world))
     world.crash("n3")

@@ -61,7 +61,9 @@ def test_new_member_gets_cluster_id_from_snapshot() -> None:
     world = create_world(1, CURRENT_RELEASE)
     node = world.nodes["n1"]
     # With so short a log, n2 will need a snapshot.
-    node.spec = update_spec(node.spec, retention=LogRetention(tail=4, entries=8, step=4))
+    node.spec = update_spec(
+        node.spec, retention=LogRetention(catch_up_entries=4, entries=8, step=4)
+    )
     world.serve()
     fill(world)
     # These requests use sessions, cursors and page tokens, which are valid only in this cluster.

@@ -259,7 +259,7 @@ def test_rolled_back_disk_cannot_elect_leader_with_lagging_nodes(seed: int) -> N
 @pytest.mark.parametrize("seed", seeds(4))
 def test_new_replaced_and_lagging_disks_are_not_mistaken_for_rollback(seed: int) -> None:
     # Keep only 4 to 8 old log entries, so that a member that is further behind needs a snapshot.
-    world = World(seed, retention=LogRetention(tail=4, entries=8, step=1))
+    world = World(seed, retention=LogRetention(catch_up_entries=4, entries=8, step=1))
     leader = world.serve()
     offline_node, wiped_node = (name for name in world.names if name != leader)
     world.crash(offline_node)
@@ -311,7 +311,7 @@ def test_rolled_back_disk_neither_acknowledges_nor_votes_before_it_is_detected(
 @pytest.mark.parametrize("seed", seeds(3))
 def test_snapshot_does_not_mask_rollback(seed: int) -> None:
     """InstallSnapshot arrives before any message that carries the disk's acknowledged index."""
-    world = World(seed, retention=LogRetention(tail=4, entries=8, step=4))
+    world = World(seed, retention=LogRetention(catch_up_entries=4, entries=8, step=4))
     leader = world.serve()
     victim = next(name for name in world.names if name != leader)
     old_disk = world.nodes[victim].disk.copy()

@@ -32,7 +32,7 @@ from tests.support.raft_harness import (
     sent_to,
 )
 
-LOG_LENGTH = RETENTION.tail + RETENTION.step + 1
+LOG_LENGTH = RETENTION.catch_up_entries + RETENTION.step + 1
 
 
 def trim_replicated_log(*, keep_log: bool) -> list[AdvanceBase]:
@@ -50,7 +50,9 @@ def trim_replicated_log(*, keep_log: bool) -> list[AdvanceBase]:
 
 
 def test_entries_that_every_member_has_are_trimmed_except_the_newest() -> None:
-    assert trim_replicated_log(keep_log=False) == [AdvanceBase(LOG_LENGTH - RETENTION.tail)]
+    assert trim_replicated_log(keep_log=False) == [
+        AdvanceBase(LOG_LENGTH - RETENTION.catch_up_entries)
+    ]
 
 
 def trim_with_lagging_member(retention: LogRetention) -> list[AdvanceBase]:
@@ -69,10 +71,10 @@ def test_entries_that_a_member_lacks_are_kept_within_limits() -> None:
     assert trim_with_lagging_member(RETENTION._replace(entries=LOG_LENGTH, bytes=10**12))[
         -1
     ] == AdvanceBase(through=3)
-    assert trim_with_lagging_member(LogRetention(tail=10, entries=100, step=1, bytes=10**12))[
-        -1
-    ] == AdvanceBase(LOG_LENGTH + 1 - 100)
-    byte_limit = LogRetention(tail=10, entries=LOG_LENGTH, step=1, bytes=50_000_000)
+    assert trim_with_lagging_member(
+        LogRetention(catch_up_entries=10, entries=100, step=1, bytes=10**12)
+    )[-1] == AdvanceBase(LOG_LENGTH + 1 - 100)
+    byte_limit = LogRetention(catch_up_entries=10, entries=LOG_LENGTH, step=1, bytes=50_000_000)
     trim = trim_with_lagging_member(byte_limit)[-1]
     assert LOG_LENGTH - 52 <= trim.through <= LOG_LENGTH - 44
 
@@ -119,7 +121,7 @@ def test_entries_beyond_durable_index_are_never_trimmed() -> None:
         *[1] * LOG_LENGTH,
         term=1,
         commit=LOG_LENGTH,
-        retention=LogRetention(tail=10, entries=20, step=1),
+        retention=LogRetention(catch_up_entries=10, entries=20, step=1),
     )
     harness.receive(
         N2, Heartbeat(term=1, round=1, commit_index=LOG_LENGTH, match_index=0, min_match_index=3)
