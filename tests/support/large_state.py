@@ -151,7 +151,7 @@ def measure_turns(
     with measure("a count"):
         assert leader.count_keys() == key_count
     with measure("a count at the first revision"):
-        assert leader.count_keys(start=b"k", end=b"l", revision=1) == 1
+        assert leader.count_keys(start=b"k", end=b"l", revision=2) == 1
     with measure("a list with the total count"):
         _items, _count, _token, total, *_ = leader.read("list", limit=10_000, total=True)
         assert total == key_count

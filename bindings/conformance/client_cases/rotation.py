@@ -116,12 +116,12 @@ def key_rotation_during_watch(harness: Harness) -> None:
         return [FakeReply((None,), (build_error("denied", op_index=request.op_index),))]
 
     harness.handler = on_first("watch", 1, revoke)
-    call_id = harness.call("watch", prefix=b"w/", after=1, count=1)
+    call_id = harness.call("watch", prefix=b"w/", after=2, count=1)
     events = expect_ok(harness, call_id, "a watch during key rotation").get("events")
     # The driver reports each event as [key in hex, value in hex, revision].
     expect(
-        events == [[b"w/a".hex(), "", 2]],
-        f"expected one watch event for key w/a at revision 2, got {events}",
+        events == [[b"w/a".hex(), "", 3]],
+        f"expected one watch event for key w/a at revision 3, got {events}",
     )
 
 

@@ -53,7 +53,7 @@ def failover_within_a_revision(harness: Harness) -> None:
     harness.store.execute("delete", _PREFIX + b"a")
     for name in (b"e", b"f", b"g", b"h"):
         _put(harness, name)
-    _expect_events(harness, harness.call("watch", prefix=_PREFIX, after=1, count=6), 1, 6)
+    _expect_events(harness, harness.call("watch", prefix=_PREFIX, after=2, count=6), 2, 6)
 
 
 @client_case("C110", node_count=2, needs="watch")
@@ -78,7 +78,7 @@ def event_during_failover(harness: Harness) -> None:
 
     harness.handler = handler
     _put(harness, b"before")
-    _expect_events(harness, harness.call("watch", prefix=_PREFIX, count=2), 1, 2)
+    _expect_events(harness, harness.call("watch", prefix=_PREFIX, count=2), 2, 2)
 
 
 @client_case("C111", needs="watch")
@@ -87,13 +87,13 @@ def compaction_is_reported(harness: Harness) -> None:
 
     def handler(request: ReceivedOp) -> None:
         if len(harness.received("watch")) > 1:
-            harness.store.compacted = 4
+            harness.store.compacted = 5
 
     harness.handler = handler
     harness.store.max_page_size = 1
     for name in (b"before", b"a", b"lost", b"b", b"c"):
         _put(harness, name)
-    call_id = harness.call("watch", prefix=_PREFIX, after=1, count=2)
+    call_id = harness.call("watch", prefix=_PREFIX, after=2, count=2)
     error = expect_rejected(harness, call_id, "a watch on a compacted revision")
     expect(
         error.get("code") == "compacted", f"expected error code compacted, got {error.get('code')}"

@@ -105,7 +105,7 @@ def failed_condition_on_retry_is_definite(harness: Harness) -> None:
         f"expected error code condition_failed, got {error.get('code')}",
     )
     expect(
-        error.get("mod_revision") == 1, f"expected mod_revision 1, got {error.get('mod_revision')}"
+        error.get("mod_revision") == 2, f"expected mod_revision 2, got {error.get('mod_revision')}"
     )
 
 

@@ -173,7 +173,7 @@ def check_recreated_cluster(seed: int) -> None:
         _check_during_bootstrap(world, rng)
         new = _Application(processes.enter_context(ClientProcess(world, "new")))
         new.start("new")
-        assert backup or new.lock.token == fencing_token == 2  # Revisions begin at 1 again.
+        assert backup or new.lock.token == fencing_token == 3  # Revisions start over.
         totals = [new.increment(), new.increment(), old.increment()]
         assert totals == [1, 2, 3], f"three adds returned {totals}"
         assert not old.process.run(old.process.kv.txn([fence], [Do.put("x", "")])), "two holders"

@@ -42,8 +42,8 @@ TIMEOUT_MS = 60_000
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 8))]
 LARGE_GET = ("get", b"big")
 SMALL_GET = ("get", b"small")
-# This list scans every key and returns none, because the keys were created after revision 2.
-SLOW_LIST = operation("list", start=b"k", end=b"l", revision=2)
+# This list scans every key and returns none, because the keys were created after revision 3.
+SLOW_LIST = operation("list", start=b"k", end=b"l", revision=3)
 # The last response of a turn may exceed this budget.
 RESPONSE_BYTES_PER_TURN = MIB
 MAX_RESPONSE_BYTES = MIB + KIB

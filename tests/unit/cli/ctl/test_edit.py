@@ -97,7 +97,7 @@ def test_only_the_newline_added_by_the_editor_is_dropped(
     if old is not None:
         harness.kv.put("k", old)
     result = harness.edit(f"""printf '{editor_output}' > "$0"; cp "$0" "$0~" """)
-    assert result == (Exit.OK, f"k  revision {1 + bool(old)}\n", "")
+    assert result == (Exit.OK, f"k  revision {2 + bool(old)}\n", "")
     assert (harness.value(), harness.has_no_temp_files()) == (new, True)
 
 
@@ -108,7 +108,7 @@ def test_editor_gets_the_value_and_the_key_keeps_its_lease(harness: EditHarness)
     harness.kv.put(key, "old ", lease=lease)
     visual = """sh -c 'basename "$0" | tee -a "$0"'"""
     result = harness.edit("false", key, "-ojsonl", VISUAL=visual)
-    assert result.stdout == f'{{"key": "{key}", "mod_revision": 2, "changed": true}}\n'
+    assert result.stdout == f'{{"key": "{key}", "mod_revision": 3, "changed": true}}\n'
     item = harness.kv.get(key)
     assert (item.value, item.lease) == (b"old my_conf.json", lease)
 
@@ -118,7 +118,7 @@ def test_unchanged_text_is_not_written(harness: EditHarness) -> None:
     assert harness.edit("true").stdout == "k  not created\n"
     harness.kv.put("k", "a")
     assert harness.edit('echo >> "$0"').stdout == "k  unchanged\n"
-    assert (harness.kv.get("k").mod_revision, harness.has_no_temp_files()) == (1, True)
+    assert (harness.kv.get("k").mod_revision, harness.has_no_temp_files()) == (2, True)
 
 
 @pytest.mark.ci
@@ -134,7 +134,7 @@ def test_binary_value_is_rejected(harness: EditHarness, value: bytes) -> None:
 @pytest.mark.parametrize(
     ("old", "script", "code", "message", "final_value"),
     [
-        (b"a", _edit_with_conflict("put k theirs"), Exit.FAILED, "--if-revision 2", b"theirs"),
+        (b"a", _edit_with_conflict("put k theirs"), Exit.FAILED, "--if-revision 3", b"theirs"),
         (b"a", _edit_with_conflict("delete k"), Exit.FAILED, "was deleted while", None),
         (None, _edit_with_conflict("put k theirs"), Exit.FAILED, "was created while", b"theirs"),
         (b"a", f"{SAVE_SCRIPT}; exit 1", Exit.FAILED, "exited with code 1", b"a"),

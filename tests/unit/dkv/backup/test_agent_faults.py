@@ -27,7 +27,7 @@ class Run:
     def __init__(self, harness: AgentHarness) -> None:
         self.harness = harness
         self.agents = [self.new_agent(), self.new_agent()]
-        self.states: dict[int, dict[bytes, bytes]] = {0: {}}
+        self.states: dict[int, dict[bytes, bytes]] = {1: {}}
         self.written_at_s: dict[int, float] = {}
         self.once_restorable: set[int] = set()
         self.put(b"first")

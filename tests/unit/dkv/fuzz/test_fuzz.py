@@ -196,7 +196,7 @@ def test_any_valid_read_gets_response(elements: list[Any]) -> None:
         return
     replica = create_bootstrapped_replica(StateLimits(requests=LIMITS))
     replica.put(b"k", b"v")
-    assert unpack_op_responses(execute_read(replica, op))[0].revision in (0, 1)
+    assert unpack_op_responses(execute_read(replica, op))[0].revision <= replica.state.revision
 
 
 def _round_trip(elements: list[Any]) -> RawOp:
