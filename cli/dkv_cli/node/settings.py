@@ -112,8 +112,6 @@ def _parse_metrics_address(text: str) -> Address | None:
 
 def _build_log_retention(entries: int, mib: int) -> LogRetention:
     """Build the log retention, scaling down its other thresholds if `entries` is small."""
-    # `catch_up_entries` entries are kept even if no member needs them. The log is trimmed in multiples of
-    # `step`.
     catch_up_entries = min(RETENTION.catch_up_entries, entries // 2)
     step = min(RETENTION.step, max(entries // 8, 1))
     return LogRetention(catch_up_entries, entries, step, mib * MIB)
