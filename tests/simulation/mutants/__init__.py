@@ -111,8 +111,9 @@ def _find_setters(edit: Edit, original: Any) -> list[Callable[[Any], None]]:
     """
     owners = [edit.owner]
     if inspect.ismodule(edit.owner):
-        dkv_modules = [m for n, m in sys.modules.items() if n.startswith("dkv")]
-        owners = [m for m in dkv_modules if m.__dict__.get(edit.name) is original]
+        packages = ("dkv", "tests.simulation.scenarios")
+        modules = [m for n, m in sys.modules.items() if n.startswith(packages)]
+        owners = [m for m in modules if m.__dict__.get(edit.name) is original]
     setters: list[Callable[[Any], None]] = [
         lambda function, owner=owner: setattr(owner, edit.name, function) for owner in owners
     ]
