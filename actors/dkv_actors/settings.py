@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from dkv.errors import Misconfigured
 from dkv.ids import Address, check_name
-from dkv.kv.retention import RetentionPolicy
+from dkv.kv.retention import StorageLimits
 from dkv.limits import MS, RequestLimits, check_limits
 from dkv.release import MIN_SUPPORTED_LEVEL
 from dkv_actors.raft.settings import RaftSettings
@@ -47,7 +47,7 @@ class Settings(NamedTuple):
         limits: The largest requests that this node accepts.
         raft: Raft's timing and log retention.
         contacts: Client addresses of other nodes, through any of which this node may join.
-        policy: How much history and how many bytes the key-value database may keep.
+        policy: How much live data and history the key-value database may keep.
         slow_request_us: Requests that take longer are logged. 0 disables this.
         metrics: The address of the HTTP server for metrics, if any.
     """
@@ -64,7 +64,7 @@ class Settings(NamedTuple):
     limits: RequestLimits = RequestLimits()
     raft: RaftSettings = RaftSettings()
     contacts: tuple[Address, ...] = ()
-    policy: RetentionPolicy = RetentionPolicy()
+    policy: StorageLimits = StorageLimits()
     slow_request_us: int = 0
     metrics: Address | None = None
 
@@ -73,13 +73,12 @@ class Settings(NamedTuple):
 
         If they differ, the cluster's behaviour depends on which node leads or gets a request.
         """
-        age_ms = self.policy.keep_age_ms
         return {
             "--value-bytes-max": str(self.limits.value_bytes_max),
             "--txn-ops-max": str(self.limits.txn_ops_max),
             "--quota": str(self.policy.quota),
-            "--compact-keep-revisions": str(self.policy.keep_revisions),
-            "--compact-keep-age": f"{age_ms}ms" if age_ms % 1_000 else f"{age_ms // 1_000}s",
+            "--history-versions-max": str(self.policy.history_versions),
+            "--history-bytes-max": str(self.policy.history_bytes),
             "--heartbeat-interval-ms": str(self.raft.timing.heartbeat_us // MS),
             "--election-timeout-ms": str(self.raft.timing.election_us_min // MS),
         }
@@ -110,7 +109,7 @@ def check_settings(settings: Settings) -> None:
             f"dkv 1.0), got {settings.raft.max_feature_level}"
         )
     if min(settings.policy) < 0:
-        raise Misconfigured("--compact-keep-revisions and --quota must not be negative")
+        raise Misconfigured("--quota and the limits on history must not be negative")
     unknown_names = sorted(set(settings.advertised) - set(settings.members or settings.advertised))
     # A joining node does not have to list the other members.
     if unknown_names and not settings.joining:

@@ -160,17 +160,18 @@ def fetch_versions(
         part = _fetch_part(kv, op)
 
 
-def fetch_head(kv: Client, access_tag: str = "") -> ChangesMetadata:
+def fetch_head(kv: Client, access_tag: str = "", since: int = INT_MAX) -> ChangesMetadata:
     """Return the cluster's id, current revision and access rules, with one cheap request.
 
     Args:
         kv: A client with the admin or backup role.
         access_tag: The tag of the access rules that the caller has, which are not sent again.
+        since: The revision after which to measure the growth of the history.
 
     Raises:
         RequestError: The request failed.
     """
-    _versions, head = _request_changes(kv, since=INT_MAX, access_tag=access_tag)
+    _versions, head = _request_changes(kv, since=since, after=INT_MAX - 1, access_tag=access_tag)
     return head
 
 

@@ -68,6 +68,14 @@ class EtcdMetric(NamedTuple):
     samples: Callable[[Measurements], Iterable[_Sample]]
 
 
+def _backend_quota(status: NodeStatus) -> int | None:
+    # etcd's alerts compare this with the file's size, which includes history. --quota does not.
+    state = status.state_machine
+    if not state.quota_bytes:
+        return None
+    return state.db_size + max(state.quota_bytes - state.live_bytes, 0)
+
+
 def _from_status(
     name: str, kind: str, help_text: str, read: Callable[[NodeStatus], float | Buckets | None]
 ) -> EtcdMetric:
@@ -173,8 +181,9 @@ ETCD_METRICS = (
     _from_status(
         "etcd_server_quota_backend_bytes",
         "gauge",
-        "Storage quota (--quota). Omitted if there is none, because alerts divide by it.",
-        lambda status: status.state_machine.db_size_quota or None,
+        "Size of the database plus the unused part of --quota. Omitted if there is no quota, "
+        "because alerts divide by it.",
+        _backend_quota,
     ),
     _from_status(
         "etcd_mvcc_db_total_size_in_bytes",
@@ -185,7 +194,7 @@ ETCD_METRICS = (
     _from_status(
         "etcd_mvcc_db_total_size_in_use_in_bytes",
         "gauge",
-        "Space in use in the database, which counts towards the storage quota.",
+        "Space in use in the database, including history.",
         lambda status: status.state_machine.db_size_in_use,
     ),
     _from_status(

@@ -21,12 +21,13 @@ from typing import NamedTuple
 
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES
-from dkv.kv.version import version_bytes
-from dkv.limits import INT_MAX, MAX_SUB_REVISIONS
+from dkv.limits import MAX_SUB_REVISIONS
 
 _MAX_IDS_PER_DROP = 64
 # A round collects many ids, so that versions that are adjacent on disk are deleted together.
 _IDS_PER_ROUND = 4_096
+# With large values, scanning for that many ids would free nothing for a long time.
+_SCANS_PER_ROUND = 64
 
 
 class _Garbage(NamedTuple):
@@ -46,19 +47,6 @@ class _Garbage(NamedTuple):
 def is_compaction_due(state: State) -> bool:
     """Return whether there are versions to purge, or fragments of the store to merge."""
     return state.purged_id < state.compacted_id or state.store.needs_merge
-
-
-def pinned_tombstone_bytes(state: State) -> int:
-    """Return the size of the tombstones that cannot be purged until there is a newer revision.
-
-    The quota must exclude these tombstones. Suppose a client deletes all keys, and the tombstones
-    alone fill the quota. Every `put` would be rejected and no key would be left to delete, so
-    nothing could ever create the newer revision.
-    """
-    if state.compacted_revision < state.revision:
-        return 0
-    versions = state.store.scan(state.compacted_id - MAX_SUB_REVISIONS, INT_MAX, state.compacted_id)
-    return sum(version_bytes(version) for version in versions if version.value is None)
 
 
 def compact(state: State, drops_per_step: int = STEP_SIZES.compaction_drops) -> Iterator[int]:
@@ -111,7 +99,11 @@ def _find_garbage(state: State) -> Generator[int, None, _Garbage]:
     position = max(state.purged_id - MAX_SUB_REVISIONS, 0)
     ids: list[int] = []
     tombstone_keys: dict[int, bytes] = {}
-    while position < compacted_id and (len(ids) < _IDS_PER_ROUND or position <= state.purged_id):
+    scans = 0
+    while position < compacted_id:
+        if position > state.purged_id and (len(ids) >= _IDS_PER_ROUND or scans >= _SCANS_PER_ROUND):
+            break
+        scans += 1
         versions = state.store.scan(position, through=compacted_id)
         for version in versions:
             # As in etcd, `version` is 1 for the write that creates a key. Its predecessor can only

@@ -1,13 +1,14 @@
 """An in-memory index of the latest version of every key.
 
 Each `put` or `delete` operation on a key creates a version, whose id combines its revision and
-sub-revision. A `put` needs the id, creation revision and version count of the version that it
+sub-revision. A `put` needs the id, creation revision, version count and size of the version that it
 replaces. Reading them from disk would double its cost, so the index holds them for all keys.
 Deleted keys stay in the index until compaction removes their tombstones. The index is rebuilt at
 every start (see `dkv_actors.state_machine.state_check`).
 
-The three numbers are packed into one integer, called `latest` throughout this package. That takes
-48 bytes per key and gives the garbage collector nothing to track.
+The four numbers are packed into one integer, called `latest` throughout this package. That takes
+48 bytes per key, or 64 with the high revisions of a restored cluster, and gives the garbage
+collector nothing to track.
 """
 
 from collections.abc import Iterator
@@ -20,10 +21,13 @@ from dkv.limits import MAX_SUB_REVISIONS
 # bits of a hash. With 256 shards, all keys in a shard would have the same low 8 bits, and collide.
 _SHARD_COUNT = 251
 
-# The layout of `latest`, from the top: version id (63 bits), creation revision, version count.
+# The layout of `latest`, from the top: version id, value size, creation revision, version count.
 _FIELD_BITS = 51
 _FIELD_MASK = (1 << _FIELD_BITS) - 1
-_ID_SHIFT = 2 * _FIELD_BITS
+_SIZE_BITS = 32
+_SIZE_MASK = (1 << _SIZE_BITS) - 1
+_SIZE_SHIFT = 2 * _FIELD_BITS
+_ID_SHIFT = _SIZE_SHIFT + _SIZE_BITS
 
 # The `latest` value of a key that has no versions.
 ABSENT = 0
@@ -70,9 +74,9 @@ class KeyIndex:
         return remaining < count
 
 
-def pack_latest(version_id: int, create_revision: int, version: int) -> int:
-    """Combine the id, creation revision and version count of a `Version` into one integer."""
-    return version_id << _ID_SHIFT | create_revision << _FIELD_BITS | version
+def pack_latest(version_id: int, create_revision: int, version: int, size: int = 0) -> int:
+    """Combine the id, creation revision, version count and value size of a `Version`."""
+    return version_id << _ID_SHIFT | size << _SIZE_SHIFT | create_revision << _FIELD_BITS | version
 
 
 def unpack_latest(latest: int) -> tuple[int, int, int]:
@@ -83,6 +87,11 @@ def unpack_latest(latest: int) -> tuple[int, int, int]:
 def latest_id(latest: int) -> int:
     """Return the id of the key's latest version, which may be a tombstone, or 0 for `ABSENT`."""
     return latest >> _ID_SHIFT
+
+
+def value_size(latest: int) -> int:
+    """Return the length of the key's value, or 0 if the key does not exist."""
+    return latest >> _SIZE_SHIFT & _SIZE_MASK
 
 
 def is_live(latest: int) -> bool:

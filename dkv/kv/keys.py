@@ -25,6 +25,7 @@ from dkv.kv.lock_queues import LockQueues
 from dkv.kv.sorted_set import SortedSet, register_block
 from dkv.kv.steps import KEYS_PER_STEP, Steps
 from dkv.kv.store import SUM_MASK
+from dkv.kv.usage import Usage
 from dkv.kv.version import Version
 
 # Counting only compares keys, so one step can cover more keys than usual.
@@ -67,14 +68,15 @@ class Keys:
     that yield regularly, so that other work can run.
 
     Attributes:
-        index: The id, create revision and version count of each key's latest version, packed into
-            one integer that is called `latest`.
+        index: The id, create revision, version count and size of each key's latest version, packed
+            into one integer that is called `latest`.
         leased: The lease of each live key.
         lock_queues: The leased keys that contend for locks.
         live: The keys that exist.
         deleted: The keys whose latest version is a tombstone.
         creations: The versions that created a key.
         deletions: The versions that deleted a key.
+        usage: The size of the live data and of the history.
         last_loaded_id: The highest version id passed to `load`.
         id_sum: The sum of the ids passed to `load`, modulo 2**64. Comparing it with the sum in the
             store's metadata reveals missing versions.
@@ -88,6 +90,7 @@ class Keys:
         self.deleted = SortedSet(b"")
         self.creations = KeyLog()
         self.deletions = KeyLog()
+        self.usage = Usage()
         self.last_loaded_id = 0
         self.id_sum = 0
 
@@ -105,12 +108,15 @@ class Keys:
             key = version.key
             if version.id <= self.last_loaded_id:
                 raise VersionChainError(f"stored key version {version.id} is out of order")
-            if not _is_valid_link(version.previous_id, self.index.get(key), compacted_id):
+            previous = self.index.get(key)
+            if not _is_valid_link(version.previous_id, previous, compacted_id):
                 raise VersionChainError(
                     f"stored key version {version.id} has an invalid reference to the key's "
                     "previous version"
                 )
-            latest = pack_latest(version.id, version.create_revision, version.version)
+            self.usage.add(version, previous)
+            size = len(version.value or b"")
+            latest = pack_latest(version.id, version.create_revision, version.version, size)
             self.set_latest(key, latest, version.lease if version.version else 0)
             self.last_loaded_id = version.id
             self.id_sum += version.id

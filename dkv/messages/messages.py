@@ -787,6 +787,7 @@ Reason = Literal[
     "replicas_diverged",  # the voters' data has diverged, and no copy has a majority
     "slow_request",  # a request took longer than --slow-request-ms
     "snapshot_corrupt",  # an incoming snapshot was corrupt, so the transfer restarts
+    "snapshot_expired",  # history was purged during a backup or a snapshot transfer
     "snapshot_no_space",  # there is not enough disk space for an incoming snapshot
     "stalled",  # a component of this node has made no progress for 3 seconds, or has recovered
     "stopped",  # the node has stopped
@@ -1082,6 +1083,7 @@ class Chunk(PeerMessage, frozen=True, tag=132):
         records: Sessions, leases and other records. Only set once all versions have been sent.
         meta: The state's packed metadata. Only set once all versions have been sent.
         has_more: Whether more records follow.
+        purged_id: How far the sender has purged. Chunks with different values do not fit together.
     """
 
     version_id: Uint
@@ -1091,6 +1093,7 @@ class Chunk(PeerMessage, frozen=True, tag=132):
     records: Array[SnapshotRecord]
     meta: bytes
     has_more: bool
+    purged_id: Uint = 0
 
 
 # The messages that other nodes may send, by tag. A frame with any other tag is dropped.

@@ -311,6 +311,8 @@ class ChangesMetadata(MapResult):
         leases: The leases that this part's puts use, if they still exist.
         access_tag: The fingerprint of the current access rules.
         access: The serialized rules, or None if the request carried their tag.
+        history_versions: How many versions the writes after `since` have added to the history.
+        history_bytes: The size of those versions.
     """
 
     cluster_id: bytes
@@ -322,6 +324,8 @@ class ChangesMetadata(MapResult):
     leases: list[BackupLease]
     access_tag: str
     access: bytes | None
+    history_versions: int
+    history_bytes: int
 
 
 class SnapshotResult(ArrayResult, frozen=True):

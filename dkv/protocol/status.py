@@ -257,8 +257,13 @@ class StateMachineStatus(ActorStatus):
         verifying: Whether state.db is still being verified after a restart.
         waiting_for_space: Whether an incoming snapshot does not fit on the disk.
         state_bytes: The size of state.db and its WAL.
-        db_size: The size without the WAL, which does not count towards the quota.
-        db_size_quota: The limit on `db_size_in_use`, or 0 if there is none.
+        db_size: The size without the WAL.
+        live_bytes: The size of the current keys and values, with a fixed overhead for each key.
+        quota_bytes: The limit on `live_bytes`, or 0 if there is none.
+        history_versions: The number of old versions and deletions that are not compacted.
+        history_bytes: Their size.
+        unpurged_versions: `history_versions`, plus the compacted ones that this node still stores.
+        unpurged_bytes: Their size.
     """
 
     applied_index: int = 0
@@ -278,8 +283,15 @@ class StateMachineStatus(ActorStatus):
     state_bytes: int = 0
     db_size: int = 0
     db_size_in_use: int = 0
-    db_size_quota: int = 0
+    live_bytes: int = 0
+    quota_bytes: int = 0
     quota_reached: bool = False
+    history_versions: int = 0
+    history_versions_max: int = 0
+    history_bytes: int = 0
+    history_bytes_max: int = 0
+    unpurged_versions: int = 0
+    unpurged_bytes: int = 0
 
 
 class NodeStatus(MapResult):
@@ -310,5 +322,14 @@ def actor_counters(status: NodeStatus, actor: str) -> dict[str, int]:
 
 def redact_status(status: NodeStatus) -> NodeStatus:
     """Return a copy without the fields that reveal information about all keys."""
-    state_machine = structs.replace(status.state_machine, state_hash=None, keys=None)
+    exact = status.state_machine
+    # Exact sizes would show the length of each value that another user writes.
+    state_machine = structs.replace(
+        exact,
+        state_hash=None,
+        keys=None,
+        live_bytes=round(exact.live_bytes, -4),
+        history_bytes=round(exact.history_bytes, -4),
+        unpurged_bytes=round(exact.unpurged_bytes, -4),
+    )
     return structs.replace(status, state_machine=state_machine)

@@ -35,6 +35,10 @@ class DictStore:
     def staged(self) -> None:
         """Return None, because no snapshot is ever being received."""
 
+    def has_space_for(self, _size: int) -> bool:
+        """Return True, because there is no disk."""
+        return True
+
     def add(self, version: Version) -> None:
         """Store a new version of a key."""
         self._versions[version.id] = version

@@ -112,18 +112,16 @@ class ClientReads:
     def drop_clients(self, clients: set[bytes]) -> None:
         """Cancel the reads of closed connections."""
         self.flush()
-        has_dropped = False
         for number, execution in list(self._executions.items()):
             for position, request in list(execution.requests.items()):
                 if request.client in clients:
-                    has_dropped = True
                     del execution.requests[position]
                     if not request.done:
                         self._tracker.close(request)
             if not execution.requests:
                 del self._executions[number]
-        if has_dropped:
-            self._context.outbox.append((STATE_MACHINE, CancelReads(frozenset(clients))))
+        # Even a connection without a pending read may be between two parts of a backup.
+        self._context.outbox.append((STATE_MACHINE, CancelReads(frozenset(clients))))
 
     def flush(self) -> None:
         """Send the queued reads. The gateway calls this after each batch of messages."""

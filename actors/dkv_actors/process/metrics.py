@@ -219,7 +219,32 @@ METRICS = (
     MetricDescription(
         "dkv_state_used_bytes",
         "gauge",
-        "Space in use in the database (state.db), which counts towards the storage quota.",
+        "Space in use in the database (state.db), including history.",
+    ),
+    MetricDescription(
+        "dkv_state_live_bytes",
+        "gauge",
+        "Size of the current keys and values, as the storage quota counts it.",
+    ),
+    MetricDescription(
+        "dkv_state_history_versions",
+        "gauge",
+        "Number of old key versions and deletions that are not compacted.",
+    ),
+    MetricDescription(
+        "dkv_state_history_bytes",
+        "gauge",
+        "Size of the old key versions and deletions that are not compacted.",
+    ),
+    MetricDescription(
+        "dkv_state_unpurged_versions",
+        "gauge",
+        "Number of old key versions and deletions on this node, including compacted ones.",
+    ),
+    MetricDescription(
+        "dkv_state_unpurged_bytes",
+        "gauge",
+        "Size of the old key versions and deletions on this node, including compacted ones.",
     ),
     # clients
     MetricDescription(
@@ -449,7 +474,12 @@ def _gauges(status: NodeStatus) -> dict[str, int]:
         "dkv_state_watches": status.state_machine.watches,
         "dkv_state_verifying": status.state_machine.verifying,
         "dkv_state_quota_reached": status.state_machine.quota_reached,
-        "dkv_state_quota_bytes": status.state_machine.db_size_quota,
+        "dkv_state_quota_bytes": status.state_machine.quota_bytes,
+        "dkv_state_live_bytes": status.state_machine.live_bytes,
+        "dkv_state_history_versions": status.state_machine.history_versions,
+        "dkv_state_history_bytes": status.state_machine.history_bytes,
+        "dkv_state_unpurged_versions": status.state_machine.unpurged_versions,
+        "dkv_state_unpurged_bytes": status.state_machine.unpurged_bytes,
         "dkv_state_used_bytes": status.state_machine.db_size_in_use,
         "dkv_gateway_in_flight_requests": status.gateway.in_flight,
         "dkv_gateway_in_flight_bytes": status.gateway.in_flight_bytes,

@@ -1,18 +1,27 @@
-"""Requests automatic compactions, and paces the deletion of compacted versions.
+"""Requests automatic compactions, and paces the purging of compacted versions.
 
-Deletion runs as a job: a generator that yields, after each step, the time at which to resume it. It
-pauses for about the duration of one step (`STEP_US`) on an idle node, and for the state machine's
-whole time slice (`TURN_WORK_US`) on a busy node.
+Two rules bound the history that a replica stores:
+
+- A *reader*, which is a full backup or a snapshot for another member, needs the stored versions to
+  stay as they are, so purging waits for it. When space runs short, all readers lose their snapshot.
+  The whole backlog is then purged, so that their next attempt has the full allowance.
+- Purging normally pauses between its steps, because every step adds latency. Once it is behind, it
+  runs without pauses, and entries are applied only as fast as it makes up for their history.
 """
+
+from typing import NamedTuple
 
 from dkv.counters import Counters
 from dkv.kv.compaction import compact, is_compaction_due
 from dkv.kv.reads.backup import is_past_last_part
-from dkv.kv.retention import HistoryRetention, RetentionPolicy
+from dkv.kv.retention import StorageLimits, compaction_target, purge_backlog
 from dkv.kv.state import State
-from dkv.kv.steps import STEP_US, TURN_WORK_US
-from dkv.limits import SECOND
+from dkv.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US
+from dkv.kv.store import SLICE_BYTES, Stores
+from dkv.limits import MS, SECOND
+from dkv.messages.address import Local
 from dkv.messages.entries import pack_request
+from dkv.messages.messages import LogLine
 from dkv.protocol.ops import Snapshot, operation
 from dkv_actors.state_machine.commit_scheduler import NOMINAL_OPERATION_BYTES, CommitScheduler
 from dkv_actors.state_machine.job_runner import Job, JobRunner
@@ -21,9 +30,25 @@ from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
 # How long a client may take between two parts of a backup. One that streams the backup to an object
 # store stops reading while it uploads several megabytes, which takes long on a slow link.
 BACKUP_TIMEOUT_US = 60 * SECOND
-# Without this limit, a client that keeps starting backups could fill the disk.
-_MAX_BACKUP_DELAY_US = 3_600 * SECOND
 _MAX_TRACKED_BACKUPS = 64
+_SPACE_CHECK_INTERVAL_US = 100 * MS
+_PURGE_JOB = "compaction"
+# Purging is behind when `purge_backlog` exceeds this.
+_BEHIND_BACKLOG = 0.25
+# The work of purging is measured in bytes scanned. Deleting a version counts as this many.
+_VERSION_WORK = SLICE_BYTES // 16
+
+
+class _BackupId(NamedTuple):
+    client: bytes
+    revision: int
+
+
+class _Backup(NamedTuple):
+    """When a running backup times out, and how many versions were purged before its last part."""
+
+    deadline_us: int
+    purged_count: int
 
 
 class Compactor:
@@ -33,116 +58,165 @@ class Compactor:
         self,
         runner: JobRunner,
         commits: CommitScheduler,
+        stores: Stores,
         counters: Counters,
-        policy: RetentionPolicy,
+        limits: StorageLimits,
         updates_per_step: int,
     ) -> None:
         self._runner = runner
         self._commits = commits
+        self._stores = stores
         self._counters = counters
-        self._retention = HistoryRetention(policy)
+        self._limits = limits
         self._updates_per_step = updates_per_step
-        self._paused_until_us = 0
-        # A running backup is identified by its connection and its revision.
-        self._backup_deadlines_us: dict[tuple[bytes, int], int] = {}
-        self._wait_for_backups_until_us = 0
+        self._transfer_deadline_us = 0
+        self._backups: dict[_BackupId, _Backup] = {}
+        self._purged_count = 0
+        # Purging ignores readers until it has reached this version id.
+        self._overdue_id = 0
+        # While purging is behind, entries wait whenever `_total_work` exceeds this.
+        self._work_limit: int | None = None
 
-    def compaction_requests(self, is_full: bool) -> tuple[bytes, ...]:
-        """Return the requests for the leader to propose: one `compact` if it is due, or none.
-
-        Args:
-            is_full: Whether the storage quota is reached.
-        """
-        state = self._runner.state
-        # A restore from a backup starts a new incarnation of the cluster, which skips ranges of
-        # revisions (gaps) so that it never reuses a lost revision.
-        gaps = state.incarnation.gaps
-        if gaps.ranges and not state.is_bootstrapped:
-            # A restored cluster's revision is provisional until the bootstrap completes.
-            return ()
-        # Record when this revision was current, so that the policy can later tell its age. The time
-        # comes from the cluster's replicated clock.
-        self._retention.observe(state.revision, state.cluster_time_ms)
-        target = self._retention.compaction_target(
-            state.revision, state.compacted_revision, is_full, gaps
-        )
+    def compaction_requests(self) -> tuple[bytes, ...]:
+        """Return the requests for the leader to propose: one `compact` if it is due, or none."""
+        target = compaction_target(self._runner.state.keys.usage, self._limits)
         if target is None:
             return ()
         op = operation("compact", revision=target)
         # The request comes from no client, so it has no session or sequence numbers.
         return (pack_request(author="", session=0, first_sequence=0, lowest_sequence=0, ops=(op,)),)
 
-    def pause(self) -> None:
-        """Suspend deletions for a while, because a snapshot is being sent to another member.
+    # -- readers ---------------------------------------------------------------------------------
+    def track_transfer(self) -> bool:
+        """Suspend purging for a member's snapshot, and return whether a chunk may be sent now."""
+        if self._is_overdue:
+            return False
+        self._transfer_deadline_us = self._runner.now_us + TRANSFER_TIMEOUT_US
+        return True
 
-        Deleting versions during the transfer would make its final checksums mismatch.
-        """
-        self._paused_until_us = self._runner.now_us + TRANSFER_TIMEOUT_US
-
-    def track_backup(self, client: bytes, op: Snapshot) -> None:
-        """Suspend deletions from the first part of a full backup until it ends or times out.
+    def track_backup(self, client: bytes, op: Snapshot) -> bool:
+        """Suspend purging from the first part of a full backup until it ends or times out.
 
         Args:
             client: The id of the connection.
             op: The request that is about to be served.
+
+        Returns:
+            False if the backup has lost its snapshot, so that the request must fail.
         """
         if op.since is not None:
-            return  # An agent never stops polling for changes, so nothing would ever be deleted.
-        now_us = self._runner.now_us
-        backup = (client, op.revision or self._runner.state.revision)
-        deadlines = {
-            other: deadline_us
-            for other, deadline_us in self._backup_deadlines_us.items()
-            if other != backup and deadline_us > now_us
-        }
-        if not is_past_last_part(self._runner.state, op):
-            deadlines[backup] = now_us + BACKUP_TIMEOUT_US
-        if len(deadlines) > _MAX_TRACKED_BACKUPS:
-            del deadlines[next(iter(deadlines))]  # This one would have timed out first.
-        self._backup_deadlines_us = deadlines
+            return True  # An agent never stops polling, so nothing would ever be purged.
+        state = self._runner.state
+        backup_id = _BackupId(client, op.revision or state.revision)
+        backup = self._backups.pop(backup_id, None)
+        has_purged = backup is not None and backup.purged_count != self._purged_count
+        if op.revision and has_purged and state.purging_id > op.after:
+            return False
+        if not is_past_last_part(state, op):
+            deadline_us = self._runner.now_us + BACKUP_TIMEOUT_US
+            self._backups[backup_id] = _Backup(deadline_us, self._purged_count)
+        if len(self._backups) > _MAX_TRACKED_BACKUPS:
+            del self._backups[next(iter(self._backups))]  # This one times out first.
+        return True
+
+    def drop_clients(self, clients: frozenset[bytes]) -> None:
+        """Stop waiting for the backups of closed connections."""
+        for backup_id in list(self._backups):
+            if backup_id.client in clients:
+                del self._backups[backup_id]
 
     @property
     def is_paused(self) -> bool:
-        """Whether deletions are waiting for a backup or a snapshot."""
-        return self._runner.now_us < self._pause_end_us()
+        """Whether purging is waiting for a reader."""
+        backups_us = max((backup.deadline_us for backup in self._backups.values()), default=0)
+        has_readers = self._runner.now_us < max(backups_us, self._transfer_deadline_us)
+        return has_readers and not self._is_overdue
 
-    def _pause_end_us(self) -> int:
-        backups_end_us = max(self._backup_deadlines_us.values(), default=0)
-        return max(self._paused_until_us, min(backups_end_us, self._wait_for_backups_until_us))
+    @property
+    def _is_overdue(self) -> bool:
+        return self._runner.state.purged_id < self._overdue_id
 
+    def _evict_readers_if_space_is_short(self, state: State) -> None:
+        usage = state.keys.usage
+        held_bytes = usage.unpurged_bytes - usage.history_bytes
+        if purge_backlog(usage, self._limits) > 1:
+            cause = (
+                "too much was written meanwhile. If this keeps happening, raise "
+                "--history-versions-max and --history-bytes-max"
+            )
+        # Readers may take only half of the room, so that they are gone before puts are rejected.
+        elif held_bytes and not self._stores.has_space_for(held_bytes):
+            cause = "the disk is nearly full. Free up space or enlarge the volume"
+        else:
+            return
+        self._overdue_id = state.compacted_id
+        self._transfer_deadline_us = 0
+        for backup_id, backup in self._backups.items():
+            self._backups[backup_id] = backup._replace(deadline_us=0)
+        message = f"running backups and snapshot transfers may have to start again, because {cause}"
+        line = LogLine(severity="warning", reason="snapshot_expired", message=message)
+        self._runner.outbox.append((Local.EVENT_LOOP, line))
+
+    # -- purging ---------------------------------------------------------------------------------
     def start_if_due(self) -> None:
         """Start the background job if it has work to do and is not running."""
-        if is_compaction_due(self._runner.state) and "compaction" not in self._runner:
-            self._runner.start("compaction", self._purge)
+        if is_compaction_due(self._runner.state) and _PURGE_JOB not in self._runner:
+            self._runner.start(_PURGE_JOB, self._purge)
+
+    def claim_turn(self) -> bool:
+        """Return whether purging must run before the next entry is applied, and if so wake it."""
+        if self._work_limit is None or not self._commits.has_capacity:
+            return False
+        self._runner.wake(_PURGE_JOB)
+        return self._total_work > self._work_limit
+
+    @property
+    def _total_work(self) -> int:
+        usage = self._runner.state.keys.usage
+        return usage.total_bytes + usage.total_versions * _VERSION_WORK
 
     def _purge(self, state: State) -> Job:
-        """Run the compaction, slowing down during writes because every step adds latency."""
         runner = self._runner
         steps = compact(state, self._updates_per_step)
         last_applied_index = state.applied_index
-        overdue_id = 0
+        self._overdue_id = 0
+        self._work_limit = None
         while True:
-            # Backups may delay the job again only once it has deleted what they last held up.
-            if state.purged_id >= overdue_id:
-                overdue_id = state.compacted_id
-                self._wait_for_backups_until_us = runner.now_us + _MAX_BACKUP_DELAY_US
-            # `has_capacity` is false while too many changes wait to be committed to disk.
-            while self.is_paused or not self._commits.has_capacity:
-                # A backup usually ends long before its deadline, so check again earlier.
-                wake_us = min(self._pause_end_us(), runner.now_us + TRANSFER_TIMEOUT_US)
-                yield max(wake_us, runner.now_us + TURN_WORK_US)
-            deleted_count = next(steps, None)
-            if deleted_count is None:
+            if self.is_paused:
+                self._evict_readers_if_space_is_short(state)
+            is_behind = (
+                self._is_overdue or purge_backlog(state.keys.usage, self._limits) > _BEHIND_BACKLOG
+            )
+            if self.is_paused or not is_behind:
+                self._work_limit = None
+            elif self._work_limit is None:
+                self._work_limit = self._total_work
+
+            if self.is_paused:
+                yield runner.now_us + _SPACE_CHECK_INTERVAL_US
+            elif not self._commits.has_capacity:
+                yield runner.now_us + TURN_WORK_US
+            elif (deleted_count := next(steps, None)) is None:
+                self._work_limit = None
                 return
-            self._counters.add("versions_deleted", deleted_count)
-            # A step that deletes nothing may still have rewritten data to defragment the store.
-            changes = max(deleted_count, self._updates_per_step)
-            # The state is committed to disk once enough writes have accumulated. For that purpose,
-            # each change counts as a quarter of a client's write.
-            self._commits.add(changes * NOMINAL_OPERATION_BYTES // 4, runner.now_us)
-            if state.store.must_commit_early():
-                # A commit that does not fit would wait forever for the space that it frees.
-                self._commits.pause_until_commit()
-            is_idle = state.applied_index == last_applied_index
-            last_applied_index = state.applied_index
-            yield runner.now_us + (STEP_US if is_idle else TURN_WORK_US)
+            else:
+                self._record_step(state, deleted_count)
+                is_idle = state.applied_index == last_applied_index
+                last_applied_index = state.applied_index
+                yield None if is_behind else runner.now_us + (STEP_US if is_idle else TURN_WORK_US)
+
+    def _record_step(self, state: State, deleted_count: int) -> None:
+        self._purged_count += deleted_count
+        self._counters.add("versions_deleted", deleted_count)
+        state.budget.charge(STEP_US + deleted_count * OPERATION_US)
+        if self._work_limit is not None:
+            # Entries may add half of the work that was done, so that the backlog shrinks.
+            self._work_limit += (deleted_count * _VERSION_WORK or SLICE_BYTES) // 2
+        # A step that deletes nothing may still have advanced `purged_id`.
+        changes = max(deleted_count, 1)
+        # The state is committed to disk once enough writes have accumulated. For that purpose,
+        # each change counts as a quarter of a client's write.
+        self._commits.add(changes * NOMINAL_OPERATION_BYTES // 4, self._runner.now_us)
+        if state.store.must_commit_early():
+            # A commit that does not fit would wait forever for the space that it frees.
+            self._commits.pause_until_commit()

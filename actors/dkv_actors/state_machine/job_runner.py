@@ -81,6 +81,12 @@ class JobRunner:
                 self._remove_ready(name)
             del self._owners[name]
 
+    def wake(self, name: Hashable) -> None:
+        """End the sleep of the job with this name, if it is sleeping."""
+        if sleeper := self._sleeping.pop(name, None):
+            self._add_ready(name, sleeper.job)
+            self.deadline = 0
+
     def replace_state(self, state: State) -> None:
         """Switch to a snapshot's state. All jobs restart, so that no job sees two states."""
         self.state = state
@@ -109,8 +115,7 @@ class JobRunner:
         """
         for name, sleeper in list(self._sleeping.items()):
             if sleeper.wake_us <= self.now_us:
-                del self._sleeping[name]
-                self._add_ready(name, sleeper.job)
+                self.wake(name)
         work_us = 0
         while self._ready and work_us < TURN_WORK_US:
             # Keep a reference to the budget, because the step may replace the state.

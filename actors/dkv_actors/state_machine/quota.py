@@ -1,6 +1,5 @@
-"""Tracks whether the data in state.db has reached the storage quota."""
+"""Tracks whether the live data has reached the storage quota."""
 
-from dkv.kv.compaction import pinned_tombstone_bytes
 from dkv.kv.state import State
 from dkv.limits import MIB
 from dkv.messages.address import Local, Outbox
@@ -27,24 +26,16 @@ class Quota:
         if not self.size:
             return
         limit = self.size - self.size // _HYSTERESIS_DIVISOR if self.is_reached else self.size
-        used_bytes = state.store.sizes().used_bytes
-        # Compaction keeps ("pins") the latest revision's tombstones until a newer revision exists.
-        # Suppose a client deletes all keys, and these tombstones alone fill the quota. If they
-        # counted, every `put` would be rejected, and no key would be left to delete. Nothing could
-        # create the newer revision, so the store would stay full forever.
-        is_reached = used_bytes >= limit and used_bytes - pinned_tombstone_bytes(state) >= limit
+        live_bytes = state.keys.usage.live_bytes
+        is_reached = live_bytes >= limit
         if is_reached != self.is_reached:
             self.is_reached = is_reached
-            outbox.append((Local.EVENT_LOOP, self._describe_change(used_bytes)))
+            outbox.append((Local.EVENT_LOOP, self._describe_change(live_bytes)))
 
-    def _describe_change(self, used_bytes: int) -> LogLine:
-        usage = f"{used_bytes / MIB:,.1f} MiB of {self.size / MIB:,.1f} MiB"
+    def _describe_change(self, live_bytes: int) -> LogLine:
+        usage = f"{live_bytes / MIB:,.1f} MiB of {self.size / MIB:,.1f} MiB"
         if self.is_reached:
-            message = (
-                f"storage quota exceeded ({usage}); delete keys or raise --quota. If automatic "
-                "compaction is enabled, the leader discards all key history to free space while "
-                "it is over quota, so writes resume a few seconds after you delete enough keys"
-            )
+            message = f"storage quota exceeded ({usage}); delete keys or raise --quota"
             return LogLine(severity="warning", reason="quota", message=message)
         message = f"storage usage is below the quota again ({usage})"
         return LogLine(severity="info", reason="quota", message=message)

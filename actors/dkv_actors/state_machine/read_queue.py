@@ -26,6 +26,7 @@ from typing import cast
 
 from msgspec import Struct
 
+from dkv.kv.reads.backup import reject_expired_backup
 from dkv.kv.reads.dispatch import decode_reads, execute_read
 from dkv.kv.reads.get import RESPONSE_BYTES_PER_US, get
 from dkv.kv.reads.txn import Fill
@@ -92,14 +93,14 @@ class ReadQueue:
     Args:
         runner: Provides the state and runs the jobs.
         track_backup: Called with the connection and the request for every part of a backup, so
-            that the history which the backup needs is kept.
+            that the history which the backup needs is kept. It returns False if that has failed.
 
     Attributes:
         queues: The non-empty queues.
     """
 
     def __init__(
-        self, runner: JobRunner, track_backup: Callable[[bytes, Snapshot], None], txn_ops_max: int
+        self, runner: JobRunner, track_backup: Callable[[bytes, Snapshot], bool], txn_ops_max: int
     ) -> None:
         self._txn_ops_max = txn_ops_max
         self._runner = runner
@@ -251,9 +252,11 @@ class ReadQueue:
             if read.read_index > applied_index or self._is_paused(queue_id):
                 self._active[queue_id] = queue
                 return
-            if isinstance(read.ops[0], Snapshot):
-                self._track_backup(queue_id.client, read.ops[0])
-            steps = execute_read(state, read.ops[0], read.caller, self._txn_ops_max)
+            op = read.ops[0]
+            if isinstance(op, Snapshot) and not self._track_backup(queue_id.client, op):
+                steps = reject_expired_backup(state)
+            else:
+                steps = execute_read(state, op, read.caller, self._txn_ops_max)
             try:
                 next(steps)
             except StopIteration as stop:

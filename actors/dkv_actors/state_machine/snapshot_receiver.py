@@ -10,6 +10,9 @@ A transfer has two phases:
    records, such as sessions, leases and access rules. If the checksums in the metadata do not match
    the data, the transfer starts over.
 
+The transfer also starts over if the sender purges history meanwhile. The receiver therefore never
+holds more versions than the sender does.
+
 To keep the node responsive, slow work such as verifying the staging store runs as a job: a
 generator that `JobRunner` advances in short steps.
 """
@@ -47,6 +50,10 @@ _CORRUPT_MESSAGE = (
     "the snapshot received from the leader failed verification; retrying the transfer. If this "
     "keeps happening, check this node's disk and change the leader with `dkvctl leader transfer`"
 )
+_EXPIRED_MESSAGE = (
+    "the leader purged history while it was sending a snapshot; restarting the transfer. If this "
+    "keeps happening, see the leader's log for the cause"
+)
 _NO_SPACE_MESSAGE = (
     "not enough disk space to receive a snapshot from the leader; free up space or enlarge the "
     "data volume"
@@ -82,6 +89,7 @@ class SnapshotReceiver:
         self.store = store
         self.keys = Keys()
         self._checksum = NO_CHECKSUM
+        self._sender_purged_id = 0
         self._uncommitted_bytes = 0
         self.waits_for_space = False
         self._packed_meta: bytes = b""
@@ -99,6 +107,7 @@ class SnapshotReceiver:
         if self.store is None:
             return
         try:
+            self._sender_purged_id = self.store.meta().purged_id
             yield from self._runner.charge_steps(load_keys(self.store, self.keys, _ALL_COMPACTED))
         except (VersionChainError, FatalError, self.store.errors):
             self._discard_corrupt()
@@ -121,7 +130,7 @@ class SnapshotReceiver:
         if self._uncommitted_bytes >= self._staged_bytes:
             yield from self._wait_for_commit(store)
             self._uncommitted_bytes = 0
-            store.commit(Meta(self._disk_id), (), ())
+            store.commit(Meta(self._disk_id, purged_id=self._sender_purged_id), (), ())
         # The next commit needs space for the versions in both the database and SQLite's WAL.
         has_space = self._stores.has_space_for(3 * self._staged_bytes)
         outbox = self._runner.outbox
@@ -158,6 +167,12 @@ class SnapshotReceiver:
         if running_checksum(self._checksum, *parts) != chunk.checksum:
             self._counters.add("chunk_checksum_mismatches")
             return None
+        if self.last_id and chunk.purged_id != self._sender_purged_id:
+            line = LogLine(severity="warning", reason="snapshot_expired", message=_EXPIRED_MESSAGE)
+            self._runner.outbox.append((Local.EVENT_LOOP, line))
+            self.discard()
+            return None
+        self._sender_purged_id = chunk.purged_id
         old_position = self.last_id, len(self.records)
         try:
             meta = self._store_chunk(self.store, chunk, is_new_copy=is_new_copy)

@@ -31,6 +31,7 @@ class _StateCopy:
     """The metadata and the (id, content) pairs of all records, as of one log entry."""
 
     applied_index: int
+    purged_id: int
     packed_meta: bytes
     records: list[tuple[RecordId, bytes]]
     last_request_us: int
@@ -56,12 +57,12 @@ class SnapshotSender:
         versions = take_within_size(self._chunk_bytes, candidates, version_bytes)
         last_id = versions[-1].id if versions else request.version_id
         if len(versions) < len(candidates) or state.store.scan(last_id, 1):
-            return _build_chunk(request, versions, has_more=True)
+            return _build_chunk(request, state.purged_id, versions, has_more=True)
 
         self._drop_abandoned_copies(now_us)
         packed_meta = pack_meta(state, request.configuration)
         records = state.records.packed()
-        copy = _StateCopy(state.applied_index, packed_meta, records, now_us)
+        copy = _StateCopy(state.applied_index, state.purged_id, packed_meta, records, now_us)
         # Records from different copies must not be mixed. If the member has received records from a
         # copy with another applied index, start again at the first record.
         offset = request.record_offset if request.copy_index == copy.applied_index else 0
@@ -88,11 +89,14 @@ class SnapshotSender:
             self._copies_by_member[request.member] = copy
         else:
             self._copies_by_member.pop(request.member, None)
-        return _build_chunk(request, versions, records, offset, copy.packed_meta, has_more=has_more)
+        return _build_chunk(
+            request, copy.purged_id, versions, records, offset, copy.packed_meta, has_more=has_more
+        )
 
 
 def _build_chunk(
     request: ReadChunk,
+    purged_id: int,
     versions: Sequence[Version],
     records: Sequence[SnapshotRecord] = (),
     record_offset: int = 0,
@@ -112,5 +116,6 @@ def _build_chunk(
         records=tuple(records),
         meta=packed_meta,
         has_more=has_more,
+        purged_id=purged_id,
     )
     return ChunkRead(member=request.member, chunk=chunk)

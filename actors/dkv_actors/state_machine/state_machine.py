@@ -22,7 +22,7 @@ from msgspec import msgpack
 from dkv.counters import Counters
 from dkv.kv.access import Access
 from dkv.kv.compaction import is_compaction_due
-from dkv.kv.retention import RetentionPolicy
+from dkv.kv.retention import UNLIMITED, StorageLimits
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, TURN_WORK_US, StepSizes
 from dkv.kv.store import Meta, Stores
@@ -73,7 +73,7 @@ class StateMachine:
         node: This node's name.
         boot_id: The random id of this run of the node's process.
         counters: Receives the actor's metrics.
-        policy: The settings for auto-compaction and the quota. By default both are disabled.
+        policy: The quota and the limits on history.
         sizes: The amount of work per step of a job.
         txn_ops_max: The limit for read-only transactions. The gateway enforces it for writes.
     """
@@ -87,11 +87,11 @@ class StateMachine:
         node: str,
         boot_id: int,
         counters: Counters,
-        policy: RetentionPolicy | None = None,
+        policy: StorageLimits = UNLIMITED,
         sizes: StepSizes = STEP_SIZES,
         txn_ops_max: int = MAX_TXN_LIST_LENGTH,
     ) -> None:
-        policy = policy or RetentionPolicy(keep_revisions=0, keep_age_ms=0)
+        self._policy = policy
         self.counters = counters
         self.deadline = 0
         runner = JobRunner(state)
@@ -102,7 +102,9 @@ class StateMachine:
         self._entries = EntryQueue(state, commits, counters, node, boot_id)
         self._quota = Quota(policy.quota)
         # `compaction_drops` is how many batches of old key versions one step deletes.
-        self._compactor = Compactor(runner, commits, counters, policy, sizes.compaction_drops)
+        self._compactor = Compactor(
+            runner, commits, stores, counters, policy, sizes.compaction_drops
+        )
         self._reads = ReadQueue(runner, self._compactor.track_backup, txn_ops_max)
         self._watches = Watches(runner)
         self._sender = SnapshotSender(sizes.chunk_bytes)
@@ -155,7 +157,9 @@ class StateMachine:
                 # Each component below lowers the deadline again if it needs another turn.
                 self.deadline = NEVER_US
                 self._poll_commit(state, outbox)
-            if entries.waiting:
+            if entries.waiting and entries.applying is None and self._compactor.claim_turn():
+                self.deadline = 0
+            elif entries.waiting:
                 self.deadline = min(self.deadline, entries.apply(now.us, outbox))
                 if state.recorded_changes:
                     self._watches.wake()
@@ -245,12 +249,11 @@ class StateMachine:
         index = self._commits.poll(state, wait=wait)
         if index is not None:
             self._quota.measure(state, outbox)
-            is_full = self._quota.is_reached
             durable = Durable(
                 index=index,
-                is_full=is_full,
+                is_full=self._quota.is_reached,
                 # A compaction for the leader to propose, if one is due.
-                compaction=self._compactor.compaction_requests(is_full),
+                compaction=self._compactor.compaction_requests(),
             )
             outbox.append((Local.CONSENSUS, durable))
 
@@ -296,6 +299,7 @@ class StateMachine:
                 self._reads.set_backpressure(msg)
             case CancelReads():
                 self._reads.cancel(msg.clients)
+                self._compactor.drop_clients(msg.clients)
             case StateCommitted():
                 # This message only triggers maintenance, which polls the commit.
                 pass
@@ -308,7 +312,8 @@ class StateMachine:
         while not state.is_loaded:
             # A job sleeps until the time that it yields. TURN_WORK_US is the budget of one turn.
             yield runner.now_us + TURN_WORK_US
-        self._compactor.pause()
+        if not self._compactor.track_transfer():
+            return  # The member asks again at the next offer.
         state.budget.charge(TURN_WORK_US)
         if chunk := self._sender.read_chunk(state, request, runner.now_us):
             runner.outbox.append((Local.CONSENSUS, chunk))
@@ -349,6 +354,7 @@ class StateMachine:
         """Return this actor's section of the node's status report."""
         state = self._runner.state
         sizes = state.store.sizes()
+        usage = state.keys.usage
         return StateMachineStatus(
             applied_index=state.applied_index,
             revision=state.revision,
@@ -361,7 +367,14 @@ class StateMachine:
             compact_revision=state.compacted_revision,
             revision_gaps=state.incarnation.gaps.ranges,
             compacting=is_compaction_due(state),
-            db_size_quota=self._quota.size,
+            live_bytes=usage.live_bytes,
+            history_versions=usage.history_versions,
+            history_bytes=usage.history_bytes,
+            unpurged_versions=usage.unpurged_versions,
+            unpurged_bytes=usage.unpurged_bytes,
+            history_versions_max=self._policy.history_versions,
+            history_bytes_max=self._policy.history_bytes,
+            quota_bytes=self._quota.size,
             quota_reached=self._quota.is_reached,
             verifying=not state.is_loaded,
             receiving_snapshot=self._receiver.store is not None,

@@ -19,8 +19,8 @@ from dkv.etcd.version import DEFAULT_VERSION
 from dkv.host.files import open_input
 from dkv.host.platforms import require_posix
 from dkv.host.text import printable_lines
-from dkv.kv.retention import RetentionPolicy
-from dkv.limits import MIB, MS, RETENTION, RequestLimits, Timing
+from dkv.kv.retention import StorageLimits
+from dkv.limits import INT_MAX, MIB, MS, RETENTION, RequestLimits, Timing
 from dkv.redaction import redact
 from dkv_cli.entry_point import LazyCommand, Program, restore_default_signals, run
 from dkv_cli.exclusive_options import resolve_exclusive_options
@@ -30,7 +30,7 @@ from dkv_cli.node.settings import (
     build_settings,
     explicit_options,
 )
-from dkv_cli.parameter_types import DIRECTORY, DURATION, FILE, IDENTIFIER, SIZE
+from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, SIZE
 
 if TYPE_CHECKING:
     from dkv_actors.process.crash_dump import ActorCrashError
@@ -52,8 +52,7 @@ Run `dkv --help` to list all options.
 """
 _DEFAULT_LIMITS = RequestLimits()
 _DEFAULT_TIMING = Timing()
-# This policy covers the history of keys. `RETENTION` has the defaults for the Raft log.
-_DEFAULT_RETENTION_POLICY = RetentionPolicy()
+_DEFAULT_STORAGE_LIMITS = StorageLimits()
 _FROM_DEFAULT = click.core.ParameterSource.DEFAULT
 _FROM_FILE = click.core.ParameterSource.DEFAULT_MAP
 
@@ -214,28 +213,28 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     "when it reaches either this limit or --log-keep-entries.",
 )
 @click.option(
-    "--compact-keep-revisions",
-    type=click.IntRange(0),
-    default=_DEFAULT_RETENTION_POLICY.keep_revisions,
+    "--history-versions-max",
+    type=click.IntRange(0, INT_MAX),
+    default=_DEFAULT_STORAGE_LIMITS.history_versions,
     show_default=True,
-    help="Minimum number of recent revisions that automatic compaction keeps. To disable "
-    "automatic compaction, set both this and --compact-keep-age to 0.",
+    help="Maximum number of old key versions and deletions to keep, or 0 for no limit. Beyond "
+    "it, the oldest history is compacted.",
 )
 @click.option(
-    "--compact-keep-age",
-    type=DURATION,
-    default="10m",
+    "--history-bytes-max",
+    type=SIZE,
+    default=f"{_DEFAULT_STORAGE_LIMITS.history_bytes // MIB}MiB",
     show_default=True,
-    help="Minimum time to keep old versions of a key, for example 90s, 1h or 7d. A version is "
-    "compacted only when it is older than this and is no longer retained by "
-    "--compact-keep-revisions.",
+    metavar="SIZE",
+    help="Maximum size of the old key versions and deletions to keep, or 0 for no limit. Beyond "
+    "it, the oldest history is compacted.",
 )
 @click.option(
     "--quota",
     type=SIZE,
-    default=_DEFAULT_RETENTION_POLICY.quota,
+    default=_DEFAULT_STORAGE_LIMITS.quota,
     metavar="SIZE",
-    help="Storage quota, for example 10GiB. Puts are rejected while the stored data exceeds the "
+    help="Storage quota, for example 10GiB. Puts are rejected while the live data exceeds the "
     "quota.  [default: no quota]",
 )
 @click.option(

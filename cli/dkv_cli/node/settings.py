@@ -13,7 +13,7 @@ from dkv.ids import (
     parse_address,
     parse_members,
 )
-from dkv.kv.retention import RetentionPolicy
+from dkv.kv.retention import StorageLimits
 from dkv.limits import MIB, MS, RETENTION, LogRetention, RequestLimits, Timing
 from dkv.security.errors import CertificateError
 from dkv_actors.raft.settings import RaftSettings
@@ -81,10 +81,10 @@ def build_settings(params: dict[str, Any]) -> Settings:
             # True if, given an empty data directory, the node would create a single-node cluster.
             bootstraps_alone=not topology.joining and set(topology.members) <= {name},
         ),
-        policy=RetentionPolicy(
-            params["compact_keep_revisions"],
-            int(params["compact_keep_age"] * 1_000),
-            params["quota"],
+        policy=StorageLimits(
+            quota=params["quota"],
+            history_versions=params["history_versions_max"],
+            history_bytes=params["history_bytes_max"],
         ),
         slow_request_us=params["slow_request_ms"] * MS,
         metrics=_parse_metrics_address(params["metrics_address"]),

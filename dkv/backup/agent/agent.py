@@ -38,7 +38,8 @@ MAINTENANCE_INTERVAL_S = 600
 MIN_BYTES_BETWEEN_BASES = 64 * MIB
 _MAX_SHIPPING_RETRY_DELAY_S = 8
 _MAX_JOB_RETRY_DELAY_S = 120
-_JOB_POLL_INTERVAL_S = 0.2
+# How often to check for a finished job, and for a burst of writes.
+_POLL_INTERVAL_S = 0.25
 _JOB_GRACE_PERIOD_S = 2
 
 ProgressDisplay = Callable[[], AbstractContextManager[ProgressCallback]]
@@ -51,7 +52,7 @@ class AgentSettings(NamedTuple):
 
     Attributes:
         recipients: The age recipients to encrypt to. If there are none, objects are not encrypted.
-        interval_s: How often to ship changes.
+        interval_s: How often to ship changes. A burst of writes is shipped sooner.
         snapshot_interval_s: How often to take a base snapshot, if anything has changed.
         retention_s: How long restore points are kept.
     """
@@ -158,15 +159,14 @@ class BackupAgent:
             DkvError: The configuration is wrong. All other errors are logged and retried.
         """
         self._finish_job()
-        if self._shipping.is_due:
+        if self._shipping.is_due or self._is_shipping_urgent():
             self._shipping.run_in(self._settings.interval_s)
             if self._attempt(self._shipping, self._ship):
                 self._shipping.record_success()
         if self._shipper and not self._job:
             self._start_job(self._shipper)
         self._update_status()
-        limit_s = _JOB_POLL_INTERVAL_S if self._job else _MAX_JOB_RETRY_DELAY_S
-        return min(self._shipping.remaining_s, limit_s)
+        return min(self._shipping.remaining_s, _POLL_INTERVAL_S)
 
     def _finish(self) -> None:
         # It is normal for the cluster to be stopped together with the agent, so this may fail.
@@ -202,6 +202,14 @@ class BackupAgent:
                 self.status.complete_at_s = max(self.status.complete_at_s, shipper.caught_up_at_s)
 
     # -- shipping --------------------------------------------------------------------------------
+
+    def _is_shipping_urgent(self) -> bool:
+        if not self._shipper or self._shipping.error:
+            return False
+        try:
+            return self._shipper.is_urgent()
+        except DkvError:
+            return True  # Shipping handles the error or reports it, and then backs off.
 
     def _ship(self) -> Shipper:
         shipper = self._shipper or self._resume()

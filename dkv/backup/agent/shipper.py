@@ -16,7 +16,12 @@ from dkv.backup.download import (
 )
 from dkv.client import Client
 from dkv.errors import Compacted
+from dkv.limits import MIB
 from dkv.protocol.results import ChangesMetadata
+
+# This much new history is worth a segment, and is a small part of what a cluster keeps.
+_URGENT_HISTORY_VERSIONS = 5_000
+_URGENT_HISTORY_BYTES = 4 * MIB
 
 logger = logging.getLogger(__name__)
 
@@ -71,6 +76,14 @@ class Shipper:
         while self.position.tip.revision < target:
             self._ship_segment()
         self.caught_up_at_s = started_s
+
+    def is_urgent(self) -> bool:
+        """Return whether so much has changed that waiting would risk losing it to compaction."""
+        head = fetch_head(self._kv, self.position.access_tag, self.position.tip.revision)
+        return (
+            head.history_versions >= _URGENT_HISTORY_VERSIONS
+            or head.history_bytes >= _URGENT_HISTORY_BYTES
+        )
 
     def ship_access(self, access: bytes, tag: str, log_index: int) -> None:
         """Upload the serialized access rules as of a log index, unless they are unchanged."""
@@ -148,8 +161,8 @@ class Shipper:
         self._status.gaps += 1
         logger.warning(
             "the backup has a gap from revision %d to %d, because the cluster compacted changes "
-            "before they were backed up; taking a new base snapshot. To tolerate longer outages, "
-            "let the cluster keep more history",
+            "before they were backed up; taking a new base snapshot. Unless a client requested "
+            "that compaction, raise --history-versions-max and --history-bytes-max on every node",
             marker.after + 1,
             marker.revision,
         )

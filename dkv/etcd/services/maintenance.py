@@ -28,7 +28,7 @@ async def status(call: Call, _request: pb.StatusRequest) -> pb.StatusResponse:
         version=node.settings.version,
         dbSize=state_machine.db_size,
         dbSizeInUse=state_machine.db_size_in_use,
-        dbSizeQuota=state_machine.db_size_quota,
+        dbSizeQuota=state_machine.quota_bytes,
         leader=node.member_id(consensus.leader),
         # The two indexes are sampled at different times, so the applied index may be ahead.
         raftIndex=max(consensus.commit_index, state_machine.applied_index),

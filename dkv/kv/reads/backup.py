@@ -21,15 +21,21 @@ from msgspec.structs import astuple
 
 from dkv.errors import Code
 from dkv.kv.records import ACCESS_RECORD
-from dkv.kv.response import pack_response
+from dkv.kv.response import pack_rejection, pack_response
 from dkv.kv.state import State
-from dkv.kv.steps import TURN_WORK_US
+from dkv.kv.steps import TURN_WORK_US, Steps
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Version, last_compacted_id, last_id_in
 from dkv.messages.messages import CHUNK_BYTES
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.results import BackupLease, BackupMetadata, ChangesMetadata, SnapshotResult
+
+_EXPIRED_MESSAGE = (
+    "revisions needed by the backup were compacted while it was running; start the backup again. "
+    "If this keeps happening, check the node's free disk space, or raise --history-versions-max "
+    "and --history-bytes-max"
+)
 
 
 def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
@@ -65,13 +71,15 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
     elif state.purging_id > max(last_compacted_id(op.compact_revision), after_id):
         # Since the backup began, compaction has started deleting versions that are not sent yet:
         # `purging_id` is the highest version id that it may have deleted.
-        message = (
-            "revisions needed by the backup were compacted while it was running; start the backup "
-            "again"
-        )
-        raise InvalidRequestError(Code.COMPACTED, message)
+        raise InvalidRequestError(Code.COMPACTED, _EXPIRED_MESSAGE)
     versions = state.store.scan(after_id, CHUNK_BYTES, last_id_in(revision))
     return _pack_part(state, versions, metadata)
+
+
+def reject_expired_backup(state: State) -> Steps[bytes]:
+    """Return the serialized response for a full backup whose versions may have been purged."""
+    yield from ()
+    return pack_rejection(Code.COMPACTED, state.revision, _EXPIRED_MESSAGE)
 
 
 def is_past_last_part(state: State, op: ops.Snapshot) -> bool:
@@ -92,6 +100,7 @@ def _read_changes(state: State, op: ops.Snapshot, since: int) -> bytes:
     versions = state.store.scan(after_id, CHUNK_BYTES, last_id) if after_id < last_id else []
     access = state.records.get(ACCESS_RECORD)
     tag = access_rules_tag(access)
+    history = state.keys.usage.history_after(last_id_in(since))
     metadata = ChangesMetadata(
         cluster_id=state.incarnation.cluster_id,
         applied_index=state.applied_index,
@@ -102,6 +111,8 @@ def _read_changes(state: State, op: ops.Snapshot, since: int) -> bytes:
         leases=_leases_used_by(state, versions),
         access_tag=tag,
         access=None if tag == op.access_tag else access,
+        history_versions=history.versions,
+        history_bytes=history.bytes,
     )
     return _pack_part(state, versions, metadata)
 

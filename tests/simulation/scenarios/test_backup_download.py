@@ -18,9 +18,10 @@ from dkv.backup.download import (
 from dkv.backup.file_format import BackupReader
 from dkv.client import Client, Response
 from dkv.errors import Compacted, RequestError, parse_error
-from dkv.kv.retention import RetentionPolicy
+from dkv.kv.retention import StorageLimits
 from dkv.kv.version import Version
 from dkv.limits import MS, SECOND
+from dkv.messages.messages import DiskPressure
 from dkv.protocol import ops
 from dkv_actors.state_machine.compactor import BACKUP_TIMEOUT_US
 from tests.support.requests import txn
@@ -196,16 +197,17 @@ def test_polling_for_changes_does_not_prevent_purging() -> None:
 
 @with_tiny_parts
 def slow_backup_survives_auto_compaction(seed: int) -> None:
-    world = single_node(seed, policy=RetentionPolicy(keep_revisions=2, keep_age_ms=0))
+    world = single_node(seed, policy=StorageLimits(history_versions=KEY_COUNT))
 
     def overwrite_keys() -> None:
         world.call_many("n1", *[("put", b"%d" % number, b"v") for number in range(KEY_COUNT)])
 
     def upload_slowly(*_counts: int) -> None:
-        overwrite_keys()
-        world.run(20 * SECOND)
+        world.put("n1", b"0", b"v")
+        world.run(6 * SECOND)
 
     overwrite_keys()
+    world.call_many("n1", *[("put", b"%d" % (KEY_COUNT - 1), b"v")] * KEY_COUNT)
     assert SnapshotDownload(connect(world)).save(io.BytesIO(), upload_slowly).keys == KEY_COUNT
     world.run_until(lambda: is_purged(world), BACKUP_TIMEOUT_US // 6)
 
@@ -227,17 +229,56 @@ def test_purging_resumes_when_a_backup_is_closed_or_times_out(is_closed: bool) -
     world.run_until(lambda: is_purged(world), BACKUP_TIMEOUT_US)
 
 
-def test_endless_backups_cannot_prevent_purging(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dkv_actors.state_machine.compactor._MAX_BACKUP_DELAY_US", 20 * SECOND)
-    world = single_node()
+def closed_connection_ends_its_backup(seed: int) -> None:
+    world = single_node(seed)
     world.call_many("n1", *[("put", b"k", b"v")] * 3)
     SnapshotDownload(connect(world))
     world.call("n1", "compact")
-    for _ in range(3):
-        assert not is_purged(world)
-        SnapshotDownload(connect(world))
-        world.run(8 * SECOND)
-    assert is_purged(world)
+    actors = world.nodes["n1"].actors
+    assert actors
+    actors.gateway.notify_connection_closed(b"client")
+    world.run(2 * SECOND)
+    assert is_purged(world), "a closed connection keeps compacted versions"
+
+
+def test_closed_connection_ends_its_backup() -> None:
+    closed_connection_ends_its_backup(1)
+
+
+@with_tiny_parts
+def backup_expires_when_space_is_short(seed: int, shortage: str = "versions") -> None:
+    limits = {
+        "versions": StorageLimits(history_versions=10),
+        "bytes": StorageLimits(history_bytes=10_000),
+        "disk": StorageLimits(),
+    }
+    world = single_node(seed, policy=limits[shortage])
+    node = world.nodes["n1"]
+    puts = [("put", b"k", bytes(999))] * 12
+    world.call_many("n1", *puts)
+    first = SnapshotDownload(connect(world))
+    world.put("n1", b"other", b"")
+    world.call("n1", "compact")
+    # This one starts after the compaction, so its requests do not show that it needs the history.
+    second = SnapshotDownload(connect(world))
+    world.run(SECOND)
+    assert not is_purged(world)
+    if shortage == "disk":
+        node.disk.pressure = DiskPressure.LOW
+    else:
+        assert all(outcome.ok for outcome in world.call_many("n1", *puts))
+    world.run(3 * SECOND)
+    assert is_purged(world), "a backup keeps compacted versions although space is short"
+    assert [line.reason for line in node.log_lines].count("snapshot_expired") == 1
+    for download in first, second:
+        with pytest.raises(Compacted, match="start the backup again"):
+            download.save(io.BytesIO())
+    assert SnapshotDownload(connect(world)).save(io.BytesIO()).keys == 2
+
+
+@pytest.mark.parametrize("shortage", ["versions", "bytes", "disk"])
+def test_backup_expires_when_space_is_short(shortage: str) -> None:
+    backup_expires_when_space_is_short(1, shortage)
 
 
 def test_changes_continue_after_the_revisions_that_a_restore_skipped() -> None:

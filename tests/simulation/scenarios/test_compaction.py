@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from dkv.errors import Code
-from dkv.kv.retention import RetentionPolicy
-from dkv.limits import MS, SECOND
+from dkv.kv.retention import StorageLimits
+from dkv.limits import KEY_OVERHEAD_BYTES, MS, SECOND
 from dkv.protocol.status import NodeStatus
 from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
 from tests.simulation.scenarios.helpers import is_purged
@@ -23,7 +23,7 @@ from tests.support.simulator.world import World
 KEYS = [b"k%02d" % n for n in range(12)]
 
 
-def create_world(policy: RetentionPolicy, seed: int) -> World:
+def create_world(policy: StorageLimits, seed: int) -> World:
     world = World(seed)
     for node in world.nodes.values():
         node.spec = update_spec(node.spec, policy=policy)
@@ -129,38 +129,16 @@ def test_running_backup_pauses_compaction() -> None:
     assert count_versions(world, "n1") < version_count
 
 
-def test_leader_compacts_automatically_by_retention_policy() -> None:
-    world = create_world(RetentionPolicy(keep_revisions=50, keep_age_ms=0), seed=3)
+def test_leader_compacts_the_oldest_history_beyond_the_limit() -> None:
+    world = create_world(StorageLimits(history_versions=48), seed=3)
     leader = world.serve()
-    write_history(world, leader, 30)
-    world.run_until(lambda: world.nodes[leader].state.compacted_revision > 0)
+    write_history(world, leader, 8)
     world.run(3 * SECOND)
-    state = world.nodes[leader].state
-    assert 50 <= state.revision - state.compacted_revision <= 55 + len(KEYS)
-    assert len({world.nodes[name].state.compacted_revision for name in world.names}) == 1
     world.run_until(lambda: is_purged(world))
-    assert count_versions(world, leader) < 50 + 2 * len(KEYS)
-
-
-@pytest.mark.ci
-def test_auto_compaction_keeps_history_younger_than_retention_age() -> None:
-    world = create_world(RetentionPolicy(keep_revisions=10, keep_age_ms=60_000), seed=4)
-    leader = world.serve()
-    # Age is measured by the timestamps of log entries. An idle leader advances them only if
-    # something can expire, so open a client session, which has a TTL.
-    assert world.call(leader, "open_session").ok
-    write_history(world, leader, 20)
-    world.run(30 * SECOND)
-    write_history(world, leader, 1)
-    assert world.nodes[leader].state.compacted_revision == 0
-    recent_revision = world.nodes[leader].state.revision
-    world.run(60 * SECOND)
-    for _ in range(6):
-        world.run(5 * SECOND)
-        write_history(world, leader, 1)
-    world.run(3 * SECOND)
-    assert world.nodes[leader].state.compacted_revision > 0
-    assert world.nodes[leader].state.compacted_revision >= recent_revision - len(KEYS) - 3
+    for name in world.names:
+        status = NodeStatus.from_wire(world.call(name, "status").result).state_machine
+        assert 44 <= status.history_versions == status.unpurged_versions <= 48
+        assert count_versions(world, name) <= 48 + len(KEYS)
 
 
 def put_large_value(world: World, node: str, number: int) -> Any:
@@ -172,9 +150,7 @@ def put_large_value(world: World, node: str, number: int) -> Any:
 @pytest.mark.parametrize("endpoint", ["leader", "follower"])
 def test_puts_over_quota_are_rejected_until_space_is_freed(endpoint: str, seed: int) -> None:
     """The quota counts only data that the leader has committed to state.db."""
-    world = create_world(
-        RetentionPolicy(keep_revisions=100_000, keep_age_ms=600_000, quota=15_000), seed
-    )
+    world = create_world(StorageLimits(quota=15 * (2_000 + KEY_OVERHEAD_BYTES) // 2), seed)
     leader = world.serve()
     node = leader if endpoint == "leader" else next(name for name in world.names if name != leader)
     raft = world.nodes[leader].raft

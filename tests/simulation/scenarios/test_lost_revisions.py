@@ -14,7 +14,7 @@ import io
 import pytest
 
 from dkv.backup.file_format import BackupReader, pack_backup
-from dkv.kv.retention import RetentionPolicy
+from dkv.kv.retention import StorageLimits
 from dkv.kv.revision_gaps import Gap
 from dkv.kv.version import id_at
 from dkv.limits import SECOND, LogRetention
@@ -144,14 +144,14 @@ def test_compaction_does_not_count_lost_revisions(world: World) -> None:
     assert watched_revisions(world, "n1", 7) == new_revisions
 
 
-def test_retention_does_not_count_lost_revisions(world: World) -> None:
-    data = back_up(world)
+def test_restored_history_is_compacted_to_the_limits_without_a_write(world: World) -> None:
+    revisions = [world.put("n1", b"busy", b"").revision for _ in range(8)]
+    data = take_backup(world, lambda _part: "n1")
     node = world.nodes["n1"]
-    node.spec = update_spec(node.spec, policy=RetentionPolicy(keep_revisions=4, keep_age_ms=0))
+    node.spec = update_spec(node.spec, policy=StorageLimits(history_versions=4))
     restore_cluster(world, data)
-    write(world, 1)
     world.run(5 * SECOND)
-    assert node.state.compacted_revision == 4
+    assert node.state.compacted_revision == revisions[-5]
 
 
 def test_second_restore_invalidates_lock_and_issues_higher_token(world: World) -> None:

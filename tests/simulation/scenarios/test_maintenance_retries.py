@@ -10,7 +10,7 @@ its `peer_filter` returns False.
 
 import pytest
 
-from dkv.kv.retention import RetentionPolicy
+from dkv.kv.retention import StorageLimits
 from dkv.limits import MS, SECOND, StateLimits
 from dkv.messages.messages import DiskPressure
 from tests.support.seeds import seeds
@@ -45,15 +45,15 @@ def test_session_expires_although_expire_entry_was_lost_with_leader(seed: int) -
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_compaction_for_quota_is_retried_after_disk_was_full(
+def test_compaction_is_retried_after_disk_was_full(
     seed: int,
 ) -> None:
-    """The quota rejects all puts, so no new entry triggers another retention check."""
+    """No new entry triggers another check of the limits."""
     world = World(seed)
     for node in world.nodes.values():
         node.spec = update_spec(
             node.spec,
-            policy=RetentionPolicy(keep_revisions=100_000, keep_age_ms=600_000, quota=50_000),
+            policy=StorageLimits(history_bytes=50_000),
         )
     leader = world.serve()
     world.run(2 * SECOND)
@@ -62,10 +62,10 @@ def test_compaction_for_quota_is_retried_after_disk_was_full(
     for node in world.nodes.values():
         node.disk.pressure = DiskPressure.CRITICAL
     assert world.put(leader, b"k", b"last").ok
-    assert not world.nodes[leader].raft.state_machine.quota_reached
-    world.run_until(lambda: world.nodes[leader].raft.state_machine.quota_reached)
+    assert not world.nodes[leader].raft.state_machine.requested_compaction
+    world.run_until(lambda: world.nodes[leader].raft.state_machine.requested_compaction != ())
     world.run(100 * MS)
     for node in world.nodes.values():
         node.disk.pressure = DiskPressure.NONE
     world.run(10 * SECOND)
-    assert world.put(leader, b"k", b"v").ok
+    assert world.nodes[leader].state.keys.usage.history_bytes <= 50_000

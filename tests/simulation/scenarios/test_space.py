@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from dkv.counters import Counters
-from dkv.kv.retention import RetentionPolicy
+from dkv.kv.retention import StorageLimits
 from dkv.kv.state import State
 from dkv.kv.store import Meta
 from dkv.kv.version import Version, pack_versions, unpack_versions, version_bytes
@@ -53,7 +53,7 @@ class StateMachineHarness:
         self.quota_log_levels: list[str] = []
         self.store = SqliteStateStore(directory / "state.db", 7)
         self.state = State(self.store, StateLimits())
-        policy = RetentionPolicy(quota=quota)
+        policy = StorageLimits(quota=quota)
         self._machine = StateMachine(
             self.state, MemoryStores(SimDisk()), "n1", 1, Counters(), policy
         )
@@ -195,30 +195,6 @@ def test_space_follows_live_data_in_any_order(seed: int) -> None:
     space_follows_live_data(seed)
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize(("size", "stride"), [(200, 6), (1, 2), (2_050, 4)])
-def test_deleting_some_keys_clears_quota_alarm(tmp_path: Path, size: int, stride: int) -> None:
-    harness = StateMachineHarness(tmp_path, quota=256 * KIB)
-    rng = Random(1)
-    count = 0
-    while not harness.is_full:
-        step = (10 if count else 200) * KIB // (size + 32)
-        harness.execute(
-            *[put(b"k/%d" % n, rng.randbytes(size)) for n in range(count, count + step)]
-        )
-        harness.run_until_idle()
-        count += step
-    start_us = harness.now_us
-    for start in range(0, count, 1_000):
-        numbers = range(start, min(start + 1_000, count), stride)
-        harness.execute(*[operation("delete", key=b"k/%d" % n) for n in numbers])
-    harness.run_until_idle()
-    harness.stop()
-    assert not harness.is_full
-    assert harness.quota_log_levels == ["warning", "info"]
-    assert harness.now_us - start_us < 5 * SECOND
-
-
 def test_fragmented_file_is_defragmented_while_idle(tmp_path: Path) -> None:
     """Versions are stored in chunks, one per row. Shrinking each chunk leaves sparse pages."""
     harness = StateMachineHarness(tmp_path)
@@ -270,17 +246,13 @@ def test_dropping_cached_session_responses_frees_pages(tmp_path: Path) -> None:
     harness.stop()
 
 
-def test_deleting_all_keys_at_once_clears_quota_alarm(tmp_path: Path) -> None:
-    """The tombstones remain until the next revision, and they alone exceed the quota."""
+def test_history_does_not_count_towards_the_quota(tmp_path: Path) -> None:
     harness = StateMachineHarness(tmp_path, quota=256 * KIB)
     harness.execute(*[put(b"%4000d" % number, b"") for number in range(80)])
     harness.run_until_idle()
-    assert harness.is_full
     harness.execute(operation("delete_range", start=b" ", end=b"9"))
     harness.run_until_idle()
-    assert not harness.is_full
-    harness.execute(put(b"k", b"v"))
-    harness.run_until_idle()
-    harness.check_space(0)
     harness.stop()
     assert not harness.is_full
+    assert harness.quota_log_levels == ["warning", "info"]
+    assert harness.state.compacted_revision == 0

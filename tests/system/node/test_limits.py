@@ -18,8 +18,8 @@ def test_status_and_health_warn_about_differing_options(tmp_path: Path) -> None:
         "value_bytes_max": "4MiB",
         "txn_ops_max": "256",
         "quota": "1GiB",
-        "compact_keep_revisions": "5",
-        "compact_keep_age": "8h",
+        "history_versions_max": "5",
+        "history_bytes_max": "8MiB",
         "heartbeat_interval_ms": "150",
         "election_timeout_ms": "5000",
     }

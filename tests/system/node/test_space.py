@@ -19,7 +19,7 @@ def is_compaction_done(kv: Client) -> bool:
 
 def test_compaction_deletes_history_keeps_keys_and_survives_a_restart(tmp_path: Path) -> None:
     with Cluster(
-        tmp_path, 1, options=["--compact-keep-revisions=0", "--compact-keep-age=0"]
+        tmp_path, 1, options=["--history-versions-max=0", "--history-bytes-max=0"]
     ) as cluster:
         cluster.serve()
         with cluster.client() as kv:

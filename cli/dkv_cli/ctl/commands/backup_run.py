@@ -32,7 +32,7 @@ from dkv_cli.progress import ProgressBar
     show_default=True,
     envvar="DKV_BACKUP_INTERVAL",
     show_envvar=True,
-    help="How often to upload new changes.",
+    help="How often to upload new changes. A burst of writes is uploaded sooner.",
 )
 @click.option(
     "--snapshot-interval",

@@ -4,7 +4,7 @@ import click
 
 from dkv.client import Denied, NodeStatus
 from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import format_size
+from dkv.formatting.text import format_count, format_size
 from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.limits import INT_MAX, MAX_SPACE_DEPTH
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
@@ -124,10 +124,12 @@ def _describe_file_sizes(status: NodeStatus) -> str:
     state_machine = status.state_machine
     log = status.log
     total = format_size(state_machine.state_bytes)
-    live = format_size(state_machine.db_size_in_use)
-    message = f"{status.node.name}: database uses {live}"
-    if state_machine.db_size_quota:
-        message += f" of its {format_size(state_machine.db_size_quota)} quota"
+    live = format_size(state_machine.live_bytes)
+    message = f"{status.node.name}: live data uses {live}"
+    if state_machine.quota_bytes:
+        message += f" of its {format_size(state_machine.quota_bytes)} quota"
         message += " (exceeded, so puts are rejected)" if state_machine.quota_reached else ""
     message += f"; on disk: state.db {total}, log.db {format_size(log.log_bytes)}"
-    return message + f"; history starts at revision {state_machine.compact_revision}"
+    versions = format_count(state_machine.history_versions, "version")
+    history = f"{versions}, {format_size(state_machine.history_bytes)}"
+    return message + f"; history starts at revision {state_machine.compact_revision} ({history})"

@@ -1,58 +1,96 @@
-"""The auto-compaction policy, which limits history by revision count, age and storage quota.
+"""The accounting of live data and history, and the limits that are applied to it."""
 
-`observe` takes a revision and its time in milliseconds. `compaction_target` takes the current and
-the compacted revision, and returns the revision to compact to, if any. `is_full` means that the
-store has reached its quota. A `keep_*` limit of 0 is disabled.
-"""
+from random import Random
 
-from dkv.kv.retention import HistoryRetention, RetentionPolicy
+import pytest
 
-SECOND_MS = 1_000
-
-
-def test_policy_without_limits_deletes_nothing() -> None:
-    retention = HistoryRetention(RetentionPolicy(keep_revisions=0, keep_age_ms=0, quota=1))
-    retention.observe(10_000, 10_000 * SECOND_MS)
-    assert retention.compaction_target(10_000, 0, is_full=True) is None
+from dkv.kv.retention import UNLIMITED, StorageLimits, compaction_target, purge_backlog
+from dkv.kv.usage import HistorySize
+from dkv.limits import KEY_OVERHEAD_BYTES, KIB, TOMBSTONE_KEY_WEIGHT
+from tests.support.replica import Replica
+from tests.support.seeds import seeds
 
 
-def test_revision_limit_compacts_once_exceeded_by_a_tenth() -> None:
-    retention = HistoryRetention(RetentionPolicy(keep_revisions=100, keep_age_ms=0))
-    assert retention.compaction_target(109, 0, is_full=False) is None
-    assert retention.compaction_target(110, 0, is_full=False) == 10
-    assert retention.compaction_target(119, 10, is_full=False) is None
-    assert retention.compaction_target(500, 10, is_full=False) == 400
+def replica_with_history(versions: int) -> Replica:
+    """Return a replica with one live key, and old versions of 100 bytes each."""
+    replica = Replica()
+    for _ in range(versions + 1):
+        replica.put(b"k", bytes(99))
+    return replica
 
 
-def test_age_limit_keeps_recent_versions() -> None:
-    retention = HistoryRetention(RetentionPolicy(keep_revisions=0, keep_age_ms=60 * SECOND_MS))
-    for second in range(100):
-        retention.observe(10 * second, second * SECOND_MS)
-    target = retention.compaction_target(990, 0, is_full=False)
-    assert target is not None
-    # The revision was 390 a minute ago, but it is sampled only every 3.75 s.
-    assert 340 <= target <= 390
+@pytest.mark.parametrize("seed", seeds(4))
+def test_usage_matches_a_model_across_compactions_and_restarts(seed: int) -> None:
+    rng = Random(seed)
+    replica = Replica()
+    live: dict[bytes, int] = {}
+    history: list[tuple[int, int]] = []  # The revision at which each version arose, and its size.
+    purged_revision = 0
+    for _ in range(120):
+        key = b"k" * rng.randint(1, 4)
+        action = rng.choice(["put"] * 5 + ["delete", "delete", "compact", "purge", "restart"])
+        revision = replica.state.revision + 1
+        if action == "put":
+            history += [(revision, live[key])] if key in live else []
+            value = bytes(rng.choice((0, 1, 300)))
+            replica.put(key, value)
+            live[key] = len(key + value)
+        elif action == "delete" and key in live:
+            replica.execute("delete", key=key)
+            history += [(revision, live.pop(key)), (revision, TOMBSTONE_KEY_WEIGHT * len(key))]
+        elif action == "compact":
+            replica.execute("compact", keep=rng.randrange(8))
+        elif action == "purge":
+            replica.run_compaction()
+            purged_revision = replica.state.compacted_revision
+        elif action == "restart":
+            replica.state.commit()
+            replica = replica.restart()
+        usage = replica.state.keys.usage
+        kept = [size for arose, size in history if arose > replica.state.compacted_revision]
+        stored = [size for arose, size in history if arose > purged_revision]
+        assert usage.live_keys == len(live)
+        assert usage.live_bytes == sum(live.values()) + len(live) * KEY_OVERHEAD_BYTES
+        assert (usage.history_versions, usage.history_bytes) == (len(kept), sum(kept))
+        assert (usage.unpurged_versions, usage.unpurged_bytes) == (len(stored), sum(stored))
+        assert usage.history_after(replica.state.compacted_id) == HistorySize(len(kept), sum(kept))
 
 
-def test_version_is_deleted_only_beyond_both_limits() -> None:
-    retention = HistoryRetention(RetentionPolicy(keep_revisions=900, keep_age_ms=60 * SECOND_MS))
-    for second in range(100):
-        retention.observe(10 * second, second * SECOND_MS)
-    assert retention.compaction_target(990, 0, is_full=False) == 90
+@pytest.mark.parametrize("limits", [StorageLimits(1, 32, 0), StorageLimits(1, 0, 3_200)])
+def test_either_limit_compacts_the_oldest_history_with_some_slack(limits: StorageLimits) -> None:
+    replica = replica_with_history(32)
+    usage = replica.state.keys.usage
+    assert compaction_target(usage, limits) is None
+    replica.put(b"k", b"")
+    assert compaction_target(usage, limits) == replica.state.revision - 30
+    assert compaction_target(usage, UNLIMITED) is None
 
 
-def test_age_of_existing_versions_counts_from_startup() -> None:
-    retention = HistoryRetention(RetentionPolicy(keep_revisions=0, keep_age_ms=60 * SECOND_MS))
-    retention.observe(5_000, 10**9)
-    retention.observe(5_001, 10**9 + 59 * SECOND_MS)
-    assert retention.compaction_target(5_001, 0, is_full=False) is None
-    retention.observe(5_002, 10**9 + 60 * SECOND_MS)
-    assert retention.compaction_target(5_002, 0, is_full=False) == 5_000
+def test_one_revision_can_exceed_the_limit() -> None:
+    replica = Replica()
+    limits = StorageLimits(history_versions=5)
+    for number in range(9):
+        replica.put(b"%d" % number, b"")
+    assert compaction_target(replica.state.keys.usage, limits) is None
+    replica.execute("delete_range", start=b"0", end=b"9")
+    assert compaction_target(replica.state.keys.usage, limits) == replica.state.revision
 
 
-def test_all_history_is_deleted_once_when_the_quota_is_reached() -> None:
-    retention = HistoryRetention(
-        RetentionPolicy(keep_revisions=100_000, keep_age_ms=600 * SECOND_MS, quota=1)
-    )
-    assert retention.compaction_target(50, 0, is_full=True) == 50
-    assert retention.compaction_target(50, 50, is_full=True) is None
+def test_allowance_for_unpurged_history_grows_with_the_live_data() -> None:
+    replica = replica_with_history(30)
+    usage = replica.state.keys.usage
+    limits = StorageLimits(history_bytes=1_000)
+    assert purge_backlog(usage, limits) == 0
+    replica.execute("compact")
+    assert purge_backlog(usage, limits) == 2
+    replica.put(b"l", bytes(16_000 - usage.live_bytes - KEY_OVERHEAD_BYTES - 1))
+    assert purge_backlog(usage, limits) == 0.5
+
+
+def test_defaults_hold_ten_minutes_of_100_updates_per_second_of_4_kib() -> None:
+    # Scaled down to a thousandth.
+    limits = StorageLimits(*(limit // 1_000 for limit in StorageLimits()))
+    replica = Replica()
+    while (target := compaction_target(replica.state.keys.usage, limits)) is None:
+        replica.put(b"k" * KIB, bytes(4 * KIB))
+    assert replica.state.revision - target >= 60
