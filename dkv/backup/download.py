@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from typing import IO, Any, NamedTuple
 
+from msgspec.structs import replace
+
 from dkv.backup.file_format import BackupSummary, parse_header, save_backup
 from dkv.client import Client
 from dkv.client.engine.calls import SERIALIZABLE
@@ -22,7 +24,9 @@ from dkv.protocol.results import BackupLease, BackupMetadata, ChangesMetadata, S
 
 ProgressCallback = Callable[[int, int, int], None]
 
-_DEFAULT_CHANGES_BYTES = 4 * MIB
+_DEFAULT_CHANGES_BYTES = 16 * MIB
+# The memory of a decoded version, beyond its serialized size.
+_DECODED_VERSION_BYTES = 256
 _ABANDON_TIMEOUT_S = 1.0
 
 
@@ -58,6 +62,14 @@ class Changes(NamedTuple):
 
 
 def _fetch_part(kv: Client, op: ops.Snapshot) -> SnapshotResult:
+    if op.revision and not op.serializable:
+        # The first part has fixed the content. A linearizable read would wait for all pending
+        # writes, so the backup could not keep up with them. Only a lagging node needs one.
+        try:
+            return _fetch_part(kv, replace(op, serializable=True))
+        except RequestError as error:
+            if error.code is not Code.FUTURE_REVISION:
+                raise
     return SnapshotResult.from_wire(kv.execute(op).result)
 
 
@@ -192,7 +204,7 @@ def fetch_changes(
         cluster: The id of the cluster that `since` came from.
         since_timestamp_ms: The `timestamp_ms` of that revision's versions, or 0 if unknown.
         access_tag: The tag of the access rules that the caller has, which are not sent again.
-        max_bytes: Stop after the revision with which the versions reach this size.
+        max_bytes: Stop after the revision with which the versions take this much memory.
 
     Raises:
         ClusterChangedError: The cluster's id is not `cluster`.
@@ -211,7 +223,7 @@ def fetch_changes(
                 revision = versions[-1].revision
                 return Changes(since, revision, versions, tuple(leases.values()), head)
             versions.append(version)
-            size += version_bytes(version)
+            size += version_bytes(version) + _DECODED_VERSION_BYTES
         part, metadata = _request_changes_of(
             kv,
             cluster,

@@ -166,6 +166,8 @@ class BackupAgent:
         if self._shipper and not self._job:
             self._start_job(self._shipper)
         self._update_status()
+        if self._shipping.error and not self._job:
+            return self._shipping.remaining_s
         return min(self._shipping.remaining_s, _POLL_INTERVAL_S)
 
     def _finish(self) -> None:

@@ -11,13 +11,14 @@ import logging
 import os
 import shutil
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from hashlib import sha256
 from tempfile import TemporaryFile, gettempdir
 from typing import IO
 
 from dkv.backup.file_format import BackupError, BackupHeader, parse_header
 from dkv.client import RequestError
+from dkv.errors import DkvError
 from dkv.etcd.auth.passwords import is_bcrypt_hash
 from dkv.etcd.call import Call
 from dkv.etcd.errors import INTERNAL, RESOURCE_EXHAUSTED, EtcdError, permission_denied
@@ -34,6 +35,7 @@ from dkv.protocol.results import BackupMetadata, SnapshotResult
 
 logger = logging.getLogger(__name__)
 
+_ABANDON_TIMEOUT_S = 1.0
 _BLOB_BYTES = 256 * KIB
 _VERSIONS_PER_STEP = 256  # Converting these takes about a millisecond.
 
@@ -89,8 +91,20 @@ async def snapshot(call: Call, _request: pb.SnapshotRequest) -> AsyncIterator[pb
 
 async def _build(call: Call, file: IO[bytes]) -> int:
     """Write the database into an empty file, and return its revision."""
+    response = await call.execute(ops.Snapshot())
+    try:
+        await _write_parts(call, file, SnapshotResult.from_wire(response.result))
+    except BaseException:
+        # The port's connection outlives the caller's, so the node would keep the history for it.
+        abandon = ops.Snapshot(revision=response.revision, after=INT_MAX - 1, serializable=True)
+        with suppress(DkvError):
+            await call.kv.execute(abandon, timeout=_ABANDON_TIMEOUT_S)
+        raise
+    return response.revision
+
+
+async def _write_parts(call: Call, file: IO[bytes], part: SnapshotResult) -> None:
     spool = call.node.singleton(_Spool)
-    part = SnapshotResult.from_wire((await call.execute(ops.Snapshot())).result)
     header = await asyncio.to_thread(parse_header, part.metadata, now_ms())
     metadata = BackupMetadata.from_wire(part.metadata)
     writer = await asyncio.to_thread(_create_writer, call, header, metadata)
@@ -111,7 +125,6 @@ async def _build(call: Call, file: IO[bytes]) -> int:
     await asyncio.to_thread(spool.write, file, writer.take_output())
     file.seek(0)
     await asyncio.to_thread(spool.write, file, meta_pages)
-    return header.revision
 
 
 def _create_writer(call: Call, header: BackupHeader, metadata: BackupMetadata) -> SnapshotWriter:

@@ -25,12 +25,17 @@ from dkv.kv.response import pack_rejection, pack_response
 from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US, Steps
 from dkv.kv.store import SUM_MASK
-from dkv.kv.version import Version, last_compacted_id, last_id_in
+from dkv.kv.version import Version, last_compacted_id, last_id_in, version_bytes
+from dkv.limits import KIB, MIB
 from dkv.messages.messages import CHUNK_BYTES
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.results import BackupLease, BackupMetadata, ChangesMetadata, SnapshotResult
 
+# A backup gets about one part per turn, so a part must hold more than a turn's writes. Small
+# versions take more CPU time per byte, both to write and to read, so their parts stay small.
+_PART_BYTES = 2 * MIB
+_SMALL_VERSION_BYTES = 2 * KIB
 _EXPIRED_MESSAGE = (
     "revisions needed by the backup were compacted while it was running; start the backup again. "
     "If this keeps happening, check the node's free disk space, or raise --history-versions-max "
@@ -72,7 +77,7 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
         # Since the backup began, compaction has started deleting versions that are not sent yet:
         # `purging_id` is the highest version id that it may have deleted.
         raise InvalidRequestError(Code.COMPACTED, _EXPIRED_MESSAGE)
-    versions = state.store.scan(after_id, CHUNK_BYTES, last_id_in(revision))
+    versions = _scan_part(state, after_id, last_id_in(revision))
     return _pack_part(state, versions, metadata)
 
 
@@ -97,7 +102,7 @@ def _read_changes(state: State, op: ops.Snapshot, since: int) -> bytes:
     if is_compacted or state.incarnation.gaps.is_lost(since):
         message = f"the changes after revision {since} have been compacted; take a full backup"
         raise InvalidRequestError(Code.COMPACTED, message)
-    versions = state.store.scan(after_id, CHUNK_BYTES, last_id) if after_id < last_id else []
+    versions = _scan_part(state, after_id, last_id)
     access = state.records.get(ACCESS_RECORD)
     tag = access_rules_tag(access)
     history = state.keys.usage.history_after(last_id_in(since))
@@ -115,6 +120,19 @@ def _read_changes(state: State, op: ops.Snapshot, since: int) -> bytes:
         history_bytes=history.bytes,
     )
     return _pack_part(state, versions, metadata)
+
+
+def _scan_part(state: State, after_id: int, last_id: int) -> list[Version]:
+    versions: list[Version] = []
+    size = 0
+    while after_id < last_id and (batch := state.store.scan(after_id, CHUNK_BYTES, last_id)):
+        versions += batch
+        size += sum(map(version_bytes, batch))
+        after_id = batch[-1].id
+        if size >= _PART_BYTES or size < len(versions) * _SMALL_VERSION_BYTES:
+            break
+    state.budget.charge(size // KIB)
+    return versions
 
 
 @lru_cache(maxsize=1)

@@ -3,8 +3,10 @@
 from dkv.backup import download
 from dkv.kv.reads import backup
 from dkv_actors.state_machine.compactor import Compactor
+from dkv_actors.state_machine.snapshot_receiver import SnapshotReceiver
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_backup_download as scenarios
+from tests.simulation.scenarios import test_compaction, test_snapshots
 
 BACKUP = (
     Mutant(
@@ -36,6 +38,30 @@ BACKUP = (
         "Every poll for changes postpones the deletion of compacted versions.",
         scenarios.polling_does_not_prevent_purging,
         (Edit(Compactor, "track_backup", "op.since is not None", "False"),),
+    ),
+    Mutant(
+        "backup_outlives_its_connection",
+        "A node keeps compacted versions for a backup whose connection has closed.",
+        scenarios.closed_connection_ends_its_backup,
+        (Edit(Compactor, "drop_clients", "backup_id.client in clients", "False"),),
+    ),
+    Mutant(
+        "backup_holds_unlimited_history",
+        "A node keeps any number of compacted versions for a slow backup.",
+        scenarios.backup_expires_when_space_is_short,
+        (Edit(Compactor, "_evict_readers_if_space_is_short", "> 1", "> 1_000"),),
+    ),
+    Mutant(
+        "expired_transfer_continues",
+        "A member keeps receiving a snapshot from which the sender has purged versions.",
+        test_snapshots.transfer_restarts_if_it_holds_back_too_much,
+        (Edit(SnapshotReceiver, "receive", "chunk.purged_id != self._sender_purged_id", "False"),),
+    ),
+    Mutant(
+        "purging_falls_behind",
+        "Purging keeps its slow pace however large its backlog is.",
+        test_compaction.purging_keeps_up_with_writes,
+        (Edit(Compactor, "_purge", "_BEHIND_BACKLOG", "1_000"),),
     ),
     Mutant(
         "slow_backup_starves",

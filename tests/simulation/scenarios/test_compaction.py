@@ -9,6 +9,7 @@ import pytest
 
 from dkv.errors import Code
 from dkv.kv.retention import StorageLimits
+from dkv.kv.steps import StepSizes
 from dkv.limits import KEY_OVERHEAD_BYTES, MS, SECOND
 from dkv.protocol.status import NodeStatus
 from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
@@ -139,6 +140,22 @@ def test_leader_compacts_the_oldest_history_beyond_the_limit() -> None:
         status = NodeStatus.from_wire(world.call(name, "status").result).state_machine
         assert 44 <= status.history_versions == status.unpurged_versions <= 48
         assert count_versions(world, name) <= 48 + len(KEYS)
+
+
+def purging_keeps_up_with_writes(seed: int) -> None:
+    world = World(seed, names=["n1"], sizes=StepSizes(compaction_drops=1), traced=False)
+    node = world.nodes["n1"]
+    node.spec = update_spec(node.spec, policy=StorageLimits(history_versions=500))
+    world.serve()
+    for _ in range(40):
+        assert all(outcome.ok for outcome in world.call_many("n1", *[("put", b"k", b"")] * 250))
+        # Compactions follow the commits of state.db, each of which covers 1,000 operations.
+        assert node.state.keys.usage.unpurged_versions < 4_000, "purging falls behind"
+
+
+@pytest.mark.ci
+def test_purging_keeps_up_with_writes() -> None:
+    purging_keeps_up_with_writes(1)
 
 
 def put_large_value(world: World, node: str, number: int) -> Any:

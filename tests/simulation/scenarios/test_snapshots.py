@@ -12,6 +12,7 @@ of the state machine that receives it, and its `last_id` is the last version rec
 
 import pytest
 
+from dkv.kv.retention import StorageLimits
 from dkv.kv.steps import StepSizes
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
@@ -278,6 +279,30 @@ def test_node_recovers_from_power_loss_at_any_install_step(steps: list[str], aft
         injector.crash_at = step
         injector.crash_after = after
         assert run_scenario(injector) == steps[: step + 1]
+
+
+def transfer_restarts_if_it_holds_back_too_much(seed: int, writes: int = 30) -> None:
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    for node in world.nodes.values():
+        node.spec = update_spec(node.spec, policy=StorageLimits(history_versions=10))
+    leader, lagging = start_with_lagging_follower(world)
+    start_transfer(world, lagging, chunks=2)
+    world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, Chunk)
+    world.call_many(leader, ("delete", b"before"), *[("put", b"busy", b"")] * writes)
+    world.run(3 * SECOND)
+    usage = world.nodes[leader].state.keys.usage
+    assert usage.history_versions <= 10
+    assert usage.unpurged_versions <= 20
+    assert (usage.unpurged_versions > 10) == (writes < 20)
+    world.peer_filter = accept_all
+    check_convergence(world)
+    reasons = [line.reason for line in world.nodes[lagging].log_lines if "snapshot" in line.reason]
+    assert reasons == (["snapshot_expired"] if writes > 20 else [])
+
+
+@pytest.mark.parametrize("writes", [5, 30])
+def test_transfer_restarts_only_if_it_holds_back_too_much(writes: int) -> None:
+    transfer_restarts_if_it_holds_back_too_much(1, writes)
 
 
 def test_corrupt_snapshot_is_logged() -> None:

@@ -17,6 +17,7 @@ from dkv.backup.object_store import StorageDeniedError, StorageUnreachableError
 from dkv.backup.repository import IdentityError
 from dkv.client import Response
 from dkv.errors import Denied
+from dkv.limits import MIB
 from dkv.protocol import ops
 from dkv.testing import MemoryCluster
 from tests.support.backup.agent_harness import AgentHarness, SteppedAgent, agent_harness
@@ -66,6 +67,17 @@ def test_idle_cluster_causes_no_uploads_and_few_listings(harness: AgentHarness) 
     assert operations == ["list", "list"]
     assert restarted.status.lag_s == 0
     assert restarted.status.last_snapshot_ms == harness.timeline.bases[0].created_ms
+
+
+def test_burst_of_writes_is_shipped_before_the_interval_ends(harness: AgentHarness) -> None:
+    agent = harness.start_agent()
+    harness.kv.put("a", bytes(MIB))
+    assert agent.step() < 1
+    assert harness.timeline.revision == 2
+    for _ in range(4):
+        harness.kv.put("a", bytes(MIB))
+    agent.step()
+    assert harness.timeline.revision == 7
 
 
 def test_changes_are_shipped_while_a_base_is_uploaded(harness: AgentHarness) -> None:
@@ -144,8 +156,9 @@ def test_outage_is_retried_with_backoff_and_logged_once(
     agent = harness.start_agent()
     harness.kv.put("a", "2")
     harness.store.is_down = True
-    delays_s = []
-    for _ in range(6):
+    harness.elapsed_s += 5
+    delays_s = [5.0]
+    for _ in range(5):
         delays_s.append(agent.step())
         harness.elapsed_s += delays_s[-1]
     assert delays_s == [5, 1, 2, 4, 8, 8]
