@@ -4,6 +4,7 @@ Applying entries:
     state            a replica's state and its transitions
     apply            executes the write operations in a log entry
     txn              evaluates transactions
+    quota            rejects the writes that exceed the storage quota
     sessions         deduplicates retried writes
     leases           lease deadlines and attached keys
     access           permissions, users and revoked certificates

@@ -28,6 +28,7 @@ from dkv.errors import Code, ExitCode, FatalError
 from dkv.kv.access import Access, Grant, Revocation, RevocationId
 from dkv.kv.entry_budget import EntryBudget, EntryFullError, ImplicitWrites
 from dkv.kv.key_index import latest_id
+from dkv.kv.quota import admit_below_quota, enforce_quota
 from dkv.kv.response import (
     OperationFailure,
     OperationRejectedError,
@@ -131,6 +132,7 @@ class Applier:
         self._yield_at_us = 0
         # The context of the entry, request and operation that are being applied.
         self._timestamp_ms = 0
+        self._quota = 0
         self._caller = Caller("")
         self._entry_budget = EntryBudget()
         self._executed_part: range | None = None  # None stands for the whole request.
@@ -189,6 +191,7 @@ class Applier:
         self._yield_at_us = state.budget.spent_us + TURN_WORK_US
         if entry.kind == EntryKind.COMMANDS:
             batch = read_batch(entry.payload)
+            self._quota = batch.quota
             responses = []
             count = 0
             partial = {}
@@ -350,7 +353,8 @@ class Applier:
     def _put(self, op: ops.Put) -> int:
         state = self._state
         # Only the evaluator knows these options. A plain `put` bypasses it for speed.
-        if op.lease or op.ignore_lease or op.ignore_value or op.sequential:
+        has_options = op.lease or op.ignore_lease or op.ignore_value or op.sequential
+        if has_options or not admit_below_quota(state, self._quota):
             self._execute_as_txn(op)
             return state.revision
         if op.expected is not None:
@@ -526,6 +530,7 @@ class Applier:
         state = self._state
         evaluator = TxnEvaluator(state, self._cached_value_prefix, self._caller)
         branch = evaluator.evaluate(txn)
+        enforce_quota(state, self._quota, txn, evaluator.changes)
         change_count = len(evaluator.changes)
         if evaluator.implicit_writes.key_count:
             self._entry_budget.spend(evaluator.implicit_writes)

@@ -63,6 +63,11 @@ class LockQueues:
         return LockQueueResult(length, _lease_of(first), predecessor)
 
 
+def is_contender(key: bytes, lease: int) -> bool:
+    """Return whether a key with this lease is part of a lock's queue."""
+    return _contended_lock(key, lease) is not None
+
+
 def _lock_id(name: bytes) -> bytes:
     return sha256(name).digest()
 

@@ -13,6 +13,7 @@ from dkv.kv.store import SUM_MASK, RecordId, RecordKind
 NONCE_RECORD = RecordId(RecordKind.NONCE)
 GAPS_RECORD = RecordId(RecordKind.GAPS)
 ACCESS_RECORD = RecordId(RecordKind.ACCESS)
+MARGIN_RECORD = RecordId(RecordKind.MARGIN)
 
 
 class Packable(Protocol):
@@ -43,6 +44,9 @@ class Records:
         # The ids of the records that the next commit must write or delete.
         self._unwritten: set[RecordId] = set()
         self._checksum_sum = sum(record_checksum(*item) for item in packed.items())
+
+    def __contains__(self, record_id: RecordId) -> bool:
+        return record_id in self._packed or record_id in self._dirty
 
     def put(self, record_id: RecordId, record: Packable) -> None:
         """Add or replace a record, or mark a mutable record as modified."""

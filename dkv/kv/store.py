@@ -40,6 +40,7 @@ class RecordKind(IntEnum):
     ACCESS = 3  # The access rules (`dkv.kv.access`).
     NONCE = 4  # The random part of the cluster's id (`dkv.kv.incarnation`).
     GAPS = 5  # The revisions that restores have skipped (`dkv.kv.revision_gaps`).
+    MARGIN = 6  # How far the live data may exceed the quota (`dkv.kv.quota`).
 
 
 class RecordId(NamedTuple):

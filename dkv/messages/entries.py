@@ -12,7 +12,7 @@ from enum import IntEnum
 from hashlib import blake2b, sha256
 from typing import Any, NamedTuple
 
-from msgspec import Struct
+from msgspec import Raw, Struct
 from msgspec.msgpack import encode
 
 from dkv.ids import INSECURE_PRINCIPAL, ClusterSeed
@@ -264,28 +264,29 @@ class Batch(Struct, frozen=True, array_like=True, gc=False):
             restart are dropped.
         number: The gateway's number for the batch.
         requests: The requests, in the order in which they are applied.
+        quota: The leader's storage quota in bytes. It is omitted if it is 0, which means none.
     """
 
     node: str
     boot_id: int
     number: int
     requests: tuple[Request, ...]
+    quota: int = 0
 
 
-def pack_batch(node: str, boot_id: int, number: int, requests: tuple[bytes, ...]) -> bytes:
+def pack_batch(node: str, boot_id: int, number: int, requests: tuple[bytes, ...], quota: int = 0) -> bytes:
     """Pack a `Batch` whose requests are already packed."""
-    # The last byte is the empty array, which the requests replace.
-    prefix = encode((node, boot_id, number, ()))[:-1]
-    return b"".join((prefix, pack_array_header(len(requests)), *requests))
+    fields = (node, boot_id, number, list(map(Raw, requests)))
+    return encode((*fields, quota) if quota else fields)
 
 
 def read_batch(payload: bytes) -> Batch:
     """Unpack the payload of a COMMANDS entry."""
-    node, boot_id, number, requests = unpack_fast(payload, use_list=False)
+    node, boot_id, number, requests, *quota = unpack_fast(payload, use_list=False)
     # Fields that a newer release has appended to a request are ignored.
     field_count = len(Request.__struct_fields__)
     known_requests = [Request(*fields[:field_count]) for fields in requests]
-    return Batch(node, boot_id, number, tuple(known_requests))
+    return Batch(node, boot_id, number, tuple(known_requests), *quota)
 
 
 def read_level(payload: bytes) -> int:

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any, Self
 
+from dkv.client import RequestError, Code
 from dkv.client import (
     AsyncClient,
     Code,
@@ -28,6 +29,27 @@ Key = str | bytes
 TRANSIENT_ERRORS = (Unavailable, Uncertain)
 # The client has already retried a failed call with backoff, so a short pause is enough.
 RETRY_DELAY_S = 0.1
+_NO_SPACE_DELAY_S = 0.5
+
+
+class RetryPause:
+    """Paces the retries of one action, and logs once if they fail for lack of space.
+
+    Args:
+        action: What is retried, to complete the sentence "cannot ...".
+    """
+
+    def __init__(self, action: str) -> None:
+        self._action = action
+        self._has_warned = False
+
+    async def after(self, error: RequestError) -> None:
+        """Wait before the next attempt, after one that has failed with `error`."""
+        is_full = error.code in (Code.QUOTA_EXCEEDED, Code.DISK_LOW)
+        if is_full and not self._has_warned:
+            self._has_warned = True
+            logger.warning("cannot %s, retrying: %s", self._action, error)
+        await asyncio.sleep(_NO_SPACE_DELAY_S if is_full else RETRY_DELAY_S)
 
 
 def require_async_client(kv: object, recipe: object) -> None:

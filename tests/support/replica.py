@@ -91,6 +91,7 @@ class Replica:
         self.limits = limits or StateLimits()
         self.state = State(MemoryStateStore(self.disk, 1), self.limits)
         self.cluster_time_ms = 0  # The next entry's timestamp, by which leases expire.
+        self.quota = 0  # What the leader would record in the next entry.
 
     def apply_entry(self, kind: int, payload: bytes = b"") -> EntryResults:
         """Apply the next entry."""
@@ -122,7 +123,7 @@ class Replica:
         response.
         """
         packed = pack_request(author, session, first_sequence, lowest_sequence, ops)
-        outcome = self.apply_entry(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (packed,)))
+        outcome = self.apply_entry(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (packed,), self.quota))
         (response,) = outcome.responses
         return unpack_op_responses(response)
 

@@ -41,7 +41,7 @@ def handle_propose(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> No
         # which postpones expiry while renewals are rejected.
         raft.request_maintenance()
         return
-    payload = pack_batch(sender.name, sender.boot_id, msg.batch, msg.requests)
+    payload = pack_batch(sender.name, sender.boot_id, msg.batch, msg.requests, raft.settings.quota)
     append_entry(raft, leader, EntryKind.COMMANDS, payload)
     if is_forwarded:
         leader.record_forwarded_request(sender, raft.log.last.index, raft.now.us)
@@ -68,8 +68,6 @@ def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code |
     disk_pressure = max(raft.disk_pressure, leader.quorum_disk_pressure)
     if disk_pressure >= (DiskPressure.LOW if needs_space else DiskPressure.CRITICAL):
         return Code.DISK_LOW
-    if needs_space and raft.state_machine.quota_reached:
-        return Code.QUOTA_EXCEEDED
     return None
 
 

@@ -77,7 +77,7 @@ _MAX_BACKOFF_US = 500 * MS
 # Attempt limits for errors that usually need an operator. If only the leader's disk is full, it
 # soon transfers its leadership. Five attempts take 0.6 s, which is long enough to reach the new
 # leader.
-_MAX_ATTEMPTS = {Code.DISK_LOW: 5, Code.QUOTA_EXCEEDED: 5, Code.TOO_MANY_SESSIONS: 1}
+_MAX_ATTEMPTS = {Code.DISK_LOW: 5, Code.TOO_MANY_SESSIONS: 1}
 # How often an active client refreshes the member list and the leader's name.
 _MEMBERS_INTERVAL_US = 5_000 * MS
 _MEMBERS_INTERVAL_WITHOUT_LEADER_US = 300 * MS

@@ -24,7 +24,7 @@ from dkv.client import (
     RequestError,
     Uncertain,
 )
-from dkv.recipes.base import RETRY_DELAY_S, TRANSIENT_ERRORS, logger, to_text
+from dkv.recipes.base import TRANSIENT_ERRORS, RetryPause, logger, to_text
 from dkv.recipes.work_queue.keys import JobKeys
 
 _ACKNOWLEDGED = b"acknowledged"
@@ -212,8 +212,9 @@ class AsyncJob(BaseJob):
     def _build_move(self, delay: float) -> list[Do]:
         check_seconds("delay", delay)
         old = self._claim.keys
-        new = old.moved_behind(self._claim.revision)
-        operations = [Do.delete(old.job), Do.delete(old.claim), Do.put(new.job, self.value)]
+        new = old.moved_behind(self._claim.revision, self.attempt)
+        operations = [Do.delete(key) for key in (old.job, old.claim, old.attempts)]
+        operations.append(Do.put(new.job, self.value))
         if delay:
             # The delay is a claim that nobody renews, so it does not depend on any client's clock.
             lease = self._kv.lease(delay).id
@@ -222,6 +223,7 @@ class AsyncJob(BaseJob):
 
     async def _ack_with_retries(self, operations: Sequence[Do]) -> bool:
         """Return whether this claim has acknowledged the job, or raise `Uncertain`."""
+        pause = RetryPause(f"acknowledge {self._description}")
         while self.remaining or self._may_be_acknowledged:
             try:
                 if await self._send_ack(operations):
@@ -231,7 +233,7 @@ class AsyncJob(BaseJob):
             except TRANSIENT_ERRORS as error:
                 if self._may_be_acknowledged and not self.remaining:
                     raise self._unknown_outcome() from error
-                await asyncio.sleep(RETRY_DELAY_S)
+                await pause.after(error)
                 continue
             except RequestError as error:
                 # The rejection of a retry says nothing about the request before it.

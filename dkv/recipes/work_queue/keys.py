@@ -2,11 +2,14 @@
 
     NAME/.jobs/POSITION      the job's value
     NAME/.claims/POSITION    exists, with a lease, while the job is claimed or waits for a retry
-    NAME/.attempts/ID        how often the job has been claimed
+    NAME/.attempts/ID        how often the job has been claimed at its current position
     NAME/.workers/LEASE      the lock on which idle workers wait
 
 A position starts with a revision in hexadecimal, so key order is queue order. A job's id is its
 first position, which the cluster assigns (see `sequential` in `Do.put`).
+
+A retry moves the job to the position REVISION.ATTEMPTS-retry-ID. If each failed job kept its
+counter's key instead, a backlog could double in size, which the quota's margin does not allow.
 """
 
 from dkv.client import Code, Event, Invalid
@@ -43,11 +46,13 @@ class JobKeys:
 
     def __init__(self, queue: QueueKeys, position: bytes) -> None:
         self.queue = queue
-        self.id = position.rpartition(_RETRY_SEPARATOR)[2]
+        retry, _separator, self.id = position.rpartition(_RETRY_SEPARATOR)
+        count = retry.partition(b".")[2]
+        self.earlier_attempts = int(count) if count.isdigit() else 0
         self.job = queue.jobs + position
         self.claim = queue.claims + position
         self.attempts = queue.attempts + self.id
 
-    def moved_behind(self, revision: int) -> "JobKeys":
+    def moved_behind(self, revision: int, attempts: int) -> "JobKeys":
         """Return the same job's keys at a position behind all jobs added up to `revision`."""
-        return JobKeys(self.queue, b"%016x%b%b" % (revision, _RETRY_SEPARATOR, self.id))
+        return JobKeys(self.queue, b"%016x.%d%b%b" % (revision, attempts, _RETRY_SEPARATOR, self.id))

@@ -23,7 +23,7 @@ from dkv.client import (
     Rejected,
     Unavailable,
 )
-from dkv.recipes.base import RETRY_DELAY_S, TRANSIENT_ERRORS, Key, require_async_client, to_bytes
+from dkv.recipes.base import TRANSIENT_ERRORS, Key, RetryPause, require_async_client, to_bytes
 from dkv.recipes.work_queue.job import AsyncJob, Claim, check_seconds
 from dkv.recipes.work_queue.keys import JobKeys, QueueKeys
 from dkv.recipes.work_queue.worker import AsyncWorker
@@ -130,6 +130,7 @@ class AsyncWorkQueue:
         seconds = math.inf if timeout is None else timeout
         check_seconds("timeout", seconds)
         deadline = asyncio.get_running_loop().time() + seconds
+        pause = RetryPause(f"claim a job from queue {self.name!r}")
         while True:
             try:
                 return await self._claim_before(deadline)
@@ -140,7 +141,7 @@ class AsyncWorkQueue:
                     # Even after an uncertain request, the caller certainly holds no claim.
                     message = f"cannot claim a job from queue {self.name!r}: {error}"
                     raise Unavailable(error.code, message) from error
-            await asyncio.sleep(RETRY_DELAY_S)
+                await pause.after(error)
 
     def worker(
         self,
@@ -271,7 +272,8 @@ class AsyncWorkQueue:
         if not outcome or not lease.remaining:
             await lease.revoke()
             return None
-        _put, attempt, item = outcome.results
+        _put, count, item = outcome.results
+        attempt = keys.earlier_attempts + count
         claim = Claim(keys, lease, outcome.revision, item.value, attempt, on_lost)
         return AsyncJob(self._kv, claim, self._retry_delay)
 

@@ -9,9 +9,7 @@ from dkv.client import AsyncClient, Code, Invalid, Rejected
 from dkv.recipes.base import AsyncBackgroundRecipe, describe_error, invoke, logger
 from dkv.recipes.work_queue.job import AsyncJob, check_seconds
 
-# A worker outlasts these errors, because an operator can fix them without restarting it.
-_CAPACITY_CODES = (Code.QUOTA_EXCEEDED, Code.DISK_LOW, Code.LEASE_LIMIT_EXCEEDED)
-_CAPACITY_RETRY_S = 5.0
+_LEASE_LIMIT_RETRY_S = 5.0
 
 
 class _Queue(Protocol):
@@ -66,10 +64,11 @@ class AsyncWorker(AsyncBackgroundRecipe):
             try:
                 return await self._queue.claim()
             except Rejected as error:
-                if error.code not in _CAPACITY_CODES:
+                # A worker outlasts this error, because it passes when other leases end.
+                if error.code is not Code.LEASE_LIMIT_EXCEEDED:
                     raise
                 logger.warning("%s cannot claim a job: %s", self._description, error)
-            await asyncio.sleep(_CAPACITY_RETRY_S)
+            await asyncio.sleep(_LEASE_LIMIT_RETRY_S)
 
     def _start_job(self, job: AsyncJob) -> None:
         task = self._kv.create_task(self._process(job))

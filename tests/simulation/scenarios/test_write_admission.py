@@ -73,17 +73,14 @@ def conditional_delete(size: int) -> RawOp:
     return txn(DELETE, when=(("value", "=", bytes(size), b"k"),))
 
 
-@pytest.mark.parametrize("code", ["quota_exceeded", "disk_low"])
-def test_full_cluster_accepts_deletes_but_no_large_payloads(code: str) -> None:
+def test_full_cluster_accepts_deletes_but_no_large_payloads() -> None:
+    code = "disk_low"
     world = World(seed=1)
     leader = world.serve()
     node = pick_follower(world)
     header = {"session": world.open_session(node), "lowest_sequence": 1}
     for name in world.names:
-        if code == "quota_exceeded":
-            world.deliver(name, Local.CONSENSUS, Durable(0, is_full=True))
-        else:
-            world.nodes[name].disk.pressure = DiskPressure.LOW
+        world.nodes[name].disk.pressure = DiskPressure.LOW
     world.run(100 * MS)
     before = last_index(world)
     for ops in (
@@ -114,7 +111,8 @@ def test_full_cluster_accepts_batched_conditional_deletes(count: int, size: int)
     world.serve()
     with ClientProcess(world, "app") as app:
         app.run(app.kv.put("k", "v"))
-        world.deliver("n1", Local.CONSENSUS, Durable(0, is_full=True))
+        world.nodes["n1"].disk.pressure = DiskPressure.LOW
+        world.run(100 * MS)
 
         async def clean_up() -> list[Any]:
             when = [If.value("other") == bytes(size)]

@@ -400,8 +400,8 @@ def test_sessions_full_is_not_retried() -> None:
     assert (client.error.code, client.sent) == (Code.TOO_MANY_SESSIONS, [])
 
 
-@pytest.mark.parametrize("code", [Code.DISK_LOW, Code.QUOTA_EXCEEDED])
-def test_out_of_space_error_is_reported_after_five_attempts(code: Code) -> None:
+def test_out_of_space_error_is_reported_after_five_attempts() -> None:
+    code = Code.DISK_LOW
     client = ClientHarness()
     client.reject(client.put(), code)
     for _ in range(4):
