@@ -134,14 +134,14 @@ groups:
           runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvdisklow'
 
       - alert: DkvQuotaNearlyFull
-        expr: dkv_state_used_bytes / (dkv_state_quota_bytes > 0) > 0.8
+        expr: dkv_state_live_bytes / (dkv_state_quota_bytes > 0) > 0.8
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: dkv database is approaching its storage quota.
           description: >-
             {{ $labels.instance }} is using {{ $value | humanizePercentage }} of its storage quota. Delete
-            keys, compact the history or raise --quota.
+            keys or raise --quota.
           runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvquotanearlyfull'
 
       - alert: DkvQuotaReached

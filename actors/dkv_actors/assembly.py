@@ -153,7 +153,7 @@ def _assemble(
     directory = str(settings.data_dir)
     identity = ClusterIdentity(recovered.seed, cluster_id, hard_state.genesis_checksum, directory)
     # `recovered.start` is the persisted state from which Raft resumes.
-    raft = Raft(recovered.start, boot_id, settings.raft, rng)
+    raft = Raft(recovered.start, boot_id, settings.raft._replace(quota=settings.policy.quota), rng)
     consensus = Consensus(raft, identity, peer_list, spec.read_serial, spec.join_config)
     log = Log(
         log_store,

@@ -153,6 +153,7 @@ class BackupSummary(NamedTuple):
         gaps: The uncompacted revision gaps.
         warnings: What the conversion from etcd's format has omitted or changed.
         largest_value_bytes: The size of the largest value in any version.
+        live_bytes: The size of the live keys, as the storage quota counts it.
     """
 
     header: BackupHeader
@@ -166,6 +167,7 @@ class BackupSummary(NamedTuple):
     gaps: tuple[Gap, ...] = ()
     warnings: tuple[str, ...] = ()
     largest_value_bytes: int = 0
+    live_bytes: int = 0
 
 
 class BackupSource(Protocol):
@@ -395,6 +397,7 @@ def verify_backup(reader: BackupSource) -> BackupSummary:
         gaps=merge_gaps(gaps),
         warnings=tuple(reader.warnings),
         largest_value_bytes=largest_value_bytes,
+        live_bytes=keys.usage.live_bytes,
     )
 
 

@@ -15,6 +15,7 @@ Its end is replicated, so that restarts and elections cannot move it.
 from typing import NamedTuple
 
 from dkv.errors import Code
+from dkv.kv.key_index import is_live, value_size
 from dkv.kv.lock_queues import is_contender
 from dkv.kv.records import MARGIN_RECORD, Records
 from dkv.kv.response import OperationRejectedError
@@ -86,7 +87,8 @@ def enforce_quota(state: State, quota: int, txn: TxnBody, changes: WriteSet) -> 
 def _growth_bytes(state: State, changes: WriteSet) -> int:
     growth = 0
     for key, write in changes.items():
-        growth -= OLD
+        if is_live(latest := state.key_index.get(key)):
+            growth -= KEY_OVERHEAD_BYTES + len(key) + value_size(latest)
         if write.value is not None:
             growth += KEY_OVERHEAD_BYTES + len(key) + len(write.value)
     return growth

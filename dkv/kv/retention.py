@@ -7,7 +7,7 @@ paces its own purging. `dkv.kv.usage` defines the terms.
 from typing import NamedTuple
 
 from dkv.kv.usage import HistorySize, Usage
-from dkv.limits import DEFAULT_HISTORY_BYTES, DEFAULT_HISTORY_VERSIONS, INT_MAX
+from dkv.limits import DEFAULT_HISTORY_BYTES, DEFAULT_HISTORY_VERSIONS, DEFAULT_QUOTA_BYTES, INT_MAX
 
 # Each compaction costs a log entry, so it frees 1/16 of the limits more than it has to.
 _SLACK_DIVISOR = 16
@@ -24,7 +24,7 @@ class StorageLimits(NamedTuple):
         history_bytes: Likewise for `Usage.history_bytes`.
     """
 
-    quota: int = 0
+    quota: int = DEFAULT_QUOTA_BYTES
     history_versions: int = DEFAULT_HISTORY_VERSIONS
     history_bytes: int = DEFAULT_HISTORY_BYTES
 

@@ -274,7 +274,9 @@ class Batch(Struct, frozen=True, array_like=True, gc=False):
     quota: int = 0
 
 
-def pack_batch(node: str, boot_id: int, number: int, requests: tuple[bytes, ...], quota: int = 0) -> bytes:
+def pack_batch(
+    node: str, boot_id: int, number: int, requests: tuple[bytes, ...], quota: int = 0
+) -> bytes:
     """Pack a `Batch` whose requests are already packed."""
     fields = (node, boot_id, number, list(map(Raw, requests)))
     return encode((*fields, quota) if quota else fields)

@@ -461,18 +461,16 @@ class ReadChunk(LocalMessage, frozen=True):
 
 # == State machine → consensus ====================================================================
 class Durable(LocalMessage, frozen=True):
-    """Sent after each commit of state.db, and at startup if the quota is exhausted.
+    """Sent after each commit of state.db.
 
     Attributes:
         index: The last entry that state.db contains. The log may be compacted up to here, and the
             state machine can accept more entries.
-        is_full: Whether the quota is exhausted, so that writes that need space must be rejected.
         compaction: Packed requests to compact the key history, if auto-compaction is due. Consensus
             appends them to the log only if this node is the leader.
     """
 
     index: int
-    is_full: bool = False
     compaction: tuple[bytes, ...] = ()
 
 

@@ -10,13 +10,13 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any, Self
 
-from dkv.client import RequestError, Code
 from dkv.client import (
     AsyncClient,
     Code,
     DkvError,
     Invalid,
     Rejected,
+    RequestError,
     Unavailable,
     Uncertain,
     background_work,

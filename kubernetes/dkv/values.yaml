@@ -66,7 +66,8 @@ storage:
   # Leave empty to use the default StorageClass.
   className: ""
 
-# Resource requests and limits of each dkv node.
+# Resource requests and limits of each dkv node. The memory limit and storage.size suit the default
+# quota of 768MiB. Raise them with env.DKV_QUOTA (see docs/operations/tuning.md).
 resources:
   requests: {cpu: 100m, memory: 256Mi}
   limits: {memory: 1Gi}

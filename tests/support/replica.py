@@ -123,7 +123,9 @@ class Replica:
         response.
         """
         packed = pack_request(author, session, first_sequence, lowest_sequence, ops)
-        outcome = self.apply_entry(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (packed,), self.quota))
+        outcome = self.apply_entry(
+            EntryKind.COMMANDS, pack_batch("n1", 1, 1, (packed,), self.quota)
+        )
         (response,) = outcome.responses
         return unpack_op_responses(response)
 

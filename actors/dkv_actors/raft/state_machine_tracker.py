@@ -19,7 +19,6 @@ class StateMachineTracker:
     Attributes:
         dispatched_index: The last entry that was sent to the state machine.
         durable_index: The last entry whose effects the state machine has written to disk.
-        quota_reached: Whether the database has reached its size quota.
         next_expiry: When the next lease or client session expires.
         requested_compaction: Encoded requests to compact the key history, which the state machine
             asks the leader to propose.
@@ -28,7 +27,6 @@ class StateMachineTracker:
     def __init__(self, applied_index: int) -> None:
         self.dispatched_index = applied_index
         self.durable_index = applied_index
-        self.quota_reached = False
         self.next_expiry = NextExpiry(0)
         self.requested_compaction: tuple[bytes, ...] = ()
         self._entry_times: dict[int, EntryTimes] = {}
@@ -41,7 +39,6 @@ class StateMachineTracker:
             self.next_expiry = msg
         else:
             self.durable_index = max(self.durable_index, msg.index)
-            self.quota_reached = msg.is_full
             self.requested_compaction = msg.compaction
 
     def record_entry_times(self, index: int, times: EntryTimes) -> None:

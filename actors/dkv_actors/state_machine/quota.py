@@ -1,11 +1,11 @@
-"""Tracks whether the live data has reached the storage quota."""
+"""The alarm for a reached storage quota. `dkv.kv.quota` decides which writes are rejected."""
 
 from dkv.kv.state import State
 from dkv.limits import MIB
 from dkv.messages.address import Local, Outbox
 from dkv.messages.messages import LogLine
 
-# Once the quota is reached, `put` operations are rejected until 1/20 of it is free.
+# The alarm lasts until 1/20 of the quota is free, so that it does not flap.
 _HYSTERESIS_DIVISOR = 20
 
 
@@ -23,7 +23,7 @@ class Quota:
 
     def measure(self, state: State, outbox: Outbox) -> None:
         """Update `is_reached`, and append a log message to `outbox` if its value changes."""
-        if not self.size:
+        if not self.size or not state.is_loaded:
             return
         limit = self.size - self.size // _HYSTERESIS_DIVISOR if self.is_reached else self.size
         live_bytes = state.keys.usage.live_bytes

@@ -174,6 +174,7 @@ class StateMachine:
                 outbox.append((GATEWAY, AppliedUpTo(entries.applied.last)))
             if entries.applying is not None:
                 return outbox
+            self._quota.measure(state, outbox)
             if self._reads.queues:
                 applied_index = state.applied_index if state.is_loaded else -1
                 self.deadline = min(self.deadline, self._reads.serve(applied_index))
@@ -248,10 +249,8 @@ class StateMachine:
         """Notify consensus if a commit of state.db has completed. `wait` blocks until it has."""
         index = self._commits.poll(state, wait=wait)
         if index is not None:
-            self._quota.measure(state, outbox)
             durable = Durable(
                 index=index,
-                is_full=self._quota.is_reached,
                 # A compaction for the leader to propose, if one is due.
                 compaction=self._compactor.compaction_requests(),
             )
@@ -273,9 +272,6 @@ class StateMachine:
             yield from self._runner.charge_steps(check_store(state.store, state.keys))
             state.mark_loaded()
             self.deadline = 0
-            self._quota.measure(state, self._runner.outbox)
-            if self._quota.is_reached:
-                self._runner.outbox.append((Local.CONSENSUS, Durable(0, is_full=True)))
 
     def _handle_control_message(self, state: State, msg: Any) -> None:
         match msg:

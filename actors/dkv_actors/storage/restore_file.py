@@ -18,7 +18,7 @@ from dkv.errors import Misconfigured
 from dkv.host.files import inherited_descriptor
 from dkv.ids import ClusterSeed, check_name
 from dkv.kv.version import Version
-from dkv.limits import MAX_RESTORE_AHEAD_HOURS
+from dkv.limits import MAX_RESTORE_AHEAD_HOURS, MIB
 from dkv_actors.storage.restore import clear_if_unused, restore
 from dkv_actors.storage.restore_source import Coordination, Reporter, VerifiedBackup
 
@@ -81,6 +81,11 @@ def _read_with_progress(
         yield batch
         count += len(batch)
         reporter.progress(step, count, backup.summary.versions)
+
+
+def recommend_quota_mib(summary: BackupSummary) -> int:
+    """Return a quota that the backup fills to three quarters, which raises no alert."""
+    return summary.live_bytes * 4 // 3 // MIB + 1
 
 
 def plan_coordination(

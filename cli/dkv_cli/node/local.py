@@ -24,6 +24,7 @@ from dkv_cli.backup_options import (
     timeline_option,
 )
 from dkv_cli.entry_point import PosixCommand
+from dkv_cli.node.quota_option import quota_option
 from dkv_cli.node.restore_output import print_result, show_progress
 from dkv_cli.parameter_types import DIRECTORY, IDENTIFIER
 from dkv_cli.prompts import prompt_passphrase
@@ -88,6 +89,7 @@ _AGENT_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.ctl.main", "backup", "run
 @target_options
 @timeline_option
 @identity_files_option
+@quota_option
 def local(
     directory: Path,
     peer_port: int,
@@ -100,6 +102,7 @@ def local(
     to_revision: int | None,
     timeline: str | None,
     identity_files: tuple[Path, ...],
+    quota: int,
     **encryption: Any,
 ) -> None:
     """Run a secure three-node cluster on this machine until interrupted.
@@ -123,7 +126,7 @@ def local(
         client_port=client_port,
         etcd_port=etcd_port,
         context_name=context,
-        node_command=_NODE_COMMAND,
+        node_command=(*_NODE_COMMAND, f"--quota={quota}"),
         console=console,
         agent_command=_agent_command(backup, **encryption) if backup else (),
     )
@@ -132,7 +135,7 @@ def local(
         source = RestoreSource(restore, identities, Target(to_time, to_revision), timeline)
         with show_progress() as reporter:
             result = cluster.restore(source, reporter)
-        print_result(result, source, ", ".join(result.seed.names), directory)
+        print_result(result, source, ", ".join(result.seed.names), directory, quota)
     sys.exit(cluster.run())
 
 

@@ -232,10 +232,11 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 @click.option(
     "--quota",
     type=SIZE,
-    default=_DEFAULT_STORAGE_LIMITS.quota,
+    default=f"{_DEFAULT_STORAGE_LIMITS.quota // MIB}MiB",
+    show_default=True,
     metavar="SIZE",
-    help="Storage quota, for example 10GiB. Puts are rejected while the live data exceeds the "
-    "quota.  [default: no quota]",
+    help="Storage quota, or 0 for none. While the current keys and values exceed it, writes that "
+    "add data are rejected.",
 )
 @click.option(
     "--feature-level-max",

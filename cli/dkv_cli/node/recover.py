@@ -22,6 +22,7 @@ from dkv_actors.storage.restore_file import generate_salt
 from dkv_actors.storage.restore_source import RestoreSource
 from dkv_actors.storage.survivors import back_up_directory, compare_directories
 from dkv_cli.entry_point import PosixCommand
+from dkv_cli.node.quota_option import quota_option
 from dkv_cli.node.restore import cluster_options, parse_restore_options, restore_member
 from dkv_cli.output import reserve_stdout_for
 from dkv_cli.parameter_types import DIRECTORY, FILE
@@ -44,11 +45,13 @@ from dkv_cli.parameter_types import DIRECTORY, FILE
     "--name and --initial-cluster.",
 )
 @cluster_options(required=False)
+@quota_option
 def recover(
     directories: tuple[Path, ...],
     source: Path | None,
     file: Path | None,
     new_directory: Path | None,
+    quota: int,
     **params: Any,
 ) -> None:
     """Recover data after a permanent loss of quorum.
@@ -86,7 +89,7 @@ def recover(
             _save(source_directory, backup)
         if new_directory and seed:
             click.echo()
-            restore_member(RestoreSource(str(backup)), new_directory, params["name"], seed)
+            restore_member(RestoreSource(str(backup)), new_directory, params["name"], seed, quota)
             others = ", ".join(name for name in seed.names if name != params["name"])
             if others:
                 salt = seed.salt.hex()

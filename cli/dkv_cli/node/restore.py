@@ -43,6 +43,7 @@ from dkv_cli.backup_options import (
 from dkv_cli.entry_point import PosixCommand
 from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.node.addresses import parse_initial_cluster
+from dkv_cli.node.quota_option import quota_option
 from dkv_cli.node.restore_output import print_result, show_progress
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER
 
@@ -193,6 +194,7 @@ def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
     help="Accept an etcd database that has no integrity hash, such as a copy of member/snap/db "
     "from a stopped etcd.",
 )
+@quota_option
 def restore(
     url: str,
     to_time: int | None,
@@ -204,6 +206,7 @@ def restore(
     if_empty: bool,
     until: datetime | None,
     skip_hash_check: bool,
+    quota: int,
     **params: Any,
 ) -> None:
     """Restore a backup into a new data directory.
@@ -244,7 +247,7 @@ def restore(
     identities = load_identities(identity_files)
     source = RestoreSource(url, identities, Target(to_time, to_revision), timeline, skip_hash_check)
     coordination = plan_coordination(seed, until, is_new_salt=salt is None)
-    result = restore_member(source, directory, name, seed, until, coordination)
+    result = restore_member(source, directory, name, seed, quota, until, coordination)
     if coordination and coordination.is_first:
         _print_next_step(result, name)
 
@@ -271,6 +274,7 @@ def restore_member(
     directory: Path,
     name: str,
     seed: ClusterSeed,
+    quota: int,
     until: datetime | None = None,
     coordination: Coordination | None = None,
 ) -> RestoreResult:
@@ -283,7 +287,7 @@ def restore_member(
         open_verified(source, directory, reporter, coordination) as backup,
     ):
         result = restore_verified(backup, directory, name, seed, reporter, until)
-    print_result(result, source, name, directory)
+    print_result(result, source, name, directory, quota)
     click.echo(f"salt        {result.seed.salt.hex()}")
     return result
 

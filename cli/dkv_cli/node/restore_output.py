@@ -6,13 +6,13 @@ from pathlib import Path
 
 import click
 
-from dkv.formatting.text import format_count, format_timestamp_ms
+from dkv.formatting.text import format_count, format_size, format_timestamp_ms
 from dkv.host.clock import now_ms
 from dkv.kv.access import Access, unpack_access
 from dkv.kv.access_summary import access_summary
 from dkv.kv.revision_gaps import clock_revision
 from dkv.limits import DEFAULT_VALUE_BYTES
-from dkv_actors.storage.restore_file import RestoreResult
+from dkv_actors.storage.restore_file import RestoreResult, recommend_quota_mib
 from dkv_actors.storage.restore_source import Reporter, RestoreSource
 from dkv_cli.output import print_note
 from dkv_cli.progress import ProgressBar
@@ -25,8 +25,10 @@ def show_progress() -> Iterator[Reporter]:
         yield Reporter(warn=lambda message: bar.note(f"warning: {message}"), progress=bar.show)
 
 
-def print_result(result: RestoreResult, source: RestoreSource, name: str, directory: Path) -> None:
-    """Print what has been restored for the member or members called `name`."""
+def print_result(
+    result: RestoreResult, source: RestoreSource, name: str, directory: Path, quota: int
+) -> None:
+    """Print what has been restored for the members called `name`, which have `quota`."""
     backup, summary, seed, is_new = result
     for warning in summary.warnings:
         print_note(f"warning: {warning}")
@@ -61,6 +63,14 @@ def print_result(result: RestoreResult, source: RestoreSource, name: str, direct
             f"warning: the backup contains a value of {summary.largest_value_bytes} bytes, which "
             "exceeds the default size limit. Clients can read it, but to let them write such "
             f"values, start every node with --value-bytes-max {summary.largest_value_bytes} or more"
+        )
+    if 0 < quota <= summary.live_bytes:
+        size = f"{recommend_quota_mib(summary)}MiB"
+        print_note(
+            f"warning: the restored data ({format_size(summary.live_bytes)}) exceeds the storage "
+            f"quota ({format_size(quota)}), so clients cannot add any. Start every node with "
+            f"--quota {size} (DKV_QUOTA={size}; in the Helm chart, env.DKV_QUOTA), and check that "
+            "it has enough memory (docs/operations/tuning.md)"
         )
     click.echo("revisions   will jump forward on first start, based on the leader's clock")
     # The old cluster may have issued revisions after the backup. To avoid reusing them, the new

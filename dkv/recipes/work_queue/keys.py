@@ -55,4 +55,6 @@ class JobKeys:
 
     def moved_behind(self, revision: int, attempts: int) -> "JobKeys":
         """Return the same job's keys at a position behind all jobs added up to `revision`."""
-        return JobKeys(self.queue, b"%016x.%d%b%b" % (revision, attempts, _RETRY_SEPARATOR, self.id))
+        return JobKeys(
+            self.queue, b"%016x.%d%b%b" % (revision, attempts, _RETRY_SEPARATOR, self.id)
+        )

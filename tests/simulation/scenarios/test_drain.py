@@ -27,7 +27,9 @@ def create_world(*quotas: int) -> World:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(("job_bytes", "job_count", "delay"), [(0, 20, 0), (0, 20, 2), (40_000, 3, 2)])
+@pytest.mark.parametrize(
+    ("job_bytes", "job_count", "delay"), [(0, 20, 0), (0, 20, 2), (40_000, 3, 2)]
+)
 def test_queue_drains_although_every_job_fails_once(
     monkeypatch: pytest.MonkeyPatch, job_bytes: int, job_count: int, delay: float
 ) -> None:

@@ -58,7 +58,6 @@ class StateMachineHarness:
             self.state, MemoryStores(SimDisk()), "n1", 1, Counters(), policy
         )
         self.now_us = self.state.cluster_time_ms * MS
-        self.is_full = False
         self._handle()
         if not self.state.applied_index:
             self.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
@@ -68,10 +67,7 @@ class StateMachineHarness:
         outbox = self._machine.handle(list(messages), Instant(self.now_us, 0))
         self.store.poll_commit(wait=True)
         for _to, msg in outbox:
-            # The state machine sends `Durable` after each commit. `is_full` is the quota alarm.
             match msg:
-                case Durable(is_full=is_full):
-                    self.is_full = is_full
                 case LogLine(level, "quota"):
                     self.quota_log_levels.append(level)
         for _to, msg in outbox:
@@ -253,6 +249,5 @@ def test_history_does_not_count_towards_the_quota(tmp_path: Path) -> None:
     harness.execute(operation("delete_range", start=b" ", end=b"9"))
     harness.run_until_idle()
     harness.stop()
-    assert not harness.is_full
     assert harness.quota_log_levels == ["warning", "info"]
     assert harness.state.compacted_revision == 0

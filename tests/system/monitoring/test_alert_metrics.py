@@ -74,7 +74,7 @@ def test_quota_and_its_usage_are_exported(node: Cluster) -> None:
     with node.client() as kv:
         kv.put("large", bytes(500_000))
     wait_until(
-        lambda: read_samples(node, "n1", "dkv_state_used_bytes")[0].value > 500_000,
+        lambda: read_samples(node, "n1", "dkv_state_live_bytes")[0].value > 500_000,
         "the usage grows",
     )
 

@@ -121,7 +121,7 @@ def test_abandoned_batches_eventually_free_window(event: str) -> None:
         harness.wait(100 * MS)
         harness.handle(*[Applied(msg.batch, ()) for msg in in_flight])
     elif event == "refused":
-        harness.handle(*[Refused(msg.batch, Code.QUOTA_EXCEEDED) for msg in in_flight])
+        harness.handle(*[Refused(msg.batch, Code.DISK_LOW) for msg in in_flight])
     elif event == "new leader":
         harness.set_leader("n2", 2)
     else:
