@@ -88,7 +88,7 @@ class AsyncDkvClient:
 
 class DkvStore:
     def __init__(self, directory: Path, size: int = 3) -> None:
-        self._cluster = Cluster(directory, size)
+        self._cluster = Cluster(directory, size, options=["--quota=0"])
         self._credentials = self._cluster.client_options("writer")
 
     @staticmethod

@@ -54,7 +54,9 @@ def _delete_on_etcd_port(cluster: Cluster) -> int:
 def _measure(protocol: str, delete: Callable[[Cluster], int], key_count: int) -> None:
     with ExitStack() as stack:
         directory = cleanup.create_scratch_directory(stack)
-        cluster = stack.enter_context(Cluster(directory, etcd="http", options=["--etcd-open"]))
+        cluster = stack.enter_context(
+            Cluster(directory, etcd="http", options=["--etcd-open", "--quota=0"])
+        )
         client = stack.enter_context(cluster.serve().client())
         _fill(client, key_count)
         start_s = time.perf_counter()

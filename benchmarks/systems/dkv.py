@@ -55,7 +55,7 @@ class Dkv:
     def __init__(self, directory: Path, *, size: int = 3) -> None:
         self.directory = directory
         self._request_numbers = count()
-        self.cluster = Cluster(directory, size)
+        self.cluster = Cluster(directory, size, options=["--quota=0"])
         use_source(self.cluster, machine.ROOT)
 
     @staticmethod

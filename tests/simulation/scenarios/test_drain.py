@@ -88,6 +88,7 @@ def test_blocked_worker_logs_the_reason_once(caplog: pytest.LogCaptureFixture) -
         queue = AsyncWorkQueue(app.kv, "mail")
         app.run(queue.put("job"))
         world.nodes["n1"].disk.pressure = DiskPressure.LOW
+        world.run(SECOND)
         claim = app.start(queue.claim())
         world.run(3 * SECOND)
         (warning,) = [message for message in caplog.messages if "cannot claim" in message]

@@ -71,6 +71,7 @@ def generate_records() -> list[dict[str, Any]]:
     _queue_for_lock(log)
     _exceed_entry_budget(log)
     _use_roles(log)
+    _exceed_quota(log)
     return log.records
 
 
@@ -137,7 +138,9 @@ class _LogBuilder:
     def write(self, description: str, *requests: bytes) -> list[Any]:
         """Add an entry with these requests, and return the results of the first one."""
         self.apply_entry(
-            description, EntryKind.COMMANDS, pack_batch("n1", 7, len(self.records), requests)
+            description,
+            EntryKind.COMMANDS,
+            pack_batch("n1", 7, len(self.records), requests, self.replica.quota),
         )
         results: list[Any]
         _errors, _revision, results = self.records[-1]["responses"][0]
@@ -242,6 +245,23 @@ def _compact(log: _LogBuilder) -> None:
         _request(("compact", 3), ("compact", 1, 1), ("compact", 1_000)),
     )
     log.write("the newest revisions are kept", _request(("compact", None, 2), ("compact",)))
+
+
+def _exceed_quota(log: _LogBuilder) -> None:
+    def write(description: str, *ops: RawOp) -> None:
+        log.write(description, _request_from(Caller("operator", is_admin=True), *ops))
+
+    write("a key and a lease", _put(b"q"), ("lease_grant", 0xABC, 9_000))
+    log.replica.quota = 1
+    write("at the quota, data cannot grow", _put(b"q", b"2"), _put(b"q", b"22"), _put(b"q2"))
+    write(
+        "at the quota, only claims use the margin",
+        ("put", b"q/plain", b"", None, 0xABC),
+        ("put", b"q/abc", b"", None, 0xABC),
+        ("put", b"q/leader", b"", 0, 0xABC),
+    )
+    log.replica.quota = 0
+    write("the next leader has no quota", _put(b"q2"))
 
 
 def _use_sessions(log: _LogBuilder) -> None:

@@ -27,7 +27,7 @@ def connection_flags(cluster: Cluster, principal: str = "admin") -> list[str]:
 
 
 class EncryptedRepository:
-    """A new repository on an S3 server, with its own key pair.
+    """A new repository with its own key pair, on an S3 server or else in `directory`.
 
     Attributes:
         url: The repository's URL.
@@ -36,13 +36,13 @@ class EncryptedRepository:
         shell: Runs commands with the server's credentials.
     """
 
-    def __init__(self, server: S3Server, directory: Path) -> None:
+    def __init__(self, server: S3Server | None, directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self._server = server
-        self.url = server.new_url()
+        self.url = server.new_url() if server else str(directory / "repository")
         self.identity = directory / "backup.key"
         self.shell = Shell(directory)
-        self.shell.environment |= server.environment
+        self.shell.environment |= server.environment if server else {}
         self.recipient = self.run("dkvctl", "backup", "keygen", str(self.identity)).strip()
 
     def run(self, program: str, *args: str) -> str:
@@ -75,6 +75,7 @@ class EncryptedRepository:
         """Return the stored objects by name, without using dkv's code."""
         from obstore.store import S3Store
 
+        assert self._server is not None
         store = S3Store(
             BUCKET,
             prefix=self.url.rpartition("/")[2],
