@@ -56,7 +56,7 @@ def _write(kv: Client, shape: Shape, limits: StorageLimits, directory: Path) -> 
             kv.txn(then=[Do.delete(key(number - live_count)) for number in numbers])
         lease = first + 1 if shape.is_leased else 0
         grants = [Do.lease_grant(lease, _LEASE_TTL_S)] if lease else []
-        puts = [Do.put(key(n), os.urandom(shape.value_bytes), lease=lease or None) for n in numbers]
+        puts = [Do.put(key(n), os.urandom(shape.value_bytes), lease=lease) for n in numbers]
         kv.txn(then=grants + puts)
         peak_mib = max(peak_mib, machine.disk_mib(directory))
     return peak_mib

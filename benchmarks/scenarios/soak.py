@@ -147,7 +147,7 @@ def main() -> None:
     with ExitStack() as stack:
         directory = cleanup.create_scratch_directory(stack)
         cluster = stack.enter_context(_create_cluster(directory)).serve()
-        cluster.ctl("access grant writer app/ --write")
+        cluster.ctl("access grant writer --write app/")
         repository = EncryptedRepository(None, directory / "backup")
         interval = f"--snapshot-interval={seconds / _BASE_SNAPSHOTS:.0f}s"
         agent = stack.enter_context(AgentProcess(repository, cluster, interval))
