@@ -15,7 +15,7 @@ def storage_options(limits: StorageLimits) -> list[str]:
 
 def memory_mib(limits: StorageLimits, keys: int, key_bytes: int, leased_keys: int) -> float:
     """Return the most memory that a node needs for keys with a length of `key_bytes`."""
-    live = keys * (250 + key_bytes) + leased_keys * 150
+    live = keys * (220 + key_bytes) + leased_keys * 150
     deleted_keys = min(limits.history_versions * 2 * key_bytes, 0.8 * limits.history_bytes)
     return 120 + 64 + (live + limits.history_versions * 350 + deleted_keys) / MIB
 

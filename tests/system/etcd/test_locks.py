@@ -129,3 +129,11 @@ def test_unstarted_learner_has_no_url_and_full_quota_raises_alarm(tmp_path: Path
         wait_until(lambda: "alarms" in etcd("Maintenance.Alarm"), "the alarm is raised")
         assert etcd("Maintenance.Alarm")["alarms"] == [{"memberID": voter["ID"], "alarm": 1}]
         assert "NOSPACE" in etcd("Maintenance.Status")["errors"][0]
+
+        with pytest.raises(EtcdError, match="database space exceeded"):
+            etcd("KV.Put", key=b"more")
+        lease = etcd("Lease.LeaseGrant", TTL=60)["ID"]
+        etcd("Lock.Lock", name=b"lock", lease=lease)
+        etcd("Election.Campaign", name=b"election", lease=lease, value=b"cleaner")
+        etcd("KV.DeleteRange", key=b"a")
+        etcd("KV.Put", key=b"more")
