@@ -64,6 +64,12 @@ BACKUP = (
         (Edit(Compactor, "_purge", "_BEHIND_BACKLOG", "1_000"),),
     ),
     Mutant(
+        "writes_outrun_purging",
+        "Entries are applied at full speed while purging is behind.",
+        test_compaction.purging_keeps_up_with_writes,
+        (Edit(Compactor, "claim_turn", "self._work_limit is None", "True"),),
+    ),
+    Mutant(
         "slow_backup_starves",
         "A node deletes the versions that a backup needs while its client is uploading.",
         scenarios.slow_backup_survives_auto_compaction,

@@ -19,7 +19,7 @@ from dkv.messages.address import Local
 from dkv.messages.codec import decode_frame
 from dkv.messages.messages import AppendEntries, Chunk, DiskPressure
 from dkv.protocol.status import NodeStatus
-from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, put_values
+from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, is_purged, put_values
 from tests.support.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.node_specs import update_spec
@@ -295,6 +295,7 @@ def transfer_restarts_if_it_holds_back_too_much(seed: int, writes: int = 30) -> 
     assert usage.unpurged_versions <= 20
     assert (usage.unpurged_versions > 10) == (writes < 20)
     world.peer_filter = accept_all
+    world.run_until(lambda: count_installs(world, lagging) > 0 and is_purged(world))
     check_convergence(world)
     reasons = [line.reason for line in world.nodes[lagging].log_lines if "snapshot" in line.reason]
     assert reasons == (["snapshot_expired"] if writes > 20 else [])

@@ -16,7 +16,7 @@ from dkv.limits import (
     MIB,
     SECOND,
 )
-from dkv.messages.messages import FromClient
+from dkv.messages.messages import CancelReads, FromClient
 from dkv.protocol.frames import pack_message
 from dkv.protocol.schema import RawOp
 from dkv_actors.gateway.intake import TURN_BUDGET
@@ -195,7 +195,8 @@ def test_queued_messages_of_closed_connection_are_dropped() -> None:
         *build_messages(MEMBERS, count=5 * TURN_BUDGET), *build_messages(("lease_renew", 7))
     )
     harness.wait(SECOND)
-    assert (len(harness.responses), harness.actor_messages) == (TURN_BUDGET, [])
+    assert len(harness.responses) == TURN_BUDGET
+    assert harness.actor_messages == [CancelReads(frozenset({b"flood"}))]
     # Neither queued requests nor unsent replies are still counted against any limit.
     assert (harness.gateway._intake._limiter.total, harness.gateway.unsent.principals) == (0, {})
 

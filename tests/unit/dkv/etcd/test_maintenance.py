@@ -4,9 +4,11 @@ In the `port` fixture, `call` is the context that a handler takes, and `kv` is a
 that bypasses the port.
 """
 
+from unittest.mock import patch
+
 from dkv.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.services import maintenance
+from dkv.etcd.services import maintenance, snapshot
 from tests.support.etcd.handlers import DENIED, PortFixture, expect_error, with_port
 
 
@@ -47,3 +49,13 @@ async def test_a_client_cannot_raise_an_alarm(port: PortFixture) -> None:
     assert "dkv --quota" in message
     request = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE)
     assert not (await maintenance.alarm(port.call, request)).alarms
+
+
+@with_port
+async def test_failed_snapshot_holds_back_no_history(port: PortFixture) -> None:
+    for value in "12":
+        await port.kv.put("k", value)
+    with patch.object(snapshot._Spool, "write", side_effect=OSError):
+        await expect_error(anext(snapshot.snapshot(port.call, pb.SnapshotRequest())))
+    port.cluster.compact()
+    assert (await port.kv.status()).state_machine.unpurged_versions == 0
