@@ -9,7 +9,6 @@ Applying entries:
     leases           lease deadlines and attached keys
     access           permissions, users and revoked certificates
     results          the result types of operations
-    packed_item      a version, serialized for the responses to reads
     response         the serialized response to a request
 
 Storage and indexes:
@@ -18,8 +17,7 @@ Storage and indexes:
     store            the storage interface
     key_index, keys  in-memory indexes, built on `sorted_set`
     lock_queues      the contenders of each lock, in order
-    read_cache       caches current values for reads
-    version_cache    caches the parts of values that writes compare
+    cache            recently read versions
     retention        decides when to compact the history
     compaction       deletes compacted versions
     snapshot_format  the state as it is sent to a lagging member

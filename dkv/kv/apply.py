@@ -27,7 +27,6 @@ from msgspec import Struct
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.kv.access import Access, Grant, Revocation, RevocationId
 from dkv.kv.entry_budget import EntryBudget, EntryFullError, ImplicitWrites
-from dkv.kv.key_index import latest_id
 from dkv.kv.quota import admit_below_quota, enforce_quota
 from dkv.kv.response import (
     OperationFailure,
@@ -44,7 +43,6 @@ from dkv.kv.sessions import CachedResponse
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, TURN_WORK_US, Steps, run_to_completion
 from dkv.kv.txn import DELETION, KeyWrite, TxnEvaluator, WriteSet
-from dkv.kv.version_cache import VersionCache
 from dkv.limits import (
     INITIAL_REVISION,
     KIB,
@@ -71,8 +69,6 @@ from dkv.protocol.txn import TxnBody, decode_txn
 
 # The approximate memory overhead of a version that is not yet written to disk.
 _UNCOMMITTED_VERSION_BYTES = 512
-# A cached value prefix starts with the full length of the value, in this many bytes.
-_LENGTH_BYTES = 4
 # The size of the random number of session ids that each new term skips (see `_apply_internal`).
 # With this size, the ids wrap around only after about a million terms.
 _SESSION_SKIP_BYTES = 4
@@ -128,7 +124,6 @@ class Applier:
     def __init__(self, state: State) -> None:
         self._state = state
         self._expanded_bytes = 0
-        self._value_prefixes = VersionCache()
         self._yield_at_us = 0
         # The context of the entry, request and operation that are being applied.
         self._timestamp_ms = 0
@@ -528,7 +523,7 @@ class Applier:
 
     def _transact(self, txn: TxnBody) -> TxnResult:
         state = self._state
-        evaluator = TxnEvaluator(state, self._cached_value_prefix, self._caller)
+        evaluator = TxnEvaluator(state, self._caller)
         branch = evaluator.evaluate(txn)
         enforce_quota(state, self._quota, txn, evaluator.changes)
         change_count = len(evaluator.changes)
@@ -540,15 +535,3 @@ class Applier:
         for lease in evaluator.revoked_leases:
             state.remove_lease(lease)
         return TxnResult(branch.succeeded, branch.results, state.revision, change_count)
-
-    def _cached_value_prefix(self, key: bytes, size: int) -> tuple[bytes, int]:
-        """Cache `State.value_prefix`, because one entry may compare a large value many times."""
-        version_id = latest_id(self._state.key_index[key])
-        data = self._value_prefixes.get(key, version_id) or b""
-        length = int.from_bytes(data[:_LENGTH_BYTES])
-        if len(data) < _LENGTH_BYTES + min(size, length):
-            # Read ahead, so that slowly growing sizes do not miss the cache every time.
-            prefix, length = self._state.value_prefix(key, 2 * size)
-            data = length.to_bytes(_LENGTH_BYTES) + prefix
-            self._value_prefixes.put(key, version_id, data)
-        return data[_LENGTH_BYTES : _LENGTH_BYTES + size], length

@@ -23,7 +23,6 @@ from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES
 from dkv.limits import MAX_SUB_REVISIONS
 
-_MAX_IDS_PER_DROP = 64
 # A round collects many ids, so that versions that are adjacent on disk are deleted together.
 _IDS_PER_ROUND = 4_096
 # With large values, scanning for that many ids would free nothing for a long time.
@@ -45,29 +44,22 @@ class _Garbage(NamedTuple):
 
 
 def is_compaction_due(state: State) -> bool:
-    """Return whether there are versions to purge, or fragments of the store to merge."""
-    return state.purged_id < state.compacted_id or state.store.needs_merge
+    """Return whether there are versions to purge."""
+    return state.purged_id < state.compacted_id
 
 
 def compact(state: State, drops_per_step: int = STEP_SIZES.compaction_drops) -> Iterator[int]:
-    """Purge unreachable versions and defragment the store, in short steps.
+    """Purge unreachable versions in short steps.
 
     Args:
         state: The replica's state.
-        drops_per_step: The maximum number of `Store.drop` calls per step. Each call deletes
-            versions that are stored together on disk.
+        drops_per_step: The most versions that one step deletes.
 
     Yields:
         The number of versions that each step deleted.
     """
     while is_compaction_due(state):
-        if state.purged_id < state.compacted_id:
-            for deleted_count in _purge_round(state, drops_per_step):
-                state.store.merge()
-                yield deleted_count
-        else:
-            state.store.merge()
-            yield 0
+        yield from _purge_round(state, drops_per_step)
 
 
 def _purge_round(state: State, drops_per_step: int) -> Iterator[int]:
@@ -77,17 +69,12 @@ def _purge_round(state: State, drops_per_step: int) -> Iterator[int]:
     # crash in between would resurrect the key.
     stack = sorted(garbage.ids, reverse=True)
     while stack:
-        deleted_count = 0
-        for _ in range(drops_per_step):
-            if not stack:
-                break
-            count = state.drop_versions(list(reversed(stack[-_MAX_IDS_PER_DROP:])))
-            for _ in range(count):
-                version_id = stack.pop()
-                if version_id in garbage.tombstone_keys:
-                    state.keys.purge_tombstone(garbage.tombstone_keys[version_id], version_id)
-            deleted_count += count
-        yield deleted_count
+        count = state.drop_versions(list(reversed(stack[-drops_per_step:])))
+        for _ in range(count):
+            version_id = stack.pop()
+            if version_id in garbage.tombstone_keys:
+                state.keys.purge_tombstone(garbage.tombstone_keys[version_id], version_id)
+        yield count
     state.finish_purge(garbage.last_scanned_id)
     yield 0
 

@@ -11,7 +11,7 @@ The four numbers are packed into one integer, called `latest` throughout this pa
 collector nothing to track.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain
 
 from dkv.limits import MAX_SUB_REVISIONS
@@ -43,10 +43,16 @@ class KeyIndex:
         """Return the key's `latest` value, or `ABSENT`."""
         return self._shards[hash(key) % _SHARD_COUNT].get(key, ABSENT)
 
-    def get_many(self, keys: list[bytes]) -> Iterator[int]:
-        """Yield the result of `get` for each key."""
+    def visible_ids(self, keys: Iterable[bytes], snapshot_id: int) -> list[int]:
+        """Return each key's `latest_id`, up to the first key that is not live or is too new."""
+        ids = []
         for key in keys:
-            yield self._shards[hash(key) % _SHARD_COUNT].get(key, ABSENT)
+            latest = self._shards[hash(key) % _SHARD_COUNT].get(key, ABSENT)
+            version_id = latest >> _ID_SHIFT
+            if version_id > snapshot_id or not is_live(latest):
+                break
+            ids.append(version_id)
+        return ids
 
     def __getitem__(self, key: bytes) -> int:
         return self._shards[hash(key) % _SHARD_COUNT][key]

@@ -12,7 +12,6 @@ could differ between releases.
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from msgspec import Raw
 from msgspec.msgpack import encode
 
 from dkv.errors import Code
@@ -93,22 +92,17 @@ def pack_response(
     return encode((wire_errors, revision, results))
 
 
-def pack_result(result: object) -> bytes:
-    """Serialize one result, so that it can be passed to `pack_get_response`."""
-    return encode(result)
-
-
 def pack_get_response(
-    revision: int, packed_results: list[bytes], errors: list[OperationFailure]
+    revision: int, results: list[object], errors: list[OperationFailure]
 ) -> bytes:
-    """Serialize the response to a batch of `get` operations, given their serialized results."""
+    """Serialize the response to a batch of `get` operations."""
     wire_errors = None
     if errors:
         # Unlike other failures, these include their message even if it is empty.
         wire_errors = [
             (error.op_index, error.code, error.mod_revision, error.message) for error in errors
         ]
-    return encode((wire_errors, revision, list(map(Raw, packed_results))))
+    return encode((wire_errors, revision, results))
 
 
 def pack_rejection(code: Code, revision: int, message: str = "", count: int = 1) -> bytes:

@@ -52,13 +52,12 @@ class StepSizes(NamedTuple):
     Attributes:
         chunk_bytes: The size of one snapshot chunk.
         staged_bytes: How much of an incoming snapshot to receive between two commits to disk.
-        compaction_drops: How many batches of old key versions one compaction step deletes. The
-            default takes 1 ms.
+        compaction_drops: How many old key versions one compaction step deletes.
     """
 
     chunk_bytes: int = CHUNK_BYTES
     staged_bytes: int = 4 * MIB
-    compaction_drops: int = 16
+    compaction_drops: int = 256
 
 
 STEP_SIZES = StepSizes()

@@ -24,8 +24,6 @@ from dkv.release import BOOTSTRAP_LEVEL
 
 # The amount of data that one step of a long scan reads.
 SLICE_BYTES = 64 * KIB
-# The number of versions after which one call of `Store.read_ahead` stops.
-READ_AHEAD_VERSIONS = 256
 # Raft lets the state machine have at most WINDOW_BYTES of entries that are not durable yet.
 # Committing at half that size lets one half be written while the other half is being applied.
 STATE_COMMIT_BYTES = WINDOW_BYTES // 2
@@ -150,22 +148,18 @@ class Store(Protocol):
             FatalError: The version is missing or corrupt.
         """
 
-    def read_ahead(self, ids: list[int], first_key: bytes, last_key: bytes) -> list[Version]:
-        """Read many versions at once, along with others that are stored next to them.
-
-        This is only an optimisation. A store omits the versions that `version` reads as cheaply,
-        such as large ones, and stops early once it has `READ_AHEAD_VERSIONS` or more.
+    def versions(self, ids: list[int], size: int) -> list[Version]:
+        """Read many versions at once, which is faster than calling `version` for each.
 
         Args:
-            ids: The ids of the latest versions of up to a few hundred keys.
-            first_key: The lowest key of interest.
-            last_key: The highest key of interest.
+            ids: Version ids in any order.
+            size: Reading stops once the versions' `version_bytes` add up to this.
 
         Returns:
-            Versions of keys of interest, in any order. They may be superseded, or tombstones.
+            The versions of the first one or more ids, in the same order.
 
         Raises:
-            FatalError: A version is corrupt.
+            FatalError: A version is missing or corrupt.
         """
 
     def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Version]:
@@ -187,10 +181,9 @@ class Store(Protocol):
         """
 
     def drop(self, ids: list[int]) -> tuple[int, int]:
-        """Delete the first few of the given versions: as many as are stored together on disk.
+        """Delete versions: all of them, or only the first few if the disk is low.
 
-        Nothing is deleted while the first version belongs to a commit in flight. Deletions are
-        durable after the next commit.
+        Deletions are durable after the next commit, which fails if a version has gone missing.
 
         Args:
             ids: One or more version ids in ascending order.
@@ -200,19 +193,9 @@ class Store(Protocol):
             that were actually deleted.
         """
 
-    @property
-    def needs_merge(self) -> bool:
-        """Whether `merge` has work left."""
-
-    def merge(self) -> None:
-        """Do one short step of defragmentation after deletions or small commits.
-
-        Reads are unaffected. The space becomes free with the next commit.
-        """
-
     # -- commits ---------------------------------------------------------------------------------
     def must_commit_early(self) -> bool:
-        """Return whether the disk is too low to add more calls of `drop` to the next commit."""
+        """Return whether more calls of `drop` could make the next commit too large for the disk."""
 
     def has_space_to_commit(self) -> bool:
         """Return whether the disk has room for the uncommitted changes."""

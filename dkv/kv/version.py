@@ -4,7 +4,9 @@ The store is multi-version: every put or delete adds an immutable `Version`. Eac
 changes anything gets a new revision. If it changes several keys, their versions share the revision
 and are numbered by sub-revision, as in etcd. A *version id* combines both numbers in one integer.
 
-Groups of versions are serialized by column in state.db, backups and snapshots. The format is a
+A row of state.db holds one version, as a msgpack array of its fields.
+
+Groups of versions are serialized by column in backups and snapshots. The format is a
 msgpack array with one element per field of `Version`: the array of that field's values, or a single
 value if all versions agree. Readers reject extra fields, so adding a field changes the format.
 """
@@ -28,7 +30,7 @@ VERSION_OVERHEAD_BYTES = 32
 _HASH_PRIME = 2**32 - 5
 
 
-class Version(Struct, frozen=True, gc=False):
+class Version(Struct, frozen=True, array_like=True, gc=False):
     """The state of one key at one revision.
 
     Attributes:
@@ -66,16 +68,13 @@ class Version(Struct, frozen=True, gc=False):
         return Item(
             self.key,
             self.value,
-            self.revision,
+            self.id // MAX_SUB_REVISIONS,
             self.create_revision,
             self.version,
             self.author,
             self.timestamp_ms,
             self.lease,
         )
-
-
-_KEY_COLUMN = Version.__struct_fields__.index("key")
 
 
 def id_at(revision: int, sub_revision: int) -> int:
@@ -140,7 +139,13 @@ def unpack_versions(packed: bytes) -> list[Version]:
         ValueError: The data is not msgpack, or has the wrong number or length of columns.
         TypeError: The data is not an array of columns.
     """
-    return versions_from_columns(_unpack_columns(packed))
+    columns: Sequence[Any] = unpack_fast(packed, use_list=False)
+    if len(columns) != len(Version.__struct_fields__):
+        raise ValueError(
+            f"stored key versions have {len(columns)} columns, expected "
+            f"{len(Version.__struct_fields__)}"
+        )
+    return versions_from_columns(columns)
 
 
 def versions_from_columns(columns: Sequence[Any]) -> list[Version]:
@@ -151,32 +156,3 @@ def versions_from_columns(columns: Sequence[Any]) -> list[Version]:
         return [Version(*columns)]
     columns = [column if type(column) is tuple else repeat(column, len(ids)) for column in columns]
     return list(starmap(Version, zip(*columns, strict=True)))
-
-
-def unpack_newest_versions(packed: bytes, first_key: bytes, last_key: bytes) -> list[Version]:
-    """Like `unpack_versions`, but return only the last version of each key in an inclusive range.
-
-    Creating the `Version` objects is most of the work, so this is faster if few keys match.
-    """
-    columns = _unpack_columns(packed)
-    keys = columns[_KEY_COLUMN]
-    if type(keys) is tuple:
-        row_by_key = {key: row for row, key in enumerate(keys) if first_key <= key <= last_key}
-    else:
-        # The column is collapsed, so all versions have this key, and the last row is the newest.
-        row_by_key = {keys: -1} if first_key <= keys <= last_key else {}
-    versions = []
-    for row in row_by_key.values():
-        fields: list[Any] = [column[row] if type(column) is tuple else column for column in columns]
-        versions.append(Version(*fields))
-    return versions
-
-
-def _unpack_columns(packed: bytes) -> Sequence[Any]:
-    columns: Sequence[Any] = unpack_fast(packed, use_list=False)
-    if len(columns) != len(Version.__struct_fields__):
-        raise ValueError(
-            f"stored key versions have {len(columns)} columns, expected "
-            f"{len(Version.__struct_fields__)}"
-        )
-    return columns

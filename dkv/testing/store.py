@@ -16,7 +16,6 @@ class DictStore:
     """The part of `dkv.kv.store.Store` that is needed without restarts, snapshots or a disk."""
 
     errors = ()  # The exception types that indicate a storage failure.
-    needs_merge = False  # Whether `merge` has anything to defragment.
 
     def __init__(self) -> None:
         # The id normally identifies a node's data directory. Any value will do here.
@@ -48,9 +47,15 @@ class DictStore:
         """Return the version with this id."""
         return self._versions[version_id]
 
-    def read_ahead(self, _ids: list[int], _first_key: bytes, _last_key: bytes) -> list[Version]:
-        """Return nothing, because there is no disk access to save."""
-        return []
+    def versions(self, ids: list[int], size: int) -> list[Version]:
+        """Return the versions with these ids, until their sizes add up to `size` bytes."""
+        versions = []
+        for version_id in ids:
+            versions.append(self.version(version_id))
+            size -= version_bytes(versions[-1])
+            if size <= 0:
+                break
+        return versions
 
     def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Version]:
         """Return about `size` bytes of versions, with ids above `after` and up to `through`."""
@@ -71,9 +76,6 @@ class DictStore:
         for version_id in deleted_ids:
             self._ids.remove(version_id)
         return len(ids), sum(deleted_ids)
-
-    def merge(self) -> None:
-        """Do nothing, because a dictionary needs no defragmentation."""
 
     def must_commit_early(self) -> bool:
         """Return False, because there is no disk."""

@@ -24,7 +24,6 @@ import msgspec
 
 from dkv.kv.apply import Applier
 from dkv.kv.reads.dispatch import decode_reads, execute_read
-from dkv.kv.reads.event_cache import EventCache
 from dkv.kv.reads.get import get
 from dkv.kv.reads.watch_poll import WatchPoll
 from dkv.kv.response import OperationRejectedError
@@ -107,7 +106,7 @@ def _poll(state: State, op: Any) -> bytes:
     # A version id identifies one change of a key. `last_id` bounds the ids so far.
     version_ids = poll.find_changes_by_key(state)
     assert version_ids is not None
-    events, _size = poll.read(state, version_ids, state.last_id, EventCache())
+    events, _size = poll.read(state, version_ids, state.last_id)
     return poll.pack_response(state, events)
 
 

@@ -32,8 +32,8 @@ from dkv.kv.snapshot_format import running_checksum, unpack_meta
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US
 from dkv.kv.store import Meta, RecordId, Store, Stores
-from dkv.kv.version import unpack_versions
-from dkv.limits import INT_MAX, MAX_SUB_REVISIONS
+from dkv.kv.version import unpack_versions, version_bytes
+from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, SPACE_AMPLIFICATION
 from dkv.messages.address import Local
 from dkv.messages.entries import NO_CHECKSUM
 from dkv.messages.messages import Chunk, ChunkRequest, LogLine, Uint
@@ -132,7 +132,7 @@ class SnapshotReceiver:
             self._uncommitted_bytes = 0
             store.commit(Meta(self._disk_id, purged_id=self._sender_purged_id), (), ())
         # The next commit needs space for the versions in both the database and SQLite's WAL.
-        has_space = self._stores.has_space_for(3 * self._staged_bytes)
+        has_space = self._stores.has_space_for(SPACE_AMPLIFICATION * self._staged_bytes)
         outbox = self._runner.outbox
         if has_space:
             request = ChunkRequest(
@@ -189,7 +189,8 @@ class SnapshotReceiver:
             self.keys.load(versions, _ALL_COMPACTED)
             for version in versions:
                 store.add(version)
-            self._uncommitted_bytes += len(chunk.versions)
+                # A chunk can be much smaller than its rows, because it holds equal values once.
+                self._uncommitted_bytes += version_bytes(version)
         if is_new_copy:
             self._copy_index = 0
             self.records = []
@@ -243,7 +244,7 @@ class SnapshotReceiver:
             old.limits,
             old.incarnation.bootstrap_id,
             keys,
-            old.read_cache.capacity_bytes,
+            old.cache.capacity_bytes,
         )
 
     def discard(self) -> None:

@@ -101,7 +101,6 @@ class StateMachine:
         self._commits = commits
         self._entries = EntryQueue(state, commits, counters, node, boot_id)
         self._quota = Quota(policy.quota)
-        # `compaction_drops` is how many batches of old key versions one step deletes.
         self._compactor = Compactor(
             runner, commits, stores, counters, policy, sizes.compaction_drops
         )
@@ -331,7 +330,7 @@ class StateMachine:
         runner.replace_state(state)
         self._publish_access(state)
         runner.start("free old keys", lambda _state: runner.charge_steps(old.keys.free()))
-        runner.start("free old cache", lambda _state: runner.charge_steps(old.read_cache.free()))
+        runner.start("free old cache", lambda _state: runner.charge_steps(old.cache.free()))
         msg = Installed(
             index=meta.applied_index,
             term=meta.term,

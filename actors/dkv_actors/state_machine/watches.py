@@ -21,7 +21,6 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from dkv.errors import Code
-from dkv.kv.reads.event_cache import EventCache
 from dkv.kv.reads.range_index import ALL_KEYS, KeyRange, RangeIndex, contains_any
 from dkv.kv.reads.watch_poll import MAX_DIRECT_LOOKUPS, WatchPoll
 from dkv.kv.response import OperationRejectedError, pack_rejection
@@ -122,7 +121,6 @@ class Watches:
         self._recent: list[ChangedKey] = []
         self._recent_after_id = 0
         self._had_poll_since_trim = False
-        self._event_cache = EventCache()
         self._segment_cache: deque[_Segment] = deque(maxlen=_MAX_CACHED_SEGMENTS)
         self._hint_reporter = HintReporter(runner, self._list_hinted_ranges)
         self._hint_matcher = HintMatcher(runner)
@@ -343,7 +341,7 @@ class Watches:
                 poll.batch, pack_rejection(Code.BUSY, state.revision, _OVERLOADED_MESSAGE)
             )
             return
-        events, size = poll.read(state, ids, through_id, self._event_cache)
+        events, size = poll.read(state, ids, through_id)
         state.budget.charge(size // _BYTES_PER_US)
         is_synced = poll.position >= state.last_id
         grace_us = 0 if is_synced else _CATCH_UP_GRACE_US

@@ -5,8 +5,7 @@ id combines its revision and sub-revision.
 
 There are three tables, and every row has a checksum:
 
-    chunks    About one page of consecutive key versions per row (`chunks.py`). A chunk's id is a
-              lower bound on the ids of its versions. Compaction removes superseded versions.
+    versions  One row per key version, which is inserted once and deleted by a compaction.
     records   Client sessions, leases and permissions (`dkv.kv.records`).
     meta      One row with the format version and `Meta`: the applied index, revision and so on.
 
@@ -14,49 +13,47 @@ Anything that is not committed here can be replayed from the Raft log. So a comm
 about once a second, on a background thread (`state_writer`). Reads see all changes: those that are
 not yet in the file come from memory, and the rest through a separate read-only connection.
 
-Keys are indexed in memory (`dkv.kv.key_index`). The id and checksum of every chunk are also kept in
-memory, because SQLite may silently return wrong rows, or omit rows, if a page is corrupt or stale.
+If a page is corrupt or stale, SQLite may silently omit rows, or return wrong or deleted ones. It is
+therefore asked which rows exist only once, by `load`, whose result the caller verifies. From then
+on, a `RowIndex` in memory decides. Every statement names its rows, and must find exactly those.
 
 Long operations process about `SLICE_BYTES` per call, so that they do not block the event loop.
 """
 
 import sqlite3
-from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
-from operator import attrgetter
 from pathlib import Path
 from zlib import crc32
+
+from msgspec import DecodeError
+from msgspec.msgpack import Decoder
 
 from dkv.counters import Histogram
 from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv.kv.records import record_checksum
-from dkv.kv.sorted_set import SortedSet
-from dkv.kv.store import READ_AHEAD_VERSIONS, SLICE_BYTES, Meta, RecordId, StoreSizes
-from dkv.kv.version import Version, unpack_newest_versions, unpack_versions, version_bytes
-from dkv.limits import INT_MAX, SPACE_AMPLIFICATION, VERSION_METADATA_BYTES
-from dkv.packing import pack, unpack
-from dkv_actors.storage.chunks import (
-    UNDERFULL_BYTES,
-    chunk_bytes,
-    chunk_checksum,
-    is_large,
-    rebalance_chunks,
+from dkv.kv.store import SLICE_BYTES, Meta, RecordId, StoreSizes
+from dkv.kv.version import (
+    VERSION_OVERHEAD_BYTES,
+    Version,
+    version_bytes,
 )
+from dkv.limits import INT_MAX, MAX_LOW_WATER_BYTES, SPACE_AMPLIFICATION, VERSION_METADATA_BYTES
+from dkv.packing import pack, unpack
 from dkv_actors.storage.file_guard import FileGuard
+from dkv_actors.storage.row_index import RowIndex
 from dkv_actors.storage.sqlite import PAGE_BYTES, Database, storage_error
 from dkv_actors.storage.state_writer import (
     LOW_DISK_WAL_PAGES,
     Changes,
     StateWriter,
     Transaction,
-    WrittenChunk,
 )
 
-FORMAT = 5
+FORMAT = 6
 
 _SCHEMA = """
-CREATE TABLE chunks (id INTEGER PRIMARY KEY, body BLOB NOT NULL, checksum INTEGER NOT NULL);
+CREATE TABLE versions (id INTEGER PRIMARY KEY, body BLOB NOT NULL, checksum INTEGER NOT NULL);
 CREATE TABLE records (
     kind INTEGER NOT NULL, id INTEGER NOT NULL, state BLOB NOT NULL, checksum INTEGER NOT NULL,
     PRIMARY KEY (kind, id)
@@ -65,29 +62,26 @@ CREATE TABLE meta (
     id INTEGER PRIMARY KEY CHECK (id = 1), state BLOB NOT NULL, checksum INTEGER NOT NULL
 )
 """
-_SELECT_CHUNK = "SELECT body FROM chunks WHERE id = ?"
-# SQLite knows the length of a body without reading it, so skipping large chunks is cheap.
-_SELECT_SMALL_CHUNKS = "SELECT id, body FROM chunks WHERE id IN ({}) AND length(body) <= 16384"
-_SELECT_CHUNKS_AFTER = "SELECT id, body, checksum FROM chunks WHERE id > ? ORDER BY id"
+# CROSS JOIN makes the list of ids the outer loop, so the rows come in that order.
+_SELECT_VERSIONS = "SELECT body, checksum FROM (VALUES {}) CROSS JOIN versions ON id = column1"
+_SELECT_VERSIONS_AFTER = "SELECT id, body, checksum FROM versions WHERE id > ? ORDER BY id"
+_ROWS_PER_SELECT = 100  # Each count is a separate statement, and sqlite3 caches 128 of them.
 
 # SQLite clears the read-only connection's page cache after each commit. The cache is kept small,
 # because clearing 64 MiB would take 5 ms.
 _CACHE_KIB = 8 * 1024
+_ROW_OVERHEAD_BYTES = VERSION_METADATA_BYTES - VERSION_OVERHEAD_BYTES  # Beyond `version_bytes`.
 _METADATA_PAGES = 16  # Allowance per commit for the metadata row, records and interior pages.
-_CHECKSUM_BITS = 32
-_CHECKSUM_MASK = (1 << _CHECKSUM_BITS) - 1
+# When a deletion leaves a page less than a third full, SQLite rebalances it with two siblings, and
+# updates their parent.
+_MIN_FILL_DIVISOR = 3
+_PAGES_PER_DELETE = 4
+# Freeing a page changes 5 bytes in the pointer map and 4 in the free list.
+_FREED_BYTES_PER_DIRTY_PAGE = PAGE_BYTES // 9 * PAGE_BYTES
+# The deletions of two commits must fit on any disk that is not low.
+_MAX_PURGE_PAGES = MAX_LOW_WATER_BYTES // 4 // PAGE_BYTES
 
-# A chunk's id and checksum, packed into one integer to save memory. References sort by id, and 0
-# means no chunk. The checksum of a modified chunk is meaningless until the chunk has been written.
-_ChunkRef = int
-
-
-def _chunk_ref(chunk_id: int, checksum: int) -> _ChunkRef:
-    return chunk_id << _CHECKSUM_BITS | checksum
-
-
-def _chunk_id(chunk: _ChunkRef) -> int:
-    return chunk >> _CHECKSUM_BITS
+_decode_version = Decoder(Version).decode
 
 
 def _pack_meta(meta: Meta) -> bytes:
@@ -118,14 +112,10 @@ class SqliteStateStore:
     ) -> None:
         self._db = Database(path, _CACHE_KIB, guard, shared=True)
         self._read = self._db.reader.execute
-        self._new = Changes({}, {})  # Changes since the last call to `commit`.
-        self._in_flight = Changes({}, {})  # Changes that the writer thread is committing.
-        self._new_bytes = 0
-        self._in_flight_bytes = 0
+        self._new = Changes()  # Changes since the last call to `commit`.
+        self._in_flight = Changes()  # Changes that the writer thread is committing.
         self._is_committing = False
-        self._chunks = SortedSet(0)  # A `_ChunkRef` for each chunk.
-        self._merge_candidates: set[int] = set()  # The ids of chunks that may be underfull.
-        self._last_read: list[Version] = []  # The most recently read chunk.
+        self._rows = RowIndex()  # Includes the effects of `_new` and `_in_flight`.
         try:
             self._writer = StateWriter(self._db, wake)
             if self._db.is_empty():
@@ -134,6 +124,8 @@ class SqliteStateStore:
         except (FatalError, self.errors) as error:
             self._db.close(orderly=False)
             raise error if isinstance(error, FatalError) else self.to_fatal_error(error) from error
+        # With this seed, a stale page from another data directory fails its checksums.
+        self._checksum_seed = crc32(b"%d" % self._meta.disk_id)
 
     # -- meta and records ------------------------------------------------------------------------
     def meta(self) -> Meta:
@@ -170,227 +162,115 @@ class SqliteStateStore:
 
     # -- versions --------------------------------------------------------------------------------
     def load(self, after: int) -> list[Version]:
-        """Verify and index the next chunks after opening the file, and return their versions."""
-        result: list[Version] = []
+        """Verify and index the next versions after opening the file, and return them."""
+        if after < 0:
+            self._rows = RowIndex()
+        versions = []
         budget_bytes = SLICE_BYTES
-        with closing(self._read(_SELECT_CHUNKS_AFTER, (after,))) as cursor:
-            for chunk_id, body, checksum in cursor:
-                # SQLite does not enforce column types, so a corrupt row can contain anything.
-                is_valid = type(chunk_id) is int and type(body) is bytes
-                if not is_valid or chunk_checksum(chunk_id, body) != checksum:
-                    raise self._corruption_error(
-                        f"the block of key history that starts at version {chunk_id}"
-                    )
-                self._chunks.add(_chunk_ref(chunk_id, checksum))
-                if len(body) < UNDERFULL_BYTES:
-                    self._merge_candidates.add(chunk_id)
-                versions = unpack_versions(body)
-                result += versions
-                # Decoding takes time for each version. A short body can hold many versions, because
-                # a field that is equal in all of them is stored only once.
-                budget_bytes -= max(len(body), len(versions) * VERSION_METADATA_BYTES)
+        with closing(self._read(_SELECT_VERSIONS_AFTER, (after,))) as cursor:
+            for version_id, body, checksum in cursor:
+                version = self._decode(version_id, body, checksum)
+                versions.append(version)
+                size = version_bytes(version)
+                self._rows.append(version_id, size)
+                budget_bytes -= size + _ROW_OVERHEAD_BYTES
                 if budget_bytes <= 0:
-                    break
-        return result
-
-    def add(self, version: Version) -> None:
-        """Buffer a new version for the next commit."""
-        self._new.versions[version.id] = version
-        self._new_bytes += VERSION_METADATA_BYTES + len(version.key) + len(version.value or b"")
-
-    def version(self, version_id: int) -> Version:
-        """Return the version with this id. Raises `FatalError` if it is missing or corrupt."""
-        new = self._new.versions
-        in_flight = self._in_flight.versions
-        return new.get(version_id) or in_flight.get(version_id) or self._read_version(version_id)
-
-    def _read_version(self, version_id: int) -> Version:
-        """Read a version from its chunk, caching the chunk because nearby reads often follow."""
-        versions = self._last_read
-        if not versions or not versions[0].id <= version_id <= versions[-1].id:
-            versions = self._read_chunk(self._find_chunk(version_id))
-            self._last_read = versions
-        index = bisect_left(versions, version_id, key=attrgetter("id"))
-        if index < len(versions) and versions[index].id == version_id:
-            return versions[index]
-        raise self._corruption_error(
-            f"the block of key history that should contain version {version_id}"
-        )
-
-    def read_ahead(self, ids: list[int], first_key: bytes, last_key: bytes) -> list[Version]:
-        """Read the small, unmodified chunks that hold these versions, with a single query."""
-        new = self._new
-        in_flight = self._in_flight
-        chunk_by_id = {}
-        for version_id in ids:
-            if version_id not in new.versions and version_id not in in_flight.versions:
-                chunk = self._find_chunk(version_id)
-                chunk_id = _chunk_id(chunk)
-                if chunk_id not in new.chunks and chunk_id not in in_flight.chunks:
-                    chunk_by_id[chunk_id] = chunk
-        query = _SELECT_SMALL_CHUNKS.format(",".join("?" * len(chunk_by_id)))
-        versions: list[Version] = []
-        with closing(self._read(query, tuple(chunk_by_id))) as cursor:
-            for chunk_id, body in cursor:
-                # A corrupt file may return a row that was not asked for, which fails this check.
-                verified_body = self._verify(chunk_by_id.get(chunk_id, 0), body)
-                versions += unpack_newest_versions(verified_body, first_key, last_key)
-                if len(versions) >= READ_AHEAD_VERSIONS:
                     break
         return versions
 
-    def _find_chunk(self, version_id: int) -> _ChunkRef:
-        """Return the only chunk that can contain this version, or 0."""
-        return self._chunks.floor(_chunk_ref(version_id, _CHECKSUM_MASK)) or 0
+    def add(self, version: Version) -> None:
+        """Buffer a new version for the next commit."""
+        size = version_bytes(version)
+        self._rows.append(version.id, size)
+        self._new.versions[version.id] = version
+        self._new.added_bytes += size + _ROW_OVERHEAD_BYTES
 
-    def _chunk_before(self, chunk: _ChunkRef) -> _ChunkRef:
-        return self._chunks.floor(chunk - 1) or 0
+    def version(self, version_id: int) -> Version:
+        """Return the version with this id. Raises `FatalError` if it is missing or corrupt."""
+        return self._new.versions.get(version_id) or self.versions([version_id], 1)[0]
 
-    def _chunk_after(self, chunk: _ChunkRef) -> _ChunkRef:
-        return next(self._chunks.iter_from(chunk + 1), 0)
-
-    def _read_chunk(self, chunk: _ChunkRef) -> list[Version]:
-        """Return the versions in a chunk, taking uncommitted changes into account."""
-        chunk_id = _chunk_id(chunk)
-        for changes in (self._new, self._in_flight):
-            if chunk_id in changes.chunks:
-                return changes.chunks[chunk_id]
-        if not chunk:
-            return []
-        (body,) = self._read(_SELECT_CHUNK, (chunk_id,)).fetchone() or (None,)
-        return unpack_versions(self._verify(chunk, body))
-
-    def _verify(self, chunk: _ChunkRef, body: object) -> bytes:
-        """Return a body that was read from the file, provided that it has the chunk's checksum."""
-        chunk_id = _chunk_id(chunk)
-        checksum = chunk & _CHECKSUM_MASK
-        if type(body) is not bytes or chunk_checksum(chunk_id, body) != checksum:
-            raise self._corruption_error(
-                f"the block of key history that starts at version {chunk_id}"
-            )
-        return body
+    def versions(self, ids: list[int], size: int) -> list[Version]:
+        """Return the versions with these ids, until their sizes add up to `size` bytes."""
+        for count, version_id in enumerate(ids, 1):
+            row_size = self._rows.size(version_id)
+            if not row_size:
+                raise self._corruption_error(f"a reference to key version {version_id}")
+            size -= row_size
+            if size <= 0:
+                return self._fetch(ids[:count])
+        return self._fetch(ids)
 
     def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Version]:
         """Return about `size` bytes of the versions with `after < id <= through`, in order."""
-        result: list[Version] = []
-        for versions in self._iter_batches(after, through):
-            for version in versions:
-                if version.id > through:
-                    return result
-                if version.id > after:
-                    result.append(version)
-                    size -= version_bytes(version)
-                    if size <= 0:
-                        return result
-        return result
+        return self._fetch(self._rows.select(after, through, size))
 
-    def _iter_batches(self, after: int, through: int) -> Iterable[Iterable[Version]]:
-        """Yield batches of versions that cover at least this range of ids, in order."""
-        for chunk in self._chunks.iter_from(self._find_chunk(after)):
-            if _chunk_id(chunk) > through:
-                return
-            yield self._read_chunk(chunk)
-        yield self._in_flight.versions.values()
-        yield self._new.versions.values()
+    def _fetch(self, ids: list[int]) -> list[Version]:
+        """Return versions that are in `_rows`, from memory or from the file."""
+        new = self._new.versions
+        in_flight = self._in_flight.versions
+        stored = self._select([each for each in ids if each not in new and each not in in_flight])
+        return [new.get(each) or in_flight.get(each) or next(stored) for each in ids]
+
+    def _select(self, ids: list[int]) -> Iterator[Version]:
+        for start in range(0, len(ids), _ROWS_PER_SELECT):
+            batch = ids[start : start + _ROWS_PER_SELECT]
+            query = _SELECT_VERSIONS.format(",".join(["(?)"] * len(batch)))
+            rows = self._read(query, batch).fetchall()
+            if len(rows) != len(batch):
+                raise self._corruption_error(f"a key version from {min(batch)} to {max(batch)}")
+            for version_id, (body, checksum) in zip(batch, rows, strict=True):
+                yield self._decode(version_id, body, checksum)
+
+    def _decode(self, version_id: int, body: object, checksum: object) -> Version:
+        """Return a row's version, provided that the row is intact and is the one with this id."""
+        # SQLite does not enforce column types, so a corrupt row can contain anything.
+        if type(body) is bytes and crc32(body, self._checksum_seed) == checksum:
+            try:
+                version = _decode_version(body)
+            except DecodeError as error:
+                raise self._corruption_error(f"key version {version_id}") from error
+            if version.id == version_id:
+                return version
+        raise self._corruption_error(f"key version {version_id}")
 
     def drop(self, ids: list[int]) -> tuple[int, int]:
-        """Delete those of the ascending `ids` that share a chunk with the first one.
-
-        The chunk keeps its id even if its first version is deleted, because lookups rely on it.
+        """Delete the versions with these ascending ids, or the first few if the disk is low.
 
         Returns:
             The number of ids that were processed, and the sum of the ids that were deleted.
         """
-        if ids[0] in self._in_flight.versions and not self.poll_commit():
-            return 0, 0  # The caller must retry once the version has been written to a chunk.
-        new = self._new.versions
-        if ids[0] in new:  # The ids ascend, so none of these versions has been written yet.
-            return len(ids), sum([version_id for version_id in ids if new.pop(version_id, None)])
-        chunk = self._find_chunk(ids[0])
-        versions = self._read_chunk(chunk)
-        count = max(bisect_right(ids, versions[-1].id) if versions else 0, 1)
-        ids_to_delete = set(ids[:count])
-        survivors = [version for version in versions if version.id not in ids_to_delete]
-        if len(survivors) < len(versions):
-            self._last_read = []
-            chunk_id = _chunk_id(chunk)
-            if survivors:
-                self._new.chunks[chunk_id] = survivors
-                self._merge_candidates.add(chunk_id)
-            else:
-                self._remove_chunk(chunk)
-            # A large version has a chunk to itself, which has kept its two neighbours apart.
-            if is_large(versions):  # The neighbours may be underfull, and can now be merged.
-                neighbours = self._chunk_before(chunk), self._chunk_after(chunk)
-                self._merge_candidates.update(_chunk_id(other) for other in neighbours if other)
-        return count, sum([version.id for version in versions if version.id in ids_to_delete])
+        existing = sorted({version_id for version_id in ids if self._rows.size(version_id)})
+        written = [version_id for version_id in existing if version_id not in self._new.versions]
+        pages = self._pages_to_delete(written)
+        if len(ids) > 1 and pages > self._max_purge_pages():
+            return self.drop(ids[: len(ids) // 2])
+        self._new.deleted_ids += written
+        self._new.purge_pages += pages
+        for version_id in existing:
+            self._rows.remove(version_id)
+            self._new.versions.pop(version_id, None)
+        return len(ids), sum(existing)
 
-    def _remove_chunk(self, chunk: _ChunkRef) -> None:
-        self._chunks.remove(chunk)
-        self._merge_candidates.discard(_chunk_id(chunk))
-        self._new.chunks[_chunk_id(chunk)] = []
+    def _pages_to_delete(self, ids: list[int]) -> int:
+        """Estimate the most pages that deleting these ascending rows writes to the WAL.
 
-    # -- merging underfull chunks ----------------------------------------------------------------
-    @property
-    def needs_merge(self) -> bool:
-        """Whether `merge` has work to do."""
-        return bool(self._merge_candidates)
-
-    def merge(self) -> None:
-        """Rebalance some runs of adjacent chunks that are underfull or must be rewritten anyway."""
-        budget_bytes = SLICE_BYTES
-        while self._merge_candidates and budget_bytes > 0:
-            run, read_bytes = self._next_run(budget_bytes)
-            budget_bytes -= read_bytes
-            if len(run) < 2:
-                continue
-            has_changed = any(_chunk_id(chunk) in self._new.chunks for chunk in run)
-            if has_changed or min(map(chunk_bytes, run.values())) < UNDERFULL_BYTES:
-                groups = rebalance_chunks(
-                    [version for chunk in sorted(run) for version in run[chunk]]
-                )
-                for chunk in run:
-                    self._remove_chunk(chunk)
-                for group in groups:
-                    self._chunks.add(_chunk_ref(group[0].id, checksum=0))
-                    self._new.chunks[group[0].id] = group
-
-    def _next_run(self, budget_bytes: int) -> tuple[dict[_ChunkRef, list[Version]], int]:
-        """Collect a run of adjacent merge candidates, up to about `budget_bytes`.
-
-        Other neighbours are included while the run as a whole is underfull. A large version ends
-        the run.
-
-        Returns:
-            The versions of each chunk in the run, and the number of bytes that were read.
+        Scattered rows dirty several pages each. Nearby rows dirty at most the pages between them.
         """
-        run: dict[_ChunkRef, list[Version]] = {}
-        size = 0
-        read_bytes = 0
-        start = self._find_chunk(self._merge_candidates.pop())
-        directions = (start, self._chunk_after), (self._chunk_before(start), self._chunk_before)
-        for chunk, advance in directions:
-            while chunk and (
-                size < UNDERFULL_BYTES
-                or (size < budget_bytes and _chunk_id(chunk) in self._merge_candidates)
-            ):
-                self._merge_candidates.discard(_chunk_id(chunk))
-                versions = self._read_chunk(chunk)
-                chunk_size = chunk_bytes(versions)
-                read_bytes += max(chunk_size, UNDERFULL_BYTES)
-                if is_large(versions):
-                    break
-                run[chunk] = versions
-                size += chunk_size
-                chunk = advance(chunk)
-            if not run:
-                break
-        return run, read_bytes
+        if not ids:
+            return 0
+        min_page_bytes = PAGE_BYTES // _MIN_FILL_DIVISOR
+        scattered_bytes = (len(ids) - 1) * _PAGES_PER_DELETE * min_page_bytes
+        span_bytes = self._rows.total_size(ids[0], ids[-1], _ROW_OVERHEAD_BYTES, scattered_bytes)
+        bookkeeping_pages = sum(map(self._rows.size, ids)) // _FREED_BYTES_PER_DIRTY_PAGE
+        return _PAGES_PER_DELETE + span_bytes // min_page_bytes + bookkeeping_pages
+
+    def _max_purge_pages(self) -> int:
+        return LOW_DISK_WAL_PAGES if self._writer.is_disk_low() else _MAX_PURGE_PAGES
 
     # -- commits ---------------------------------------------------------------------------------
     def must_commit_early(self) -> bool:
-        """Return whether the modified chunks are as many as a low disk's WAL should take."""
-        return len(self._new.chunks) >= LOW_DISK_WAL_PAGES and self._writer.is_disk_low()
+        """Return whether the deletions dirty as many pages as one commit should add to the WAL."""
+        return self._new.purge_pages >= self._max_purge_pages()
 
     def has_space_to_commit(self) -> bool:
         """Return whether the disk can hold the buffered changes, and the checkpoint after them."""
@@ -405,36 +285,22 @@ class SqliteStateStore:
         """
         self.poll_commit(wait=True)
         self._in_flight = self._new
-        self._new = Changes({}, {})
-        self._in_flight_bytes = self._new_bytes
-        self._new_bytes = 0
+        self._new = Changes()
         self._meta = meta
         self._is_committing = True
-        self._writer.submit(Transaction(self._in_flight, _pack_meta(meta), changed, deleted))
+        self._writer.submit(
+            Transaction(self._in_flight, self._checksum_seed, _pack_meta(meta), changed, deleted)
+        )
 
     def poll_commit(self, *, wait: bool = False) -> bool:
         """Return whether all commits have completed. Raises any error of the writer thread."""
         while (wait and self._is_committing) or not self._writer.results.empty():
-            result = self._writer.results.get()
-            if isinstance(result, BaseException):
-                self._writer.results.put(result)  # Later calls must raise the same error.
-                raise result
-            self._finish_commit(result)
+            if error := self._writer.results.get():
+                self._writer.results.put(error)  # Later calls must raise the same error.
+                raise error
+            self._in_flight = Changes()
+            self._is_committing = False
         return not self._is_committing
-
-    def _finish_commit(self, written_chunks: list[WrittenChunk]) -> None:
-        """Index the chunks that a commit has written, and release their copies in memory."""
-        for chunk in written_chunks:
-            if chunk.id in self._new.chunks:
-                continue  # The chunk was modified again during the commit.
-            if chunk.id in self._in_flight.chunks:
-                self._chunks.remove(self._find_chunk(chunk.id))
-            elif chunk.is_underfull:
-                self._merge_candidates.add(chunk.id)
-            self._chunks.add(_chunk_ref(chunk.id, chunk.checksum))
-        self._in_flight = Changes({}, {})
-        self._in_flight_bytes = 0
-        self._is_committing = False
 
     def mark_diverged(self, meta: Meta) -> None:
         """Discard the buffered changes and durably store `meta`.
@@ -442,8 +308,7 @@ class SqliteStateStore:
         The caller has recorded in `meta` that this replica's state differs from the other members'.
         """
         self.poll_commit(wait=True)
-        self._new = Changes({}, {})
-        self._new_bytes = 0
+        self._new = Changes()
         self.commit(meta, (), ())
         self.poll_commit(wait=True)
 
@@ -459,9 +324,9 @@ class SqliteStateStore:
     def pending_bytes(self) -> int:
         """How much the files may still grow. Pending data counts for both WAL and database."""
         writer = self._writer
-        disk_bytes = SPACE_AMPLIFICATION * (self._new_bytes + self._in_flight_bytes)
+        disk_bytes = SPACE_AMPLIFICATION * (self._new.added_bytes + self._in_flight.added_bytes)
         new_pages = disk_bytes // 2 // PAGE_BYTES  # In each of the two files.
-        modified_pages = len(self._new.chunks) + len(self._in_flight.chunks) + _METADATA_PAGES
+        modified_pages = self._new.purge_pages + self._in_flight.purge_pages + _METADATA_PAGES
         return self._db.growth_bytes(
             pages=writer.pages + max(new_pages - writer.free_pages, 0),
             wal_pages=writer.dirty_pages + new_pages + modified_pages,

@@ -4,76 +4,79 @@ This lets the state machine keep applying entries during disk I/O. The thread ow
 connection that writes or checkpoints, because two such connections can corrupt a WAL database
 before SQLite 3.51.3. An error stops the thread and is passed to the store, where it is fatal.
 
-A commit stores key versions in the `chunks` table, where each row holds about one page of
-consecutive versions. It stores mutable records, such as client sessions, leases and permissions, in
-the `records` table. See `state_db` for details.
+The thread must reacquire the GIL after each statement, which takes milliseconds on a busy node. One
+statement therefore inserts or deletes hundreds of key versions. See `state_db` for the tables.
 """
 
+import sqlite3
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
+from itertools import islice
 from queue import Empty, SimpleQueue
 from threading import Thread
 from typing import NamedTuple
 from zlib import crc32
 
+from msgspec import Struct, field
+from msgspec.msgpack import encode
+
 from dkv.counters import Histogram
 from dkv.kv.records import record_checksum
 from dkv.kv.store import RecordId
-from dkv.kv.version import Version, pack_versions
+from dkv.kv.version import Version
 from dkv.limits import MAX_LOW_WATER_BYTES
-from dkv_actors.storage.chunks import (
-    UNDERFULL_BYTES,
-    chunk_bytes,
-    chunk_checksum,
-    split_into_chunks,
-)
 from dkv_actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database
 
 STATE_CHECKPOINT_PAGES = 1_000  # Small checkpoints interfere less with the syncs of the Raft log.
 LOW_DISK_WAL_PAGES = 64  # On a low disk, checkpoints and the commits of a purge are this small.
+_PAGES_PER_COMMIT = 4  # The header, the metadata, the last page of versions, and its parent.
 _FREE_PAGES_DIVISOR = 4  # Up to a quarter of the pages stay free for later writes.
-_CHUNKS_PER_INSERT = 32
-# The thread reports progress after deleting this many rows, so that it does not appear to hang.
+_ROWS_PER_STATEMENT = 333  # Before version 3.32, SQLite allows 999 parameters.
+# Shorter batches are padded with the id 0, which no version has. A statement for each length would
+# waste memory, because a cached statement keeps a copy of its last parameters.
+_INSERT_VERSIONS = (
+    "INSERT OR FAIL INTO versions SELECT * FROM "
+    f"(VALUES {','.join(['(?, ?, ?)'] * _ROWS_PER_STATEMENT)}) WHERE column1 != 0"
+)
+_DELETE_VERSIONS = f"DELETE FROM versions WHERE id IN ({','.join('?' * _ROWS_PER_STATEMENT)})"
+# The thread reports progress after deleting this many records, so that it does not appear to hang.
 # Deleting is slow, because the thread must reacquire the GIL after each row.
-_DELETES_PER_STEP = 32
-_DELETE_CHUNK = "DELETE FROM chunks WHERE id = ?"
+_RECORDS_PER_STEP = 32
 _DELETE_RECORD = "DELETE FROM records WHERE kind = ? AND id = ?"
 # Idle time before each vacuum step. While any lease exists, the leader appends an entry every
 # second, which causes a commit here. With a wait of a second or more, vacuuming would never start.
 _IDLE_S = 0.5
 
 
-class WrittenChunk(NamedTuple):
-    """A chunk that a transaction has stored. It is underfull if smaller than `UNDERFULL_BYTES`."""
-
-    id: int
-    checksum: int
-    is_underfull: bool
-
-
-class Changes(NamedTuple):
-    """Changes to the `chunks` table.
+class Changes(Struct):
+    """Changes to the `versions` table.
 
     Attributes:
-        versions: New key versions by id, which are not yet grouped into chunks.
-        chunks: The new content of modified chunks, by chunk id. An empty list deletes the chunk.
+        versions: The new versions by id, in ascending order.
+        added_bytes: The estimated size of their rows.
+        deleted_ids: The rows to delete, which earlier commits have inserted.
+        purge_pages: The estimated number of pages that those deletions write.
     """
 
-    versions: dict[int, Version]
-    chunks: dict[int, list[Version]]
+    versions: dict[int, Version] = field(default_factory=dict)
+    added_bytes: int = 0
+    deleted_ids: list[int] = field(default_factory=list)
+    purge_pages: int = 0
 
 
 class Transaction(NamedTuple):
     """Everything that one commit writes.
 
     Attributes:
-        changes: The new versions and modified chunks.
+        changes: The new and deleted versions.
+        checksum_seed: The initial value for the CRC-32 of each version.
         packed_meta: The encoded metadata row.
         changed_records: The id and encoded content of each row to store in the `records` table.
         deleted_records: The ids of the rows to delete from that table.
     """
 
     changes: Changes
+    checksum_seed: int
     packed_meta: bytes
     changed_records: Iterable[tuple[RecordId, bytes]]
     deleted_records: Iterable[RecordId]
@@ -87,7 +90,7 @@ class StateWriter:
         wake: Called on the writer thread whenever it has added to `results`.
 
     Attributes:
-        results: The chunks that each transaction stored, or the error that stopped the thread.
+        results: None for each committed transaction, or the error that stopped the thread.
         durations: The durations of commits.
         dirty_pages: The estimated number of WAL pages that await a checkpoint.
         busy_since_us: The monotonic time at which the current step began, or 0 when idle.
@@ -99,7 +102,7 @@ class StateWriter:
         self._db = db
         self._wake = wake
         self._queue: SimpleQueue[Transaction | None] = SimpleQueue()
-        self.results: SimpleQueue[list[WrittenChunk] | BaseException] = SimpleQueue()
+        self.results: SimpleQueue[BaseException | None] = SimpleQueue()
         self.durations = Histogram()
         self.dirty_pages = db.wal_pages()
         self._thread: Thread | None = None
@@ -137,10 +140,10 @@ class StateWriter:
     def _run(self) -> None:
         try:
             while (transaction := self._next_transaction()) is not None:
-                written_chunks = self._write(transaction)
+                self._write(transaction)
                 max_pages = LOW_DISK_WAL_PAGES if self.is_disk_low() else STATE_CHECKPOINT_PAGES
                 self._maybe_checkpoint(max_pages)
-                self.results.put(written_chunks)
+                self.results.put(None)
                 self._wake()
         except BaseException as error:
             self._has_failed = True
@@ -163,66 +166,63 @@ class StateWriter:
         """Report progress, so that the watchdog does not mistake a large commit for a hung disk."""
         self.busy_since_us = time.monotonic_ns() // 1_000
 
-    def _write(self, transaction: Transaction) -> list[WrittenChunk]:
+    def _write(self, transaction: Transaction) -> None:
         db = self._db
         self._begin_step()
         db.execute("BEGIN IMMEDIATE")
-        written_chunks = self._write_chunks(transaction.changes)
+        self._delete_versions(transaction.changes)
         records = dict(transaction.changed_records)
-        self._delete(_DELETE_RECORD, list(records))
+        self._delete_records(list(records))
         for record_id, packed in records.items():
             self._begin_step()
             row = (*record_id, packed, record_checksum(record_id, packed))
             db.execute("INSERT INTO records VALUES (?, ?, ?, ?)", row)
             self.dirty_pages += len(packed) // PAGE_BYTES
-        self._delete(_DELETE_RECORD, list(transaction.deleted_records))
+        self._delete_records(list(transaction.deleted_records))
+        used_pages = db.pages() - db.free_pages()
+        self._insert_versions(transaction.changes, transaction.checksum_seed)
         self._write_meta(transaction.packed_meta)
         db.check_lengths()  # Fails if another process has resized the database or its WAL.
         self._begin_step()
         start_ns = time.monotonic_ns()
         db.execute("COMMIT")
         self.durations.add((time.monotonic_ns() - start_ns) // 1_000)
-        self.dirty_pages += 2
         db.check_paths()  # Fails if a file was deleted, renamed or replaced.
         self._update_page_counts()
-        return written_chunks
+        self.dirty_pages += self.pages - self.free_pages - used_pages + _PAGES_PER_COMMIT
 
-    def _delete(self, statement: str, rows: Sequence[tuple[int, ...]]) -> None:
-        """Execute a DELETE statement with each row's primary key.
+    def _delete_records(self, ids: list[RecordId]) -> None:
+        """Delete records, if they exist.
 
         Modified rows are also deleted and then reinserted, because SQLite merges nearly empty pages
         after a DELETE, but not after replacing a row with a shorter one.
         """
-        for start in range(0, len(rows), _DELETES_PER_STEP):
+        for start in range(0, len(ids), _RECORDS_PER_STEP):
             self._begin_step()
-            self._db.connection.executemany(statement, rows[start : start + _DELETES_PER_STEP])
+            self._db.connection.executemany(_DELETE_RECORD, ids[start : start + _RECORDS_PER_STEP])
 
-    def _write_chunks(self, changes: Changes) -> list[WrittenChunk]:
-        self._delete(_DELETE_CHUNK, [(chunk_id,) for chunk_id in sorted(changes.chunks)])
-        self.dirty_pages += len(changes.chunks)
-        chunks = sorted(
-            (chunk_id, versions) for chunk_id, versions in changes.chunks.items() if versions
-        )
-        for versions in split_into_chunks(changes.versions.values()):
+    def _delete_versions(self, changes: Changes) -> None:
+        ids = iter(changes.deleted_ids)
+        while batch := list(islice(ids, _ROWS_PER_STATEMENT)):
             self._begin_step()
-            chunks.append((versions[0].id, versions))
-        written_chunks: list[WrittenChunk] = []
-        # Insert many chunks at once, because the thread reacquires the GIL after each statement.
-        for start in range(0, len(chunks), _CHUNKS_PER_INSERT):
-            self._begin_step()
-            values: list[int | bytes] = []
-            for chunk_id, versions in chunks[start : start + _CHUNKS_PER_INSERT]:
-                body = pack_versions(versions)
-                checksum = chunk_checksum(chunk_id, body)
-                values += chunk_id, body, checksum
-                is_underfull = (
-                    len(body) < UNDERFULL_BYTES and chunk_bytes(versions) < UNDERFULL_BYTES
+            padding = [0] * (_ROWS_PER_STATEMENT - len(batch))
+            if self._db.execute(_DELETE_VERSIONS, batch + padding).rowcount != len(batch):
+                raise sqlite3.DatabaseError(
+                    f"a key version from {min(batch)} to {max(batch)} is missing"
                 )
-                written_chunks.append(WrittenChunk(chunk_id, checksum, is_underfull))
-                self.dirty_pages += 1 + len(body) // PAGE_BYTES
-            rows = ", ".join(["(?, ?, ?)"] * (len(values) // 3))
-            self._db.execute(f"INSERT OR REPLACE INTO chunks VALUES {rows}", values)
-        return written_chunks
+        self.dirty_pages += min(changes.purge_pages, self.pages)
+
+    def _insert_versions(self, changes: Changes, checksum_seed: int) -> None:
+        versions = iter(changes.versions.values())
+        while batch := list(islice(versions, _ROWS_PER_STATEMENT)):
+            self._begin_step()
+            values: list[int | bytearray] = []
+            for version in batch:
+                # sqlite3 looks for an adapter for `bytes`, but binds a `bytearray` at once.
+                body = bytearray(encode(version))
+                values += version.id, body, crc32(body, checksum_seed)
+            padding = [0, 0, 0] * (_ROWS_PER_STATEMENT - len(batch))
+            self._db.execute(_INSERT_VERSIONS, values + padding)
 
     def _write_meta(self, packed: bytes) -> None:
         self._db.execute("INSERT OR REPLACE INTO meta VALUES (1, ?, ?)", (packed, crc32(packed)))

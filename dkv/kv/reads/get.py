@@ -1,17 +1,18 @@
 """Executes `get` operations at the current revision.
 
-This is the hottest read path, so results are cached. A request may contain many operations, and
-must not hold up other requests. Each operation therefore adds its estimated CPU time to
-`state.budget`, and execution stops at a limit (see `dkv.kv.steps`).
+A request may contain many operations, and must not hold up other requests. Each operation therefore
+adds its estimated CPU time to `state.budget`, and execution stops at a limit (see `dkv.kv.steps`).
 """
 
 from collections.abc import Sequence
 
+from msgspec.structs import astuple
+
 from dkv.errors import Code
 from dkv.kv.key_index import is_live, latest_id
-from dkv.kv.packed_item import PackedItem, pack_item
-from dkv.kv.response import OperationFailure, pack_get_response, pack_result
+from dkv.kv.response import OperationFailure, pack_get_response
 from dkv.kv.state import State
+from dkv.kv.version import version_bytes
 from dkv.limits import MAX_DETAILED_ERRORS
 from dkv.messages.entries import Caller
 from dkv.protocol.ops import Get
@@ -21,7 +22,6 @@ from dkv.protocol.ops import Get
 RESPONSE_BYTES_PER_US = 100
 # The CPU time for a denied operation, most of which goes into building the error for the client.
 _DENIAL_US = 20
-_NO_RESULT = pack_result(None)
 
 
 def get(state: State, ops: Sequence[Get], caller: Caller, limit_us: int) -> tuple[bytes, int]:
@@ -37,7 +37,7 @@ def get(state: State, ops: Sequence[Get], caller: Caller, limit_us: int) -> tupl
         The serialized response, and how many operations at the end of `ops` were not executed.
     """
     budget = state.budget
-    results: list[bytes] = []
+    results: list[object] = []
     errors: list[OperationFailure] = []
     for op in ops:
         if denial := state.access.check(caller, op):
@@ -45,24 +45,15 @@ def get(state: State, ops: Sequence[Get], caller: Caller, limit_us: int) -> tupl
             message = denial.message() if len(errors) < MAX_DETAILED_ERRORS else ""
             errors.append(OperationFailure(len(results), Code.DENIED, message=message))
             budget.charge(_DENIAL_US + len(message) // 4)
-            result = _NO_RESULT
+            results.append(None)
+        elif is_live(latest := state.key_index.get(op.key)):
+            version = state.cache.get(latest_id(latest))
+            # The result is an item without its key.
+            results.append(astuple(version.to_item())[1:])
+            budget.charge(1 + version_bytes(version) // RESPONSE_BYTES_PER_US)
         else:
-            # `latest` encodes the id of the key's newest version and whether the key exists. It
-            # changes with every write to the key, which invalidates the cached result.
-            latest = state.key_index.get(op.key)
-            item = state.read_cache.get(op.key, latest) or load_item(state, op.key, latest)
-            result = item.to_get_result() if item else _NO_RESULT
-        results.append(result)
-        budget.charge(1 + len(result) // RESPONSE_BYTES_PER_US)
+            results.append(None)
+            budget.charge(1)
         if budget.spent_us >= limit_us:
             break
     return pack_get_response(state.revision, results, errors), len(ops) - len(results)
-
-
-def load_item(state: State, key: bytes, latest: int) -> PackedItem | None:
-    """Read, serialize and cache a key's latest version. `latest` is its value in the key index."""
-    if not is_live(latest):
-        return None
-    item = pack_item(state.version(latest_id(latest)))
-    state.read_cache.put(key, latest, item, was_read=True)
-    return item

@@ -7,30 +7,25 @@ sub-revision, so an id marks a point in history. The read ignores all versions a
 The read is a generator that runs in steps. It adds its estimated CPU time to `state.budget`, and
 yields to other work after every `STEP_US` microseconds.
 
-The latest version of a key comes from the read cache. The store groups versions into chunks in
-write order, so a page may need the same chunk for keys that are far apart. A cache miss therefore
-also caches the chunk's versions for the rest of the page. Older versions are not cached. The later
-pages of a range that exceeds the cache mostly bypass it, as they would be evicted before any reuse.
+The key index names each key's latest version, so keys that have not changed since the snapshot are
+read in batches. For any other key, the read follows the links from version to version.
 
 No database cursor stays open between steps, and every step checks the compacted revision. A
 concurrent compaction therefore fails the read instead of silently shortening the page.
 """
 
 from bisect import bisect_right
-from collections.abc import Iterator
-from itertools import islice
+from collections.abc import Iterable, Iterator
+from itertools import islice, takewhile
 from typing import Any, NamedTuple
 
-from msgspec import Raw
+from msgspec.structs import replace
 
 from dkv.errors import Code
-from dkv.kv.key_index import is_live, latest_id, unpack_latest
-from dkv.kv.packed_item import PackedItem, pack_item
-from dkv.kv.reads.get import load_item
+from dkv.kv.key_index import latest_id, unpack_latest
 from dkv.kv.response import pack_response
 from dkv.kv.state import State
 from dkv.kv.steps import KEYS_PER_STEP, OPERATION_US, STEP_US, Steps
-from dkv.kv.store import READ_AHEAD_VERSIONS
 from dkv.kv.version import VERSION_OVERHEAD_BYTES, Version, id_at, last_id_in, version_bytes
 from dkv.limits import INT_MAX, KIB, MAX_LIST_BYTES, MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack
@@ -41,8 +36,6 @@ from dkv.protocol.results import BriefItem, BriefListResult, ListResult
 
 _KEYS_PER_SEEK = STEP_US // OPERATION_US
 _KEY_LOOKUP_US = 2
-_CACHE_PUT_US = 5
-_SKIPPED_KEYS_PER_US = 10
 _COUNTED_KEYS_PER_US = 1_000
 _LAST_SUB_REVISION = MAX_SUB_REVISIONS - 1
 
@@ -133,207 +126,105 @@ class _PageReader:
     """
 
     def __init__(self, state: State, op: ops.List, snapshot_id: int, remaining_bytes: int) -> None:
-        self.items: list[Any] = []  # Each is a `BriefItem`, or is already serialized.
+        self.items: list[Any] = []  # Each is a `BriefItem` or an `Item`.
         self.remaining_bytes = remaining_bytes
         self._state = state
         self._op = op
         self._snapshot_id = snapshot_id
         self._yield_at_us = _begin_step(state, snapshot_id)
-        # The last key that the page may reach. It is only determined after a cache miss.
-        self._last_key = b""
-        # The number of keys in the whole range. It is only counted when needed.
-        self._range_key_count: int | None = None
 
     def read_items(self, start: bytes) -> Steps[bytes]:
         """Fill the page from the key `start`, and return the next page's token, or b""."""
         state = self._state
         for keys in _candidate_keys(state, start, self._op.end, self._snapshot_id):
-            hot_count = 0 if self._op.keys_only else self._add_hot_keys(keys)
-            cold_keys = keys[hot_count:]
-            uncached = yield from self._read_ahead(cold_keys[: self._op.limit - len(self.items)])
-            for key in cold_keys:
-                if len(self.items) >= self._op.limit or self.remaining_bytes <= 0:
-                    return _pack_token(self._snapshot_id, key, state.incarnation.nonce)
-                if version := uncached.get(key):
-                    self._add_version(version)
-                    continue
+            position = 0
+            while position < len(keys):
+                room = self._op.limit - len(self.items)
+                if room <= 0 or self.remaining_bytes <= 0:
+                    return _pack_token(self._snapshot_id, keys[position], state.incarnation.nonce)
+                count = self._add_unchanged(keys[position : position + room])
+                if not count:
+                    yield from self._add_changed(keys[position])
+                    count = 1
+                state.budget.charge(count * _KEY_LOOKUP_US)
+                position += count
                 if state.budget.spent_us >= self._yield_at_us:
                     yield from self._pause()
-                state.budget.charge(_KEY_LOOKUP_US)
-                latest = state.key_index.get(key)
-                if not (self._op.keys_only and self._add_from_index(key, latest)):
-                    yield from self._add_from_cache_or_store(key, latest)
-            if state.budget.spent_us >= self._yield_at_us:
-                yield from self._pause()
         return b""
 
-    def _add_hot_keys(self, keys: list[bytes]) -> int:
-        """Add keys for as long as they are cached and fit, and return how many.
-
-        This is only a shortcut, which saves several function calls per key.
-        """
+    def _add_unchanged(self, keys: list[bytes]) -> int:
+        """Add some leading keys whose latest value is visible, and return how many."""
         state = self._state
-        keys = keys[: self._op.limit - len(self.items)]
-        items = []
-        size_bytes = 0
-        for packed in state.read_cache.peek_many(keys, state.key_index.get_many(keys)):
-            if packed.version_id > self._snapshot_id or size_bytes >= self.remaining_bytes:
+        wanted: Iterable[bytes] = keys
+        if self._op.keys_only and not self._op.full:
+            # Only the item of a leased key has fields that the key index lacks.
+            leased = state.leased_keys.lease_by_key
+            if keys[0] not in leased:
+                return self._add_from_index(takewhile(lambda key: key not in leased, keys))
+            wanted = takewhile(lambda key: key in leased, keys)
+        ids = state.key_index.visible_ids(wanted, self._snapshot_id)
+        return self._add_versions(state.cache.get_many(ids, self.remaining_bytes)) if ids else 0
+
+    def _add_from_index(self, keys: Iterable[bytes]) -> int:
+        """Like `_add_unchanged`, but without reading any version."""
+        count = 0
+        for key in keys:
+            version_id, create_revision, put_count = unpack_latest(self._state.key_index.get(key))
+            if not put_count or version_id > self._snapshot_id or self.remaining_bytes <= 0:
                 break
-            items.append(packed.to_list_item(self._op.full))
-            size_bytes += packed.size_bytes
-        if items and self._records_reads(size_bytes // len(items)):
-            state.read_cache.record_reads(keys[: len(items)])
-        self.items += items
-        self.remaining_bytes -= size_bytes
-        state.budget.charge(len(keys) + size_bytes // KIB)
-        return len(items)
+            revision = version_id // MAX_SUB_REVISIONS
+            self.items.append(BriefItem(key, None, revision, create_revision, put_count))
+            self.remaining_bytes -= len(key) + VERSION_OVERHEAD_BYTES
+            count += 1
+        return count
 
-    def _add_from_cache_or_store(self, key: bytes, latest: int) -> Steps[None]:
-        """Add a key's item, if the key existed at the snapshot."""
-        cache = self._state.read_cache
-        packed = cache.peek(key, latest)
-        if packed is None or self._records_reads(packed.size_bytes):
-            packed = cache.get(key, latest)
-        if packed is None or packed.version_id > self._snapshot_id:
-            packed = yield from self._read_from_store(key, latest)
-        if packed is not None:
-            self._add_packed(key, packed)
+    def _add_changed(self, key: bytes) -> Steps[None]:
+        """Add a key that is deleted or was written after the snapshot, if it existed then."""
+        state = self._state
+        version_id = latest_id(state.key_index.get(key))
+        existed = False
+        # Versions are immutable, so writes cannot interfere.
+        while version_id > self._snapshot_id:
+            if state.budget.spent_us >= self._yield_at_us:
+                yield from self._pause()
+            successor = state.version(version_id)
+            version_id = successor.previous_id
+            # This avoids reading a tombstone, which may have been purged.
+            existed = successor.version != 1
+        if existed:
+            self._add_versions([state.version(version_id)])
 
-    def _add_version(self, version: Version) -> None:
-        if self._op.keys_only or self._op.full or version.lease:
-            self._add_packed(version.key, pack_item(version))
-        else:
-            self.items.append(
-                BriefItem(
-                    version.key,
-                    version.value,
-                    version.revision,
-                    version.create_revision,
-                    version.version,
+    def _add_versions(self, versions: list[Version]) -> int:
+        """Add versions until the page reaches its size limit, and return how many."""
+        is_full = self._op.full
+        keys_only = self._op.keys_only
+        count = 0
+        read_bytes = 0
+        item: BriefItem
+        for version in versions:
+            if is_full or version.lease:
+                item = version.to_item()
+            else:
+                revision = version.id // MAX_SUB_REVISIONS
+                item = BriefItem(
+                    version.key, version.value, revision, version.create_revision, version.version
                 )
-            )
-            self.remaining_bytes -= version_bytes(version)
-
-    def _add_packed(self, key: bytes, packed: PackedItem) -> None:
-        self._state.budget.charge(packed.size_bytes // KIB)
-        if self._op.keys_only:
-            self._add_key(key, packed.to_list_item_without_value(self._op.full))
-        else:
-            self.items.append(packed.to_list_item(self._op.full))
-            self.remaining_bytes -= packed.size_bytes
+            size = version_bytes(version)
+            read_bytes += size
+            if keys_only:
+                item = replace(item, value=None)
+                size = len(version.key) + VERSION_OVERHEAD_BYTES
+            self.items.append(item)
+            count += 1
+            self.remaining_bytes -= size
+            if self.remaining_bytes <= 0:
+                break
+        self._state.budget.charge(read_bytes // KIB)
+        return count
 
     def _pause(self) -> Steps[None]:
         yield
         self._yield_at_us = _begin_step(self._state, self._snapshot_id)
-
-    def _add_from_index(self, key: bytes, latest: int) -> bool:
-        """Add a key without its value, or return False if the key index lacks the fields."""
-        version_id, create_revision, put_count = unpack_latest(latest)
-        needs_metadata = self._op.full or key in self._state.leased_keys.lease_by_key
-        if needs_metadata or not put_count or version_id > self._snapshot_id:
-            return False
-        item = BriefItem(key, None, version_id // MAX_SUB_REVISIONS, create_revision, put_count)
-        self._add_key(key, item)
-        return True
-
-    def _add_key(self, key: bytes, item: BriefItem | Raw) -> None:
-        self.items.append(item)
-        self.remaining_bytes -= len(key) + VERSION_OVERHEAD_BYTES
-
-    def _read_from_store(self, key: bytes, latest: int) -> Steps[PackedItem | None]:
-        """Return a key's version at the snapshot, or None if the key did not exist then."""
-        state = self._state
-        version_id = latest_id(latest)
-        if version_id <= self._snapshot_id:
-            return load_item(state, key, latest)
-        # Walk back to the visible version. Versions are immutable, so writes cannot interfere.
-        successor = state.version(version_id)
-        while successor.previous_id > self._snapshot_id:
-            if state.budget.spent_us >= self._yield_at_us:
-                yield from self._pause()
-            successor = state.version(successor.previous_id)
-        if successor.version == 1:
-            # The key did not exist. Do not read its tombstone, which may have been purged.
-            return None
-        return pack_item(state.version(successor.previous_id))
-
-    def _read_ahead(self, keys: list[bytes]) -> Steps[dict[bytes, Version]]:
-        """Load the missing latest versions of these keys, and those of later keys in their chunks.
-
-        Returns:
-            Those versions of `keys` that bypass the cache. All other versions are in the cache.
-        """
-        state = self._state
-        uncached: dict[bytes, Version] = {}
-        missing = self._find_missing(keys)
-        while missing:
-            missing_count = len(missing)
-            first_key = min(missing.values())
-            versions = state.store.read_ahead(sorted(missing), first_key, self._find_last_key(keys))
-            size_bytes = sum(map(version_bytes, versions))
-            state.budget.charge(len(versions) * OPERATION_US + size_bytes // KIB)
-            bypasses_cache = bool(versions) and self._is_large_scan(size_bytes // len(versions))
-            for version in versions:
-                if missing.pop(version.id, None) is not None and bypasses_cache:
-                    uncached[version.key] = version
-                else:
-                    self._cache_if_latest(version)
-            if len(versions) < READ_AHEAD_VERSIONS or len(missing) == missing_count:
-                break  # The store has omitted the rest, which will be read one by one.
-            yield from self._pause()
-            # Writes may have superseded some versions, and the store reads only latest ones ahead.
-            missing = self._find_missing(list(missing.values()))
-        return uncached
-
-    def _find_missing(self, keys: list[bytes]) -> dict[int, bytes]:
-        """Return, by version id, the keys whose latest version is needed but not cached."""
-        state = self._state
-        if self.remaining_bytes <= 0:
-            return {}
-        if self._op.keys_only and not self._op.full:
-            keys = [key for key in keys if key in state.leased_keys.lease_by_key]
-        return {
-            version_id: key
-            for key, latest in zip(keys, state.key_index.get_many(keys), strict=True)
-            if (version_id := latest_id(latest)) <= self._snapshot_id
-            and is_live(latest)
-            and not state.read_cache.peek(key, latest)
-        }
-
-    def _find_last_key(self, next_keys: list[bytes]) -> bytes:
-        """Return how far the page may reach, which is at least to the end of `next_keys`."""
-        if next_keys[-1] > self._last_key:
-            live_keys = self._state.keys.between(next_keys[0], self._op.end, INT_MAX)
-            keys = list(islice(live_keys, self._op.limit - len(self.items)))
-            self._last_key = max(keys[-1:] + next_keys[-1:])
-            self._state.budget.charge(len(keys) // _SKIPPED_KEYS_PER_US)
-        return self._last_key
-
-    def _records_reads(self, typical_item_bytes: int) -> bool:
-        """Return False for a scan, or two simultaneous scans would make all their keys hot."""
-        return not (self._op.revision or self._is_large_scan(typical_item_bytes))
-
-    def _is_large_scan(self, typical_item_bytes: int) -> bool:
-        """Return whether the client is paging through a range that is larger than the cache.
-
-        etcd clients have no page token: they ask for the rest of the range at the revision of the
-        first page. That rest shrinks until it fits, so the end of a large range stays cached.
-        """
-        state = self._state
-        if not (self._op.token or self._op.revision):
-            return False
-        if self._range_key_count is None:
-            self._range_key_count = state.keys.live.count(self._op.start, self._op.end or None)
-            state.budget.charge(self._range_key_count // _COUNTED_KEYS_PER_US)
-        cache = state.read_cache
-        could_hold = cache.could_hold_unprotected if self._op.revision else cache.could_hold
-        return not could_hold(self._range_key_count, typical_item_bytes)
-
-    def _cache_if_latest(self, version: Version) -> None:
-        latest = self._state.key_index.get(version.key)
-        if version.id == latest_id(latest) and is_live(latest):
-            self._state.read_cache.put(version.key, latest, pack_item(version), was_read=False)
-            self._state.budget.charge(_CACHE_PUT_US)
 
 
 def _lost_revision_error(state: State, revision: int) -> InvalidRequestError:

@@ -17,7 +17,7 @@ Reads can take long, so they run as generators (`Steps`). They add their estimat
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from msgspec.msgpack import decode, encode
+from msgspec.structs import astuple
 
 from dkv.errors import Code
 from dkv.kv.reads.list_keys import Page, read_page
@@ -111,8 +111,7 @@ def execute_read_only_txn(state: State, txn: TxnBody) -> Steps[bytes]:
             "of a `read_txn` request",
         )
     # The caller only matters for writes, so the node's own identity (TRUSTED_CALLER) will do.
-    # `value_prefix` reads the first bytes of a stored value, for value compares.
-    branch = TxnEvaluator(state, state.value_prefix, TRUSTED_CALLER).evaluate(txn)
+    branch = TxnEvaluator(state, TRUSTED_CALLER).evaluate(txn)
     result = TxnResult(branch.succeeded, branch.results, state.revision, change_count=0)
     return (yield from _execute_reads(state, list(_find_reads(txn, result)), result))
 
@@ -179,6 +178,5 @@ def _to_get_result(page: Page) -> list[object] | None:
     """Convert a single-key page to the result of a `get`, which is the item without its key."""
     if not page.result.items:
         return None
-    # `encode` passes on an item that is already serialized.
-    _key, *fields = decode(encode(page.result.items[0]), type=list)
+    _key, *fields = astuple(page.result.items[0])
     return fields

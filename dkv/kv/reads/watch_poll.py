@@ -14,24 +14,25 @@ version, whose id combines its revision and sub-revision. The position is such a
 from itertools import islice
 
 from msgspec import Raw
+from msgspec.msgpack import encode
 
 from dkv.errors import Code
 from dkv.kv.key_index import latest_id
-from dkv.kv.reads.event_cache import EventCache
 from dkv.kv.reads.range_index import KeyRange
 from dkv.kv.response import OperationRejectedError, pack_response
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US
-from dkv.kv.version import last_id_in
+from dkv.kv.version import Version, last_id_in, version_bytes
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, WATCH_RESPONSE_BYTES
 from dkv.protocol import ops
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ranges import check_range
-from dkv.protocol.results import WatchResult
+from dkv.protocol.results import WatchEvent, WatchResult
 
 # Searching up to this many keys or changes in memory is cheaper than scanning the store.
 MAX_DIRECT_LOOKUPS = 256
+_EVENT_US = 1
 _EVENT_FILTERS = ("", "puts", "deletes")
 # What a push costs in addition to its events. This covers its cursors and other fields.
 _PUSH_OVERHEAD_BYTES = 128
@@ -157,31 +158,36 @@ class WatchPoll:
                 ids.append(previous_id)
         return sorted(ids)
 
-    def read(
-        self, state: State, ids: list[int], through_id: int, cache: EventCache
-    ) -> tuple[list[Raw], int]:
+    def read(self, state: State, ids: list[int], through_id: int) -> tuple[list[Raw], int]:
         """Read events, and advance to `through_id` or until the response is full.
 
         Args:
             state: The state to read.
             ids: The sorted ids of all changes in the range between `position` and `through_id`.
             through_id: The version id up to which `ids` is complete.
-            cache: Encodes the events.
 
         Returns:
             The events that pass the filter, and the number of bytes read from the store.
         """
         events: list[Raw] = []
         size = 0
-        for version_id in ids:
-            if len(events) >= self.op.limit or size >= WATCH_RESPONSE_BYTES:
-                through_id = version_id - 1
-                break
-            event = cache.get(state, version_id, self.op.prev_kv)
-            size += event.size
-            if self.op.only in ("", "deletes" if event.is_deletion else "puts"):
-                events.append(event.packed)
-        self.advance(through_id)
+        count = 0
+        while count < len(ids) and len(events) < self.op.limit and size < WATCH_RESPONSE_BYTES:
+            batch = ids[count : count + self.op.limit - len(events)]
+            for version in state.cache.get_many(batch, WATCH_RESPONSE_BYTES - size):
+                count += 1
+                size += version_bytes(version)
+                previous = None
+                # The field `version` is etcd's per-key counter, which is 1 for a new key.
+                if self.op.prev_kv and version.version != 1:
+                    previous = state.cache.get(version.previous_id)
+                    size += version_bytes(previous)
+                if self.op.only in ("", "deletes" if version.value is None else "puts"):
+                    events.append(_encode_event(version, previous))
+                if size >= WATCH_RESPONSE_BYTES:
+                    break
+        state.budget.charge(count * _EVENT_US)
+        self.advance(ids[count] - 1 if count < len(ids) else through_id)
         return events, size
 
     def spend_credit(self, events: list[Raw]) -> bool:
@@ -204,6 +210,23 @@ class WatchPoll:
         )
         self._reported_position = self.position
         return pack_response(state.revision, [result])
+
+
+def _encode_event(version: Version, previous: Version | None) -> Raw:
+    revision, sub_revision = divmod(version.id, MAX_SUB_REVISIONS)
+    event = WatchEvent(
+        version.key,
+        version.value,
+        revision,
+        version.create_revision,
+        version.version,
+        version.author,
+        version.timestamp_ms,
+        version.lease,
+        sub_revision,
+        previous.to_item() if previous else None,
+    )
+    return Raw(encode(event))
 
 
 def watch_from_now(state: State, op: ops.Watch) -> bytes:

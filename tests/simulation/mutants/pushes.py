@@ -5,7 +5,6 @@ edits of the form (module or class, function, old source, new source).
 """
 
 from dkv.client.watch_stream import WatchStream
-from dkv.kv.reads.event_cache import EventCache
 from dkv.kv.reads.watch_poll import WatchPoll
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.test_watch_pushes import check_credit_bounds_pushes
@@ -24,12 +23,6 @@ PUSHES = (
                 "False",
             ),
         ),
-    ),
-    Mutant(
-        "event_cache_ignores_previous",
-        "A watch that wants previous values gets an event that was encoded without them.",
-        fault_profiles.WATCHES,
-        (Edit(EventCache, "get", "get((version_id, with_previous))", "get((version_id, False))"),),
     ),
     Mutant(
         "pushes_ignore_the_credit",

@@ -8,10 +8,8 @@ from dkv_actors.client_limiter import ClientLimiter
 from dkv_actors.gateway.intake import Intake
 from dkv_actors.raft import log_retention, proposals, turn
 from dkv_actors.raft.state_machine_tracker import StateMachineTracker
-from dkv_actors.storage.state_db import SqliteStateStore
-from dkv_actors.storage.state_writer import StateWriter
 from tests.simulation.mutants import Edit, Mutant
-from tests.simulation.scenarios import test_overload, test_space
+from tests.simulation.scenarios import test_overload
 
 SPACE = (
     Mutant(
@@ -91,20 +89,5 @@ SPACE = (
         test_overload.slow_leader_refuses_puts,
         # Renewals need no disk space, so they are normally accepted up to twice the backlog limit.
         (Edit(proposals, "rejection_reason", "(1 if needs_space else 2)", "1"),),
-    ),
-    Mutant(
-        "sparse_rows_not_merged",
-        "Partly compacted rows are rewritten in place, so SQLite never frees their pages.",
-        test_space.space_follows_live_data,
-        (
-            # A chunk is an SQLite row that holds several key versions.
-            Edit(SqliteStateStore, "drop", "self._merge_candidates.add(chunk_id)", "pass"),
-            Edit(
-                StateWriter,
-                "_write_chunks",
-                "sorted(changes.chunks)]",
-                "[first for first, left in changes.chunks.items() if not left]]",
-            ),
-        ),
     ),
 )

@@ -38,7 +38,7 @@ STEPS = 12
 # Attributes of the state that may differ between replicas, because no result depends on them.
 LOCAL_ATTRIBUTES = {
     # Caches and work accounting.
-    "read_cache",
+    "cache",
     "recorded_changes",
     "budget",
     # Progress of the commits to state.db.

@@ -1,8 +1,7 @@
 """Contract test steps that compare state.db with its in-memory fake.
 
-A version is one write to a key, and its id combines the revision and the sub-revision. The real
-store packs consecutive versions into rows called chunks. `Meta` is the metadata, such as the
-applied index, that each commit stores.
+A version is one write to a key, and its id combines the revision and the sub-revision.
+`Meta` is the metadata, such as the applied index, that each commit stores.
 """
 
 import shutil
@@ -63,7 +62,7 @@ class StatePair:
         "version": 12,
         "scan_range": 6,
         "drop": 8,
-        "merge": 10,
+        "versions": 10,
         "await_commit": 8,
         "checkpoint": 3,
         "kill": 4,
@@ -173,7 +172,7 @@ class StatePair:
         return Meta(DISK_ID, applied, term, rng.randbytes(8), revision, 0, *sums, rng.randint(0, 9))
 
     def _version(self, rng: Random) -> None:
-        """Read a version and its neighbours, which may share its chunk or may not exist."""
+        """Read a version and its neighbours, which may not exist."""
         version_id = rng.choice((0, 1, *self._disk.versions))
         for neighbour_id in (
             version_id,
@@ -184,7 +183,7 @@ class StatePair:
             self.compare(f"version {neighbour_id}", methodcaller("version", neighbour_id))
 
     def _scan_range(self, rng: Random) -> None:
-        """Scan a random range, whose ends may fall inside a chunk or among unwritten versions."""
+        """Scan a random range, whose ends may fall among unwritten versions."""
         ids = (0, 2**62, *self._disk.versions)
         after, through = (rng.choice(ids) + rng.choice((-1, 0, 1)) for _ in range(2))
         self.compare(
@@ -202,9 +201,11 @@ class StatePair:
         )
         self.compare(f"drop {ids}", lambda state_store: _drop_all(state_store, ids))
 
-    def _merge(self, _rng: Random) -> None:
-        """Merge sparse chunks, including any that the background commit is writing."""
-        self.compare("merge", lambda state_store: state_store.merge())
+    def _versions(self, rng: Random) -> None:
+        """Read written and unwritten versions in random order, up to a size."""
+        ids = rng.sample(sorted(self._disk.versions), len(self._disk.versions) // 2)
+        size = rng.choice((1, 5_000, 10**9))
+        self.compare(f"versions {ids} {size}", methodcaller("versions", ids, size))
 
     def _checkpoint(self, rng: Random) -> None:
         """Commit, and force the real store to run a checkpoint afterwards."""

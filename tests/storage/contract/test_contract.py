@@ -96,17 +96,15 @@ class _NoBufferReadStateStore(SqliteStateStore):
     """Cannot read versions that are not written yet."""
 
     def version(self, version_id: int) -> Version:
-        return self._read_version(version_id)
+        return next(self._select([version_id]))
 
 
-class _NoPartialDropStateStore(SqliteStateStore):
-    """Does not update a chunk (a row of several versions) if it is only partly deleted."""
+class _NoDeleteStateStore(SqliteStateStore):
+    """Leaves dropped versions in the file."""
 
     def drop(self, ids: list[int]) -> tuple[int, int]:
         result = super().drop(ids)
-        # `_new.chunks` holds the pending row updates, keyed by the id of the first version.
-        for first in [first for first, remaining in self._new.chunks.items() if remaining]:
-            del self._new.chunks[first]
+        self._new.deleted_ids.clear()
         return result
 
 
@@ -129,7 +127,7 @@ class _DurableDropStateStore(MemoryStateStore):
         (lambda scratch: StatePair(scratch, memory=_DurableAddStateStore), StatePair.weights),
         (lambda scratch: StatePair(scratch, real=_EarlyCommitStateStore), StatePair.weights),
         (lambda scratch: StatePair(scratch, real=_NoBufferReadStateStore), StatePair.weights),
-        (lambda scratch: StatePair(scratch, real=_NoPartialDropStateStore), StatePair.weights),
+        (lambda scratch: StatePair(scratch, real=_NoDeleteStateStore), StatePair.weights),
         (lambda scratch: StatePair(scratch, memory=_DurableDropStateStore), StatePair.weights),
     ],
     ids=[
@@ -139,7 +137,7 @@ class _DurableDropStateStore(MemoryStateStore):
         "durable add",
         "early commit",
         "no buffer read",
-        "no partial drop",
+        "no delete",
         "durable drop",
     ],
 )

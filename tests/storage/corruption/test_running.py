@@ -18,8 +18,7 @@ from random import Random
 import pytest
 
 from dkv.errors import FatalError
-from dkv.kv.read_cache import ReadCache
-from dkv.limits import READ_CACHE_BYTES
+from dkv.kv.steps import run_to_completion
 from dkv.packing import pack
 from dkv.protocol.ops import operation
 from dkv_actors.storage.state_db import SqliteStateStore
@@ -51,8 +50,7 @@ class RunningNode:
     def read_all(self) -> None:
         """Clear the caches, read everything and compare the results with the model."""
         self._node.state_store._read("PRAGMA shrink_memory")
-        self._node.state_store._last_read = []
-        self._state.read_cache = ReadCache(READ_CACHE_BYTES)
+        run_to_completion(self._state.cache.free())
         self._node.compare_versions(self.baseline)
         # The operation "space" totals the storage usage.
         self._node.check_reads(

@@ -25,8 +25,6 @@ from tests.support.stores.fault_injector import DiskError
 
 _META = CorruptItem(STATE, "meta")
 _MAX_VERSIONS_PER_SCAN = 500
-_CHUNK_VERSIONS = 8
-_LARGE_VALUE_BYTES = 8_192
 
 # Commits are asynchronous. A scheduler receives a function that finishes the commit, and calls it
 # later. That call does nothing if the store has already waited for the commit.
@@ -46,7 +44,6 @@ def _compute_checksum(version: Version) -> int:
 
 class MemoryStateStore(MemoryStoreBase):
     part = STATE  # Which database of the simulated disk this store uses.
-    needs_merge = False  # Only the SQLite store has sparse rows to merge after a compaction.
 
     def __init__(
         self,
@@ -105,17 +102,15 @@ class MemoryStateStore(MemoryStoreBase):
             raise self._corruption_error(f"version {version_id}")
         return version
 
-    def read_ahead(self, ids: list[int], first_key: bytes, last_key: bytes) -> list[Version]:
-        """Pretend that each few consecutive versions share a chunk, and omit large versions."""
-        chunks = {self._version_ids.bisect_left(each) // _CHUNK_VERSIONS for each in ids}
+    def versions(self, ids: list[int], size: int) -> list[Version]:
+        """Return the versions with these ids, until their sizes add up to `size` bytes."""
         versions = []
-        for chunk in sorted(chunks):
-            start = chunk * _CHUNK_VERSIONS
-            for version_id in self._version_ids[start : start + _CHUNK_VERSIONS]:
-                stored, _checksum = self.file.versions.get(version_id, (None, 0))
-                if stored and len(stored.value or b"") <= _LARGE_VALUE_BYTES:
-                    versions.append(self.version(version_id))
-        return [version for version in versions if first_key <= version.key <= last_key]
+        for version_id in ids:
+            versions.append(self.version(version_id))
+            size -= version_bytes(versions[-1])
+            if size <= 0:
+                break
+        return versions
 
     # -- commits ---------------------------------------------------------------------------------
     def must_commit_early(self) -> bool:
@@ -192,20 +187,11 @@ class MemoryStateStore(MemoryStoreBase):
 
     # -- compaction --------------------------------------------------------------------------------
     def drop(self, ids: list[int]) -> tuple[int, int]:
-        """Delete one row's worth of `ids`. Here a row holds one version, so that is the first id.
-
-        Returns:
-            The number of ids that were handled, and the sum of the deleted ids.
-        """
-        version_id = ids[0]
-        if version_id not in self._version_ids:
-            return 1, 0
-        self.version(version_id)
-        self.disk.step("state.drop", lambda: self._delete(version_id))
-        return 1, version_id
-
-    def merge(self) -> None:
-        """Do nothing, because deletions cause no fragmentation in memory."""
+        existing = [version_id for version_id in ids if version_id in self._version_ids]
+        for version_id in existing:
+            self.version(version_id)
+            self.disk.step("state.drop", partial(self._delete, version_id))
+        return len(ids), sum(existing)
 
     def _delete(self, version_id: int) -> None:
         self._version_ids.remove(version_id)

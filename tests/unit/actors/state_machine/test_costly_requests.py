@@ -17,7 +17,6 @@ from dkv.errors import Code
 from dkv.kv.response import unpack_response
 from dkv.kv.state import State
 from dkv.kv.version import Version
-from dkv.kv.version_cache import MAX_CACHED_ITEM_BYTES, VersionCache
 from dkv.limits import (
     INT_MAX,
     MAX_IMPLICIT_KEYS,
@@ -176,20 +175,6 @@ def test_revoke_reports_first_error_in_key_order(keys: tuple[bytes, ...], code: 
     puts = tuple(("put", key, b"") for key in keys)
     replica = create_replica_with_lease(4_096)
     assert replica.request(txn(*puts, ("lease_revoke", 1)))[0].code is code
-
-
-def test_long_keys_count_toward_cache_size() -> None:
-    cache = VersionCache()
-    keys = [b"%04d" % number * 1_024 for number in range(5_000)]
-    for key in keys:
-        cache.put(key, 1, b"")
-    assert (cache.get(keys[0], 1), cache.get(keys[-1], 1)) == (None, b"")
-
-
-def test_large_result_is_not_cached() -> None:
-    cache = VersionCache()
-    cache.put(b"large", 1, bytes(MAX_CACHED_ITEM_BYTES + 1))
-    assert cache.get(b"large", 1) is None
 
 
 def test_total_size_of_copied_keys_is_limited() -> None:

@@ -15,7 +15,7 @@ from tests.support.work import count_lines
 
 MAX_LINES_PER_TURN = 250_000
 # A lease's keys expire in one step, and a snapshot's chunk is checked in one.
-MAX_LINES_BY_PHASE = {"lease expiry": 600_000, "a snapshot that replaces a large state": 500_000}
+MAX_LINES_BY_PHASE = {"lease expiry": 600_000, "a snapshot that replaces a large state": 600_000}
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,7 @@
 """Corrupt rows that SQLite returns without an error must be reported as storage faults.
 
 A flipped bit can change a column's type or the schema. That must not surface as an arbitrary
-exception, which would look like a bug in dkv. A chunk is a row of state.db with several key
-versions.
+exception, which would look like a bug in dkv.
 
 A version id combines a revision and a sub-revision, as in `id_at(revision, sub_revision)`.
 """
@@ -126,12 +125,12 @@ def test_entry_with_wrong_column_type_is_not_intact(
 @pytest.mark.ci
 @pytest.mark.parametrize("value", ["text", b"bytes", 0.5])
 @pytest.mark.parametrize("column", ["body", "checksum"])
-def test_chunk_with_wrong_column_type_is_a_storage_fault(
+def test_version_with_wrong_column_type_is_a_storage_fault(
     tmp_path: Path, column: str, value: object
 ) -> None:
     path = make_state(tmp_path)
     execute_sql(
-        path, f"UPDATE chunks SET {column} = ? WHERE id = (SELECT max(id) FROM chunks)", value
+        path, f"UPDATE versions SET {column} = ? WHERE id = (SELECT max(id) FROM versions)", value
     )
     with pytest.raises(FatalError) as caught:
         read_state(path)

@@ -1,7 +1,5 @@
 """The state store. Tests of its interface run against both SQLite and the simulator's fake.
 
-In SQLite, consecutive key versions are packed together into rows called chunks.
-
 A version id combines a revision and a sub-revision, as in `id_at(revision, sub_revision)`. The id
 is 4096 times the revision if the sub-revision is 0. `Meta` is the metadata that each commit stores,
 and its `id_sum`, the sum of all version ids, reveals missing versions. Records are other serialized
@@ -9,7 +7,7 @@ state, such as client sessions.
 """
 
 import sqlite3
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -23,9 +21,8 @@ from dkv.kv.key_index import unpack_latest
 from dkv.kv.keys import Keys
 from dkv.kv.steps import STEP_US, run_to_completion
 from dkv.kv.store import Meta, RecordId, RecordKind, Store
-from dkv.kv.version import Version, id_at, pack_versions, unpack_versions
+from dkv.kv.version import Version, id_at
 from dkv_actors.state_machine.state_check import check_store
-from dkv_actors.storage.chunks import chunk_checksum
 from dkv_actors.storage.state_db import FORMAT, SqliteStateStore
 from tests.support.stores import MemoryStateStore, SimDisk
 
@@ -201,15 +198,11 @@ def test_versions_of_any_size_round_trip(crash_and_reopen: Reopen, size: int) ->
 
 @pytest.mark.ci
 @pytest.mark.parametrize("size", [0, 32, 1_000])
-@pytest.mark.parametrize("are_equal", [False, True])
-def test_load_batch_is_bounded_regardless_of_compression(
-    crash_and_reopen: Reopen, size: int, are_equal: bool
-) -> None:
-    """A chunk stores equal values once, so its size does not reflect the work to load it."""
+def test_load_batch_is_bounded(crash_and_reopen: Reopen, size: int) -> None:
     store = crash_and_reopen()
     value = bytes(size)
     for n in range(1, 5_000):
-        store.add(make_version(n, b"%d" % n, value if are_equal else n.to_bytes(2) + value))
+        store.add(make_version(n, b"%d" % n, value))
     commit(store, META, [], [])
     # A node loads one batch per step, and a step should take at most STEP_US microseconds. Loading
     # a version takes about 1 us, so STEP_US also bounds the number of versions in a batch.
@@ -288,20 +281,15 @@ def test_closing_drops_uncommitted_versions(store: Store, crash_and_reopen: Reop
     assert scan_all(crash_and_reopen()) == list(VERSIONS)
 
 
-# These values are so large that each version gets its own chunk.
-LARGE_VERSIONS = (*(replace(v, value=None if v.value is None else bytes(9_000)) for v in VERSIONS),)
 _DROP_NOT_NULL = "UPDATE sqlite_master SET sql = replace(sql, 'NOT NULL', '')"
 
 
-def open_corrupt_store(
-    path: Path, *statements: str, versions: Sequence[Version] = VERSIONS
-) -> SqliteStateStore:
+def open_corrupt_store(path: Path, *statements: str) -> SqliteStateStore:
     """Create a store, corrupt it with SQL statements, and reopen it."""
     store = SqliteStateStore(path / "state.db", DISK_ID)
-    for version in versions:
+    for version in VERSIONS:
         store.add(version)
-    id_sum = sum(v.id for v in versions)
-    commit(store, META._replace(id_sum=id_sum), [(RecordId(RecordKind.SESSION, 1), b"one")], [])
+    commit(store, META, [(RecordId(RecordKind.SESSION, 1), b"one")], [])
     store.close()
     for statement in statements:
         _alter(path, statement)
@@ -324,16 +312,16 @@ def _alter(path: Path, statement: str) -> None:
         "body = NULL",
         "body = substr(body, 2)",
         "body = CAST(substr(body, 1, 20) || x'ff' || substr(body, 22) AS BLOB)",
-        "body = (SELECT body FROM chunks WHERE id = 4096)",  # Another row's contents.
+        "body = (SELECT body FROM versions WHERE id = 4096)",  # Another row's contents.
         "checksum = checksum + 1",
         "checksum = 0.5",
         "body = 'x'",  # A flipped bit in a row header can change the type.
         "checksum = 'x'",
     ],
 )
-def test_corrupt_chunk_is_detected_at_startup(tmp_path: Path, change: str) -> None:
-    update = f"UPDATE chunks SET {change} WHERE id = {id_at(3, 0)}"
-    store = open_corrupt_store(tmp_path, _DROP_NOT_NULL, update, versions=LARGE_VERSIONS)
+def test_corrupt_row_is_detected_at_startup(tmp_path: Path, change: str) -> None:
+    update = f"UPDATE versions SET {change} WHERE id = {id_at(3, 0)}"
+    store = open_corrupt_store(tmp_path, _DROP_NOT_NULL, update)
     with pytest.raises(FatalError, match="is corrupt") as caught:
         run_startup_check(store)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
@@ -343,70 +331,92 @@ def test_corrupt_chunk_is_detected_at_startup(tmp_path: Path, change: str) -> No
 @pytest.mark.parametrize(
     "statement",
     [
-        "UPDATE chunks SET body = NULL WHERE id = 12288",
-        "UPDATE chunks SET body = substr(body, 2) WHERE id = 12288",
-        "UPDATE chunks SET body = 'x' WHERE id = 12288",
-        "DELETE FROM chunks WHERE id = 12288",  # A corrupt page can hide rows.
-        "UPDATE chunks SET id = 12289 WHERE id = 12288",
+        "UPDATE versions SET body = NULL WHERE id = 12288",
+        "UPDATE versions SET body = substr(body, 2) WHERE id = 12288",
+        "UPDATE versions SET body = 'x' WHERE id = 12288",
+        "DELETE FROM versions WHERE id = 12288",  # A corrupt page can hide rows.
+        "UPDATE versions SET id = 12289 WHERE id = 12288",
+        "UPDATE versions SET checksum = checksum + 1 WHERE id = 12288",
+        "REPLACE INTO versions SELECT 12288, body, checksum FROM versions WHERE id = 4096",
     ],
 )
-def test_chunk_corrupted_after_startup_is_detected_on_read(tmp_path: Path, statement: str) -> None:
-    store = open_corrupt_store(tmp_path, _DROP_NOT_NULL, versions=LARGE_VERSIONS)
+def test_row_corrupted_after_startup_is_detected_on_read(tmp_path: Path, statement: str) -> None:
+    store = open_corrupt_store(tmp_path, _DROP_NOT_NULL)
     load_all(store)
-    assert scan_all(store) == list(LARGE_VERSIONS)
+    assert scan_all(store) == list(VERSIONS)
     store._db.execute(statement)
-    for read in (lambda: store.version(id_at(3, 0)), lambda: scan_all(store)):
+    for read in (
+        lambda: store.version(id_at(3, 0)),
+        lambda: store.versions([id_at(4, 0), id_at(3, 0)], 1_000),
+        lambda: store.scan(0, through=id_at(3, 0)),
+        lambda: scan_all(store),
+    ):
         with pytest.raises(FatalError, match="is corrupt") as caught:
             read()
         assert caught.value.exit_code is ExitCode.STORAGE_FAULT
-    assert store.version(id_at(4, 0)) == LARGE_VERSIONS[3]
+    assert store.version(id_at(4, 0)) == VERSIONS[3]
     store.close()
 
 
-def test_stale_chunk_is_detected_on_read(tmp_path: Path) -> None:
-    """After a lost write, the old chunk still matches the checksum in its row."""
+def test_resurrected_row_is_never_read_and_is_detected_at_startup(tmp_path: Path) -> None:
+    """After a lost write, a deleted row is back, and still matches its checksum."""
     store = open_corrupt_store(tmp_path)
     load_all(store)
-    select = "SELECT id, body, checksum FROM chunks"
-    (old_row,) = store._db.execute(select).fetchall()
-    store.drop([id_at(1, 0)])
-    commit(store, META, [], [])
-    store._db.execute("REPLACE INTO chunks VALUES (?, ?, ?)", old_row)
-    with pytest.raises(FatalError, match="is corrupt"):
-        scan_all(store)
+    dropped_id = VERSIONS[0].id
+    (row,) = store._db.execute("SELECT * FROM versions WHERE id = ?", (dropped_id,))
+    store.drop([dropped_id])
+    commit(store, META._replace(id_sum=ID_SUM - dropped_id), [], [])
+    store._db.execute("INSERT INTO versions VALUES (?, ?, ?)", row)
+    assert scan_all(store) == list(VERSIONS[1:])
+    assert store.drop([dropped_id]) == (1, 0)
+    for read in (lambda: store.version(dropped_id), lambda: run_startup_check(store)):
+        with pytest.raises(FatalError, match="is corrupt"):
+            read()
+    store.close()
+
+
+def test_purge_of_a_hidden_row_fails(tmp_path: Path) -> None:
+    store = open_corrupt_store(tmp_path)
+    load_all(store)
+    store._db.execute("DELETE FROM versions WHERE id = ?", (VERSIONS[0].id,))
+    store.drop([VERSIONS[0].id, VERSIONS[1].id])
+    with pytest.raises(store.errors, match="is missing") as caught:
+        commit(store, META, [], [])
+    assert store.to_fatal_error(caught.value).exit_code is ExitCode.STORAGE_FAULT
     store.close()
 
 
 @pytest.mark.parametrize(
     ("statement", "message"),
     [
-        ("DELETE FROM chunks WHERE id = 12288", "versions are missing"),
-        ("DELETE FROM chunks WHERE id = 24576", "versions are missing"),
-        ("DELETE FROM chunks WHERE id = 4096", "invalid reference"),
-        ("UPDATE chunks SET id = 1 WHERE id = 24576", "is corrupt"),
+        ("DELETE FROM versions WHERE id = 12288", "versions are missing"),
+        ("DELETE FROM versions WHERE id = 24576", "versions are missing"),
+        ("DELETE FROM versions WHERE id = 4096", "invalid reference"),
+        ("UPDATE versions SET id = 1 WHERE id = 24576", "is corrupt"),
     ],
 )
-def test_missing_or_moved_chunk_is_detected_at_startup(
+def test_missing_or_moved_row_is_detected_at_startup(
     tmp_path: Path, statement: str, message: str
 ) -> None:
-    store = open_corrupt_store(tmp_path, statement, versions=LARGE_VERSIONS)
+    store = open_corrupt_store(tmp_path, statement)
     with pytest.raises(FatalError, match=message) as caught:
         run_startup_check(store)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     store.close()
 
 
-def test_stale_chunk_is_detected_at_startup(tmp_path: Path) -> None:
-    """After a lost write, the chunk matches its checksum but lacks the latest versions."""
+def test_row_from_another_data_directory_is_detected(tmp_path: Path) -> None:
+    """After a lost write, a disk block still has the content of a deleted file."""
+    other = SqliteStateStore(tmp_path / "other.db", DISK_ID + 1)
+    other.add(replace(VERSIONS[0], value=b"w"))
+    commit(other, other.meta(), [], [])
+    (row,) = other._db.execute("SELECT * FROM versions")
+    other.close()
     store = open_corrupt_store(tmp_path)
-    (body,) = (packed[0] for packed in store._db.execute("SELECT body FROM chunks").fetchall())
-    old_body = pack_versions(unpack_versions(body)[:-1])
-    first = id_at(1, 0)
-    store._db.execute(
-        "UPDATE chunks SET body = ?, checksum = ?", (old_body, chunk_checksum(first, old_body))
-    )
-    with pytest.raises(FatalError, match="versions are missing"):
-        run_startup_check(store)
+    load_all(store)
+    store._db.execute("REPLACE INTO versions VALUES (?, ?, ?)", row)
+    with pytest.raises(FatalError, match="is corrupt"):
+        scan_all(store)
     store.close()
 
 
@@ -461,7 +471,7 @@ def test_cyclic_scan_is_a_storage_fault() -> None:
         run_startup_check(_CyclicStore(disk, DISK_ID))
 
 
-@pytest.mark.parametrize("name", ["records", "chunks"])
+@pytest.mark.parametrize("name", ["records", "versions"])
 def test_corrupt_schema_is_a_storage_fault(tmp_path: Path, name: str) -> None:
     """After this bit flip, `id` is no longer an alias of the rowid and reads as NULL."""
     corrupt_schema = "UPDATE sqlite_master SET sql = replace(sql, 'PRIMARY', 'PRIMERY')"

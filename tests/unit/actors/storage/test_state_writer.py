@@ -11,8 +11,9 @@ from dkv.errors import ExitCode, FatalError
 from dkv.kv.store import Meta, RecordId, RecordKind
 from dkv.kv.version import Version, id_at
 from dkv_actors.storage.data_dir import DataDirectory
+from dkv_actors.storage.sqlite import PAGE_BYTES
 from dkv_actors.storage.state_db import SqliteStateStore
-from dkv_actors.storage.state_writer import STATE_CHECKPOINT_PAGES
+from dkv_actors.storage.state_writer import LOW_DISK_WAL_PAGES, STATE_CHECKPOINT_PAGES
 
 # The metadata that each commit stores: the data directory's id, applied index and revision.
 META = Meta(7, 1, revision=1)
@@ -117,4 +118,44 @@ def test_unwritten_versions_count_as_pending_bytes(store: SqliteStateStore) -> N
     store.commit(META, (), ())
     assert store.poll_commit(wait=True)
     assert 100_000 <= store.pending_bytes < 200_000  # Only the checkpoint remains.
+    store.close()
+
+
+def commit_within_pending_bytes(store: SqliteStateStore) -> int:
+    """Commit into an empty WAL, check the files' growth against its estimate, and return that."""
+    store._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    store._writer.dirty_pages = store._db.checkpoint()
+    size = store.sizes().total_bytes
+    estimate = store.pending_bytes
+    store.commit(META, (), ())
+    store.poll_commit(wait=True)
+    store._db.checkpoint()
+    assert store.sizes().total_bytes - size <= estimate
+    return estimate
+
+
+@pytest.mark.parametrize("size", [0, PAGE_BYTES // 8, PAGE_BYTES // 2, PAGE_BYTES * 3 // 2])
+def test_pending_bytes_cover_inserts_and_purges(store: SqliteStateStore, size: int) -> None:
+    for revision in range(1, 400):
+        store.add(make_version(revision, bytes(size)))
+    commit_within_pending_bytes(store)
+    for stride in (7, 2, 9, 1):
+        store.drop([version.id for version in store.scan(0, 2**40)][::stride])
+        commit_within_pending_bytes(store)
+    store.close()
+
+
+def test_scattered_purge_on_a_low_disk_takes_small_commits(
+    store: SqliteStateStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for revision in range(1, 800):
+        store.add(make_version(revision, bytes(PAGE_BYTES // 4)))
+    commit_within_pending_bytes(store)
+    monkeypatch.setattr(store._writer, "is_disk_low", lambda: True)
+    ids = [version.id for version in store.scan(0, 2**40)][::4]
+    while ids:
+        while ids and not store.must_commit_early():
+            count, _id_sum = store.drop(ids)
+            del ids[:count]
+        assert commit_within_pending_bytes(store) < 3 * LOW_DISK_WAL_PAGES * PAGE_BYTES
     store.close()

@@ -134,7 +134,7 @@ def test_crash_during_compaction_does_not_resurrect_keys(steps: int) -> None:
     """The compaction is completed after the restart."""
     replica = create_replica(*["a", "b", "-a", "c", "-b", "a", "-a", "c"] * 10)
     replica.execute("compact")
-    compaction = compact(replica.state)
+    compaction = compact(replica.state, drops_per_step=16)
     for _ in range(steps):
         next(compaction)
     # `purged_id`, the version up to which history is deleted, advances only at the end.
@@ -173,7 +173,7 @@ def test_compaction_is_done_in_small_steps() -> None:
     replica.execute("compact")
     deletions_per_step = list(compact(replica.state))
     assert sum(deletions_per_step) == 1_999
-    assert max(deletions_per_step) <= 16
+    assert max(deletions_per_step) <= 256
 
 
 @pytest.mark.ci
