@@ -24,7 +24,8 @@ from tests.support.backup.deployment import AgentProcess, EncryptedRepository
 from tests.support.processes.cluster import Cluster, ulimit
 
 _LIMITS = StorageLimits(quota=64 * MIB, history_versions=20_000, history_bytes=32 * MIB)
-_MEMORY_LIMIT_MIB = 256
+# This limit also counts memory that is reserved but not resident, such as thread stacks.
+_MEMORY_LIMIT_MIB = 384
 _NOBODY = 65_534
 # The large values alone add up to ten times the quota. With the other keys, they fill 3/4 of it.
 _ROUNDS = 1_280
@@ -157,8 +158,9 @@ def main() -> None:
         agent.wait_until_caught_up()
         with repository.restored_node(directory / "restored") as node, node.client() as kv:
             restored = {item.key: item.value for item in kv.list(b"") if not item.lease}
+    max_memory = sizing.memory_mib(_LIMITS, len(churn.expected), key_bytes=100, leased_keys=0)
     verdicts = [
-        _check_level("memory", [sample.memory for sample in samples], _MEMORY_LIMIT_MIB),
+        _check_level("memory", [sample.memory for sample in samples], max_memory),
         _check_level("disk", [sample.disk for sample in samples], sizing.disk_mib(_LIMITS)),
         _report(not churn.failures, f"no write fails ({churn.failures} did)"),
         _report(restored == churn.expected, f"the restore matches ({len(restored):,} keys)"),
