@@ -117,7 +117,7 @@ def test_both_ports_count_calls_by_status(node: Cluster) -> None:
     )
     for _, text in get_both(node, "/metrics"):
         assert "invented" not in text
-        assert "etcd_server_quota_backend_bytes" not in text
+        assert "etcd_server_quota_backend_bytes" in text
         assert "process_resident_memory_bytes" in text or not IS_LINUX
     assert "grpc.health" not in node.read_log("n1")
 
