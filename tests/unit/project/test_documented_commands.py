@@ -80,7 +80,7 @@ def test_documented_commands_and_options_exist() -> None:
     [
         ("Run `dkvctl --certs certs member evict n1`.", "evict"),
         ("Run `dkvctl lock a -- ls --all`.", None),
-        ("```sh\ncat a | dkv restore - \\\n    --quota 1\n```", "--quota"),
+        ("```sh\ncat a | dkv restore - \\\n    --log-level 1\n```", "--log-level"),
         ("```console\n$ kubectl exec a -- dkvctl health --cluster\n```", "--cluster"),
     ],
 )
