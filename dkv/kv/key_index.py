@@ -49,7 +49,7 @@ class KeyIndex:
         for key in keys:
             latest = self._shards[hash(key) % _SHARD_COUNT].get(key, ABSENT)
             version_id = latest >> _ID_SHIFT
-            if version_id > snapshot_id or not is_live(latest):
+            if version_id > snapshot_id or not latest & _FIELD_MASK:
                 break
             ids.append(version_id)
         return ids

@@ -26,7 +26,7 @@ from dkv.kv.key_index import latest_id, unpack_latest
 from dkv.kv.response import pack_response
 from dkv.kv.state import State
 from dkv.kv.steps import KEYS_PER_STEP, OPERATION_US, STEP_US, Steps
-from dkv.kv.version import VERSION_OVERHEAD_BYTES, Version, id_at, last_id_in, version_bytes
+from dkv.kv.version import VERSION_OVERHEAD_BYTES, Version, id_at, last_id_in
 from dkv.limits import INT_MAX, KIB, MAX_LIST_BYTES, MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack
 from dkv.protocol import ops
@@ -35,7 +35,7 @@ from dkv.protocol.ranges import check_range
 from dkv.protocol.results import BriefItem, BriefListResult, ListResult
 
 _KEYS_PER_SEEK = STEP_US // OPERATION_US
-_KEY_LOOKUP_US = 2
+_KEY_LOOKUP_US = 1
 _COUNTED_KEYS_PER_US = 1_000
 _LAST_SUB_REVISION = MAX_SUB_REVISIONS - 1
 
@@ -182,6 +182,7 @@ class _PageReader:
         """Add a key that is deleted or was written after the snapshot, if it existed then."""
         state = self._state
         version_id = latest_id(state.key_index.get(key))
+        state.budget.charge(OPERATION_US // 2)
         existed = False
         # Versions are immutable, so writes cannot interfere.
         while version_id > self._snapshot_id:
@@ -198,29 +199,28 @@ class _PageReader:
         """Add versions until the page reaches its size limit, and return how many."""
         is_full = self._op.full
         keys_only = self._op.keys_only
-        count = 0
-        read_bytes = 0
-        item: BriefItem
+        remaining_bytes = self.remaining_bytes
+        value_bytes = 0
+        items: list[BriefItem] = []
+        # This loop takes most of the time of a cached list, so it avoids Python function calls.
         for version in versions:
+            key = version.key
+            value = version.value or b""
+            value_bytes += len(value)
             if is_full or version.lease:
-                item = version.to_item()
+                items.append(version.to_item())
             else:
                 revision = version.id // MAX_SUB_REVISIONS
-                item = BriefItem(
-                    version.key, version.value, revision, version.create_revision, version.version
+                items.append(
+                    BriefItem(key, value, revision, version.create_revision, version.version)
                 )
-            size = version_bytes(version)
-            read_bytes += size
-            if keys_only:
-                item = replace(item, value=None)
-                size = len(version.key) + VERSION_OVERHEAD_BYTES
-            self.items.append(item)
-            count += 1
-            self.remaining_bytes -= size
-            if self.remaining_bytes <= 0:
+            remaining_bytes -= len(key) + VERSION_OVERHEAD_BYTES + (0 if keys_only else len(value))
+            if remaining_bytes <= 0:
                 break
-        self._state.budget.charge(read_bytes // KIB)
-        return count
+        self.items += [replace(item, value=None) for item in items] if keys_only else items
+        self.remaining_bytes = remaining_bytes
+        self._state.budget.charge(value_bytes // KIB)
+        return len(items)
 
     def _pause(self) -> Steps[None]:
         yield
