@@ -222,8 +222,8 @@ DATA_MODEL = (
             Edit(
                 WatchPoll,
                 "read",
-                "through_id = version_id - 1",
-                "through_id = last_id_in((version_id - 1) // MAX_SUB_REVISIONS)",
+                "if count < len(ids) else",
+                "if False else",
             ),
         ),
     ),
