@@ -45,6 +45,7 @@ from tests.simulation.mutants.joining import JOINING
 from tests.simulation.mutants.lock_queues import LOCK_QUEUES
 from tests.simulation.mutants.lost_revisions import LOST_REVISIONS
 from tests.simulation.mutants.permissions import PERMISSIONS
+from tests.simulation.mutants.production import PRODUCTION
 from tests.simulation.mutants.pushes import PUSHES
 from tests.simulation.mutants.read_cache import READ_CACHE
 from tests.simulation.mutants.recipes import RECIPES
@@ -977,6 +978,7 @@ CATALOGUE = (
     *PERMISSIONS,
     *JOINING,
     *SPACE,
+    *PRODUCTION,
     *RECIPES,
     *BACKUP,
 )

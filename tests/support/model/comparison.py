@@ -20,7 +20,7 @@ from tests.support.model.interpreter import RejectedError, results_match
 from tests.support.model.store import ModelStore
 from tests.support.replica import Replica
 
-_SESSION_OPS = ("open_session", "keep_alive", "close_session")
+_UNMODELLED_OPS = ("open_session", "keep_alive", "close_session", "access_grant")
 
 
 class Comparison:
@@ -30,12 +30,15 @@ class Comparison:
         model: The reference model.
         executed: The operations of the last entry, each with the model's result.
         expired: The ids of the leases that the last entry expired.
+        quota_rejections: The revision at each of its operations that the quota rejected. The model
+            has no quota, so the caller must judge these.
     """
 
     def __init__(self) -> None:
         self.model = ModelStore()
         self.executed: list[tuple[tuple[Any, ...], Any]] = []
         self.expired: list[int] = []
+        self.quota_rejections: list[int] = []
         # Keyed by session and first sequence number.
         self._responses: dict[tuple[int, int], bytes] = {}
 
@@ -45,6 +48,7 @@ class Comparison:
         previous_revision = self.model.revision
         self.executed = []
         self.expired = []
+        self.quota_rejections = []
         if entry.kind == EntryKind.COMMANDS:
             requests = read_batch(entry.payload).requests
             for request, response in zip(requests, results.responses, strict=True):
@@ -72,10 +76,13 @@ class Comparison:
             error.op_index: (Code(error.code).name.lower(), error.txn_index) for error in errors
         }
         for index, op in enumerate(request.ops):
-            if op[0] in _SESSION_OPS:
+            if op[0] in _UNMODELLED_OPS:
+                continue
+            rejection = rejections.get(index)
+            if rejection and rejection[0] == "quota_exceeded":
+                self.quota_rejections.append(self.model.revision)
                 continue
             result = self.model.write(op, request.author, entry)
-            rejection = rejections.get(index)
             if isinstance(result, RejectedError):
                 is_match = rejection and result.matches(*rejection)
             else:

@@ -142,6 +142,16 @@ class SimulatedEngine:
     def reload_credentials(self) -> None:
         return None
 
+    def close_connections(self) -> None:
+        """Let each node see the connection close, after the requests that are in flight."""
+        world = self._world
+        for endpoint, node in enumerate(world.names):
+            arrival_us = self._next_arrival_us(endpoint, is_reply=False)
+            world.at(arrival_us, world.close_client_connection, node, self._routing_id(node))
+
+    def _routing_id(self, node: str) -> bytes:
+        return f"{self._name} {node}".encode()
+
     def _next_arrival_us(self, endpoint: int, *, is_reply: bool) -> int:
         direction = endpoint, is_reply
         when_us = self._world.now_us + (self.reply_us if is_reply else self.request_us)
@@ -152,7 +162,7 @@ class SimulatedEngine:
         world = self._world
         node = self._world.names[endpoint]
         if world.nodes[node].incarnation == incarnation:
-            routing_id = f"{self._name} {node}".encode()
+            routing_id = self._routing_id(node)
             world.connections[routing_id] = partial(self._on_reply, endpoint)
             world.deliver(node, Local.GATEWAY, FromClient(routing_id, self._name, frame))
 

@@ -9,8 +9,10 @@ the interval between faults. A `Focus` runs selected client applications under s
 and `loss` is the maximum probability of losing a message. `settings` configures the nodes.
 """
 
-from dkv.limits import LogRetention
+from dkv.kv.retention import StorageLimits
+from dkv.limits import KIB, LogRetention
 from tests.support.simulator.randomized.focus import Focus
+from tests.support.simulator.randomized.production import SMALL_QUOTA, Production
 from tests.support.simulator.scripting.generator import GENERAL_FAULTS, Profile
 
 GENERAL = Profile(GENERAL_FAULTS)
@@ -166,3 +168,20 @@ WATCHES_WITH_SNAPSHOTS = Focus(
 )
 LOCKS = Focus(("contender",) * 4, size=1)
 LOCK_TAMPERING = Focus((*["contender"] * 4, "meddler"), size=1)
+
+
+# -- profiles with small storage limits ------------------------------------------------------------
+def _with_limits(*applications: str, has_small_disks: bool = False, **limits: int) -> Focus:
+    production = Production(StorageLimits(**limits), has_small_disks, restricts_users=True)
+    # A crash would release whatever a reader holds back.
+    return Focus(applications, ("pause",), size=1, seconds=20, production=production)
+
+
+READERS_UNDER_QUOTA = _with_limits(
+    "value_churner", "snapshot_reader", quota=SMALL_QUOTA, history_bytes=512 * KIB
+)
+READERS_ON_SMALL_DISK = _with_limits(
+    "value_churner", "snapshot_reader", has_small_disks=True, history_bytes=512 * KIB
+)
+BACKLOG = _with_limits("backlog", "value_churner", "continuous_backup", quota=SMALL_QUOTA)
+KEY_CHURN = _with_limits("key_churner", "lease_churner", history_versions=60)

@@ -10,7 +10,8 @@ import heapq
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from dkv.limits import MS
 from dkv_actors.net.sockets import PEER_HWM
@@ -34,7 +35,7 @@ class PeerConnectionState:
     is_reset: bool = False
 
 
-class Event(NamedTuple):
+class Event(Struct, order=True):
     """A scheduled call. `sequence` keeps simultaneous events in the order of their scheduling."""
 
     when_us: int
@@ -79,9 +80,9 @@ class Network:
     def at(self, when_us: int, callback: Callable[..., object], *args: object) -> None:
         """Schedule a call at a virtual time, or as soon as possible if that time has passed."""
         self._event_count += 1
-        heapq.heappush(
-            self.events, Event(max(when_us, self.now_us), self._event_count, callback, args)
-        )
+        if when_us < self.now_us:
+            when_us = self.now_us
+        heapq.heappush(self.events, Event(when_us, self._event_count, callback, args))
 
     def after(self, delay_us: int, callback: Callable[[], object]) -> None:
         self.at(self.now_us + delay_us, callback)

@@ -89,6 +89,7 @@ from tests.support.stores import (
 )
 
 ACTORS = (Local.CONSENSUS, Local.LOG, Local.STATE_MACHINE, Local.GATEWAY)
+EPOCH_MS = 1_700_000_000_000  # The Unix time at which virtual time begins.
 _CONSENSUS = Local.CONSENSUS  # Enum lookups are slow.
 _SLOW_SYNC_RATE = 0.1  # The fraction of state.db commits that take up to two seconds.
 OutcomesCallback = Callable[[list[Outcome]], None]
@@ -534,7 +535,7 @@ class World(AdminMixin, Network):
     def instant(self, node: Node) -> Instant:
         """Return the current time on the node's clocks."""
         us = int(self.now_us * node.clock_rate) + node.clock_offset_us
-        wall_ms = 1_700_000_000_000 + self.now_us // MS + node.wall_offset_ms
+        wall_ms = EPOCH_MS + self.now_us // MS + node.wall_offset_ms
         return Instant(us, wall_ms)
 
     def _to_virtual_time(self, node: Node, deadline_us: int) -> int:
@@ -663,6 +664,13 @@ class World(AdminMixin, Network):
         frame = pack_message(self._last_request_id, ops, **header)
         self.deliver(node, Local.GATEWAY, FromClient(b"client", "insecure", frame))
         return self._last_request_id
+
+    def close_client_connection(self, name: str, routing_id: bytes) -> None:
+        """Tell a node that a client's connection has closed."""
+        node = self.nodes[name]
+        if node.actors is not None:
+            node.actors.gateway.notify_connection_closed(routing_id)
+            self._wake(node, node.runners[Local.GATEWAY], self.now_us)
 
     def on_outcomes(self, request_id: int, count: int, callback: OutcomesCallback) -> None:
         """Register a callback for when all `count` outcomes of a request have arrived."""

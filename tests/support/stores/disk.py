@@ -12,7 +12,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from dkv.kv.store import Meta, RecordId
-from dkv.kv.version import Version
+from dkv.kv.version import Version, version_bytes
 from dkv.limits import INT_MAX
 from dkv.messages.entries import Entry
 from dkv_actors.storage.interfaces import HardState, Watermark
@@ -98,6 +98,9 @@ class SimDisk:
         self.pressure = 0  # The reported free space: 0 is enough, 1 is low and 2 is critical.
         # Each new version lowers this. While it is negative, a commit of the state fails.
         self.available_bytes = INT_MAX
+        # If set, space is low while the stored versions take more than this.
+        self.capacity_bytes: int | None = None
+        self.versions_per_scan: int | None = None  # Overrides the state store's default.
         self.sync_us = 0  # The duration that a log commit reports.
         self.full = False  # If true, every write fails, whatever `pressure` says.
         self.undo: list[UndoRecord] = []  # For the log's open transaction.
@@ -124,6 +127,13 @@ class SimDisk:
     records = _state_property("records")
     versions = _state_property("versions")
     state_undo = _state_property("undo")
+
+    @property
+    def room_bytes(self) -> int:
+        """What the stored versions leave of `capacity_bytes`. It can be negative."""
+        if self.capacity_bytes is None:
+            return INT_MAX
+        return self.capacity_bytes - sum(version_bytes(v) for v, _ in self.versions.values())
 
     def step(self, name: str, write: Callable[[], Any]) -> Any:
         """Run a write, subject to fault injection. Every change of durable data uses this."""

@@ -1,4 +1,4 @@
-"""Reports the disk pressure (shortage of space) that a test has set on a simulated disk."""
+"""Reports the disk pressure (shortage of space) of a simulated disk."""
 
 from dkv.messages.messages import DiskPressure
 from tests.support.stores.disk import SimDisk
@@ -15,4 +15,6 @@ class MemoryDiskSpace:
     def measure(self) -> DiskPressure:
         if self.available_bytes < 0:
             return DiskPressure.CRITICAL
+        if not self._disk.pressure and self._disk.room_bytes < 0:
+            return DiskPressure.LOW
         return DiskPressure(self._disk.pressure)

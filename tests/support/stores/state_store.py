@@ -183,7 +183,8 @@ class MemoryStateStore(MemoryStoreBase):
 
     def scan(self, after: int, size: int = 0, through: int = INT_MAX) -> list[Version]:
         ids = self._version_ids.irange(after, through, inclusive=(False, True))
-        return [self.version(version_id) for version_id in islice(ids, _MAX_VERSIONS_PER_SCAN)]
+        count = self.disk.versions_per_scan or _MAX_VERSIONS_PER_SCAN
+        return [self.version(version_id) for version_id in islice(ids, count)]
 
     # -- compaction --------------------------------------------------------------------------------
     def drop(self, ids: list[int]) -> tuple[int, int]:
@@ -242,5 +243,7 @@ class MemoryStores:
     def discard(self) -> None:
         self._disk.staged = None
 
-    def has_space_for(self, _size: int) -> bool:
-        return self._disk.pressure == 0  # Higher values mean that space is running out.
+    def has_space_for(self, size: int) -> bool:
+        disk = self._disk
+        # An incoming snapshot has room of its own, which operators must also provide.
+        return not disk.pressure and (disk.staged is not None or size <= disk.room_bytes)

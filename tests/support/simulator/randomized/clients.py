@@ -22,6 +22,7 @@ from tests.support.simulator.world import World
 ATTEMPT_TIMEOUT_MS = 700
 PREFIX = b"k/"
 _WRITES = ("put", "delete")
+_FINAL_ERRORS = ("condition_failed", "quota_exceeded")  # These are results of a single operation.
 _BATCH_SIZES = (1, 1, 1, 2, 4)  # Operations per request.
 
 
@@ -208,9 +209,7 @@ class Worker:
 
     def _handle_outcomes(self, call: Call, outcomes: list[Outcome]) -> None:
         """Complete or retry the call. `outcomes` is empty after a timeout."""
-        if outcomes and all(
-            outcome.ok or outcome.code == "condition_failed" for outcome in outcomes
-        ):
+        if outcomes and all(outcome.ok or outcome.code in _FINAL_ERRORS for outcome in outcomes):
             self._finish(call)
             self._record_results(call, outcomes)
             return
@@ -233,7 +232,8 @@ class Worker:
         self.call = None
         if call.session:
             call.session.pending.discard(call.first)
-        if call.op in _WRITES:
+        # The quota may be reached in the middle of a request.
+        if call.op in _WRITES and not self.client.history.may_reach_quota:
             puts = [Put.from_wire(op) for op in call.ops if op[0] == "put"]
             # The unconditional puts of one request must be applied either all or not at all.
             values = [put.value for put in puts if put.expected is None]
@@ -279,6 +279,9 @@ class Worker:
         # The response has only the final revision, so derive the earlier ones in reverse order.
         store_revision = outcomes[-1].revision
         for op, outcome in reversed([*zip(call.ops, outcomes, strict=True)]):
+            if outcome.code == "quota_exceeded":
+                self.client.history.rejected_values.add(Put.from_wire(op).value)
+                continue
             record = self._build_record(call, op, store_revision)
             if not outcome.ok:
                 assert outcome.error is not None
@@ -293,6 +296,8 @@ class Worker:
                 record = record._replace(found=outcome.result > 0)
             self.client.history.record(record)
         for op, outcome in zip(call.ops, outcomes, strict=True):
+            if outcome.code == "quota_exceeded":
+                continue
             if outcome.error is not None:
                 self.client.mod_revisions[named_arguments(op)["key"]] = outcome.error[
                     "mod_revision"

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from dkv.limits import RETENTION, LogRetention
 from dkv.messages.messages import CHUNK_BYTES
 from tests.support.simulator.randomized.plan import Plan, generate_faults, generate_plan
+from tests.support.simulator.randomized.production import Production
 
 
 class Focus(NamedTuple):
@@ -20,6 +21,7 @@ class Focus(NamedTuple):
     seconds: int = 8
     compacts: bool = False  # Whether clients request compactions.
     retention: LogRetention = RETENTION  # How much of its Raft log each node keeps.
+    production: Production = Production()
 
     def plan(self, seed: int) -> Plan:
         rng = Random(f"focus {seed}")

@@ -23,8 +23,9 @@ class SerializableRead(NamedTuple):
 
 
 class ClientHistory:
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, may_reach_quota: bool = False) -> None:
         self._seed = seed
+        self.may_reach_quota = may_reach_quota
         self.operations: list[Operation] = []
         self.serializable_reads: list[SerializableRead] = []
         self.rejected_values: set[bytes] = set()  # The values of definitely rejected puts.

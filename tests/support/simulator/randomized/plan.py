@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from dkv.limits import READ_CACHE_BYTES, RETENTION, LogRetention, StateLimits
 from dkv.messages.messages import CHUNK_BYTES
 from tests.support.simulator.randomized.faults import CORRUPTION_KINDS, LEADER
+from tests.support.simulator.randomized.production import Production, generate_production
 
 # In these tuples, a value is repeated to make it more likely.
 CLUSTER_SIZES = (*[3] * 12, *[5] * 3, *[7] * 2, 2, 1)
@@ -55,6 +56,7 @@ class Plan(NamedTuple):
     seconds: int = SECONDS  # The duration of the fault phase.
     applications: tuple[str, ...] = APPLICATIONS
     cache_bytes: int = READ_CACHE_BYTES  # The capacity of each node's read cache.
+    production: Production = Production()
 
 
 def generate_plan(seed: int, seconds: int = SECONDS) -> Plan:
@@ -70,10 +72,12 @@ def generate_plan(seed: int, seconds: int = SECONDS) -> Plan:
     changes = _generate_changes(churn_rng, seconds * 1_000) if churns else []
     log_rng = Random(f"short log {seed}")
     retention, chunk_bytes = _generate_log_settings(log_rng)
+    production, more_applications = generate_production(Random(f"production {seed}"))
     plan = Plan(
         seed=seed,
         size=size,
-        clients=rng.randint(2, 3),
+        # The additional applications take the place of a client, so that the run costs the same.
+        clients=rng.randint(2, 3) - (len(more_applications) > 2),
         queues=rng.random() < 0.5,
         limits=limits,
         sync_us=rng.choice(((200, 3_000), (200, 3_000), (2_000, 20_000))),
@@ -85,6 +89,8 @@ def generate_plan(seed: int, seconds: int = SECONDS) -> Plan:
         chunk_bytes=chunk_bytes,
         churns=churns,
         upgrades=Random(f"upgrade {seed}").random() < UPGRADE_PROBABILITY,
+        applications=APPLICATIONS + more_applications,
+        production=production,
         seconds=seconds,
         cache_bytes=Random(f"cache {seed}").choice(CACHE_SIZES),
     )

@@ -33,6 +33,12 @@ MUST_BE_CHECKED = {
     **dict.fromkeys(
         ("watches_compacted", "watches_reset", "writes_fenced", "upgrades"), MIN_FRACTION
     ),
+    # The features of `production`. "snapshots_lost" are backups that compaction has aborted.
+    **dict.fromkeys(("auto_compactions", "bounds_checked", "snapshots_saved", "restores"), 0.15),
+    **dict.fromkeys(
+        ("quota_rejections", "claims_at_quota", "readers_killed", "reads_denied"), 0.05
+    ),
+    **dict.fromkeys(("disks_filled", "snapshots_lost", "backup_gaps"), MIN_FRACTION),
 }
 _REQUIRED_FRACTIONS = dict.fromkeys(MUST_OCCUR, MIN_FRACTION) | MUST_BE_CHECKED
 

@@ -4,7 +4,7 @@
 2. Liveness: a majority is healed, and must commit and converge within ten seconds while the other
    nodes stay down or partitioned. Then the other nodes are healed too.
 3. Final checks: every node exit has a legitimate cause, the clients' history is linearizable, every
-   application still makes progress, and all leases expire.
+   application still makes progress, all leases expire, and the history shrinks to its bounds.
 
 A plan is the cluster configuration and fault schedule that a random seed determines. Churn means
 membership changes. The oracle checks the applications against a reference model. `world` is the
@@ -67,9 +67,10 @@ class SeedRun:
         )
         # Whether messages for an unreachable node are delivered later instead of being dropped.
         self.world.queues_frames = plan.queues
+        self.world.production = plan.production
         # The label in the seed is arbitrary, but changing it would alter every recorded run.
         self.rng = Random(f"game {plan.seed}")
-        self.history = ClientHistory(plan.seed)
+        self.history = ClientHistory(plan.seed, may_reach_quota=plan.production.has_small_quota)
         self.faults = Faults(self.world, self.rng)
         self.clients = [
             Client(self.world, self.history, i, Random(f"client {plan.seed} {i}"), plan.compacts)
@@ -78,6 +79,8 @@ class SeedRun:
         self.oracle = Oracle(self.world)
         self.applications: list[Application] = []
         self.started_us = 0
+        # While applications use up the space, only a delete is sure to be accepted.
+        self._may_be_full = plan.production.has_small_disks or plan.production.has_small_quota
         self._min_operations = plan.seconds * MIN_OPERATIONS_PER_SECOND if plan.clients else 0
         self._min_faults = plan.seconds // MAX_SECONDS_PER_FAULT
 
@@ -241,7 +244,11 @@ class SeedRun:
     def _try_put(self, name: str, timeout_us: int) -> bool:
         """Try one put. It has no session, so a leader change may lose it."""
         request_id = self.world.submit(name, "put", {"ttl_ms": 1_500}, key=b"alive", value=b"")
-        return self.world.wait_for_outcome(request_id, timeout_us).ok
+        outcome = self.world.wait_for_outcome(request_id, timeout_us)
+        if outcome.code in ("quota_exceeded", "disk_low") and self._may_be_full:
+            request_id = self.world.submit(name, "delete", {"ttl_ms": 1_500}, key=b"alive")
+            outcome = self.world.wait_for_outcome(request_id, timeout_us)
+        return outcome.ok
 
     def _min_applied_index(self, names: list[str]) -> int:
         nodes = [self.world.nodes[name] for name in names]
@@ -274,8 +281,13 @@ class SeedRun:
             lambda: all(client.is_idle for client in self.clients), max_call_duration_us()
         )
         self._finish_applications()
+        self._may_be_full = False
         self._check_liveness(self.healthy_members)
+        self.oracle.space.wait_until_bounded(self.healthy_members)
+        for application in self.applications:
+            application.finish()
         world.run(SECOND)
+        self.oracle.space.wait_until_settled(self.healthy_members)
         for name in self.healthy_members:
             reply = world.call(name, "list")
             self._require(reply.ok, name, "cannot be read:", reply.error)

@@ -5,8 +5,17 @@
 - `Registrant` registers keys under a lease.
 - `Contender` acquires a lock and writes to the resource that the lock protects.
 - `Meddler` tampers with the keys of that lock.
+- `churners` write keys, leases and large values, and fill the quota.
+- `backups` save snapshots, and run the backup agent.
 """
 
+from tests.support.simulator.randomized.applications.backups import ContinuousBackup, SnapshotReader
+from tests.support.simulator.randomized.applications.churners import (
+    Backlog,
+    KeyChurner,
+    LeaseChurner,
+    ValueChurner,
+)
 from tests.support.simulator.randomized.applications.contender import Contender
 from tests.support.simulator.randomized.applications.meddler import Meddler
 from tests.support.simulator.randomized.applications.registrant import Registrant
@@ -14,5 +23,15 @@ from tests.support.simulator.randomized.applications.transactor import Transacto
 from tests.support.simulator.randomized.applications.watcher import Watcher
 
 APPLICATION_TYPES = {
-    kind.__name__.lower(): kind for kind in (Transactor, Watcher, Registrant, Contender, Meddler)
+    "transactor": Transactor,
+    "watcher": Watcher,
+    "registrant": Registrant,
+    "contender": Contender,
+    "meddler": Meddler,
+    "key_churner": KeyChurner,
+    "lease_churner": LeaseChurner,
+    "value_churner": ValueChurner,
+    "backlog": Backlog,
+    "snapshot_reader": SnapshotReader,
+    "continuous_backup": ContinuousBackup,
 }

@@ -26,6 +26,8 @@ from tests.support.simulator.randomized.checks.oracle import Oracle
 OUTAGE_ERRORS = Unavailable, Uncertain
 # "block" stops the event loop, and "suspend" also stops the loop's clock.
 _PROCESS_FAULTS = ("block", "suspend", "partition", "drop_replies", "delay_then_partition", "kill")
+# Each process has its own principal, because a killed process still occupies a session.
+_RESTRICTED_PRINCIPALS = 8
 _PUSH_COPIES = (0, 1, 1, 1, 1, 2)  # How often a push arrives if the client `loses_pushes`.
 
 
@@ -97,6 +99,8 @@ class Application:
     """
 
     tasks = 1
+    role = "admin"
+    prefix = b""  # If set, the application needs no other keys, and may be restricted to these.
 
     def __init__(self, oracle: Oracle, name: str) -> None:
         self.oracle = oracle
@@ -108,12 +112,18 @@ class Application:
         self.is_finishing = False
         self._start_count = 0
         self._value_count = 0
+        self.is_restricted = bool(self.prefix) and self.world.production.restricts_users
+        if self.is_restricted:
+            self._grant_prefix()
         self._start()
         self._recover()
 
     async def work(self) -> bool:
         """Run one iteration, and return whether it succeeded."""
         raise NotImplementedError
+
+    def finish(self) -> None:
+        """Clean up and run final checks, once all applications are done."""
 
     async def random_sleep(self, max_seconds: float) -> None:
         await asyncio.sleep(self.rng.uniform(0, 0.05 if self.is_finishing else max_seconds))
@@ -126,15 +136,26 @@ class Application:
     def is_done(self) -> bool:
         return all(task.done() for task in self._tasks)
 
+    def _grant_prefix(self) -> None:
+        grants = [
+            operation("access_grant", name=f"{self.name}.{number}", prefix=self.prefix, write=True)
+            for number in range(_RESTRICTED_PRINCIPALS)
+        ]
+        outcomes = self.world.call_many(self.world.names[0], *grants)
+        assert all(outcome.ok for outcome in outcomes), outcomes
+
     def _start(self) -> None:
         self._start_count += 1
         name = f"{self.name}.{self._start_count}"
+        certificate = f"{name}:{self.role}"
+        if self.is_restricted:
+            certificate = f"{self.name}.{self._start_count % _RESTRICTED_PRINCIPALS}:writer"
         rate = self.rng.choice((0.95, 1.0, 1.05))
         self.process = ClientProcess(
             self.world,
             name,
             client_class=CheckedClient,
-            certificate=f"{name}:admin".encode(),
+            certificate=certificate.encode(),
             clock_rate=rate,
         )
         self.kv = self.process.kv

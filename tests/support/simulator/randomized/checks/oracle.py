@@ -14,6 +14,7 @@ from tests.support.model.comparison import Comparison
 from tests.support.replica import Replica
 from tests.support.simulator.randomized.checks.leases import LeaseCheck
 from tests.support.simulator.randomized.checks.locks import LockCheck
+from tests.support.simulator.randomized.checks.space import SpaceCheck
 from tests.support.simulator.randomized.checks.transactions import CallRecord, TransactionCheck
 from tests.support.simulator.randomized.checks.watches import check_poll
 from tests.support.simulator.randomized.seed_world import SeedWorld
@@ -36,6 +37,7 @@ class Oracle:
         self.leases = LeaseCheck(world, self.model, self.counts)
         # A lease is exempt from the checks if its holder has no way to know that it has lost it.
         self.locks = LockCheck(self.model, self.leases.exempt_leases)
+        self.space = SpaceCheck(world, self.model, self.counts)
         world.invariants.on_commit = self._on_commit
         world.invariants.on_election = self.leases.on_election
 
@@ -46,9 +48,11 @@ class Oracle:
         self.transactions.record_executions(self._comparison.executed, self.world.now_us)
         self.leases.on_commit(entry, self._comparison.expired)
         self.locks.on_commit()
+        self.space.on_commit(entry, self._comparison.quota_rejections)
 
     def record_call(self, op: RawOp) -> CallRecord:
         """Record the virtual time, the fastest node clock and the revision as a call starts."""
+        self.transactions.record_call(op)
         # Node clocks run at different rates, and the fastest bounds how early a lease may expire.
         return CallRecord(op, self.world.now_us, self.world.fastest_us, self.model.revision)
 

@@ -4,7 +4,8 @@ A write must be committed between its call and its response, with the model's re
 transaction must be correct at the revision that it reports, and that revision must have been
 current at some time during the call. Together, these make the log order consistent with real time.
 
-Applications never send the same transaction twice, so its body identifies it.
+A transaction's body identifies it. Only the work queue sends one again, to acknowledge a job, and
+the errors of such calls cannot be matched with executions.
 """
 
 from collections import Counter, defaultdict
@@ -40,10 +41,16 @@ class TransactionCheck:
         # The commit time and result of each execution of an operation.
         self._executions: dict[RawOp, list[tuple[int, Any]]] = defaultdict(list)
         self._not_applied: list[CallRecord] = []
+        self._call_counts: Counter[RawOp] = Counter()
+
+    def record_call(self, op: RawOp) -> None:
+        if op[0] == "txn":
+            self._call_counts[op] += 1
 
     def record_executions(self, executions: list[tuple[RawOp, Any]], now_us: int) -> None:
         for op, result in executions:
-            assert op[0] != "txn" or not self._executions[op], f"executed twice: {op}"
+            is_due = len(self._executions[op]) < max(self._call_counts[op], 1)
+            assert op[0] != "txn" or is_due, f"executed twice: {op}"
             self._executions[op].append((now_us, result))
 
     def _results(self, call: CallRecord) -> list[Any]:
@@ -66,7 +73,7 @@ class TransactionCheck:
 
     def check_error(self, call: CallRecord, error: RequestError) -> None:
         # `error.applied` states whether the write took effect: "yes", "no" or "unknown".
-        if call.op[0] != "txn" or error.applied == "unknown":
+        if call.op[0] != "txn" or error.applied == "unknown" or self._call_counts[call.op] > 1:
             return
         results = self._results(call)
         if error.applied == "yes":
@@ -85,4 +92,5 @@ class TransactionCheck:
 
     def finish(self) -> None:
         for call in self._not_applied:
-            assert not self._results(call), f"rejected but executed: {call}"
+            is_repeated = self._call_counts[call.op] > 1
+            assert is_repeated or not self._results(call), f"rejected but executed: {call}"

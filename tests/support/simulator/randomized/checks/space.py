@@ -1,0 +1,248 @@
+"""Checks that the cluster stays within its storage limits, and takes no more than they allow.
+
+- The quota rejects a write only if the live data has reached it. From then on, only writes
+  with a lease can add more.
+- Automatic compaction discards only history beyond the bounds, so a backup within them has no gap.
+- A node that has been healthy for a while holds a bounded history in memory and on disk, and its
+  small disk does not stay full, whatever its readers do.
+- Once the writers and readers are gone, every node is within the bounds themselves.
+
+Sizes come from the reference model, the simulated disks and the nodes' objects, and never from
+dkv's own accounting. A version is *dead* once it is superseded, and a tombstone from the start.
+"""
+
+import gc
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable
+from types import FunctionType, MethodType
+from typing import NamedTuple
+
+from dkv.kv.version import Version
+from dkv.limits import INT_MAX, KEY_OVERHEAD_BYTES, SECOND, TOMBSTONE_KEY_WEIGHT
+from dkv.messages.entries import Entry, read_batch
+from tests.support.model.interpreter import Item
+from tests.support.model.store import ModelStore
+from tests.support.simulator.randomized.seed_world import SeedWorld
+from tests.support.simulator.world import Node
+
+# A compaction leaves at least this fraction of a bound.
+_MIN_KEPT_FRACTION = 0.9
+# With what readers hold back, a node stores at most this multiple of a bound.
+_READER_FACTOR = 2
+# The time to compact and purge. It covers several slow commits of state.db.
+_GRACE_SECONDS = 10
+# A sorted set may keep a removed key as the boundary of a block.
+_MAX_BOUNDARY_KEYS = 4
+
+
+class _Amount(NamedTuple):
+    versions: int
+    size: int  # The bytes of their keys and values.
+
+    def __str__(self) -> str:
+        return f"{self.versions} versions of {self.size} bytes"
+
+
+class _Sample(NamedTuple):
+    revision: int
+    is_disk_low: bool
+
+
+def _size(item: Item | Version) -> int:
+    if item.value is None:
+        return TOMBSTONE_KEY_WEIGHT * len(item.key)
+    return len(item.key) + len(item.value)
+
+
+class SpaceCheck:
+    def __init__(self, world: SeedWorld, model: ModelStore, counts: Counter[str]) -> None:
+        self._world = world
+        self._model = model
+        self._counts = counts
+        self._limits = world.production.limits
+        self._live_bytes = [0]  # By revision.
+        self._dead = [_Amount(0, 0)]  # All that has died up to each revision.
+        self._died_at: dict[tuple[bytes, int], int] = {}  # A revision, by key and revision.
+        self._compacted = 0
+        self._compacted_by_clients = 0
+        # One sample per second since the node became healthy, by name and incarnation.
+        self._samples: dict[tuple[str, int], deque[_Sample]] = defaultdict(
+            lambda: deque(maxlen=_GRACE_SECONDS + 1)
+        )
+        self._last_term = 0
+        self._last_index = 0  # The end of the leader's log at the last sample.
+        world.after(SECOND, self._sample)
+
+    def on_commit(self, entry: Entry, quota_rejections: list[int]) -> None:
+        """Check an entry, given the revisions at which the quota has rejected its writes."""
+        model = self._model
+        for revision in range(len(self._dead), model.revision + 1):
+            self._account(revision)
+        for revision in quota_rejections:
+            self._counts["quota_rejections"] += 1
+            assert self._live_bytes[revision] >= self._limits.quota, (
+                f"a quota of {self._limits.quota} rejects a write at "
+                f"{self._live_bytes[revision]} live bytes"
+            )
+        if model.compacted > self._compacted:
+            self._compacted = model.compacted
+            if any(request.author for request in read_batch(entry.payload).requests):
+                self._compacted_by_clients = model.compacted
+            else:
+                self._check_auto_compaction()
+
+    def _account(self, revision: int) -> None:
+        changes = self._model.changes[revision]
+        dead = []
+        growth = 0
+        for change in changes:
+            if old := self._model.snapshots[revision - 1].get(change.key):
+                growth -= _size(old) + KEY_OVERHEAD_BYTES
+                dead.append(old)
+            if change.value is None:
+                dead.append(change)
+            else:
+                growth += _size(change) + KEY_OVERHEAD_BYTES
+        if growth > 0 and self.is_above_quota:
+            assert any(change.lease for change in changes), f"revision {revision} ignores the quota"
+        self._live_bytes.append(self._live_bytes[-1] + growth)
+        self._died_at |= {(item.key, item.revision): revision for item in dead}
+        total = self._dead[-1]
+        self._dead.append(_Amount(total.versions + len(dead), total.size + sum(map(_size, dead))))
+
+    @property
+    def is_above_quota(self) -> bool:
+        return self._live_bytes[-1] >= self._limits.quota
+
+    # -- the history is long enough ----------------------------------------------------------------
+    def _history_from(self, revision: int) -> _Amount:
+        before = self._dead[max(revision - 1, 0)]
+        total = self._dead[-1]
+        return _Amount(total.versions - before.versions, total.size - before.size)
+
+    def _is_near_bounds(self, history: _Amount) -> bool:
+        return (
+            history.versions >= _MIN_KEPT_FRACTION * self._limits.history_versions
+            or history.size >= _MIN_KEPT_FRACTION * self._limits.history_bytes
+        )
+
+    def _check_auto_compaction(self) -> None:
+        self._counts["auto_compactions"] += 1
+        history = self._history_from(self._compacted)
+        assert self._is_near_bounds(history), (
+            f"automatic compaction keeps at most {history} under {self._limits}"
+        )
+
+    def check_gap(self, revision: int) -> None:
+        """Check that a backup had to miss this revision."""
+        history = self._history_from(revision)
+        is_expendable = revision < self._compacted_by_clients or self._is_near_bounds(history)
+        assert revision < self._compacted, f"the backup skips the readable revision {revision}"
+        assert is_expendable, (
+            f"the backup has a gap at revision {revision}, {history} behind, under {self._limits}"
+        )
+
+    # -- memory and disk are bounded ---------------------------------------------------------------
+    def _sample(self) -> None:
+        world = self._world
+        world.after(SECOND, self._sample)
+        leader = world.leader()
+        raft = world.nodes[leader].raft if leader else None
+        can_compact = (
+            raft is not None
+            and raft.term == self._last_term
+            and not any(node.disk.pressure for node in world.nodes.values())
+            and self._is_keeping_up(world.nodes[leader])
+        )
+        for name, node in world.nodes.items():
+            samples = self._samples[name, node.incarnation]
+            if not (can_compact and self._is_keeping_up(node)):
+                samples.clear()
+                continue
+            samples.append(_Sample(self._model.revision, node.disk.room_bytes < 0))
+            self._counts["disks_filled"] += samples[-1].is_disk_low
+            if len(samples) > _GRACE_SECONDS:
+                self._counts["bounds_checked"] += 1
+                excess = self._find_excess(node, samples[0].revision, _READER_FACTOR)
+                assert not excess, f"for {_GRACE_SECONDS} s, {excess}"
+                assert not all(sample.is_disk_low for sample in samples), (
+                    f"{name} has not freed space on its full disk for {_GRACE_SECONDS} s"
+                )
+        if raft is not None:
+            self._last_term = raft.term
+            self._last_index = raft.log.last.index
+
+    def _is_keeping_up(self, node: Node) -> bool:
+        return (
+            node.actors is not None
+            and not node.paused
+            and node.name not in self._world.invariants.tampered_nodes
+            and node.state.applied_index >= self._last_index
+        )
+
+    def _find_excess(self, node: Node, revision: int, factor: float) -> str:
+        """Describe the versions that died before `revision`, if the node has too many of them."""
+        max_versions = factor * self._limits.history_versions
+        max_bytes = factor * self._limits.history_bytes
+        if self._dead[-1].versions <= max_versions and self._dead[-1].size <= max_bytes:
+            return ""
+        dead = [
+            version
+            for version, _checksum in node.disk.versions.values()
+            if self._died_at.get((version.key, version.revision), INT_MAX) < revision
+        ]
+        # A compaction keeps the tombstones of its own revision, for watches that start there.
+        oldest = min((version.revision for version in dead if version.value is None), default=0)
+        sizes = [_size(v) for v in dead if v.value is not None or v.revision != oldest]
+        changes = self._model.changes
+        recent_keys = {
+            item.key for items in (changes[oldest], *changes[revision:]) for item in items
+        }
+        deleted_keys = len(node.state.key_index) - len(recent_keys | self._model.keys.keys())
+        if max(len(sizes), deleted_keys) <= max_versions and sum(sizes) <= max_bytes:
+            return ""
+        return (
+            f"{node.name} keeps {deleted_keys} deleted keys in memory, and {len(sizes)} dead "
+            f"versions of {sum(sizes)} bytes on disk, under {self._limits}"
+        )
+
+    def wait_until_bounded(self, names: list[str]) -> None:
+        """Check that these nodes of an idle cluster soon give up on readers that hold too much."""
+        self._wait_for_purges(
+            names, lambda node: self._find_excess(node, self._model.revision, _READER_FACTOR)
+        )
+
+    def wait_until_settled(self, names: list[str]) -> None:
+        """Check that these nodes soon purge all that they should, now that no reader is left."""
+        self._wait_for_purges(names, lambda node: self._find_excess(node, self._model.revision, 1))
+        self._wait_for_purges(names, self._find_leftovers)
+
+    def _wait_for_purges(self, names: list[str], find_problem: Callable[[Node], str]) -> None:
+        world = self._world
+        deadline_us = world.now_us + _GRACE_SECONDS * SECOND
+        for name in names:
+            while problem := find_problem(world.nodes[name]):
+                assert world.now_us < deadline_us, f"in an idle cluster, {problem}"
+                world.run(SECOND // 2)
+
+    def _find_leftovers(self, node: Node) -> str:
+        stored = [(v.key, v.revision) for v, _checksum in node.disk.versions.values()]
+        if count := sum(self._died_at.get(each, INT_MAX) < self._compacted for each in stored):
+            return f"{node.name} keeps {count} compacted versions on disk"
+        purged_keys = {key for key, _ in self._died_at} - {key for key, _ in stored}
+        leaked_keys = purged_keys and purged_keys & _find_reachable_bytes(node.state.keys)
+        if len(leaked_keys) > _MAX_BOUNDARY_KEYS:
+            return f"{node.name} keeps {len(leaked_keys)} purged keys in memory"
+        return ""
+
+
+def _find_reachable_bytes(root: object) -> set[bytes]:
+    """Return the byte strings that an object's data keeps alive, whatever its structure."""
+    seen: dict[int, object] = {}
+    pending = [root]
+    while pending:
+        each = pending.pop()
+        if id(each) not in seen and not isinstance(each, type | FunctionType | MethodType):
+            seen[id(each)] = each
+            pending += gc.get_referents(each)
+    return {each for each in seen.values() if isinstance(each, bytes)}
