@@ -838,7 +838,7 @@ class RetryEngine:
             self.nodes.spread_watches(self.now_us)
         if error.retry == "other" or error.code in (Code.BOOTSTRAPPING, Code.NO_LEADER):
             self.nodes.forget_if_leader(endpoint)
-            # Other calls move on in turn, but a backup would stay on an isolated node forever.
+            # Other calls move on in turn, but a backup would stay on a wiped node forever.
             if group.calls[0].name == "snapshot":
                 group.avoid_endpoint = endpoint
         if error.retry == "same" and group.attempt_count < 3:

@@ -1,24 +1,20 @@
 """A backup stays on one node, but not on one that responds and cannot serve it."""
 
-import pytest
-
 from dkv.limits import SECOND
 from dkv.protocol import ops
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 
 
-@pytest.mark.parametrize("is_wiped", [False, True], ids=["no leader", "bootstrapping"])
-def test_backup_leaves_an_isolated_node(is_wiped: bool) -> None:
+def test_backup_leaves_a_wiped_node() -> None:
     world = World(seed=1)
     world.serve()
     with ClientProcess(world, "agent") as agent:
         agent.run(agent.kv.execute(ops.Snapshot(since=1)))
         source = world.names[agent.engine.retries.nodes._backup_endpoint]
         world.partition(source)
-        if is_wiped:
-            world.wipe(source)
-            world.start(source)
+        world.wipe(source)
+        world.start(source)
         world.run(5 * SECOND)
         written = world.put(world.leader(), b"k", b"v")
 

@@ -76,8 +76,8 @@ def generate_plan(seed: int, seconds: int = SECONDS) -> Plan:
     plan = Plan(
         seed=seed,
         size=size,
-        # The additional applications take the place of a client, so that the run costs the same.
-        clients=rng.randint(2, 3) - (len(more_applications) > 2),
+        # The additional applications take the place of a client, so that the run stays short.
+        clients=rng.randint(2, 3) - (len(more_applications) > 1),
         queues=rng.random() < 0.5,
         limits=limits,
         sync_us=rng.choice(((200, 3_000), (200, 3_000), (2_000, 20_000))),

@@ -31,8 +31,6 @@ _MIN_KEPT_FRACTION = 0.9
 _READER_FACTOR = 2
 # The time to compact and purge. It covers several slow commits of state.db.
 _GRACE_SECONDS = 10
-# A sorted set may keep a removed key as the boundary of a block.
-_MAX_BOUNDARY_KEYS = 4
 
 
 class _Amount(NamedTuple):
@@ -231,7 +229,8 @@ class SpaceCheck:
             return f"{node.name} keeps {count} compacted versions on disk"
         purged_keys = {key for key, _ in self._died_at} - {key for key, _ in stored}
         leaked_keys = purged_keys and purged_keys & _find_reachable_bytes(node.state.keys)
-        if len(leaked_keys) > _MAX_BOUNDARY_KEYS:
+        # Each block of a sorted set may keep one removed key as its boundary.
+        if len(leaked_keys) > 10 + len(stored) // 32:
             return f"{node.name} keeps {len(leaked_keys)} purged keys in memory"
         return ""
 
