@@ -181,10 +181,16 @@ class MemoryStateStore(MemoryStoreBase):
         self._version_ids.update(ids)
         return [self.version(version_id) for version_id in ids]
 
-    def scan(self, after: int, size: int = 0, through: int = INT_MAX) -> list[Version]:
+    def scan(self, after: int, size: int = INT_MAX, through: int = INT_MAX) -> list[Version]:
         ids = self._version_ids.irange(after, through, inclusive=(False, True))
         count = self.disk.versions_per_scan or _MAX_VERSIONS_PER_SCAN
-        return [self.version(version_id) for version_id in islice(ids, count)]
+        versions = []
+        for version_id in islice(ids, count):
+            versions.append(self.version(version_id))
+            size -= version_bytes(versions[-1])
+            if size <= 0:
+                break
+        return versions
 
     # -- compaction --------------------------------------------------------------------------------
     def drop(self, ids: list[int]) -> tuple[int, int]:
