@@ -222,8 +222,8 @@ DATA_MODEL = (
             Edit(
                 WatchPoll,
                 "read",
-                "if count < len(ids) else",
-                "if False else",
+                "ids[count] - 1",
+                "last_id_in((ids[count] - 1) // MAX_SUB_REVISIONS)",
             ),
         ),
     ),
