@@ -21,7 +21,7 @@ import pytest
 from msgspec.msgpack import encode
 
 from dkv.errors import Code
-from dkv.kv import access, apply, sessions, state, txn
+from dkv.kv import access, apply, quota, sessions, state, txn
 from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.entries import Entry, EntryKind, read_batch
 from dkv.messages.messages import PEER_MESSAGE_TYPES
@@ -90,7 +90,7 @@ def test_golden_log_covers_all_entry_kinds_writes_and_errors() -> None:
     assert successful_ops == {name for name, row in OPERATIONS.items() if row.route == "write"}
     error_codes = {Code(error[1]).name for errors, *_rest in responses for error in errors}
     sources = "".join(
-        map(getsource, (access, apply, state, sessions, validation, txn, txn_protocol))
+        map(getsource, (access, apply, quota, state, sessions, validation, txn, txn_protocol))
     )
     assert error_codes == set(re.findall(r"\bCode\.([A-Z_]+)", sources))
 
