@@ -4,15 +4,24 @@ This module only decides. The leader proposes an ordinary `compact` operation, a
 paces its own purging. `dkv.kv.usage` defines the terms.
 """
 
+from collections import deque
 from typing import NamedTuple
 
 from dkv.kv.usage import HistorySize, Usage
-from dkv.limits import DEFAULT_HISTORY_BYTES, DEFAULT_HISTORY_VERSIONS, DEFAULT_QUOTA_BYTES, INT_MAX
+from dkv.limits import (
+    DEFAULT_HISTORY_BYTES,
+    DEFAULT_HISTORY_VERSIONS,
+    DEFAULT_QUOTA_BYTES,
+    INT_MAX,
+    SECOND,
+)
 
 # Each compaction costs a log entry, so it frees 1/16 of the limits more than it has to.
 _SLACK_DIVISOR = 16
 # Copying a larger store takes longer, so its readers may hold back up to 1/4 of its live size.
 _LIVE_ALLOWANCE_DIVISOR = 4
+_DELETION_GRACE_US = 10 * SECOND
+_VERSIONS_PER_DELETION = 2  # The last value and the tombstone.
 
 
 class StorageLimits(NamedTuple):
@@ -30,6 +39,43 @@ class StorageLimits(NamedTuple):
 
 
 UNLIMITED = StorageLimits(quota=0, history_versions=0, history_bytes=0)
+
+
+class _LiveSize(NamedTuple):
+    until_us: int
+    keys: int
+    bytes: int
+
+
+class DeletionGrace:
+    """Lends the space of recently deleted data to the history.
+
+    One request can turn more live data into history than the limits allow. Compacting it at once
+    would erase the latest changes before any backup agent or watch could read them. The loan
+    shrinks as the live data grows back, so their sum stays within its bound.
+    """
+
+    def __init__(self) -> None:
+        self._sizes = deque([_LiveSize(INT_MAX, 0, 0)])
+
+    def extend(self, limits: StorageLimits, usage: Usage, now_us: int) -> StorageLimits:
+        """Sample the live size, and return limits with half of `limits` left after deletions."""
+        sizes = self._sizes
+        sizes[-1] = sizes[-1]._replace(until_us=now_us)
+        sizes.append(_LiveSize(INT_MAX, usage.live_keys, usage.live_bytes))
+        while sizes[0].until_us <= now_us - _DELETION_GRACE_US:
+            sizes.popleft()
+        freed_keys = max(size.keys for size in sizes) - usage.live_keys
+        freed_bytes = max(size.bytes for size in sizes) - usage.live_bytes
+        return limits._replace(
+            history_versions=_extend(limits.history_versions, _VERSIONS_PER_DELETION * freed_keys),
+            history_bytes=_extend(limits.history_bytes, freed_bytes),
+        )
+
+
+def _extend(limit: int, freed: int) -> int:
+    # Compensate for the slack of a compaction, which would otherwise reach into the deletion.
+    return max(limit, freed + freed // (_SLACK_DIVISOR - 1) + limit // 2) if limit else 0
 
 
 def compaction_target(usage: Usage, limits: StorageLimits) -> int | None:

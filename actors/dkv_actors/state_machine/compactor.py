@@ -14,7 +14,7 @@ from typing import NamedTuple
 from dkv.counters import Counters
 from dkv.kv.compaction import compact, is_compaction_due
 from dkv.kv.reads.backup import is_past_last_part
-from dkv.kv.retention import StorageLimits, compaction_target, purge_backlog
+from dkv.kv.retention import DeletionGrace, StorageLimits, compaction_target, purge_backlog
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US
 from dkv.kv.store import SLICE_BYTES, Stores
@@ -68,6 +68,7 @@ class Compactor:
         self._stores = stores
         self._counters = counters
         self._limits = limits
+        self._grace = DeletionGrace()
         self._updates_per_step = updates_per_step
         self._transfer_deadline_us = 0
         self._backups: dict[_BackupId, _Backup] = {}
@@ -79,7 +80,13 @@ class Compactor:
 
     def compaction_requests(self) -> tuple[bytes, ...]:
         """Return the requests for the leader to propose: one `compact` if it is due, or none."""
-        target = compaction_target(self._runner.state.keys.usage, self._limits)
+        usage = self._runner.state.keys.usage
+        limits = self._grace.extend(self._limits, usage, self._runner.now_us)
+        target = compaction_target(usage, limits)
+        is_deferred = target != compaction_target(usage, self._limits)
+        if is_deferred and self._commits.has_capacity:
+            # This method runs after each commit, and an idle node must also see the grace end.
+            self._commits.add(0, self._runner.now_us)
         if target is None:
             return ()
         op = operation("compact", revision=target)

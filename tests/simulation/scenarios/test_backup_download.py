@@ -281,6 +281,24 @@ def test_backup_expires_when_space_is_short(shortage: str) -> None:
     backup_expires_when_space_is_short(1, shortage)
 
 
+@pytest.mark.parametrize(
+    "limits", [StorageLimits(history_versions=10), StorageLimits(history_bytes=10_000)]
+)
+def test_large_deletion_does_not_erase_changes_before_they_are_read(limits: StorageLimits) -> None:
+    world = single_node(policy=limits)
+    kv = connect(world)
+    world.call_many("n1", *[("put", b"k%d" % number, bytes(999)) for number in range(20)])
+    world.run(20 * SECOND)
+    head = fetch_head(kv)
+    world.put("n1", b"audited", b"")
+    deletion = world.call("n1", "delete_range", start=b"k")
+    world.run(5 * SECOND)
+    assert len(fetch_changes(kv, head.revision, cluster=head.cluster_id).versions) == 21
+    assert world.call("n1", "watch", revision=deletion.revision, prev_kv=True).ok
+    world.run(10 * SECOND)
+    assert world.nodes["n1"].state.keys.usage.unpurged_versions == 0
+
+
 def test_changes_continue_after_the_revisions_that_a_restore_skipped() -> None:
     world = single_node()
     kv = connect(world)

@@ -4,7 +4,13 @@ from random import Random
 
 import pytest
 
-from dkv.kv.retention import UNLIMITED, StorageLimits, compaction_target, purge_backlog
+from dkv.kv.retention import (
+    UNLIMITED,
+    DeletionGrace,
+    StorageLimits,
+    compaction_target,
+    purge_backlog,
+)
 from dkv.kv.usage import HistorySize
 from dkv.limits import KEY_OVERHEAD_BYTES, KIB, TOMBSTONE_KEY_WEIGHT
 from tests.support.replica import Replica
@@ -74,6 +80,19 @@ def test_one_revision_can_exceed_the_limit() -> None:
     assert compaction_target(replica.state.keys.usage, limits) is None
     replica.execute("delete_range", start=b"0", end=b"9")
     assert compaction_target(replica.state.keys.usage, limits) == replica.state.revision
+
+
+def test_history_borrows_deleted_space_only_until_the_live_data_grows_back() -> None:
+    replica = Replica()
+    usage = replica.state.keys.usage
+    limits = StorageLimits(history_versions=0, history_bytes=1_000)
+    grace = DeletionGrace()
+    replica.put(b"old", bytes(9_000))
+    assert grace.extend(limits, usage, 0) == limits
+    replica.execute("delete", key=b"old")
+    assert compaction_target(usage, grace.extend(limits, usage, 1)) is None
+    replica.put(b"new", bytes(9_000))
+    assert grace.extend(limits, usage, 2) == limits
 
 
 def test_allowance_for_unpurged_history_grows_with_the_live_data() -> None:
