@@ -6,7 +6,7 @@ from dkv_actors.state_machine.compactor import Compactor
 from tests.simulation.mutants import Edit, Mutant
 from tests.support.simulator import fault_profiles
 
-_TARGET = "compaction_target(self._runner.state.keys.usage, self._limits)"
+_TARGET = "compaction_target(usage, limits)"
 
 PRODUCTION = (
     Mutant(

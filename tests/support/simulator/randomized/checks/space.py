@@ -31,6 +31,8 @@ _MIN_KEPT_FRACTION = 0.9
 _READER_FACTOR = 2
 # The time to compact and purge. It covers several slow commits of state.db.
 _GRACE_SECONDS = 10
+# How long history may use the space that a deletion has freed, including the time to purge it.
+_LOAN_SECONDS = 10 + _GRACE_SECONDS
 
 
 class _Amount(NamedTuple):
@@ -67,6 +69,7 @@ class SpaceCheck:
         self._samples: dict[tuple[str, int], deque[_Sample]] = defaultdict(
             lambda: deque(maxlen=_GRACE_SECONDS + 1)
         )
+        self._recent_revisions: deque[int] = deque(maxlen=_LOAN_SECONDS + 1)  # One per second.
         self._last_term = 0
         self._last_index = 0  # The end of the leader's log at the last sample.
         world.after(SECOND, self._sample)
@@ -144,6 +147,7 @@ class SpaceCheck:
     def _sample(self) -> None:
         world = self._world
         world.after(SECOND, self._sample)
+        self._recent_revisions.append(self._model.revision)
         leader = world.leader()
         raft = world.nodes[leader].raft if leader else None
         can_compact = (
@@ -161,7 +165,7 @@ class SpaceCheck:
             self._counts["disks_filled"] += samples[-1].is_disk_low
             if len(samples) > _GRACE_SECONDS:
                 self._counts["bounds_checked"] += 1
-                excess = self._find_excess(node, samples[0].revision, _READER_FACTOR)
+                excess = self._find_excess(node, samples[0].revision, _READER_FACTOR + self._loan())
                 assert not excess, f"for {_GRACE_SECONDS} s, {excess}"
                 assert not all(sample.is_disk_low for sample in samples), (
                     f"{name} has not freed space on its full disk for {_GRACE_SECONDS} s"
@@ -169,6 +173,22 @@ class SpaceCheck:
         if raft is not None:
             self._last_term = raft.term
             self._last_index = raft.log.last.index
+
+    def _loan(self) -> float:
+        """Return the most that the live data has recently shrunk, as a multiple of the bounds."""
+        peak_keys = peak_bytes = 0
+        loan = 0.0
+        for revision in range(self._recent_revisions[0], len(self._live_bytes)):
+            keys = len(self._model.snapshots[revision])
+            size = self._live_bytes[revision]
+            peak_keys = max(peak_keys, keys)
+            peak_bytes = max(peak_bytes, size)
+            loan = max(
+                loan,
+                2 * (peak_keys - keys) / self._limits.history_versions,
+                (peak_bytes - size) / self._limits.history_bytes,
+            )
+        return loan
 
     def _is_keeping_up(self, node: Node) -> bool:
         return (
@@ -217,7 +237,7 @@ class SpaceCheck:
 
     def _wait_for_purges(self, names: list[str], find_problem: Callable[[Node], str]) -> None:
         world = self._world
-        deadline_us = world.now_us + _GRACE_SECONDS * SECOND
+        deadline_us = world.now_us + _LOAN_SECONDS * SECOND
         for name in names:
             while problem := find_problem(world.nodes[name]):
                 assert world.now_us < deadline_us, f"in an idle cluster, {problem}"
