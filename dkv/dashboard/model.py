@@ -73,6 +73,8 @@ class NodeView:
     actor_utilization: list[float] = field(default_factory=lambda: [0.0] * len(ACTOR_NAMES))
     log_bytes: int | None = None
     state_bytes: int | None = None
+    live_bytes: int = 0
+    quota_bytes: int = 0
     lease_count: int = 0
     settings: dict[str, str] = field(default_factory=dict)
 
@@ -101,6 +103,8 @@ class NodeView:
         self.commit_index = consensus.commit_index
         self.applied_index = state_machine.applied_index
         self.log_bytes = status.log.log_bytes
+        self.live_bytes = state_machine.live_bytes
+        self.quota_bytes = state_machine.quota_bytes
         self.state_bytes = state_machine.state_bytes
         self.lease_count = state_machine.leases
         self.actor_utilization = [actor["busy"] or 0.0 for actor in rates["actors"].values()]
@@ -133,6 +137,8 @@ class NodeView:
             "applied": self.applied_index,
             "lag_entries": self.lag_entries,
             "log_bytes": self.log_bytes,
+            "live_bytes": self.live_bytes,
+            "quota_bytes": self.quota_bytes,
             "state_bytes": self.state_bytes,
             "leases": self.lease_count,
             "actors": [round(fraction, 3) for fraction in self.actor_utilization],

@@ -37,6 +37,8 @@ class NodeSummary(TypedDict):
     applied: int  # The applied index.
     lag_entries: int | None
     log_bytes: int | None
+    live_bytes: int
+    quota_bytes: int  # 0 if there is no quota.
     state_bytes: int | None
     leases: int
     actors: list[float]  # The fraction of time that each of the node's four actors was busy.

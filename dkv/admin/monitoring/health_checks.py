@@ -112,8 +112,9 @@ def check_cluster(member_list: MemberList, client_options: dict[str, Any]) -> Cl
         else:
             healthy_members.append(member)
     reports = _query_members(client_options, healthy_members)
-    # A node may have responded at both an endpoint and its advertised address.
-    problems += dict.fromkeys(report.problem for report in reports if report.problem)
+    problems += [report.problem for report in reports if report.problem]
+    # A node may repeat the leader's report, or respond at both an endpoint and its own address.
+    problems = list(dict.fromkeys(problems))
     quorum = Quorum.from_voters(get_voters(member_list))
     return ClusterHealth(quorum, problems, settings_warnings(reports))
 

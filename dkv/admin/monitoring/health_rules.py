@@ -8,7 +8,7 @@ Each function returns a phrase to follow the member's name, such as "has a full 
 there is no problem.
 """
 
-from dkv.formatting.text import format_count
+from dkv.formatting.text import format_count, format_size
 from dkv.health import MemberHealth, read_problem, space_problem
 from dkv.protocol.status import MemberReport, NodeStatus
 
@@ -58,5 +58,9 @@ def self_reported_problem(status: NodeStatus) -> str:
     if status.node.connections.full:
         return "has reached its connection limit and is rejecting new clients; check its log"
     if state_machine.quota_reached:
-        return "has exceeded its storage quota; delete keys or raise --quota"
+        used, quota = state_machine.live_bytes, state_machine.quota_bytes
+        # The alarm stays on for a while below the quota, where writes already succeed.
+        condition = "has exceeded" if used >= quota else "is still close to"
+        usage = f"{format_size(used)} of {format_size(quota)}"
+        return f"{condition} its storage quota ({usage}); delete keys or raise --quota"
     return ""

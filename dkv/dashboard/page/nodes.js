@@ -79,6 +79,8 @@ function describeExpiry (certificate) {
   return createElement(expiresSoon ? 'span.has-warning' : 'span', `${formatDate(expiresAt)} (${remaining})`, { title })
 }
 
+const describeQuota = node => node.quota_bytes ? `${Math.floor(100 * node.live_bytes / node.quota_bytes)}%` : '–'
+
 const statisticsFields = node => [
   field('Raft term', formatNumber(node.term)),
   field('Applied', formatNumber(node.applied), 'Index of the last log entry applied to the database'),
@@ -86,7 +88,8 @@ const statisticsFields = node => [
   field('Log size', formatSize(node.log_bytes)),
   field('Lag', formatNumber(node.lag_entries), 'Number of log entries by which this node trails the leader'),
   field('Unapplied', formatNumber(node.unapplied), 'Committed log entries waiting to be applied'),
-  field('Uncommitted', formatNumber(node.uncommitted), 'Log entries waiting to be acknowledged by a quorum')
+  field('Uncommitted', formatNumber(node.uncommitted), 'Log entries waiting to be acknowledged by a quorum'),
+  field('Quota used', describeQuota(node), 'Live data as a share of the storage quota')
 ]
 
 function actorField (name, utilization) {

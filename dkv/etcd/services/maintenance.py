@@ -45,7 +45,7 @@ async def alarm(call: Call, request: pb.AlarmRequest) -> pb.AlarmResponse:
     An alarm clears automatically with its cause, so DEACTIVATE does nothing.
     """
     if request.action not in (pb.AlarmRequest.GET, pb.AlarmRequest.DEACTIVATE):
-        raise _unsupported("activating an alarm; use `dkv --quota` to limit the database size")
+        raise _unsupported("activating an alarm; use `dkv --quota` to limit the live data")
     node_status = await _fetch_status(call)
     names = set()
     if request.action == pb.AlarmRequest.GET and request.alarm in (pb.NONE, pb.NOSPACE):

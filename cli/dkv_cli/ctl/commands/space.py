@@ -6,12 +6,12 @@ from dkv.client import Denied, NodeStatus
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import format_count, format_size
 from dkv.kv.revision_gaps import gaps_from_pairs
-from dkv.limits import INT_MAX, MAX_SPACE_DEPTH
+from dkv.limits import INT_MAX, KEY_OVERHEAD_BYTES, MAX_SPACE_DEPTH
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note, print_result, print_rows
 from dkv_cli.parameter_types import BYTES
 
-_COLUMNS = ("prefix", "keys", "live", "history")
+_COLUMNS = ("prefix", "keys", "live", "quota_used", "history")
 
 
 @click.command(cls=CtlCommand)
@@ -86,8 +86,9 @@ def df(global_options: GlobalOptions, prefix: bytes, depth: int) -> None:
     """Show storage usage, grouped by key prefix.
 
     With PREFIX, counts only the keys under it. LIVE is the size of current keys and values, and
-    HISTORY is what `dkvctl compact` would free. Both exclude database overhead. The last line shows
-    the file sizes on the responding node, which scans all of its data for this command.
+    HISTORY is what `dkvctl compact` would free. Both exclude database overhead. QUOTA USED is LIVE
+    plus the 512 bytes that the storage quota charges for each key. The last line shows the totals
+    on the responding node, which scans all of its data for this command.
     """
     with global_options.client() as client:
         # This comes first, so that an invalid certificate is not mistaken for a missing grant.
@@ -117,7 +118,8 @@ def df(global_options: GlobalOptions, prefix: bytes, depth: int) -> None:
 def _format_cells(row: JsonObject) -> JsonObject:
     live = format_size(row["live_bytes"])
     history = format_size(row["history_bytes"])
-    return {**row, "live": live, "history": history}
+    quota_used = format_size(row["live_bytes"] + row["keys"] * KEY_OVERHEAD_BYTES)
+    return {**row, "live": live, "quota_used": quota_used, "history": history}
 
 
 def _describe_file_sizes(status: NodeStatus) -> str:
@@ -128,7 +130,8 @@ def _describe_file_sizes(status: NodeStatus) -> str:
     message = f"{status.node.name}: live data uses {live}"
     if state_machine.quota_bytes:
         message += f" of its {format_size(state_machine.quota_bytes)} quota"
-        message += " (exceeded, so puts are rejected)" if state_machine.quota_reached else ""
+        if state_machine.live_bytes >= state_machine.quota_bytes:
+            message += " (exceeded, so writes that add data are rejected)"
     message += f"; on disk: state.db {total}, log.db {format_size(log.log_bytes)}"
     versions = format_count(state_machine.history_versions, "version")
     history = f"{versions}, {format_size(state_machine.history_bytes)}"

@@ -13,8 +13,9 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.client import ConditionFailed
+from dkv.client import Client, ConditionFailed
 from dkv.limits import DEFAULT_LIST_LIMIT, MAX_KEY_BYTES
+from dkv.protocol.status import NodeStatus, StateMachineStatus
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
@@ -400,6 +401,20 @@ def test_forgotten_recipient_does_not_turn_encryption_off(ctl: Ctl, tmp_path: Pa
     assert not list(tmp_path.rglob("*.dkv"))
     ctl.run(f"{command} {tmp_path} --no-encryption")
     assert list(tmp_path.rglob("*.dkv"))
+
+
+def test_df_shows_what_the_quota_charges_for_small_keys(ctl: Ctl) -> None:
+    ctl.run("put tiny/k v")
+    assert "519 bytes" in ctl.run("df tiny/ -o table").stdout
+
+
+@pytest.mark.parametrize(("used", "is_rejected"), [(100, True), (99, False)])
+def test_df_reports_rejected_writes_only_at_the_quota(
+    ctl: Ctl, monkeypatch: pytest.MonkeyPatch, used: int, is_rejected: bool
+) -> None:
+    state = StateMachineStatus(quota_reached=True, live_bytes=used, quota_bytes=100)
+    monkeypatch.setattr(Client, "status", lambda _: NodeStatus(state_machine=state))
+    assert ("rejected" in ctl.run("df").stderr) == is_rejected
 
 
 def test_df_names_keys_without_prefix_and_start_of_history(ctl: Ctl) -> None:

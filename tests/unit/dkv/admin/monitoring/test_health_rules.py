@@ -78,6 +78,14 @@ def test_problems_in_the_nodes_own_status_are_reported() -> None:
         assert self_reported_problem(replace(healthy, **{section: value})).startswith(message)
 
 
+@pytest.mark.parametrize(("used", "condition"), [(100, "has exceeded"), (99, "is still close to")])
+def test_quota_alarm_shows_the_usage(used: int, condition: str) -> None:
+    state = StateMachineStatus(quota_reached=True, live_bytes=used, quota_bytes=100)
+    status = NodeStatus(consensus=ConsensusStatus(leader="n1"), state_machine=state)
+    expected = f"{condition} its storage quota ({used} bytes of 100 bytes)"
+    assert self_reported_problem(status).startswith(expected)
+
+
 def test_node_without_a_leader_gives_its_own_reason() -> None:
     status = NodeStatus(gateway=GatewayStatus(unavailable_reason="cannot reach n2"))
     assert self_reported_problem(status) == "cannot reach n2"
