@@ -24,6 +24,7 @@ from dkv.limits import INT_MAX, MIB, MS, RETENTION, RequestLimits, Timing
 from dkv.redaction import redact
 from dkv_cli.entry_point import LazyCommand, Program, restore_default_signals, run
 from dkv_cli.exclusive_options import resolve_exclusive_options
+from dkv_cli.node.removed_options import reject_removed_variables
 from dkv_cli.node.settings import (
     CERTIFICATE_OPTIONS,
     build_etcd_spec,
@@ -83,6 +84,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     if "\0" in text:
         raise Misconfigured(f"{path} is not UTF-8 text; convert the file to UTF-8")
     values = dotenv_values(stream=StringIO(text))
+    reject_removed_variables(values, str(path))
     options = {param.name: values.get(f"DKV_{param.name}".upper()) for param in ctx.command.params}
     defaults = {name: value for name, value in options.items() if value}  # Empty means unset.
     ctx.default_map = {**defaults, "restore": defaults, "recover": defaults}
@@ -363,6 +365,7 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
     DKV_INITIAL_CLUSTER for --initial-cluster. The command line takes precedence over the
     environment, which takes precedence over the file.
     """
+    reject_removed_variables(os.environ, "the environment")
     if ctx.invoked_subcommand is not None:
         _reject_node_options(ctx, params)
         return
