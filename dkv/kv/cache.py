@@ -4,10 +4,14 @@ A version never changes, and its id is never reused, so nothing has to be invali
 the same result with or without the cache, which is why reads and writes can share it. The cache may
 outlive a purge, so callers must check the compacted revision themselves.
 
-Eviction is first in, first out, so a hit costs only a dictionary lookup.
+Eviction is first in, first out, so a hit costs only a dictionary lookup. A scan that exceeds the
+cache would evict everything, including its own versions before it is repeated. A full cache
+therefore admits only some of a scan's misses (bimodal insertion: Qureshi et al., "Adaptive
+Insertion Policies for High Performance Caching", ISCA 2007).
 """
 
 from collections import deque
+from itertools import cycle
 
 from dkv.kv.steps import KEYS_PER_STEP, OPERATION_US, Steps, WorkBudget
 from dkv.kv.store import Store
@@ -15,6 +19,8 @@ from dkv.kv.version import Version, version_bytes
 
 # The memory for a `Version`, the objects in its fields, and its dictionary slot.
 _ENTRY_OVERHEAD_BYTES = 550
+# A full cache admits one in this many batches of a scan.
+_SCAN_ADMISSION_INTERVAL = 7
 
 
 class Cache:
@@ -33,25 +39,33 @@ class Cache:
         self._versions: dict[int, Version] = {}
         self._load_order: deque[int] = deque()
         self._size_bytes = 0
+        self._is_full = False
+        self._admits_scan = cycle([True] + [False] * (_SCAN_ADMISSION_INTERVAL - 1))
 
     def get(self, version_id: int) -> Version:
         """Return the version with this id."""
         version = self._versions.get(version_id)
         if version is None:
             version = self._store.version(version_id)
+            self._budget.charge(OPERATION_US)
             self._add([version])
         return version
 
-    def get_many(self, ids: list[int], size: int) -> list[Version]:
+    def get_many(self, ids: list[int], size: int, *, is_scan: bool = False) -> list[Version]:
         """Return the versions with these distinct ids, in the same order.
 
-        The result may end early, but only once it holds at least `size` bytes.
+        Args:
+            ids: The version ids.
+            size: The result may end early, but only once it holds at least this many bytes.
+            is_scan: Whether the versions are part of a range, which may be larger than the cache.
         """
         cached = list(map(self._versions.get, ids))
         if all(cached):
             return list(filter(None, cached))
         loaded = self._store.versions([each for each in ids if each not in self._versions], size)
-        self._add(loaded)
+        self._budget.charge(len(loaded) * OPERATION_US)
+        if not (is_scan and self._is_full) or next(self._admits_scan):
+            self._add(loaded)
         misses = iter(loaded)
         versions = []
         for hit in cached:
@@ -68,11 +82,11 @@ class Cache:
             yield
 
     def _add(self, versions: list[Version]) -> None:
-        self._budget.charge(len(versions) * OPERATION_US)
         for version in versions:
             self._versions[version.id] = version
             self._load_order.append(version.id)
             self._size_bytes += version_bytes(version) + _ENTRY_OVERHEAD_BYTES
+        self._is_full |= self._size_bytes > self.capacity_bytes
         self._shrink_to(self.capacity_bytes)
 
     def _shrink_to(self, size_bytes: int) -> None:

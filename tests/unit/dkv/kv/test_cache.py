@@ -89,7 +89,12 @@ def test_gets_lists_and_transactions_share_cache(replica: DiskReplica) -> None:
 def test_new_working_set_displaces_formerly_hot_keys(replica: DiskReplica) -> None:
     for first in range(0, len(KEYS), 100):
         assert replica.list_page(first)
-        assert not replica.list_page(first)
+        assert not all(replica.list_page(first) for _ in range(7))
+
+
+def test_repeated_scan_beyond_the_cache_still_has_hits(replica: DiskReplica) -> None:
+    assert len(replica.list_page(0, len(KEYS))) == len(KEYS)
+    assert len(replica.list_page(0, len(KEYS))) <= 0.9 * len(KEYS)
 
 
 @pytest.mark.parametrize(
