@@ -5,6 +5,7 @@ coverage was too low, which means that some required kind of event occurred in t
 """
 
 import argparse
+import logging
 import sys
 import time
 from pathlib import Path
@@ -36,6 +37,7 @@ def _create_progress_bar(console: Console) -> Progress:
 
 def main() -> int:
     args = _parse_args()
+    logging.disable()  # The warnings of simulated clients would bury the results.
     console = Console(highlight=False)
     totals = Totals()
     failures = []

@@ -1,6 +1,7 @@
 """Runs simulation seeds in a pool of processes."""
 
 import gc
+import logging
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from multiprocessing import Pool
@@ -17,7 +18,7 @@ class Failure(NamedTuple):
 
 def run_one(seed: int, run: Callable[[int], Report] = run_seed) -> Report | Failure:
     """Return a seed's report or its failure, so that one failure does not abort the other seeds."""
-    gc.disable()  # A seed takes about a second, so its garbage can wait until the end.
+    gc.disable()  # A seed takes a few seconds, so its garbage can wait until the end.
     try:
         return run(seed)
     except Exception:
@@ -32,5 +33,5 @@ def run_all(seeds: Iterable[int], processes: int) -> Iterator[Report | Failure]:
     if processes == 1:
         yield from map(run_one, seeds)
         return
-    with Pool(processes) as pool:
+    with Pool(processes, initializer=logging.disable) as pool:
         yield from pool.imap_unordered(run_one, seeds, chunksize=1)

@@ -78,3 +78,13 @@ def test_margin_is_renewed_only_below_quota(replica: Replica) -> None:
 
     replica.quota = 300 * KIB
     assert count_accepted(replica, [put(b"more", 200 * KIB), claim]) == 2
+
+
+def test_claim_that_is_retried_after_a_restart_executes_once(replica: Replica) -> None:
+    (opened,) = replica.request(("open_session",))
+    session, _ttl_ms = opened.result
+    claim = put(b"leader", lease=LEASE, expected=0)
+    responses = replica.request(claim, session=session, first_sequence=1)
+    replica.state.commit()
+    replica.state.store.poll_commit(wait=True)
+    assert replica.restart().request(claim, session=session, first_sequence=1) == responses
