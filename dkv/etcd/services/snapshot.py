@@ -50,11 +50,12 @@ class _Spool:
     @asynccontextmanager
     async def open(self) -> AsyncIterator[IO[bytes]]:
         async with self._lock:
-            file = await asyncio.to_thread(lambda: TemporaryFile(dir=self._directory))  # noqa: SIM115
+            file = TemporaryFile(dir=self._directory)  # noqa: SIM115
             try:
                 yield file
             finally:
-                await asyncio.to_thread(file.close)
+                # Freeing a large file is slow, and a cancelled call must not skip it.
+                await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, file.close))
 
     def write(self, file: IO[bytes], data: bytes) -> None:
         """Write to the file, but stop well before the node would reject puts for lack of space."""

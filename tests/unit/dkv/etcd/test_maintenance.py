@@ -4,7 +4,12 @@ In the `port` fixture, `call` is the context that a handler takes, and `kv` is a
 that bypasses the port.
 """
 
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
 from unittest.mock import patch
+
+import pytest
 
 from dkv.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED
 from dkv.etcd.proto import etcd_pb2 as pb
@@ -59,3 +64,16 @@ async def test_failed_snapshot_holds_back_no_history(port: PortFixture) -> None:
         await expect_error(anext(snapshot.snapshot(port.call, pb.SnapshotRequest())))
     port.cluster.compact()
     assert (await port.kv.status()).state_machine.unpurged_versions == 0
+
+
+@with_port
+async def test_snapshot_file_is_closed_despite_cancellation(port: PortFixture) -> None:
+    loop = asyncio.get_running_loop()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    may_continue = Event()
+    with pytest.raises(TimeoutError):  # noqa: PT012
+        async with asyncio.timeout(None) as timeout, snapshot._Spool(port.node).open() as file:
+            loop.run_in_executor(None, may_continue.wait)  # Closing has to wait for the thread.
+            timeout.reschedule(0)
+    may_continue.set()
+    assert await asyncio.to_thread(lambda: file.closed)
