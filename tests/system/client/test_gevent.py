@@ -115,7 +115,7 @@ with MemoryCluster() as cluster, cluster.client().lock("job") as token:
 """,
         before_imports=PATCH,
     )
-    assert output == ["True", "1", "0", "1"]
+    assert output == ["True", "1", "0", "2"]
 
 
 def test_waiting_only_for_on_lost_does_not_raise_loop_exit(programs: Programs) -> None:
