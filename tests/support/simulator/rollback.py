@@ -38,6 +38,11 @@ def is_rollback_detectable(world: Any, name: str, image: SimDisk) -> bool:
         for voter in trusted
         if _read_acked_index(world.nodes[voter].disk, member.disk_id) > image.last_index
     ]
+    # A node accepts messages only from members that it knows, or that those introduce. If all have
+    # been replaced since the copy, it stays isolated, and so never learns of its rollback.
+    old_config = _read_latest_config(image)
+    if not any(old_config.is_member(voter, config.get_disk_id(voter)) for voter in trusted):
+        return False
     return len(config.voters) - len(witnesses) < majority(len(config.voters))
 
 
