@@ -154,6 +154,8 @@ class BackupSummary(NamedTuple):
         warnings: What the conversion from etcd's format has omitted or changed.
         largest_value_bytes: The size of the largest value in any version.
         live_bytes: The size of the live keys, as the storage quota counts it.
+        later_revision: The highest revision that other backups have recorded, or 0.
+        is_final: Whether the operator has declared that no write followed the backup.
     """
 
     header: BackupHeader
@@ -168,6 +170,13 @@ class BackupSummary(NamedTuple):
     warnings: tuple[str, ...] = ()
     largest_value_bytes: int = 0
     live_bytes: int = 0
+    later_revision: int = 0
+    is_final: bool = False
+
+    @property
+    def highest_revision(self) -> int:
+        """The highest revision that clients are known to have seen."""
+        return max(self.header.revision, self.later_revision)
 
 
 class BackupSource(Protocol):

@@ -246,13 +246,14 @@ class Applier:
         """Set the revision at which a restored cluster continues, from the entry's timestamp.
 
         A restored cluster skips a range of revisions, called a gap, that the lost cluster may have
-        used. The gap that `dkv restore` chose is provisional (see `dkv.kv.revision_gaps`).
+        used. The gap that `dkv restore` chose is provisional (see `dkv.kv.revision_gaps`). A new
+        cluster has no such gap, and neither has one that keeps its backup's revision.
         """
         state = self._state
-        if not state.incarnation.gaps.ranges:
-            return
-        state.set_final_gaps(final_gaps(state.incarnation.gaps, entry.timestamp_ms))
-        if state.compacted_revision > INITIAL_REVISION and not self._has_compacted_revision():
+        if state.incarnation.gaps.is_lost(state.revision):
+            state.set_final_gaps(final_gaps(state.incarnation.gaps, entry.timestamp_ms))
+        can_compact = INITIAL_REVISION < state.compacted_revision < state.revision
+        if can_compact and not self._has_compacted_revision():
             # A watch may start at the compacted revision, but an etcd snapshot can lack that
             # revision's tombstones. After compacting one more, no watch misses a deletion.
             state.compact(state.compacted_revision + 1)

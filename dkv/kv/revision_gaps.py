@@ -7,13 +7,15 @@ inside the gap as compacted.
 
 The jump is decided in two steps:
 
-1. `dkv restore` makes a provisional jump, and records the gaps in the restored state, which must
-   be identical on all members. The command runs on each member at a different time, so this jump
-   cannot depend on a clock.
+1. `dkv restore` records a provisional gap, which covers the revisions that are known to be lost.
+   The state's revision is the last one in that gap, which shows that the jump is still due.
 2. Before it serves any client, the new cluster commits a BOOTSTRAPPED entry, which carries the
-   first leader's clock to all members. Applying it replaces the provisional jump: the revision
-   becomes the number of microseconds since 2020. No cluster writes a million revisions per second,
-   so this exceeds every revision of every earlier cluster, even those that are not in the backup.
+   first leader's clock to all members. Applying it extends the gap: the revision becomes 50,000 for
+   each second since 2026. No cluster sustains that rate, so this exceeds every revision of every
+   earlier cluster, even those that are in no backup.
+
+Step 2 relies on no cluster being ahead of the clock, so it adds no margin to a usable clock. With a
+margin, a restore could overtake the clock, and the next one could start below it.
 """
 
 from collections.abc import Iterable
@@ -24,14 +26,27 @@ from dkv.packing import pack, unpack
 
 # Applying the BOOTSTRAPPED entry depends on these constants, so a change needs a new feature level.
 FIXED_JUMP = 10**9  # The minimum jump without a usable clock.
-_JUMP_SPREAD = 2**40  # A jump without a clock exceeds FIXED_JUMP by less than this.
-# 2020-01-01 UTC. Microseconds since 1970 would exceed MAX_REVISION as early as 2041.
-_EPOCH_MS = 1_577_836_800_000
-_REVISIONS_PER_MS = 1_000
-# The highest revision to jump to, which leaves room for later writes. It corresponds to 2082.
-_MAX_CLOCK_REVISION = MAX_REVISION - 2**48
+# A jump without a clock exceeds FIXED_JUMP by less than this. The clock covers both in 30 hours.
+_JUMP_SPREAD = 2**32
+# Lua prints only 14 digits, so its clients confuse consecutive revisions from this one on.
+LONG_REVISION = 10**14
+_HEADROOM = 10**12  # The revisions that a jump leaves for later writes.
 
-MAX_RESTORABLE_REVISION = MAX_REVISION - 4 * _JUMP_SPREAD
+
+class _Scale(NamedTuple):
+    """Converts Unix times to revisions, up to a limit."""
+
+    epoch_ms: int
+    revisions_per_ms: int
+    limit: int
+
+
+# From 2026 to 2088.
+_SCALE = _Scale(1_767_225_600_000, 50, LONG_REVISION - _HEADROOM)
+# From 2020 to 2082. Restores with dkv 0.5 used this scale, which the other one never overtakes.
+_LONG_SCALE = _Scale(1_577_836_800_000, 1_000, MAX_REVISION - 2**48)
+
+MAX_RESTORABLE_REVISION = MAX_REVISION - 4 * _HEADROOM
 # Bounds the time that checking a revision takes.
 _MAX_GAPS = 64
 
@@ -94,7 +109,8 @@ class RevisionGaps(NamedTuple):
 
         The client may know the revision from an earlier restored cluster. That cluster can be ahead
         of this one if a clock was wrong. Unless it is rejected, the watch would wait silently for
-        years to reach its start revision.
+        years to reach its start revision. A cluster without gaps has lost no write, even if it was
+        restored, so it accepts any future revision, as etcd does.
         """
         return bool(self.ranges) and start > current + MAX_WATCH_AHEAD_REVISIONS
 
@@ -130,45 +146,42 @@ def merge_gaps(gaps: Iterable[Gap]) -> tuple[Gap, ...]:
     return tuple(merged)
 
 
-def clock_revision(backup_revision: int, timestamp_ms: int) -> int | None:
+def clock_revision(highest_revision: int, timestamp_ms: int) -> int | None:
     """Convert a time to the revision that a restored cluster jumps to.
 
     Args:
-        backup_revision: The last revision in the backup.
+        highest_revision: The highest revision that an earlier cluster is known to have issued.
         timestamp_ms: The current Unix time.
 
     Returns:
         The revision, or None if the clock is implausibly far ahead or would not move the revision
         forward.
     """
-    revision = (timestamp_ms - _EPOCH_MS) * _REVISIONS_PER_MS
-    return revision if backup_revision + 1 < revision <= _MAX_CLOCK_REVISION else None
+    scale = _SCALE if highest_revision < LONG_REVISION else _LONG_SCALE
+    revision = (timestamp_ms - scale.epoch_ms) * scale.revisions_per_ms
+    return revision if highest_revision + 1 < revision <= scale.limit else None
 
 
-def clockless_revision(backup_revision: int, variation: int) -> int:
-    """Return the revision to jump to without a usable clock.
-
-    This is the provisional jump of `dkv restore`, and also the final jump if the first leader's
-    clock is implausible.
+def provisional_gap(backup_revision: int, highest_revision: int) -> Gap:
+    """Return the gap that `dkv restore` records. It is never empty.
 
     Args:
-        backup_revision: The last revision in the backup.
-        variation: Any number that differs between restores, so that two clusters restored from
-            one backup do not use the same revisions.
+        backup_revision: The last revision that is restored.
+        highest_revision: The highest revision that an earlier cluster is known to have issued.
     """
-    return backup_revision + FIXED_JUMP + variation % _JUMP_SPREAD
+    return Gap(backup_revision + 1, highest_revision + 1)
 
 
 def final_gaps(provisional: RevisionGaps, timestamp_ms: int) -> RevisionGaps:
     """Return the final gaps of a restored cluster, whose revisions continue after the last gap.
 
     Args:
-        provisional: The gaps that `dkv restore` has stored.
+        provisional: The gaps that `dkv restore` has stored, which end with `provisional_gap`.
         timestamp_ms: The Unix time in the BOOTSTRAPPED entry.
     """
-    ranges = provisional.ranges
-    backup_revision = ranges[-1].first - 1
-    target = clock_revision(backup_revision, timestamp_ms)
+    *inherited, gap = provisional.ranges
+    target = clock_revision(gap.last - 1, timestamp_ms)
     if target is None:
-        target = clockless_revision(backup_revision, timestamp_ms * _REVISIONS_PER_MS)
-    return RevisionGaps((*ranges[:-1], Gap(backup_revision + 1, target - 1)))
+        # Even a wrong clock advances, which separates two restores of the same backup.
+        target = gap.last + FIXED_JUMP + timestamp_ms * _SCALE.revisions_per_ms % _JUMP_SPREAD
+    return RevisionGaps((*inherited, Gap(gap.first, target - 1)))

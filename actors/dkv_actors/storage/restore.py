@@ -17,7 +17,7 @@ The state is restored as follows:
   cluster uses, derived from the salt and a random number that the first leader chooses.
 * The revision jumps ahead, because revisions serve as fencing tokens and the old cluster may have
   issued many since the backup. The skipped range is a gap (`dkv.kv.revision_gaps`). This module
-  makes only a provisional jump: every member must compute the same one, so it cannot use a clock.
+  makes only a provisional jump, because the cluster may start much later.
   The final revision is derived later, from the first leader's clock.
 
 Restoring is idempotent. The marker file `unfinished` exists while the state is being written, so
@@ -36,9 +36,10 @@ from dkv.ids import ClusterSeed, generate_id
 from dkv.kv.access import unpack_access
 from dkv.kv.leases import LeaseRecord, Leases
 from dkv.kv.records import ACCESS_RECORD, GAPS_RECORD, Records
-from dkv.kv.revision_gaps import MAX_RESTORABLE_REVISION, Gap, RevisionGaps, clockless_revision
+from dkv.kv.revision_gaps import MAX_RESTORABLE_REVISION, RevisionGaps, provisional_gap
 from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
 from dkv.kv.version import Version, version_bytes
+from dkv.limits import INITIAL_REVISION
 from dkv.messages.entries import Entry, LogPosition, genesis
 from dkv_actors.storage.data_dir import DataDirectory, check_no_node_files, list_node_files
 from dkv_actors.storage.interfaces import (
@@ -82,9 +83,9 @@ def restore(
         Misconfigured: The directory may contain other data, or the backup's revision is too high.
         FatalError: The directory is in use or cannot be written.
     """
-    if not 0 <= summary.header.revision <= MAX_RESTORABLE_REVISION:
+    if not 0 <= summary.header.revision <= summary.highest_revision <= MAX_RESTORABLE_REVISION:
         raise Misconfigured(
-            f"cannot restore the backup: its revision {summary.header.revision} is outside the "
+            f"cannot restore the backup: its revision {summary.highest_revision} is outside the "
             f"supported range (0 to {MAX_RESTORABLE_REVISION}); use an older backup, or copy the "
             "keys with `dkvctl export` and `dkvctl import`"
         )
@@ -201,12 +202,16 @@ def _fill_directory(
         create_log(log_store, watermark_store, name, disk_id, seed, summary)
 
 
-def _provisional_revision(seed: ClusterSeed, summary: BackupSummary) -> int:
-    return clockless_revision(summary.header.revision, int.from_bytes(seed.cluster_id()))
+def _provisional_revision(summary: BackupSummary) -> int:
+    if summary.is_final:
+        return max(summary.header.revision, INITIAL_REVISION)
+    return _provisional_gaps(summary).ranges[-1].last
 
 
-def _provisional_gaps(seed: ClusterSeed, summary: BackupSummary) -> RevisionGaps:
-    jump = Gap(summary.header.revision + 1, _provisional_revision(seed, summary) - 1)
+def _provisional_gaps(summary: BackupSummary) -> RevisionGaps:
+    if summary.is_final:
+        return RevisionGaps(summary.gaps)
+    jump = provisional_gap(summary.header.revision, summary.highest_revision)
     return RevisionGaps((*summary.gaps, jump))
 
 
@@ -241,7 +246,7 @@ def write_state(
     # Leases and access rules are stored as records, separately from the keys. Each lease gets its
     # full TTL, counted from the backup's time on the cluster's replicated clock.
     records = Records({})
-    records.put(GAPS_RECORD, _provisional_gaps(seed, summary))
+    records.put(GAPS_RECORD, _provisional_gaps(summary))
     leases = Leases(records)
     for lease, ttl_ms, owner in summary.header.leases:
         leases.set(lease, LeaseRecord(ttl_ms, summary.cluster_time_ms + ttl_ms, owner))
@@ -262,7 +267,7 @@ def _restored_meta(disk_id: int, seed: ClusterSeed, summary: BackupSummary) -> M
         applied_index=base.index,
         term=base.term,
         checksum=base.checksum,
-        revision=_provisional_revision(seed, summary),
+        revision=_provisional_revision(summary),
         compacted_revision=header.compact_revision,
         id_sum=summary.id_sum,
         state_hash=header.state_hash,

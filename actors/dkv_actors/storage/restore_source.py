@@ -26,6 +26,7 @@ from dkv.backup.snapshot_files import is_snapshot, open_snapshot, snapshot_name
 from dkv.backup.stores import open_store
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.etcd.snapshot.detection import open_backup
+from dkv.kv.revision_gaps import RevisionGaps
 from dkv.kv.version import Version
 
 
@@ -38,6 +39,7 @@ class RestoreSource(NamedTuple):
         target: The point in a repository.
         timeline: The abbreviated cluster id in a repository.
         skip_hash_check: Accept an etcd database that has no hash.
+        keep_revision: Continue at the snapshot's revision, because no write has followed it.
     """
 
     url: str
@@ -45,6 +47,7 @@ class RestoreSource(NamedTuple):
     target: Target = Target()
     timeline: str | None = None
     skip_hash_check: bool = False
+    keep_revision: bool = False
 
 
 class Coordination(NamedTuple):
@@ -80,14 +83,12 @@ class VerifiedBackup(NamedTuple):
         url: The snapshot or repository that was read.
         summary: The state that it restores.
         read_versions: Returns its key versions in batches.
-        highest_revision: The highest revision that clients are known to have seen.
         point: The restore point, or None for a snapshot.
     """
 
     url: str
     summary: BackupSummary
     read_versions: Callable[[], Iterator[list[Version]]]
-    highest_revision: int
     point: RestorePoint | None = None
 
 
@@ -111,6 +112,11 @@ def open_verified(
         StorageError: The backup cannot be downloaded.
         FatalError: The volume cannot be written.
     """
+    if source.keep_revision and not is_snapshot(source.url):
+        raise Misconfigured(
+            "--keep-revision needs a single snapshot, because a continuous backup may lack the "
+            "last writes; stop the applications and take a snapshot, or omit the option"
+        )
     if not is_snapshot(source.url):
         with _open_temporary_file(directory) as file:
             cache = DownloadCache(file, partial(reporter.progress, "Downloading"))
@@ -133,7 +139,18 @@ def open_verified(
             copy.seek(0)
             stream = copy
         reporter.progress("Verifying", 0, None)
-        yield _verify_snapshot(stream, source.url, source.skip_hash_check)
+        backup = _verify_snapshot(stream, source.url, source.skip_hash_check)
+        yield _mark_final(backup) if source.keep_revision else backup
+
+
+def _mark_final(backup: VerifiedBackup) -> VerifiedBackup:
+    summary = backup.summary
+    if RevisionGaps(summary.gaps).is_lost(summary.header.revision):
+        raise Misconfigured(
+            f"{snapshot_name(backup.url)} was saved by `dkv recover`, and may lack the last "
+            "writes; omit --keep-revision"
+        )
+    return backup._replace(summary=summary._replace(is_final=True))
 
 
 @contextmanager
@@ -158,7 +175,7 @@ def _verify_snapshot(stream: IO[bytes], url: str, skip_hash_check: bool) -> Veri
         stream.seek(start)
         return open_backup(stream, snapshot_name(url), skip_hash_check).versions()
 
-    return VerifiedBackup(url, summary, read_again, summary.header.revision)
+    return VerifiedBackup(url, summary, read_again)
 
 
 class _PointFinder:
@@ -179,11 +196,11 @@ class _PointFinder:
                 f"timeline {newest.hex()} is newer than the one being restored, and its access "
                 "rules are not included; reapply any revocations that were made in it"
             )
+        later_revision = max(timeline.revision for timeline in self._timelines)
         return VerifiedBackup(
             url=self._source.url,
-            summary=point.summary,
+            summary=point.summary._replace(later_revision=later_revision),
             read_versions=partial(read_versions, self._repository, point.plan),
-            highest_revision=max(timeline.revision for timeline in self._timelines),
             point=point,
         )
 

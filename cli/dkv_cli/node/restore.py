@@ -194,6 +194,13 @@ def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
     help="Accept an etcd database that has no integrity hash, such as a copy of member/snap/db "
     "from a stopped etcd.",
 )
+@click.option(
+    "--keep-revision",
+    is_flag=True,
+    help="Continue at the snapshot's revision instead of jumping ahead. Use this only if nothing "
+    "was written after the snapshot, as in a planned migration. Otherwise, revisions and fencing "
+    "tokens are issued twice.",
+)
 @quota_option
 def restore(
     url: str,
@@ -206,6 +213,7 @@ def restore(
     if_empty: bool,
     until: datetime | None,
     skip_hash_check: bool,
+    keep_revision: bool,
     quota: int,
     **params: Any,
 ) -> None:
@@ -225,6 +233,11 @@ def restore(
     communicates with members of the old one. If the command is interrupted, rerun it.
     """
     check_target(to_time, to_revision)
+    if keep_revision and if_empty and url != "-":
+        raise Misconfigured(
+            "with --if-empty, --keep-revision needs the snapshot on standard input (URL -), "
+            "because a restore that repeats by itself would issue the same revisions twice"
+        )
     options = parse_restore_options(params)
     name = options.name
     directory = data_dir or Path(f"{options.name}.dkv")
@@ -245,7 +258,9 @@ def restore(
     else:
         seed = options.seed(_parse_salt(salt))
     identities = load_identities(identity_files)
-    source = RestoreSource(url, identities, Target(to_time, to_revision), timeline, skip_hash_check)
+    source = RestoreSource(
+        url, identities, Target(to_time, to_revision), timeline, skip_hash_check, keep_revision
+    )
     coordination = plan_coordination(seed, until, is_new_salt=salt is None)
     result = restore_member(source, directory, name, seed, quota, until, coordination)
     if coordination and coordination.is_first:

@@ -6,11 +6,12 @@ from pathlib import Path
 
 import click
 
+from dkv.backup.file_format import BackupSummary
 from dkv.formatting.text import format_count, format_size, format_timestamp_ms
 from dkv.host.clock import now_ms
 from dkv.kv.access import Access, unpack_access
 from dkv.kv.access_summary import access_summary
-from dkv.kv.revision_gaps import clock_revision
+from dkv.kv.revision_gaps import LONG_REVISION, clock_revision
 from dkv.limits import DEFAULT_VALUE_BYTES
 from dkv_actors.storage.restore_file import RestoreResult, recommend_quota_mib
 from dkv_actors.storage.restore_source import Reporter, RestoreSource
@@ -72,10 +73,23 @@ def print_result(
             f"--quota {size} (DKV_QUOTA={size}; in the Helm chart, env.DKV_QUOTA), and check that "
             "it has enough memory (docs/operations/tuning.md)"
         )
+    _print_revisions(summary)
+
+
+def _print_revisions(summary: BackupSummary) -> None:
+    if summary.highest_revision >= LONG_REVISION:
+        print_note(
+            f"warning: revisions have already reached {summary.highest_revision}, and Lua clients "
+            "such as APISIX keep only 14 digits. If you have such clients, copy the keys to a new "
+            "cluster with `dkvctl export` and `dkvctl import`, and restart all clients"
+        )
+    if summary.is_final:
+        click.echo("revisions   will continue without a jump (--keep-revision)")
+        return
     click.echo("revisions   will jump forward on first start, based on the leader's clock")
     # The old cluster may have issued revisions after the backup. To avoid reusing them, the new
     # cluster jumps to a revision computed from the time. Warn if this clock is unusable for that.
-    if clock_revision(backup.highest_revision, now_ms()) is None:
+    if clock_revision(summary.highest_revision, now_ms()) is None:
         print_note(
             "warning: cannot derive new revisions from the system clock, as a restore normally "
             "does. Either the clock is wrong, or an earlier restore already advanced the revision "

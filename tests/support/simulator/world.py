@@ -89,7 +89,7 @@ from tests.support.stores import (
 )
 
 ACTORS = (Local.CONSENSUS, Local.LOG, Local.STATE_MACHINE, Local.GATEWAY)
-EPOCH_MS = 1_700_000_000_000  # The Unix time at which virtual time begins.
+EPOCH_MS = 1_800_000_000_000  # The Unix time at which virtual time begins.
 _CONSENSUS = Local.CONSENSUS  # Enum lookups are slow.
 _SLOW_SYNC_RATE = 0.1  # The fraction of state.db commits that take up to two seconds.
 OutcomesCallback = Callable[[list[Outcome]], None]

@@ -63,7 +63,7 @@ def test_restored_directory_passes_start_checks_and_has_all_data(tmp_path: Path)
     run_to_completion(check_store(state_store, state.keys))
     assert dict(state.key_index.items()) == dict(replica.state.key_index.items())
     assert state.applied_index == replica.state.applied_index
-    assert state.revision >= replica.state.revision + 10**9
+    assert state.incarnation.gaps.is_lost(state.revision)
     # `id_sum` is a checksum over the ids of all stored key versions.
     assert (state.state_hash, state.id_sum) == (replica.state.state_hash, replica.state.id_sum)
     assert len(state.sessions) == 0

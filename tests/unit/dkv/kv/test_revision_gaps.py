@@ -1,9 +1,9 @@
 """Revision gaps: the ranges that a restored cluster skips so that it never reuses a revision.
 
-A restore first advances the revision by `FIXED_JUMP`. When the cluster bootstraps, `final_gaps`
-replaces that provisional jump with one derived from the leader's clock. A `Gap` includes both of
-its bounds, and the revisions inside it are called lost.
+A `Gap` includes both of its bounds, and the revisions inside it are called lost.
 """
+
+from random import Random
 
 import pytest
 
@@ -14,10 +14,12 @@ from dkv.kv.revision_gaps import (
     RevisionGaps,
     final_gaps,
     merge_gaps,
+    provisional_gap,
 )
 from dkv.limits import INT_MAX, MAX_REVISION
 
 START_OF_2027_MS = 1_798_761_600_000
+DAY_MS = 86_400_000
 
 
 def test_counting_back_skips_gaps() -> None:
@@ -36,16 +38,46 @@ def test_merging_limits_gap_count_and_still_covers_all_lost_revisions() -> None:
     assert all(map(gaps.is_lost, lost_revisions))
 
 
-def test_restore_jumps_to_microseconds_since_2020() -> None:
-    gaps = final_gaps(RevisionGaps((Gap(8, FIXED_JUMP),)), START_OF_2027_MS)
-    assert gaps.ranges == (Gap(8, 220_924_800_000_000 - 1),)
+def jump(highest_revision: int, timestamp_ms: int) -> int:
+    """Return the first revision of a cluster that is restored to revision 0."""
+    provisional = RevisionGaps((provisional_gap(0, highest_revision),))
+    (gap,) = final_gaps(provisional, timestamp_ms).ranges
+    assert gap.first == 1
+    return gap.last + 1
 
 
-@pytest.mark.parametrize("timestamp_ms", [-1, 0, START_OF_2027_MS, 3_829_000_000_000, INT_MAX])
-@pytest.mark.parametrize("backup_revision", [0, 10**15, MAX_RESTORABLE_REVISION])
-def test_jump_is_forward_and_far_below_max_revision_for_any_clock(
-    timestamp_ms: int, backup_revision: int
-) -> None:
-    provisional = Gap(backup_revision + 1, backup_revision + FIXED_JUMP)
-    (gap,) = final_gaps(RevisionGaps((provisional,)), timestamp_ms).ranges
-    assert backup_revision + FIXED_JUMP <= gap.last + 1 < MAX_REVISION - 10**12
+def test_restore_jumps_by_50_000_revisions_per_second_since_2026() -> None:
+    assert jump(7, START_OF_2027_MS) == 365 * 86_400 * 50_000
+
+
+def test_revisions_from_a_restore_with_0_5_stay_on_its_scale() -> None:
+    assert jump(220_000_000_000_000, START_OF_2027_MS) == 220_924_800_000_000
+
+
+@pytest.mark.parametrize("first_revision", [1, 220_000_000_000_000])
+def test_no_series_of_restores_reuses_a_revision(first_revision: int) -> None:
+    """Each restore reads any earlier backup, at any time, and knows nothing of the later ones."""
+    rng = Random(0)
+    now_ms = START_OF_2027_MS
+    backups = [first_revision]
+    issued = first_revision
+    for _ in range(1_000):
+        start = jump(rng.choice([backups[-1], rng.choice(backups)]), now_ms)
+        assert start > issued
+        lifetime_ms = rng.choice([1, 1_000, 60_000, 20 * DAY_MS])
+        issued = start + rng.randrange(49 * lifetime_ms)
+        backups.append(rng.randint(start, issued))
+        now_ms += lifetime_ms
+
+
+@pytest.mark.parametrize("highest_revision", [0, 9 * 10**13, 10**15, MAX_RESTORABLE_REVISION])
+def test_jump_is_forward_and_leaves_room_with_any_clock(highest_revision: int) -> None:
+    limit = 10**14 if highest_revision < 10**14 else MAX_REVISION
+    for timestamp_ms in (-1, INT_MAX, *range(0, 3 * START_OF_2027_MS, 100 * DAY_MS)):
+        assert highest_revision + FIXED_JUMP < jump(highest_revision, timestamp_ms) < limit - 10**12
+
+
+def test_correct_clock_soon_overtakes_a_restore_with_a_slow_clock() -> None:
+    backup = jump(1, START_OF_2027_MS)
+    for slow_ms in range(0, START_OF_2027_MS, 100 * DAY_MS):
+        assert jump(backup, slow_ms) < jump(backup, START_OF_2027_MS + 2 * DAY_MS)
