@@ -103,8 +103,8 @@ class Program(CommandGroup):
         except BrokenPipeError:  # The reader exited, as in `dkvctl list | head`.
             return None
         except OSError as error:
-            if ctx.invoked_subcommand is None:
-                # Without a subcommand, `dkv` runs a node. There, an uncaught OSError is a bug, so
+            if ctx.invoked_subcommand is None and not isinstance(error, PermissionError):
+                # Without a subcommand, `dkv` runs a node. There, any other OSError is a bug, so
                 # keep the traceback.
                 raise
             location = f"{error.filename}: " if error.filename else ""
@@ -165,7 +165,7 @@ def _describe_value_source(error: click.ClickException) -> str:
             name = f"{ctx.auto_envvar_prefix}_{param.name.upper()}"
         return f" (set by the environment variable {name})"
     if source is ParameterSource.DEFAULT_MAP:
-        return " (set in .env or the file given by --env-file)"
+        return " (set in the file given by --env-file)"
     return ""
 
 

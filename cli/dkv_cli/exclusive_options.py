@@ -1,7 +1,7 @@
 """Resolve conflicts between mutually exclusive options.
 
 The command line takes precedence over environment variables, which take precedence over the
-.env file.
+env file.
 """
 
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from dkv.errors import Misconfigured
 _PRECEDENCE: tuple[ParameterSource | None, ...] = (
     ParameterSource.COMMANDLINE,
     ParameterSource.ENVIRONMENT,
-    ParameterSource.DEFAULT_MAP,  # The values from the .env file.
+    ParameterSource.DEFAULT_MAP,  # The values from the env file.
 )
 GetSource = Callable[[str], ParameterSource | None]
 

@@ -1,6 +1,6 @@
 """Click parameter types for paths, identifiers, durations, sizes and numbers.
 
-The same parsers handle the command line, environment variables and the .env file. This module
+The same parsers handle the command line, environment variables and --env-file. This module
 is loaded whenever a node starts, so it avoids slow imports.
 """
 

@@ -29,8 +29,8 @@ from dkv_cli.node.restore_output import print_result, show_progress
 from dkv_cli.parameter_types import DIRECTORY, IDENTIFIER
 from dkv_cli.prompts import prompt_passphrase
 
-# -P keeps modules in the working directory from shadowing dkv's, and --env-file disables .env.
-_NODE_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.node.main", "--env-file=/dev/null")
+# -P keeps modules in the working directory from shadowing dkv's.
+_NODE_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.node.main")
 _AGENT_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.ctl.main", "backup", "run")
 
 

@@ -1,6 +1,6 @@
 """The entry point of `dkv`, which runs a node and has subcommands for data directories.
 
-Options come from the command line, the environment or a .env file, in that order of precedence.
+Options come from the command line, the environment or --env-file, in that order of precedence.
 Imports dominate the start-up time, so modules that are not always needed are imported lazily.
 """
 
@@ -73,9 +73,7 @@ def _certificate_file_options(command: Callable[..., None]) -> Callable[..., Non
 def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | None) -> None:
     """Use the file's `DKV_*` variables as defaults for `dkv`, `dkv restore` and `dkv recover`."""
     if path is None:
-        path = Path(".env")
-        if not path.exists() or path.is_dir():  # .env is also a common name for a virtualenv.
-            return
+        return
     from dotenv import dotenv_values
 
     # Decode leniently, because the file may belong to another program.
@@ -102,7 +100,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     expose_value=False,
     callback=_read_env_file,
     help="File to read DKV_* variables from. The command line and the environment take "
-    "precedence over it.  [default: .env]",
+    "precedence over it.",
 )
 @click.option(
     "--name", type=IDENTIFIER, default="n1", show_default=True, help="Unique name of this node."
@@ -361,7 +359,7 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
 
     Without options, prints quick-start instructions.
 
-    Every option can also be set through an environment variable or a .env file, for example
+    Every option can also be set through an environment variable or --env-file, for example
     DKV_INITIAL_CLUSTER for --initial-cluster. The command line takes precedence over the
     environment, which takes precedence over the file.
     """

@@ -34,7 +34,6 @@ class Local:
             "XDG_CONFIG_HOME": str(directory / "config"),
         }
         self.environment |= _STRAY_VARIABLES
-        (directory / ".env").write_text("DKV_METRICS_ADDRESS=127.0.0.1:9464\n")
         # The three nodes use consecutive ports. As with the defaults (2379 and 2380), the peer
         # ports directly follow the first etcd port.
         ports = free_ports(9)

@@ -156,7 +156,7 @@ def test_options_can_come_from_the_environment_and_dotenv(
 ) -> None:
     (tmp_path / ".env").write_text("DKV_INITIAL_CLUSTER=broken\nDKV_NAME=from-dotenv\n")
     result = subprocess.run(
-        [sys.executable, "-m", "dkv_cli.node.main", "--insecure"],
+        [sys.executable, "-m", "dkv_cli.node.main", "--insecure", "--env-file=.env"],
         capture_output=True,
         text=True,
         check=False,

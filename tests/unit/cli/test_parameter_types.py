@@ -101,7 +101,7 @@ def test_invalid_sizes_are_rejected(text: str) -> None:
     assert "at most 1024 bytes" in _get_error(Size(1024), "1MiB")
 
 
-# Precedence. Values from the .env file have click's source DEFAULT_MAP.
+# Precedence. Values from --env-file have click's source DEFAULT_MAP.
 
 
 @pytest.mark.parametrize(

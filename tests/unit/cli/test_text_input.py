@@ -37,7 +37,7 @@ def test_windows_line_endings_never_create_a_second_data_directory(shell: Shell)
     (shell.directory / ".env").write_text(
         f"{variables}DKV_NAME=n9\r\n", encoding="utf-8", newline=""
     )
-    result = shell.run("dkv", *addresses)
+    result = shell.run("dkv", "--env-file=.env", *addresses)
     assert result.returncode == ExitCode.MISCONFIGURED
     # The port conflict is checked last, so this error shows that the file was parsed.
     assert "conflicts with this node's client or peer address" in _last_error_line(result)
@@ -46,7 +46,7 @@ def test_windows_line_endings_never_create_a_second_data_directory(shell: Shell)
 def test_variable_of_a_removed_option_is_refused(shell: Shell) -> None:
     from_environment = shell.run("dkv", env={"DKV_COMPACT_KEEP_AGE": "24h"})
     (shell.directory / ".env").write_text("DKV_COMPACT_KEEP_AGE=24h\n")
-    for result in from_environment, shell.run("dkv"):
+    for result in from_environment, shell.run("dkv", "--env-file=.env"):
         assert result.returncode == ExitCode.MISCONFIGURED
         assert "--history-bytes-max" in _last_error_line(result)
 
@@ -58,7 +58,7 @@ def test_error_messages_escape_terminal_control_sequences(shell: Shell) -> None:
         ("dkvctl", ("context", "use", escape_sequence)),
         ("dkv", ("--initial-cluster", escape_sequence)),
         ("dkv", ("inspect", escape_sequence)),
-        ("dkv", ("--insecure", "--env-file", "/dev/null", f"--metrics-address={escape_sequence}")),
+        ("dkv", ("--insecure", f"--metrics-address={escape_sequence}")),
     ):
         result = shell.run(program, *args)
         assert result.returncode in (2, ExitCode.MISCONFIGURED)
@@ -89,15 +89,20 @@ def test_options_override_variables(shell: Shell) -> None:
 
 @pytest.mark.parametrize(
     ("content", "message"),
-    [(b"\xff\xfeD\0K\0", "is not UTF-8 text"), (b"DKV_QUOTA=10GB", "(set in .env or the file")],
+    [(b"\xff\xfeD\0K\0", "is not UTF-8 text"), (b"DKV_QUOTA=10GB", "(set in the file")],
 )
 def test_invalid_env_file_is_reported(shell: Shell, content: bytes, message: str) -> None:
     (shell.directory / ".env").write_bytes(content)
-    assert message in _last_error_line(shell.run("dkv", "--insecure"))
-    (shell.directory / ".env").unlink()
-    # A virtual environment is often named .env.
-    (shell.directory / ".env").mkdir()
+    assert message in _last_error_line(shell.run("dkv", "--insecure", "--env-file=.env"))
+    # A file that merely lies in the working directory is not read.
     assert b"To get started" in shell.run("dkv").stdout
+
+
+def test_unreadable_certificate_directory_is_reported(shell: Shell) -> None:
+    (shell.directory / "private").mkdir(mode=0)
+    result = shell.run("dkv", "--certs=private", "--listen-etcd=127.0.0.1:1")
+    assert "private/" in _last_error_line(result)
+    assert b"Traceback" not in result.stderr
 
 
 def test_option_before_a_subcommand_is_rejected(shell: Shell) -> None:
