@@ -6,9 +6,19 @@ Both are common: Compose passes unset variables as empty, and `echo` adds a newl
 
 import os
 import re
+from pathlib import Path
+from typing import Any
 
 from dkv.errors import Misconfigured
 
+# Each cloud's CLI reads additional CAs from the file in this variable, but obstore does not.
+CA_VARIABLES = {
+    "s3": "AWS_CA_BUNDLE",
+    "gs": "CLOUDSDK_CORE_CUSTOM_CA_CERTS_FILE",
+    "az": "REQUESTS_CA_BUNDLE",
+}
+_SECRET_VARIABLE = r"(AWS|GOOGLE|AZURE)_\w*(KEY|KEY_BASE64|TOKEN|SECRET)"
+_MIN_SECRET_CHARS = 4  # Redacting a shorter placeholder would garble ordinary words.
 _PREFIXES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
 _ENDPOINT_VARIABLES = {
     "s3": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"),
@@ -52,6 +62,47 @@ def has_http_endpoint(scheme: str) -> bool:
     """Return whether the user has chosen an endpoint without TLS for a cloud."""
     endpoints = (os.environ.get(name, "") for name in _ENDPOINT_VARIABLES[scheme])
     return any(endpoint.startswith("http://") for endpoint in endpoints)
+
+
+def read_custom_cas(scheme: str) -> bytes:
+    """Return the PEM certificates that the user has configured for a cloud, or b"".
+
+    Raises:
+        Misconfigured: The file is unreadable or has no certificate.
+    """
+    variable = CA_VARIABLES[scheme]
+    path = os.environ.get(variable)
+    if not path:
+        return b""
+    try:
+        certificates = Path(path).expanduser().read_bytes()
+    except OSError as error:
+        raise Misconfigured(
+            f"cannot read the file in {variable}: {error.strerror}; check its path and permissions"
+        ) from None
+    if b"-----BEGIN CERTIFICATE-----" not in certificates:
+        raise Misconfigured(f"the file in {variable} has no certificate; use the PEM format")
+    return certificates
+
+
+def checksum_options(scheme: str) -> dict[str, Any]:
+    """Return obstore's options for the checksum of uploads, which S3 Object Lock requires.
+
+    As in Amazon's CLI, it can be turned off for servers that reject it.
+    """
+    is_off = os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION", "").lower() == "when_required"
+    if scheme != "s3" or is_off or "AWS_CHECKSUM_ALGORITHM" in os.environ:
+        return {}
+    return {"checksum_algorithm": "SHA256"}
+
+
+def secret_values() -> list[str]:
+    """Return the cloud credentials in the environment, which no message may repeat."""
+    return [
+        value
+        for name, value in os.environ.items()
+        if re.fullmatch(_SECRET_VARIABLE, name) and len(value) >= _MIN_SECRET_CHARS
+    ]
 
 
 def _is_valid_endpoint(value: str) -> bool:

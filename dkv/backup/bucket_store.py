@@ -14,7 +14,12 @@ from typing import IO, TYPE_CHECKING
 import obstore.store
 from obstore.exceptions import AlreadyExistsError, BaseError
 
-from dkv.backup.bucket_environment import has_http_endpoint, prepare_environment
+from dkv.backup.bucket_environment import (
+    checksum_options,
+    has_http_endpoint,
+    prepare_environment,
+    read_custom_cas,
+)
 from dkv.backup.bucket_errors import summarize_error, to_storage_error
 from dkv.backup.object_store import BucketUrl, StoredObject
 from dkv.backup.streams import CHUNK_BYTES, Feeder, reader_from, writer_to
@@ -22,7 +27,7 @@ from dkv.errors import Misconfigured
 
 if TYPE_CHECKING:
     from obstore import GetResult
-    from obstore.store import RetryConfig
+    from obstore.store import ClientConfig, RetryConfig
 
 # S3 allows 10,000 parts, so an object can have 78 GiB.
 PART_BYTES = 8 * 2**20
@@ -152,15 +157,19 @@ def _create_client(location: BucketUrl, timeout_s: float) -> "obstore.store.Obje
         "retry_timeout": timedelta(seconds=timeout_s),
         "backoff": {"max_backoff": timedelta(seconds=2)},
     }
+    client_options: ClientConfig = {
+        "allow_http": has_http_endpoint(location.scheme),
+        "read_timeout": timedelta(seconds=timeout_s),
+        "timeout": timedelta(days=1),  # This limit includes the whole of a download.
+    }
+    if certificates := read_custom_cas(location.scheme):
+        client_options["root_certificate"] = certificates
     try:
         return obstore.store.from_url(
             f"{location.scheme}://{location.bucket}",
-            client_options={
-                "allow_http": has_http_endpoint(location.scheme),
-                "read_timeout": timedelta(seconds=timeout_s),
-                "timeout": timedelta(days=1),  # This limit includes the whole of a download.
-            },
+            client_options=client_options,
             retry_config=retry_config,
+            **checksum_options(location.scheme),
         )
     except _OBSTORE_ERRORS as error:
         raise Misconfigured(

@@ -3,10 +3,13 @@
 import json
 import os
 import socket
+import ssl
+import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -76,11 +79,12 @@ def serve(monkeypatch: pytest.MonkeyPatch) -> Iterator[Serve]:
         server.shutdown()
 
 
-def error_response(status: int, code: str) -> Respond:
+def error_response(status: int, code: str, message: str = "") -> Respond:
     def respond(request: BaseHTTPRequestHandler) -> None:
         request.send_response(status)
         request.end_headers()
-        request.wfile.write(f"<Error><Code>{code}</Code><Token>{SECRET}</Token></Error>".encode())
+        fields = f"<Code>{code}</Code><Message>{message}</Message><Token>{SECRET}</Token>"
+        request.wfile.write(f"<Error>{fields}</Error>".encode())
 
     return respond
 
@@ -90,8 +94,8 @@ def error_response(status: int, code: str) -> Respond:
     ("status", "code", "expected", "message"),
     [
         (404, "NoSuchKey", ObjectNotFoundError, "bucket/a does not exist"),
-        (404, "ContainerNotFound", StorageError, "the bucket does not exist"),
-        (403, "AuthenticationFailed", StorageDeniedError, "access denied"),
+        (404, "ContainerNotFound", StorageError, "create the bucket"),
+        (403, "AuthenticationFailed", StorageDeniedError, "AuthenticationFailed"),
         (403, "QuotaExceeded", StorageFullError, "raise the quota"),
         (400, "", StorageError, "HTTP status 400"),
     ],
@@ -105,6 +109,67 @@ def test_errors_are_short_and_have_no_secrets(
     assert caught.type is expected
     assert SECRET not in str(caught.value)
     assert len(str(caught.value)) < 200
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "explanation", "advice"),
+    [
+        (403, "InvalidObjectState", "Not valid for the storage class", "from the archive"),
+        (403, "RequestTimeTooSkewed", "The difference is too large", "clock"),
+        (400, "ExpiredToken", "The provided token has expired", "renew"),
+        (400, "AuthorizationHeaderMalformed", "the region 'a' is wrong", "AWS_REGION"),
+        (403, "AccessDenied", "User is not authorized to perform: kms:Decrypt", "permissions"),
+        (400, "InvalidArgument", "Unsupported header x-amz-checksum-sha256", "when_required"),
+        (409, "BlobImmutableDueToPolicy", "The blob is immutable", "keep backups for longer"),
+    ],
+)
+def test_errors_have_the_reason_of_the_server(
+    serve: Serve, status: int, code: str, explanation: str, advice: str
+) -> None:
+    serve(error_response(status, code, explanation))
+    with pytest.raises(StorageError, match=f"{code}: {explanation}; .*{advice}") as caught:
+        read_object(open_store("s3://bucket"), "a")
+    assert "AWS_ACCESS_KEY_ID" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "text", [SECRET, "Signature=c0de", "http://a/?b=c0de", "Xc0de" * 9, "\x1b"]
+)
+def test_reason_is_redacted(serve: Serve, text: str) -> None:
+    serve(error_response(400, "Bad", f"got {text} here"))
+    with pytest.raises(StorageError, match=r"got \S+ here") as caught:
+        read_object(open_store("s3://bucket"), "a")
+    assert text[-4:] not in str(caught.value)
+
+
+@pytest.mark.nightly
+def test_private_ca_is_named_and_can_be_trusted(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    command = (
+        "openssl req -x509 -newkey rsa:2048 -nodes -keyout key -out cert -subj /CN=s3 "
+        "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+    )
+    subprocess.run(command.split(), cwd=tmp_path, check=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "cert", tmp_path / "key")
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_PUT(self) -> None:
+            accept_upload(self)
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        use_endpoint(monkeypatch, server.server_port)
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://127.0.0.1:{server.server_port}")
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            with pytest.raises(StorageError, match=r"\(UnknownIssuer\); set AWS_CA_BUNDLE"):
+                write_object(open_store("s3://bucket"), "a")
+            monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "cert"))
+            write_object(open_store("s3://bucket"), "a")
+        finally:
+            server.shutdown()
 
 
 def test_absent_credentials_are_reported(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,6 +188,7 @@ def test_absent_credentials_are_reported(serve: Serve, monkeypatch: pytest.Monke
         ("s3", "AWS_ENDPOINT_URL", f"http://user:{SECRET}@localhost"),
         ("s3", "AWS_SESSION_TOKEN", f"{SECRET}\nmore"),
         ("s3", "AWS_ACCESS_KEY_ID", ""),
+        ("s3", "AWS_CA_BUNDLE", SECRET),
         ("gs", "GOOGLE_SERVICE_ACCOUNT_KEY", f'"{SECRET}"'),
         ("az", "AZURE_STORAGE_ACCOUNT_NAME", ""),
     ],
@@ -141,7 +207,7 @@ def test_silent_server_times_out(monkeypatch: pytest.MonkeyPatch, scheme: str) -
     with socket.create_server(("127.0.0.1", 0)) as listener:
         use_endpoint(monkeypatch, listener.getsockname()[1])
         store = BucketStore(BucketUrl(scheme, "bucket", ""), timeout_s=0.1)
-        with pytest.raises(StorageUnreachableError, match="timed out; check the connection"):
+        with pytest.raises(StorageUnreachableError, match="timed out; check the server"):
             write_object(store, "a")
 
 
@@ -167,6 +233,27 @@ def accept_upload(request: BaseHTTPRequestHandler) -> None:
     request.send_header("ETag", '"1"')
     request.end_headers()
     request.wfile.write(b"<Result><UploadId>7</UploadId><ETag>1</ETag></Result>")
+
+
+@pytest.mark.parametrize(
+    ("size", "setting"), [(0, ""), (1, ""), (LARGE_BYTES, ""), (1, "when_required")]
+)
+def test_uploads_have_the_checksum_that_object_lock_requires(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch, size: int, setting: str
+) -> None:
+    has_checksum = set()
+
+    def record(request: BaseHTTPRequestHandler) -> None:
+        if request.command == "PUT":
+            has_checksum.add("x-amz-checksum-sha256" in request.headers)
+        elif "?uploads" in request.path:
+            has_checksum.add("x-amz-checksum-algorithm" in request.headers)
+        accept_upload(request)
+
+    serve(record)
+    monkeypatch.setenv("AWS_REQUEST_CHECKSUM_CALCULATION", setting)
+    write_object(open_store("s3://bucket"), "a", bytes(size))
+    assert has_checksum == {not setting}
 
 
 def test_failed_writer_aborts_its_multipart_upload(serve: Serve) -> None:

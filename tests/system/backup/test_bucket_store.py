@@ -46,15 +46,18 @@ def test_missing_bucket_is_not_an_empty_store() -> None:
 
 
 @pytest.mark.parametrize(
-    ("variable", "value"),
-    [("AWS_SECRET_ACCESS_KEY", "wrong"), ("AWS_ACCESS_KEY_ID", READ_ONLY_ACCESS_KEY)],
+    ("variable", "value", "advice"),
+    [
+        ("AWS_SECRET_ACCESS_KEY", "wrong", "AWS_SECRET_ACCESS_KEY"),
+        ("AWS_ACCESS_KEY_ID", READ_ONLY_ACCESS_KEY, "permissions"),
+    ],
 )
 def test_insufficient_credentials_are_reported(
-    store: ObjectStore, monkeypatch: pytest.MonkeyPatch, variable: str, value: str
+    store: ObjectStore, monkeypatch: pytest.MonkeyPatch, variable: str, value: str, advice: str
 ) -> None:
     monkeypatch.setenv(variable, value)
     denied = open_store(store.url)
-    with pytest.raises(StorageDeniedError, match=variable):
+    with pytest.raises(StorageDeniedError, match=advice):
         denied.create("a", b"")
     with pytest.raises(StorageDeniedError):
         write_object(denied, "a", bytes(LARGE_BYTES))
