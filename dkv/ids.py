@@ -245,22 +245,19 @@ class ClusterSeed(NamedTuple):
         authority: The public key of the CA. Empty in a cluster without certificates.
         token: The initial cluster token.
         names: The names of the initial members.
-        salt: Empty for a new cluster, and 16 bytes for a restored or recovered cluster.
-        backup: For a restored cluster, the hash of the backup file, so that members restored from
-            different files reject each other.
+        restore_id: Unique to the restore that created the cluster. Empty if it began without data.
     """
 
     authority: bytes
     token: str
     names: tuple[str, ...]
-    salt: bytes = b""
-    backup: bytes = b""
+    restore_id: bytes = b""
 
     def cluster_id(self) -> bytes:
-        """Derive the cluster id from all fields except `backup`."""
+        """Derive the cluster id."""
         # Imported lazily because hashlib loads OpenSSL, which clients do not need.
         from hashlib import blake2b
 
         names = tuple(sorted(self.names))
-        packed = pack(("dkv cluster", self.authority, self.token, names, self.salt))
+        packed = pack(("dkv cluster", self.authority, self.token, names, self.restore_id))
         return blake2b(packed, digest_size=CLUSTER_ID_BYTES).digest()

@@ -182,7 +182,9 @@ def _assemble(
     gateway = Gateway(
         settings.name,
         settings.limits,
-        Admission(settings.limits, spec.verify, counters),
+        Admission(
+            settings.limits, spec.verify, counters, lambda name: consensus.node_info().awaits(name)
+        ),
         lambda: NodeStatus(
             node=replace(
                 spec.process_status(),
@@ -195,7 +197,7 @@ def _assemble(
             state_machine=machine.status(),
         ),
         counters,
-        recovered.seed,
+        lambda: consensus.node_info().to_result(),
         spec.verify_member,
         settings.slow_request_us,
     )

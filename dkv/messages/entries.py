@@ -143,11 +143,7 @@ def entry_bytes(entry: Entry) -> int:
 
 def genesis(seed: ClusterSeed) -> Entry:
     """Create a cluster's first entry. Members with equal settings create identical entries."""
-    # These are the CA's public key, the initial cluster token, the initial members' names, and a
-    # salt that only a restored or recovered cluster has. `backup` identifies the restored file.
-    identity = (seed.authority, seed.token, seed.names, seed.salt)
-    fields = (seed.cluster_id(), identity)
-    payload = pack((*fields, seed.backup) if seed.backup else fields)
+    payload = pack((seed.cluster_id(), tuple(seed)))
     return create_entry(
         NO_CHECKSUM,
         index=1,
@@ -161,8 +157,8 @@ def genesis(seed: ClusterSeed) -> Entry:
 
 def read_genesis(entry: Entry) -> ClusterSeed:
     """Return the seed in a GENESIS entry."""
-    _cluster_id, identity, *backup = unpack(entry.payload, use_list=False)
-    return ClusterSeed(*identity, *backup[:1])
+    _cluster_id, identity = unpack(entry.payload, use_list=False)
+    return ClusterSeed(*identity)
 
 
 class Caller(Struct, frozen=True, array_like=True, gc=False):

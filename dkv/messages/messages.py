@@ -755,7 +755,7 @@ Reason = Literal[
     "bootstrapping",  # bootstrap is waiting for the listed members
     "certificate",  # a certificate is renewed, expiring or unusable, or the clock is behind
     "client_certificate",  # the certificate of a connected client expires within 30 days
-    "cluster_mismatch",  # a peer's initial members, token, CA or salt differ
+    "cluster_mismatch",  # a peer's initial members, token, CA or restore differ
     "connections_full",  # the connection limit is reached, so new clients are rejected
     "denied",  # a request was denied because of missing permissions or a revoked certificate
     "disk_low",  # the data directory's file system is nearly full, or full

@@ -437,21 +437,26 @@ class LeaderTransferResult(MapResult):
 
 
 class JoinInfoResult(MapResult):
-    """The cluster's identity, which a new node needs to create its data directory.
+    """A node's cluster and how far it has come, from which a starting node decides what to do.
 
     Attributes:
+        node: The name of the node that answers.
+        stage: "empty" if the node has no data, "restored" if it has only the state from a backup,
+            "member" if it has a member list, and "bootstrapped" if its cluster has begun to serve.
         ca_public_key: The public key of the cluster's CA.
         cluster_token: The initial cluster token.
         initial_members: The names of the initial members.
-        restore_salt: Identifies the restore, if the cluster was restored from a backup.
-        backup_id: Identifies that backup.
+        restore_id: Identifies the restore, if the cluster was restored from a backup.
+        invited: The members that were added, but have not joined. Empty without a leader.
     """
 
+    node: str
+    stage: str
     ca_public_key: bytes
     cluster_token: str
     initial_members: tuple[str, ...]
-    restore_salt: bytes
-    backup_id: bytes
+    restore_id: bytes
+    invited: tuple[str, ...]
 
 
 class AuthenticateResult(MapResult):

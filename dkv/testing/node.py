@@ -43,6 +43,7 @@ from dkv.messages.messages import (
 from dkv.packing import pack
 from dkv.protocol import ops
 from dkv.protocol.frames import pack_message
+from dkv.protocol.results import JoinInfoResult
 from dkv.protocol.status import ConsensusStatus, NodeStatus, ProcessStatus
 from dkv.release import CURRENT_RELEASE
 from dkv.testing.certificates import Certificates
@@ -101,7 +102,7 @@ class MemoryNode:
             admission,
             self._status,
             counters,
-            seed,
+            lambda: JoinInfoResult(_NAME, "bootstrapped", *seed, ()),
             no_certificates,  # Rejects the certificates of joining nodes.
         )
         self._actors: dict[Any, Gateway | StateMachine] = {

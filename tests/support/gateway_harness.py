@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.ids import ClusterSeed
 from dkv.kv.access import UNRESTRICTED
 from dkv.kv.response import pack_rejection, pack_response
 from dkv.limits import MS, RequestLimits
@@ -28,6 +27,7 @@ from dkv.messages.messages import (
 )
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.frames import pack_message
+from dkv.protocol.results import JoinInfoResult
 from dkv.protocol.schema import RawOp, Role
 from dkv.protocol.status import ConsensusStatus, NodeStatus, ProcessStatus
 from dkv.release import CURRENT_RELEASE
@@ -53,8 +53,7 @@ def verify(text: bytes, user: str, wall_s: int) -> Principal:
     )
 
 
-# A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
-CLUSTER_SEED = ClusterSeed(b"authority", "token", ("n1", "n2", "n3"))
+JOIN_INFO = JoinInfoResult("n1", "bootstrapped", b"authority", "token", ("n1", "n2", "n3"), b"", ())
 
 
 def fake_member_key(_text: bytes, name: str, _wall_s: int) -> bytes:
@@ -95,7 +94,7 @@ class GatewayHarness:
             self.admission,
             fake_actor_status,
             self.counters,
-            CLUSTER_SEED,
+            lambda: JOIN_INFO,
             fake_member_key,
         )
         self.now_us = 1_000_000

@@ -51,5 +51,5 @@ class ClusterIdentity(NamedTuple):
         if remote.authority_check != local.authority_check:
             differences.append("the peer's certificates were issued by a different CA")
         if not differences:
-            return "the two nodes were not restored from the same backup with the same --salt"
+            return "the two nodes do not come from the same run of `dkv restore`"
         return "; ".join(differences)

@@ -429,7 +429,7 @@ class PeerFilter:
             raise EvictedError(ExitCode.DISK_REPLACED, message)
         raise FatalError(
             ExitCode.DISK_REPLACED,
-            f"{message}. If the other nodes log that the cluster never finished bootstrapping, no "
+            f"{message}. If all other nodes log that they never finished bootstrapping, no "
             "writes were accepted; in that case, stop all nodes, empty their data directories "
             "and start again",
         )
@@ -480,8 +480,8 @@ class PeerFilter:
             )
             if not config.bootstrapped_index:
                 message += (
-                    ". The cluster never finished bootstrapping and accepted no writes, so you "
-                    "can also empty all data directories and start again"
+                    ". This node never finished bootstrapping. If no other member has served "
+                    "clients either, you can also empty all data directories and start again"
                 )
         else:
             message += f"; if the original is lost, run `dkvctl member replace {name}`"

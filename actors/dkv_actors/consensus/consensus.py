@@ -40,6 +40,7 @@ from dkv_actors.cluster.address_book import AddressBook
 from dkv_actors.cluster.admin import Admin
 from dkv_actors.cluster.announcer import Announcer
 from dkv_actors.cluster.catch_up import CatchUp
+from dkv_actors.cluster.discovery import NodeInfo, describe_node
 from dkv_actors.cluster.identity import ClusterIdentity
 from dkv_actors.cluster.key_rotation import SerialReader, no_serial
 from dkv_actors.cluster.leader_monitor import LeaderMonitor
@@ -331,9 +332,9 @@ class Consensus:
         return encode_frame(envelope, messages)
 
     # -- Status ----------------------------------------------------------------------------------
-    def is_bootstrapping(self) -> bool:
-        """Return whether this is an initial member without a configuration yet. Thread-safe."""
-        return not (self._raft.joining or self._raft.config.has_initial_config)
+    def node_info(self) -> NodeInfo:
+        """Return this node's answer to `join_info`. Thread-safe."""
+        return describe_node(self._raft, self._peer_filter.identity.seed)
 
     def status(self) -> ConsensusStatus:
         """Return this actor's section of the node status."""

@@ -101,6 +101,7 @@ class Admission:
         limits: This node's size limits.
         verify: Verifies certificates. None disables security, so that all clients are admins.
         counters: Counts the rejections.
+        is_awaited: Returns whether this node offers a restored state to the member of this name.
 
     Attributes:
         validator: The validator for the cluster's current feature level.
@@ -108,7 +109,13 @@ class Admission:
         is_access_current: False while the node is catching up, so that `access` may be outdated.
     """
 
-    def __init__(self, limits: RequestLimits, verify: Verifier | None, counters: Counters) -> None:
+    def __init__(
+        self,
+        limits: RequestLimits,
+        verify: Verifier | None,
+        counters: Counters,
+        is_awaited: Callable[[str], bool] = lambda _name: False,
+    ) -> None:
         # The lowest feature level, `BOOTSTRAP_LEVEL`, applies until the cluster's level is known.
         self.validator = Validator(limits, BOOTSTRAP_LEVEL)
         self.access = UNRESTRICTED
@@ -120,6 +127,7 @@ class Admission:
         self._max_level_validator = Validator(limits, INT_MAX)
         self._ceiling_validator = Validator(REQUEST_CEILINGS, INT_MAX)
         self._verify = verify
+        self._is_awaited = is_awaited
         self._counters = counters
         # An LRU cache of verified certificates by User-Id. It includes revoked certificates.
         self._principals: OrderedDict[str, Principal] = OrderedDict()
@@ -150,13 +158,18 @@ class Admission:
     def revocation_reason(self, principal: Principal) -> str:
         """Return the error message if the principal's credentials are revoked, otherwise ""."""
         # This operation needs no grant, so only a revocation can deny it.
-        return self.access.denial_reason(principal.caller, ops.OpenSession())
+        reason = self.access.denial_reason(principal.caller, ops.OpenSession())
+        return "" if reason and self._is_exempt(principal) else reason
+
+    def _is_exempt(self, principal: Principal) -> bool:
+        # A backup may revoke a member's certificate, which only a running cluster can undo.
+        return principal.is_node and self._is_awaited(principal.name)
 
     def find_principal(self, user_id: str) -> Principal | None:
         """Return a key's principal, or None if it is unauthenticated or revoked. Thread-safe."""
         principal = ANONYMOUS_ADMIN if self._verify is None else self._principals.get(user_id)
         if principal and self.access.revoked and self.access.is_revoked(principal.caller):
-            return None
+            return principal if self._is_exempt(principal) else None
         return principal
 
     def find_charged_principal(self, user_id: str, frame: bytes) -> str:

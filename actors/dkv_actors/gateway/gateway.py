@@ -30,7 +30,6 @@ from msgspec.structs import replace
 
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.ids import ClusterSeed
 from dkv.kv.access import unpack_access
 from dkv.limits import MAX_REQUESTS_PER_CONNECTION, MS, NEVER_US, SECOND, RequestLimits
 from dkv.messages.address import Instant, Local, Outbox
@@ -56,6 +55,7 @@ from dkv.messages.messages import (
     WatchPush,
 )
 from dkv.protocol import ops
+from dkv.protocol.results import JoinInfoResult
 from dkv.protocol.schema import Role
 from dkv.protocol.status import GatewayStatus, NodeStatus
 from dkv_actors.gateway.admission import Admission
@@ -82,7 +82,9 @@ from dkv_actors.gateway.writes import ClientWrites
 from dkv_actors.unsent import UnsentResponses
 
 # Clients need these operations to find another node, and operators to diagnose this node.
-_SERVED_WHILE_CATCHING_UP = frozenset(("authenticate", "members", "status", "watch_cancel"))
+_SERVED_WHILE_CATCHING_UP = frozenset(
+    ("authenticate", "members", "status", "join_info", "watch_cancel")
+)
 _CATCHING_UP = Rejection(
     Code.NOT_READY, "this node is still catching up and cannot check permissions yet"
 )
@@ -106,7 +108,7 @@ class Gateway:
         admission: Authenticates and validates requests.
         get_node_status: Returns the status of the node and of its other actors.
         counters: The gateway's event counters.
-        seed: The cluster's bootstrap settings, for joining nodes.
+        get_join_info: Returns the result of the `join_info` operation.
         verify_member: Verifies a member's certificate and returns its key.
         slow_us: Log requests that take longer than this. 0 disables the log.
 
@@ -128,7 +130,7 @@ class Gateway:
         admission: Admission,
         get_node_status: Callable[[], NodeStatus],
         counters: Counters,
-        seed: ClusterSeed,
+        get_join_info: Callable[[], JoinInfoResult],
         verify_member: MemberVerifier,
         slow_us: int = 0,
     ) -> None:
@@ -168,7 +170,7 @@ class Gateway:
             admission,
             unsent,
             limits,
-            seed,
+            get_join_info,
             self._collect_status,
         )
 
@@ -265,6 +267,10 @@ class Gateway:
             counters=self.counters.as_dict(),
         )
 
+    def set_bootstrap_obstacle(self, obstacle: str) -> None:
+        """Tell clients, probes and the log what keeps the bootstrap from finishing. Thread-safe."""
+        self._availability.bootstrap_obstacle = obstacle
+
     def _collect_status(self) -> NodeStatus:
         return replace(self._get_node_status(), gateway=self.status())
 
@@ -317,7 +323,9 @@ class Gateway:
         if self._shutdown_rejection:
             return self._shutdown_rejection
         kind = request.kind
-        if kind.route != "local" and not self._context.cluster.is_bootstrapped:
+        if not self._context.cluster.is_bootstrapped and (
+            kind.route != "local" or kind.name == "tail"
+        ):
             return self._availability.rejection
         # Requests normally wait for an election. But a node that has just started may simply not
         # have heard from the leader yet, and then the client is better off with another node.

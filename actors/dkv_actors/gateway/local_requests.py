@@ -12,7 +12,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from dkv.errors import Code
-from dkv.ids import ClusterSeed
 from dkv.kv.response import pack_response
 from dkv.limits import MS, NEVER_US, WATCH_MARGIN_MS, RequestLimits
 from dkv.messages.address import STATE_MACHINE
@@ -44,8 +43,8 @@ class _TailPoll(NamedTuple):
 class LocalRequests:
     """Handles the operations that the gateway serves itself.
 
-    The callback `get_status` returns the result of the `status` operation. `seed` holds the values
-    from which the cluster's id is derived.
+    The callback `get_status` returns the result of the `status` operation. `get_join_info` returns
+    that of `join_info`.
 
     Attributes:
         peer_list: The latest list of members from the consensus actor.
@@ -62,7 +61,7 @@ class LocalRequests:
         admission: Admission,
         unsent: UnsentResponses,
         limits: RequestLimits,
-        seed: ClusterSeed,
+        get_join_info: Callable[[], JoinInfoResult],
         get_status: Callable[[], NodeStatus],
     ) -> None:
         self.peer_list = PeerList(())
@@ -74,7 +73,7 @@ class LocalRequests:
         self._admission = admission
         self._unsent = unsent
         self._limits = limits
-        self._seed = seed
+        self._get_join_info = get_join_info
         self._get_status = get_status
         self._cluster_id = b""  # Empty until the state machine reports the id.
         # Responses that are the same for every client, by operation name. `flush` clears them.
@@ -101,10 +100,6 @@ class LocalRequests:
                 role = principal.role.label
                 result = AuthenticateResult(principal.name, role, principal.not_after)
                 self._replies.reply(request, pack_response(0, (result,)))
-            case ops.JoinInfo() if not self._context.cluster.is_bootstrapped:
-                # This code makes the joining node try another
-                # member.
-                self._replies.reject(request, Code.BOOTSTRAPPING, "cluster is still bootstrapping")
             case ops.JoinInfo() if principal.name in self.peer_list.removed:
                 name = principal.name
                 message = (
@@ -257,8 +252,9 @@ class LocalRequests:
         )
 
     def _build_join_info(self) -> JoinInfoResult:
-        seed = self._seed
-        return JoinInfoResult(seed.authority, seed.token, seed.names, seed.salt, seed.backup)
+        info = self._get_join_info()
+        # A node must not give up its data for an invitation that no leader can honour.
+        return info if self._context.cluster.leader else replace(info, invited=())
 
     def _list_current_members(self) -> list[MemberAddress]:
         peer_list = self.peer_list

@@ -17,7 +17,7 @@ from dkv.admin.contexts import offer_context
 from dkv.client import Client
 from dkv.client.config.contexts import Context
 from dkv.client.config.target import TargetOptions
-from dkv.errors import DkvError, ExitCode, FatalError, ObsoleteDirectoryError
+from dkv.errors import DkvError, ExitCode, FatalError, Misconfigured, ObsoleteDirectoryError
 from dkv.host.file_lock import lock_file
 from dkv.host.parent_death import ParentWatchdog
 from dkv.host.tcp_port import listen
@@ -30,9 +30,10 @@ from dkv_actors.backoff_timer import BackoffTimer
 from dkv_actors.local.backup_agent import LocalAgent
 from dkv_actors.local.console import Console
 from dkv_actors.local.etcd_ports import LocalEtcd
-from dkv_actors.local.restore import restore_nodes
-from dkv_actors.storage.restore_file import RestoreResult, generate_salt
-from dkv_actors.storage.restore_source import Reporter, RestoreSource
+from dkv_actors.storage.restore import begin_restore
+from dkv_actors.storage.restore_file import RestoreResult, generate_restore_id, restore_verified
+from dkv_actors.storage.restore_marker import has_data
+from dkv_actors.storage.restore_source import Reporter, RestoreSource, open_verified
 from dkv_actors.storage.watermark import is_obsolete_directory
 
 _NODE_NAMES = ("n1", "n2", "n3")
@@ -102,6 +103,16 @@ def _ensure_certificates(directory: Path, console: Console) -> None:
     )
 
 
+def check_no_cluster(directory: Path) -> None:
+    """Raise `Misconfigured` if a node has data, which a restore must not replace."""
+    if used := [name for name in _NODE_NAMES if has_data(directory / name)]:
+        raise Misconfigured(
+            f"cannot restore into {directory}: it already contains a cluster; choose another "
+            f"--dir, or move the data directories ({', '.join(used)}) elsewhere. To start the "
+            "existing cluster, omit --restore"
+        )
+
+
 def _now_us() -> int:
     return time.monotonic_ns() // 1_000
 
@@ -150,6 +161,7 @@ class LocalCluster:
         self._context_name = context_name
         self._node_command = node_command
         self._console = console
+        self._initial_state = "new"
         self._exit_code = 0
         self._error = ""
         self._directory = directory
@@ -174,10 +186,20 @@ class LocalCluster:
             self._agent = LocalAgent(agent_command, directory / "certs", endpoints, console)
 
     def restore(self, source: RestoreSource, reporter: Reporter) -> RestoreResult:
-        """Create the nodes' data from a backup, before `run`. See `restore_nodes`."""
+        """Create the first node's data from a backup, before `run`.
+
+        Raises:
+            DkvError: A node already has data, or the backup cannot be restored.
+        """
+        check_no_cluster(self._directory)
+        self._initial_state = "existing"
+        name = _NODE_NAMES[0]
+        directory = self._directory / name
+        begin_restore(directory)
         authority = load_trust(self._directory / "certs" / "trust").authority
-        seed = ClusterSeed(authority, _CLUSTER_TOKEN, _NODE_NAMES, generate_salt())
-        return restore_nodes(source, self._directory, seed, reporter)
+        seed = ClusterSeed(authority, _CLUSTER_TOKEN, _NODE_NAMES, generate_restore_id())
+        with open_verified(source, directory, reporter) as backup:
+            return restore_verified(backup, directory, name, seed, reporter)
 
     def context(self) -> Context:
         """Return the admin's connection settings."""
@@ -280,6 +302,7 @@ class LocalCluster:
                 f"{member}={peer}/{self._client_addresses[member].rpartition(':')[2]}"
                 for member, peer in self._peer_addresses.items()
             ),
+            "initial-cluster-state": self._initial_state,
             "initial-cluster-token": _CLUSTER_TOKEN,
             "certs": self._directory / "certs",
             **self._etcd.options(name),

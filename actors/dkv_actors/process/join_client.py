@@ -5,20 +5,38 @@ Joining takes two requests. `join_info` returns the values from which the cluste
 directory's disk id.
 """
 
-from collections.abc import Mapping
-from typing import Any
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import Any, NamedTuple
 
 from dkv.errors import Code, Denied, EvictedError, ExitCode, FatalError, Misconfigured, RequestError
-from dkv.ids import WILDCARD_HOSTS, Address, ClusterSeed
+from dkv.ids import WILDCARD_HOSTS, Address
 from dkv.protocol import ops
 from dkv.protocol.results import JoinInfoResult
 from dkv.protocol.status import JoinResult
-from dkv_actors.process.joining import JoinPendingError
+from dkv_actors.cluster.discovery import NodeInfo, Stage
+from dkv_actors.process.joining import Answers, JoinPendingError
 from dkv_actors.raft.configuration import Configuration, unpack_configuration
 from dkv_actors.settings import Settings
 
 _TIMEOUT_S = 5.0
+_STRAGGLER_TIMEOUT_S = 0.5  # How long to wait for the next answer once a peer has offered a state.
 _PERMANENT_ERRORS = frozenset((Code.UPGRADE_REQUIRED, Code.BAD_REQUEST, Code.UNSUPPORTED))
+
+
+class PeerCredentials(NamedTuple):
+    """The files with which a node authenticates to its peers, named as `Client`'s arguments."""
+
+    cert: Path
+    key: Path
+    cacert: Path
+
+
+class _UnreachableError(JoinPendingError):
+    """A request failed without showing whether a cluster exists."""
 
 
 class NetworkJoinClient:
@@ -26,18 +44,15 @@ class NetworkJoinClient:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-
-    def discover(self) -> ClusterSeed:
-        """Fetch the cluster's identity. See `JoinClient.discover`."""
-        self._own_addresses()  # Report a missing --host before any file is written.
-        info = JoinInfoResult.from_wire(self._request(ops.JoinInfo()))
-        return ClusterSeed(
-            info.ca_public_key,
-            info.cluster_token,
-            info.initial_members,
-            info.restore_salt,
-            info.backup_id,
+        files = settings.files
+        self._credentials = (
+            PeerCredentials(files.peer_cert, files.peer_key, files.trust) if files else None
         )
+
+    def discover(self) -> Answers:
+        """Ask the contacts about their cluster. See `JoinClient.discover`."""
+        self._own_addresses()  # Report a missing --host before any file is written.
+        return ask_peers(self._settings.contacts, self._credentials)
 
     def join(self, disk_id: int) -> Configuration:
         """Register this node with the cluster. See `JoinClient.join`."""
@@ -50,7 +65,8 @@ class NetworkJoinClient:
             peer_address=peer_address,
             client_address=client_address,
         )
-        return unpack_configuration(JoinResult.from_wire(self._request(op)).configuration)
+        result = _request(op, self._settings.contacts, self._credentials)
+        return unpack_configuration(JoinResult.from_wire(result).configuration)
 
     def _own_addresses(self) -> tuple[str, str]:
         """Return the peer address and the client address that this node advertises."""
@@ -74,24 +90,67 @@ class NetworkJoinClient:
             )
         return Address(host, listen_address.port)
 
-    def _request(self, op: ops.Operation) -> Any:
-        # Imported lazily, because most starts do not join.
-        from dkv.client.sync_client import NodeClient
 
-        files = self._settings.files
-        endpoints = [str(address) for address in self._settings.contacts]
-        security: dict[str, Any] = {"insecure": True}
-        if files is not None:
-            security = {"cert": files.peer_cert, "key": files.peer_key, "cacert": files.trust}
+def ask_peers(contacts: Sequence[Address], credentials: PeerCredentials | None) -> Answers:
+    """Send `join_info` to all contacts in parallel, until one reports a bootstrapped cluster.
+
+    Args:
+        contacts: Client addresses.
+        credentials: This node's files, or None in insecure mode.
+
+    Raises:
+        JoinPendingError: A cluster has removed this node.
+        FatalError: A cluster rejects this node.
+    """
+    outcomes: SimpleQueue[NodeInfo | Exception] = SimpleQueue()
+
+    def ask(contact: Address) -> None:
         try:
-            with NodeClient(endpoints, timeout=_TIMEOUT_S, **security) as client:
-                return client.execute(op).result
-        except RequestError as error:
-            if error.code is Code.MEMBER_NOT_FOUND:
-                # The cluster knows this node's name, but its disk id belongs to a member that was
-                # removed. The node can join only with an empty data directory, which gets a new id.
-                raise EvictedError(ExitCode.REMOVED, str(error)) from error
-            if isinstance(error, Denied) or error.code in _PERMANENT_ERRORS:
-                message = f"cannot join the cluster at {', '.join(endpoints)}"
-                raise FatalError(ExitCode.JOIN_REJECTED, f"{message}: {error}") from error
+            result = _request(ops.JoinInfo(), [contact], credentials)
+            outcomes.put(NodeInfo.from_result(JoinInfoResult.from_wire(result)))
+        except Exception as error:
+            outcomes.put(error)
+
+    for contact in contacts:
+        threading.Thread(target=ask, args=(contact,), name="join_info", daemon=True).start()
+    peers: list[NodeInfo] = []
+    errors: list[Exception] = []
+    with suppress(Empty):
+        for _ in contacts:
+            has_offer = any(peer.stage is Stage.RESTORED for peer in peers)
+            outcome = outcomes.get(timeout=_STRAGGLER_TIMEOUT_S if has_offer else None)
+            if isinstance(outcome, Exception):
+                errors.append(outcome)
+            elif outcome.stage is Stage.BOOTSTRAPPED:
+                return Answers([outcome], [])
+            else:
+                peers.append(outcome)
+    for error in errors:
+        if not isinstance(error, _UnreachableError):
+            raise error
+    return Answers(sorted(peers), sorted(map(str, errors)))
+
+
+def _request(
+    op: ops.Operation, contacts: Sequence[Address], credentials: PeerCredentials | None
+) -> Any:
+    # Imported lazily, because most starts do not join.
+    from dkv.client.sync_client import NodeClient
+
+    endpoints = [str(address) for address in contacts]
+    security: dict[str, Any] = credentials._asdict() if credentials else {"insecure": True}
+    pin = isinstance(op, ops.JoinInfo)  # Each peer must answer for itself.
+    try:
+        with NodeClient(endpoints, timeout=_TIMEOUT_S, pin=pin, **security) as client:
+            return client.execute(op).result
+    except RequestError as error:
+        if error.code is Code.MEMBER_NOT_FOUND:
+            # The cluster knows this node's name, but its disk id belongs to a member that was
+            # removed. The node can join only with an empty data directory, which gets a new id.
+            raise EvictedError(ExitCode.REMOVED, str(error)) from error
+        if isinstance(error, Denied) or error.code in _PERMANENT_ERRORS:
+            message = f"cannot join the cluster at {', '.join(endpoints)}"
+            raise FatalError(ExitCode.JOIN_REJECTED, f"{message}: {error}") from error
+        if error.code is Code.MEMBER_NOT_ADDED:
             raise JoinPendingError(str(error)) from error
+        raise _UnreachableError(str(error)) from error

@@ -9,9 +9,9 @@ Joining takes two steps:
 Both steps are idempotent, so a node that crashes between them can simply be restarted.
 """
 
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
-from dkv.ids import ClusterSeed
+from dkv_actors.cluster.discovery import NodeInfo
 from dkv_actors.raft.configuration import Configuration
 
 
@@ -22,14 +22,21 @@ class JoinPendingError(Exception):
     """
 
 
+class Answers(NamedTuple):
+    """The peers that answered `join_info`, and an error message for those that were unreachable."""
+
+    peers: list[NodeInfo]
+    errors: list[str]
+
+
 class JoinClient(Protocol):
     """Contacts a running cluster. Each call is one attempt, and takes a few seconds at most.
 
     Both methods raise `JoinPendingError` if a retry may succeed, and `FatalError` if it cannot.
     """
 
-    def discover(self) -> ClusterSeed:
-        """Fetch the cluster's identity from any member."""
+    def discover(self) -> Answers:
+        """Ask all known peers about their cluster. Raises only if one refuses to tell."""
 
     def join(self, disk_id: int) -> Configuration:
         """Register this node's data directory with the cluster.

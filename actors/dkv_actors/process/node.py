@@ -45,7 +45,7 @@ from dkv_actors.process.joining import JoinClient
 from dkv_actors.process.logger import StderrHandler, log_event
 from dkv_actors.process.network import Network
 from dkv_actors.process.signals import SignalThread, exit_with_signal
-from dkv_actors.process.start import detect_existing_cluster, start
+from dkv_actors.process.start import start, watch_bootstrap
 from dkv_actors.settings import Settings, check_settings
 from dkv_actors.storage import archive
 from dkv_actors.storage.data_dir import DataDirectory
@@ -153,9 +153,9 @@ class Node:
             http.render = lambda: collector().text()
             http.read_status = lambda: self._read_status(actors)
             http.check = HealthCheck(report, actors.gateway.readiness, self._check_health)
-        if join_client is not None and actors.consensus.is_bootstrapping():
+        if join_client is not None and not actors.consensus.node_info().is_member:
             threading.Thread(
-                target=detect_existing_cluster,
+                target=watch_bootstrap,
                 args=(actors, join_client, lambda error: report(ActorFailed("start", [], error))),
                 name="cluster_discovery",
                 daemon=True,

@@ -3,8 +3,9 @@
 * If its log contains a cluster configuration, the node resumes as a member.
 * Otherwise, a node listed in --initial-cluster starts to bootstrap. Bootstrapping needs the vote of
   every initial member, so it cannot create a second cluster next to an existing one. Meanwhile
-  `detect_existing_cluster` checks whether the cluster already exists.
-* Any other node, including one that was evicted earlier, waits until it can join a cluster.
+  `watch_bootstrap` checks whether the cluster already exists, or has been restored.
+* Any other node, including one that was evicted earlier, waits until it can join a cluster, or
+  until a restored member offers one to bootstrap (`dkv_actors.cluster.discovery`).
 
 A node is evicted when the cluster no longer accepts its data directory, which the cluster knows by
 a random disk id. The node then archives the old data, and joins with a new disk id.
@@ -29,19 +30,37 @@ from dkv_actors.assembly import (
     lacks_own_entry,
     open_log,
 )
+from dkv_actors.cluster.discovery import (
+    UNFINISHED_RESTORE,
+    Adopt,
+    Join,
+    NodeInfo,
+    Stage,
+    Wait,
+    decide,
+)
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.joining import JoinClient, JoinPendingError
 from dkv_actors.process.logger import log_event
 from dkv_actors.process.member_addresses import MemberAddresses
 from dkv_actors.raft.configuration import Configuration
 from dkv_actors.settings import Settings
-from dkv_actors.storage import archive
+from dkv_actors.storage import archive, restore_marker
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.interfaces import LogStore, WatermarkStore
 from dkv_actors.storage.log_db import WAL_BYTES
 
 _JOIN_RETRY_S = 1.0
 _DISCOVERY_INTERVAL_S = 2.0  # Most clusters finish bootstrapping before the first attempt.
+_NO_CLUSTER = (
+    "found neither a running cluster nor a restored member. Start the other members, or, if all "
+    "have lost their data, run `dkv restore` for one of them"
+)
+_OTHER_RESTORE = "another member has been restored from a backup, and this node has no data"
+_UNKNOWN_DIRECTORY = (
+    "the cluster does not recognise this node's data directory, which may have been wiped or "
+    "replaced"
+)
 
 
 def start(
@@ -71,6 +90,7 @@ def start(
         FatalError: The files are unusable, or the cluster rejects this node.
         Misconfigured: The settings do not match the data directory.
     """
+    is_unfinished = restore_marker.clean_up(directory.path)
     # The node keeps a preallocated file that it can delete when the disk is full. This call may
     # delete it, so it must precede any write.
     disk_space = directory.disk_space(report)
@@ -84,7 +104,7 @@ def start(
     is_member = has_configuration(log_store)
     if (hard_state := log_store.hard_state()) is not None:
         settings = settings._replace(joining=hard_state.joining)
-    elif settings.joining or archive.was_evicted(directory.path):
+    elif is_unfinished or archive.was_evicted(directory.path):
         settings = settings._replace(joining=True)
     members = MemberAddresses(settings, is_member=is_member)
     # The cluster's id and its first log entry, the genesis entry, are derived from this seed.
@@ -102,26 +122,26 @@ def start(
     must_join = settings.joining and members.join_config is None and lacks_own_entry(log_store)
     if must_join and join_client is None:
         raise Misconfigured(
-            f"the node in {directory.path} must join an existing cluster, but no other members "
-            "are configured; list them in --initial-cluster. If the node has lost its data, also "
-            f"run `dkvctl member replace {settings.name}`. To bootstrap a new cluster instead, "
-            "use an empty data directory and omit --initial-cluster-state"
+            UNFINISHED_RESTORE if is_unfinished else _describe_no_contacts(settings)
         )
     # The watermark file records what the log must at least contain, in order to detect data loss.
     watermark_store = directory.watermark_store()
     if join_client is not None and (must_join or (settings.joining and not is_member)):
+        stage = Stage.MEMBER if is_member else Stage.UNFINISHED if is_unfinished else Stage.EMPTY
+        me = NodeInfo(settings.name, stage, seed)
         while True:
             try:
-                seed, config = _join(
-                    settings, seed.authority, join_client, log_store, watermark_store
-                )
+                seed, config = _join(settings, me, join_client, log_store, watermark_store)
                 break
             except JoinPendingError as error:
                 on_join_pending(str(error))
                 time.sleep(_JOIN_RETRY_S)
-        members.adopt(config)
-        members.save()
-        message = f"{settings.name} joined the cluster as a learner and is catching up"
+        if config is None:
+            message = f"{settings.name} found a restored member and will receive its state"
+        else:
+            members.adopt(config)
+            members.save()
+            message = f"{settings.name} joined the cluster as a learner and is catching up"
         log_event("info", "joining", message)
 
     spec = NodeSpec(
@@ -138,63 +158,63 @@ def start(
     return members, actors
 
 
+def _describe_no_contacts(settings: Settings) -> str:
+    return (
+        f"the node in {settings.data_dir} must join an existing cluster, but no other members "
+        "are configured; list them in --initial-cluster. If the node has lost its data, also "
+        f"run `dkvctl member replace {settings.name}`. If it is the only member, run `dkv "
+        "restore`. To bootstrap a new cluster without any data, use an empty data directory and "
+        "omit --initial-cluster-state"
+    )
+
+
 def _join(
     settings: Settings,
-    authority: bytes,
+    me: NodeInfo,
     join_client: JoinClient,
     log_store: LogStore,
     watermark_store: WatermarkStore,
-) -> tuple[ClusterSeed, Configuration]:
-    """Attempt to join once. Discovery is repeated because the cluster may have changed."""
-    seed = join_client.discover()
-    if seed.authority != authority:
+) -> tuple[ClusterSeed, Configuration | None]:
+    """Attempt once to find a cluster. A restored cluster has no configuration yet."""
+    peers, errors = join_client.discover()
+    decision = decide(me, peers, is_joining=True)
+    if isinstance(decision, Wait):
+        raise JoinPendingError(decision.obstacle or "; ".join((_NO_CLUSTER, *errors)))
+    seed = decision.seed
+    if seed.authority != me.seed.authority:
         raise FatalError(
             ExitCode.JOIN_REJECTED,
             "cannot join the cluster: it uses a different CA than this node; check --certs",
         )
-    spec = NodeSpec(settings, seed, PeerList(()))
+    joining = isinstance(decision, Join)
+    spec = NodeSpec(settings._replace(joining=joining), seed, PeerList(()))
     hard_state = open_log(spec, log_store, watermark_store, SystemRandom())
-    if hard_state.genesis_checksum != genesis(seed).checksum:
+    restore_marker.remove(settings.data_dir)  # The log now keeps the node from bootstrapping.
+    if (hard_state.genesis_checksum, hard_state.joining) != (genesis(seed).checksum, joining):
         raise EvictedError(
             ExitCode.WRONG_DIRECTORY,
             "the data directory is left over from an attempt to join a different cluster",
         )
-    return seed, join_client.join(hard_state.disk_id)
+    return seed, join_client.join(hard_state.disk_id) if joining else None
 
 
-def detect_existing_cluster(
+def watch_bootstrap(
     actors: Actors, join_client: JoinClient, on_evicted: Callable[[EvictedError], None]
 ) -> None:
-    """While this node is bootstrapping, check whether its cluster is already running.
+    """Until this node is a member, check whether it is bootstrapping the wrong cluster.
 
-    Bootstrap only completes once every initial member has stored the first configuration. If the
-    cluster is running and this node lacks that configuration, its data directory must have been
-    wiped or replaced, and `on_evicted` is called.
-
-    After a restore from backup, the old cluster may still be running with the same CA and token. A
-    restore therefore adds a unique salt to the seed, and a restored node ignores clusters with
-    another salt.
-
-    This function blocks, so it needs its own thread.
+    If so, `on_evicted` is called. This function blocks, so it needs its own thread.
     """
-    local_seed = actors.seed
-    while True:
-        time.sleep(_DISCOVERY_INTERVAL_S)
-        if not actors.consensus.is_bootstrapping():
-            return
+    time.sleep(_DISCOVERY_INTERVAL_S)
+    while not actors.consensus.node_info().is_member:
         with suppress(JoinPendingError, DkvError):
-            remote_seed = join_client.discover()
-            is_same_cluster = (
-                remote_seed.authority == local_seed.authority
-                and remote_seed.token == local_seed.token
-                and local_seed.salt in (b"", remote_seed.salt)
-            )
-            if is_same_cluster and actors.consensus.is_bootstrapping():
-                on_evicted(
-                    EvictedError(
-                        ExitCode.DISK_REPLACED,
-                        "the cluster does not recognise this node's data directory, which may "
-                        "have been wiped or replaced",
-                    )
-                )
+            # Ask the peers first: their cluster may complete its bootstrap with this node.
+            peers = join_client.discover().peers
+            decision = decide(actors.consensus.node_info(), peers, is_joining=False)
+            if not isinstance(decision, Wait):
+                message = _OTHER_RESTORE if isinstance(decision, Adopt) else _UNKNOWN_DIRECTORY
+                on_evicted(EvictedError(ExitCode.DISK_REPLACED, message))
                 return
+            actors.gateway.set_bootstrap_obstacle(decision.obstacle)
+        time.sleep(_DISCOVERY_INTERVAL_S)
+    actors.gateway.set_bootstrap_obstacle("")

@@ -11,6 +11,9 @@ cluster starts in three steps:
 A majority would not be enough in step 1. Suppose that n1 and n2 acknowledge a write, and then n2 is
 wiped while n1 is partitioned away. n3 and the empty n2 could bootstrap a second cluster that lacks
 the write.
+
+In a restored cluster, one member starts with a state and a compacted log. The others can only store
+INITIAL_CONFIG after a snapshot, so step 3 also proves that all members have the state.
 """
 
 from dkv.ids import NONCE_BYTES

@@ -72,6 +72,7 @@ class RecoveredState(NamedTuple):
         segments: The sizes of consecutive ranges of entries, which add up to the size of the log.
         acknowledged: The log index that each member has acknowledged, and must therefore still
             have on disk; see `dkv_actors.raft.rollback_detection`.
+        is_restored: Whether the cluster begins with the state from a backup.
     """
 
     name: str
@@ -88,6 +89,7 @@ class RecoveredState(NamedTuple):
     cluster_time_ms: int
     segments: tuple[Segment, ...] = ()
     acknowledged: tuple[DiskAck, ...] = ()
+    is_restored: bool = False
 
 
 class ConfigChangeEvent(NamedTuple):
@@ -157,6 +159,7 @@ class Raft:
         self.name = state.name
         self.disk_id = state.disk_id
         self.joining = state.joining
+        self.is_restored = state.is_restored
         self.me = Peer(state.name, state.disk_id, boot_id)
         self.settings = settings
         self.timing = settings.timing

@@ -140,7 +140,8 @@ def _may_campaign(raft: Raft) -> bool:
     if not _may_vote(raft) or raft.exit_at_us:
         return False
     if not raft.config.has_initial_config:
-        return True
+        # A leader without the restored state would bootstrap an empty cluster.
+        return not raft.is_restored or raft.snapshot_index > 0
     configs = (raft.config, raft.config_history.committed)
     return any(config.is_voter(raft.name, raft.disk_id) for config in configs)
 

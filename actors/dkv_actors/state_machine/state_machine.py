@@ -175,7 +175,9 @@ class StateMachine:
                 return outbox
             self._quota.measure(state, outbox)
             if self._reads.queues:
-                applied_index = state.applied_index if state.is_loaded else -1
+                # A restored state's revision is provisional until the bootstrap is applied.
+                is_readable = state.is_loaded and state.is_bootstrapped
+                applied_index = state.applied_index if is_readable else -1
                 self.deadline = min(self.deadline, self._reads.serve(applied_index))
             if needs_maintenance:
                 self._run_maintenance(state, now.us, outbox)

@@ -9,6 +9,7 @@ The directory may contain:
     state.N.db         a snapshot that is being received; once installed, it replaces state.db
     reserve            space that is released when the disk fills up (`disk_space`)
     local_settings.db  cached member addresses (`local_settings`)
+    unfinished         marks a restore that has not completed (`restore`)
     *.damaged          corrupt files that the node did not need
     former/            old files, set aside when the node rejoined as a new member (`archive`)
 """
@@ -196,9 +197,8 @@ class DataDirectory:
             raise FatalError(
                 ExitCode.STORAGE_FAULT,
                 f"{self.path} contains state.db, but log.db is missing or empty. If log.db was "
-                "moved, put it back. If `dkv restore` was interrupted, empty the directory and "
-                "run it again. Otherwise the node has lost data; replace it with `dkvctl member "
-                "replace`",
+                "moved, put it back. Otherwise the node has lost data; replace it with `dkvctl "
+                "member replace`",
             )
         self._stores.append(log_store)
         self.log = log_store

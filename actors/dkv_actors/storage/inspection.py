@@ -133,7 +133,7 @@ def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> JsonOb
         },
         "cluster_id": incarnation.cluster_id.hex(),
         "cluster_token": recovered.seed.token,
-        "restore_salt": recovered.seed.salt.hex() or None,
+        "restore_id": recovered.seed.restore_id.hex() or None,
         "secured": bool(recovered.seed.authority),  # Whether the cluster has a CA.
         "members": [
             {"name": name, "disk_id": f"{disk_id:016x}" if disk_id else None}

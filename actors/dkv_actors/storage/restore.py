@@ -1,12 +1,8 @@
-"""Creates a member's data directory from a backup. The restored members form a new cluster.
+"""Creates the data directory of one member of a new cluster from a backup.
 
-The new cluster's id includes a salt, so members of the old cluster never talk to it. It bootstraps
-like any other cluster: every member must vote once.
-
-All members must be restored from the same backup with the same salt. Both go into the genesis
-entry, which describes a cluster and is normally entry 1 of its log. A restored log starts after the
-backup's last entry instead, and uses the genesis entry's checksum for that position. Members with
-different backups or salts thus have different checksums, and reject each other.
+The new cluster's id includes a random restore id, so members of other clusters never talk to it.
+The restored log starts after the backup's last entry, as if it had been compacted. The other
+members start empty, and therefore receive the state as a snapshot (docs/decisions/restore.md).
 
 The state is restored as follows:
 
@@ -14,24 +10,20 @@ The state is restored as follows:
 * Leases are restored with their full TTL.
 * Sessions are not restored, and their clients get `session_lost`: the responses since the backup
   are gone, so retries could not be deduplicated. New session ids come from a range that no other
-  cluster uses, derived from the salt and a random number that the first leader chooses.
+  cluster uses, derived from its id and a random number that the first leader chooses.
 * The revision jumps ahead, because revisions serve as fencing tokens and the old cluster may have
   issued many since the backup. The skipped range is a gap (`dkv.kv.revision_gaps`). This module
   makes only a provisional jump, because the cluster may start much later.
   The final revision is derived later, from the first leader's clock.
-
-Restoring is idempotent. The marker file `unfinished` exists while the state is being written, so
-that the leftovers of an interrupted restore can be deleted safely.
 """
 
 from collections.abc import Iterable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
 from random import Random
 
 from dkv.backup.file_format import BackupSummary
-from dkv.errors import FatalError, Misconfigured
-from dkv.host.files import sync_directory
+from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed, generate_id
 from dkv.kv.access import unpack_access
 from dkv.kv.leases import LeaseRecord, Leases
@@ -40,8 +32,9 @@ from dkv.kv.revision_gaps import MAX_RESTORABLE_REVISION, RevisionGaps, provisio
 from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
 from dkv.kv.version import Version, version_bytes
 from dkv.limits import INITIAL_REVISION
-from dkv.messages.entries import Entry, LogPosition, genesis
-from dkv_actors.storage.data_dir import DataDirectory, check_no_node_files, list_node_files
+from dkv.messages.entries import LogPosition, genesis
+from dkv_actors.storage import restore_marker
+from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.interfaces import (
     DIRECTORY_FORMAT,
     HardState,
@@ -49,13 +42,11 @@ from dkv_actors.storage.interfaces import (
     Watermark,
     WatermarkStore,
 )
-from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.sqlite import storage_error
-from dkv_actors.storage.start_checks import EMPTY_WATERMARK
 from dkv_actors.storage.state_db import SqliteStateStore
-from dkv_actors.storage.watermark import FileWatermarkStore
 
-_MARKER_FILE = "unfinished"
+# The base must lie beyond the genesis entry, or an empty member's log would seem to be up to date.
+_MIN_BASE_INDEX = 2
 
 
 def restore(
@@ -65,8 +56,8 @@ def restore(
     summary: BackupSummary,
     parts: Iterable[list[Version]],
     rng: Random,
-) -> bool:
-    """Create a data directory from a backup. A failure leaves the directory as it was.
+) -> None:
+    """Create a data directory from a backup. A failure leaves it marked as unfinished.
 
     Args:
         directory: The data directory to create.
@@ -75,9 +66,6 @@ def restore(
         summary: The backup's verified metadata.
         parts: The backup's key versions, in batches and in ascending order.
         rng: Generates the disk id.
-
-    Returns:
-        False if the same restore had already created the directory, otherwise True.
 
     Raises:
         Misconfigured: The directory may contain other data, or the backup's revision is too high.
@@ -89,92 +77,27 @@ def restore(
             f"supported range (0 to {MAX_RESTORABLE_REVISION}); use an older backup, or copy the "
             "keys with `dkvctl export` and `dkvctl import`"
         )
-    keep_directory = directory.exists()
     with closing(DataDirectory(directory)) as data_directory:
-        if (directory / _MARKER_FILE).exists():
-            _clear_locked(directory)
-        if _is_already_restored(data_directory, name, seed, summary):
-            return False
-        check_no_node_files(directory)
+        restore_marker.create(directory)
         try:
             _fill_directory(data_directory, name, seed, summary, parts, generate_id(rng))
         except BaseException as error:
-            _undo(directory, keep_directory=keep_directory)
+            restore_marker.discard_files(directory)
             if isinstance(error, SqliteStateStore.errors):
                 raise storage_error(directory, error) from error
             raise
-    return True
+        restore_marker.remove(directory)
 
 
-def check_restorable_into(directory: Path) -> None:
-    """Raise `Misconfigured` if a new restore would refuse the directory, without changing it."""
-    if not (directory / _MARKER_FILE).exists():
-        check_no_node_files(directory)
+def begin_restore(directory: Path) -> None:
+    """Mark the directory as unfinished. Call this before anything else that may fail.
 
-
-def clear_if_unused(directory: Path) -> bool:
-    """Delete the leftovers of an interrupted restore or of a node that never joined.
-
-    Returns:
-        Whether the directory is now free of node data. False if it is locked or unreadable.
+    Raises:
+        Misconfigured: The directory may contain data.
+        FatalError: The directory is in use or cannot be written.
     """
-    if not list_node_files(directory):
-        return True
-    with suppress(FatalError), closing(DataDirectory(directory)):
-        return _clear_locked(directory)
-    return False
-
-
-def _clear_locked(directory: Path) -> bool:
-    """Implement `clear_if_unused` for a directory that this process has locked.
-
-    A state is deleted only if the marker file shows that its restore was interrupted. Even then, a
-    node may have been started in the directory since. Such a node would have written the log, or
-    the watermark file that records what the log must at least contain. So both must be empty.
-    """
-    if any(directory.glob("state*.db*")) and not (directory / _MARKER_FILE).exists():
-        return False
-    with (
-        closing(SqliteLogStore(directory / "log.db")) as log,
-        closing(FileWatermarkStore(directory / "watermark")) as watermark_store,
-    ):
-        if log.hard_state() is not None or watermark_store.read() not in (None, EMPTY_WATERMARK):
-            return False
-    _discard(directory)
-    return True
-
-
-def _undo(directory: Path, *, keep_directory: bool) -> None:
-    """Remove what this restore has written. The directory must still be locked."""
-    _discard(directory)
-    (directory / "lock").unlink()
-    if not keep_directory:
-        directory.rmdir()
-
-
-def _discard(directory: Path) -> None:
-    """Delete the files of an unfinished restore."""
-    for path in (*list_node_files(directory), directory / _MARKER_FILE):
-        path.unlink(missing_ok=True)
-
-
-def _is_already_restored(
-    data_directory: DataDirectory, name: str, seed: ClusterSeed, summary: BackupSummary
-) -> bool:
-    """Return whether the same restore created this directory, even if its node has run since."""
-    if not (data_directory.path / "log.db").exists():
-        return False
-    try:
-        with closing(data_directory.log_store()) as log_store:
-            hard_state = log_store.hard_state()
-    except FatalError:
-        return False  # A corrupt or incompatible log is not the result of this restore.
-    genesis_entry = _genesis(seed, summary)
-    return (
-        hard_state is not None
-        and hard_state.name == name
-        and hard_state.genesis_checksum == genesis_entry.checksum
-    )
+    with closing(DataDirectory(directory)):
+        restore_marker.create(directory)
 
 
 def _fill_directory(
@@ -185,9 +108,6 @@ def _fill_directory(
     parts: Iterable[list[Version]],
     disk_id: int,
 ) -> None:
-    marker = data_directory.path / _MARKER_FILE
-    marker.touch(mode=0o600)
-    sync_directory(data_directory.path)
     with ExitStack() as exit_stack:
         log_store = data_directory.log_store()
         watermark_store = data_directory.watermark_store()
@@ -195,10 +115,6 @@ def _fill_directory(
         for store in (log_store, watermark_store, state_store):
             exit_stack.callback(store.close)
         write_state(state_store, seed, summary, parts)
-        marker.unlink()
-        # Once the log exists, the restore counts as complete, and nothing would remove a marker
-        # that a crash has left behind. So make the marker's removal durable first.
-        sync_directory(data_directory.path)
         create_log(log_store, watermark_store, name, disk_id, seed, summary)
 
 
@@ -215,15 +131,11 @@ def _provisional_gaps(summary: BackupSummary) -> RevisionGaps:
     return RevisionGaps((*summary.gaps, jump))
 
 
-def _genesis(seed: ClusterSeed, summary: BackupSummary) -> Entry:
-    return genesis(seed._replace(backup=summary.digest))
-
-
 def base_position(seed: ClusterSeed, summary: BackupSummary) -> LogPosition:
-    """Return the position after which the new cluster's log starts on every member."""
+    """Return the position after which the new cluster's log starts."""
     header = summary.header
-    genesis_entry = _genesis(seed, summary)
-    return LogPosition(header.applied_index, header.term, genesis_entry.checksum)
+    index = max(header.applied_index, _MIN_BASE_INDEX)
+    return LogPosition(index, header.term, genesis(seed).checksum)
 
 
 def write_state(
@@ -269,6 +181,7 @@ def _restored_meta(disk_id: int, seed: ClusterSeed, summary: BackupSummary) -> M
         checksum=base.checksum,
         revision=_provisional_revision(summary),
         compacted_revision=header.compact_revision,
+        cluster_time_ms=summary.cluster_time_ms,
         id_sum=summary.id_sum,
         state_hash=header.state_hash,
         last_session_id=_session_id_base(seed),
@@ -293,7 +206,7 @@ def create_log(
     This makes the directory usable by a node, so it must be the last step of a restore.
     """
     base = base_position(seed, summary)
-    genesis_entry = _genesis(seed, summary)
+    genesis_entry = genesis(seed)
     watermark_store.write(
         Watermark(
             index=base.index,

@@ -13,15 +13,12 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, NamedTuple
 
-from dkv.backup.catalog import Timeline
 from dkv.backup.chain import RestorePoint, read_versions, verify_chain
 from dkv.backup.download_cache import DownloadCache
 from dkv.backup.encryption import Identity
-from dkv.backup.file_format import BackupError, BackupSummary, verify_backup
-from dkv.backup.object_store import StorageDeniedError, StorageFullError
-from dkv.backup.repository import ObjectError, Repository
+from dkv.backup.file_format import BackupSummary, verify_backup
+from dkv.backup.repository import Repository
 from dkv.backup.restore_point import RestorePlan, Target, read_point, select_timeline
-from dkv.backup.shared_plan import START_OVER_ADVICE, SharedPlan
 from dkv.backup.snapshot_files import is_snapshot, open_snapshot, snapshot_name
 from dkv.backup.stores import open_store
 from dkv.errors import ExitCode, FatalError, Misconfigured
@@ -48,20 +45,6 @@ class RestoreSource(NamedTuple):
     timeline: str | None = None
     skip_hash_check: bool = False
     keep_revision: bool = False
-
-
-class Coordination(NamedTuple):
-    """How members that are restored separately agree on a point (see `dkv.backup.shared_plan`).
-
-    Attributes:
-        restore_id: A value that all members of this restore share, and no other restore.
-        is_first: Whether the operator will pass this member's output on to the others.
-        is_unattended: Whether the members run without an operator, in any order.
-    """
-
-    restore_id: bytes
-    is_first: bool = False
-    is_unattended: bool = False
 
 
 class Reporter(NamedTuple):
@@ -97,7 +80,6 @@ def open_verified(
     source: RestoreSource,
     directory: Path,
     reporter: Reporter,
-    coordination: Coordination | None = None,
 ) -> Iterator[VerifiedBackup]:
     """Download and verify a backup.
 
@@ -105,7 +87,6 @@ def open_verified(
         source: What to read.
         directory: A path on the volume for temporary data. It need not exist.
         reporter: Receives warnings and progress.
-        coordination: None if no other process takes part in this restore.
 
     Raises:
         Misconfigured: The backup is invalid, cannot be decrypted, or does not reach the target.
@@ -121,7 +102,7 @@ def open_verified(
         with _open_temporary_file(directory) as file:
             cache = DownloadCache(file, partial(reporter.progress, "Downloading"))
             repository = Repository(open_store(source.url), source.identities, cache, reporter.warn)
-            yield _PointFinder(repository, source, reporter).find(coordination)
+            yield _verify_point(repository, source, reporter)
         return
     if source.target != Target() or source.timeline:
         raise Misconfigured(
@@ -178,76 +159,26 @@ def _verify_snapshot(stream: IO[bytes], url: str, skip_hash_check: bool) -> Veri
     return VerifiedBackup(url, summary, read_again)
 
 
-class _PointFinder:
-    """Chooses a point in a repository, or follows another member's choice, and verifies it."""
+def _verify_point(
+    repository: Repository, source: RestoreSource, reporter: Reporter
+) -> VerifiedBackup:
+    def verify(plan: RestorePlan) -> RestorePoint:
+        return verify_chain(repository, plan, partial(reporter.progress, "Verifying"))
 
-    def __init__(self, repository: Repository, source: RestoreSource, reporter: Reporter) -> None:
-        self._repository = repository
-        self._source = source
-        self._reporter = reporter
-        reporter.progress("Listing", 0, None)
-        self._timelines: list[Timeline] = repository.timelines()
-
-    def find(self, coordination: Coordination | None) -> VerifiedBackup:
-        point = self._choose() if coordination is None else self._agree(coordination)
-        newest = self._timelines[-1].cluster
-        if newest != point.plan.base.cluster:
-            self._reporter.warn(
-                f"timeline {newest.hex()} is newer than the one being restored, and its access "
-                "rules are not included; reapply any revocations that were made in it"
-            )
-        later_revision = max(timeline.revision for timeline in self._timelines)
-        return VerifiedBackup(
-            url=self._source.url,
-            summary=point.summary._replace(later_revision=later_revision),
-            read_versions=partial(read_versions, self._repository, point.plan),
-            point=point,
+    reporter.progress("Listing", 0, None)
+    timelines = repository.timelines()
+    timeline = select_timeline(timelines, source.timeline, source.target)
+    point = read_point(repository, timeline, source.target, verify, reporter.warn)
+    newest = timelines[-1].cluster
+    if newest != point.plan.base.cluster:
+        reporter.warn(
+            f"timeline {newest.hex()} is newer than the one being restored, and its access "
+            "rules are not included; reapply any revocations that were made in it"
         )
-
-    def _verify(self, plan: RestorePlan) -> RestorePoint:
-        return verify_chain(self._repository, plan, partial(self._reporter.progress, "Verifying"))
-
-    def _choose(self) -> RestorePoint:
-        target = self._source.target
-        timeline = select_timeline(self._timelines, self._source.timeline, target)
-        return read_point(self._repository, timeline, target, self._verify, self._reporter.warn)
-
-    def _follow(self, plan: RestorePlan) -> RestorePoint:
-        try:
-            return self._verify(plan)
-        except ObjectError as error:
-            raise BackupError(
-                f"{error}; the first member was restored from this object, so put it back, or, "
-                f"{START_OVER_ADVICE}"
-            ) from error
-
-    def _agree(self, coordination: Coordination) -> RestorePoint:
-        source = self._source
-        store = self._repository.store
-        # Unattended members all get the same options, so another target is from an earlier restore.
-        accepts_any = source.target == Target() and not coordination.is_unattended
-        target = None if accepts_any else source.target
-        shared = SharedPlan(store, coordination.restore_id, target, source.timeline)
-        if plan := shared.load():
-            return self._follow(plan)
-        # Verify first, so that the other members never follow a plan that cannot succeed.
-        point = self._choose()
-        try:
-            plan = shared.propose(point.plan)
-        except (StorageDeniedError, StorageFullError) as error:
-            self._proceed_without_plan(coordination, error)
-            return point
-        return point if plan == point.plan else self._follow(plan)
-
-    def _proceed_without_plan(self, coordination: Coordination, error: Exception) -> None:
-        problem = f"cannot record the restore point for the other members ({error})"
-        if coordination.is_unattended:
-            raise Misconfigured(f"{problem}; --until needs write access to the prefix restores/")
-        if not coordination.is_first and self._source.target.revision is None:
-            raise Misconfigured(
-                f"{problem}; pass the --timeline and --to-revision that the first member printed"
-            )
-        self._reporter.warn(
-            f"{problem}; stop the backup agent, and restore all members with the same --timeline "
-            "and --to-revision"
-        )
+    later_revision = max(timeline.revision for timeline in timelines)
+    return VerifiedBackup(
+        url=source.url,
+        summary=point.summary._replace(later_revision=later_revision),
+        read_versions=partial(read_versions, repository, point.plan),
+        point=point,
+    )

@@ -264,6 +264,7 @@ class _LogReader:
             segments=tuple(self.log_size.segments),
             # The log index that each member is known to have acknowledged.
             acknowledged=self.watermark.acknowledged,
+            is_restored=bool(seed.restore_id),
         )
 
 

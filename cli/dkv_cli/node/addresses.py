@@ -21,6 +21,15 @@ class NodeAddresses(NamedTuple):
     peers: dict[str, Address]
     clients: dict[str, Address]
 
+    def contacts(self, name: str, default_port: int) -> tuple[Address, ...]:
+        """Return the client addresses at which the node `name` looks for the others."""
+        others = (
+            self.clients.get(member, Address(address.host, default_port))
+            for member, address in self.peers.items()
+            if member != name
+        )
+        return tuple(dict.fromkeys(others))
+
 
 def parse_initial_cluster(
     entries: str, pattern: str, peer_port: int = 2380, client_port: int = 3000

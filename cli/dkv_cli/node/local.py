@@ -135,7 +135,7 @@ def local(
         source = RestoreSource(restore, identities, Target(to_time, to_revision), timeline)
         with show_progress() as reporter:
             result = cluster.restore(source, reporter)
-        print_result(result, source, ", ".join(result.seed.names), directory, quota)
+        print_result(result, source, result.seed.names[0], directory, quota)
     sys.exit(cluster.run())
 
 

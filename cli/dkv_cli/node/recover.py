@@ -12,13 +12,13 @@ import click
 from dkv.errors import FatalError, Misconfigured
 from dkv.formatting.text import format_count
 from dkv.host.output_files import is_stdout
-from dkv_actors.storage.data_dir import check_no_node_files
 from dkv_actors.storage.quorum_loss import (
     Loss,
     Survivor,
     compute_loss,
 )
-from dkv_actors.storage.restore_file import generate_salt
+from dkv_actors.storage.restore import begin_restore
+from dkv_actors.storage.restore_file import generate_restore_id
 from dkv_actors.storage.restore_source import RestoreSource
 from dkv_actors.storage.survivors import back_up_directory, compare_directories
 from dkv_cli.entry_point import PosixCommand
@@ -62,19 +62,12 @@ def recover(
 
     --save FILE writes a backup of one directory, including all entries in its log. If FILE is -,
     writes to standard output. Use `dkv restore FILE` to create a new cluster from the backup.
-    --new-data-dir NEWDIR creates the data directory of that cluster's first node directly.
+    --new-data-dir NEWDIR creates the data directory of one of its members directly. The others
+    start empty.
     """
     if new_directory and not (params["name"] and params["initial_cluster"]):
         raise Misconfigured("--new-data-dir requires --name and --initial-cluster")
-    # The seed holds the values from which the new cluster's id is derived. Its random salt
-    # distinguishes the new cluster from the lost one.
-    seed = parse_restore_options(params).seed(generate_salt()) if new_directory else None
-    if seed and len(seed.names) > 1 and file is None:
-        raise Misconfigured(
-            "--new-data-dir requires --save FILE when --initial-cluster lists "
-            "several members, because "
-            "the other members must be restored from that backup"
-        )
+    seed = parse_restore_options(params).seed(generate_restore_id()) if new_directory else None
     if new_directory and file and is_stdout(file):
         raise Misconfigured(
             "--new-data-dir cannot be used when saving to standard output; pass "
@@ -82,6 +75,12 @@ def recover(
         )
     click.get_current_context().with_resource(reserve_stdout_for(file))
     _check_outputs(file, new_directory)
+    if new_directory:
+        if new_directory.resolve() in map(Path.resolve, directories):
+            raise Misconfigured(
+                "--new-data-dir is one of the surviving directories; choose another"
+            )
+        begin_restore(new_directory)
     source_directory = _choose_directory(directories, source, strict=bool(new_directory or file))
     with tempfile.TemporaryDirectory(prefix="dkv-recover-") as temp_directory:
         backup = file or Path(temp_directory) / "backup.dkv"
@@ -90,10 +89,6 @@ def recover(
         if new_directory and seed:
             click.echo()
             restore_member(RestoreSource(str(backup)), new_directory, params["name"], seed, quota)
-            others = ", ".join(name for name in seed.names if name != params["name"])
-            if others:
-                salt = seed.salt.hex()
-                click.echo(f"\nNext, on {others}, run `dkv restore {file}` with --salt {salt}")
 
 
 def _check_outputs(file: Path | None, new_directory: Path | None) -> None:
@@ -104,8 +99,6 @@ def _check_outputs(file: Path | None, new_directory: Path | None) -> None:
                 f"{path} already exists; choose another path or move the file. If it is a backup "
                 f"from an interrupted `dkv recover`, continue with `dkv restore {path}`"
             )
-    if new_directory is not None:
-        check_no_node_files(new_directory)
 
 
 def _save(directory: Path, file: Path) -> None:

@@ -1,8 +1,4 @@
-"""`dkv restore`: create the data directory of a new cluster's member from a backup.
-
-The new cluster's id is derived from a seed (`ClusterSeed`): its CA, token and initial members, the
-backup's hash, and a salt that all members of one restore share.
-"""
+"""`dkv restore`: create the data directory of one member of a new cluster from a backup."""
 
 from collections.abc import Callable
 from datetime import datetime
@@ -12,25 +8,20 @@ from typing import Any, NamedTuple
 import click
 
 from dkv.backup.restore_point import Target
-from dkv.backup.shared_plan import format_options
 from dkv.backup.snapshot_files import snapshot_name
 from dkv.errors import Misconfigured
 from dkv.formatting.text import format_timestamp_ms
-from dkv.ids import ClusterSeed, check_name
+from dkv.ids import Address, ClusterSeed, check_name, parse_address, parse_members
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS
 from dkv.security.trust_file import load_trust
-from dkv_actors.storage.restore import check_restorable_into
+from dkv_actors.process.join_client import PeerCredentials
+from dkv_actors.process.unattended_restore import UnattendedRestore, resolve_all
+from dkv_actors.storage.restore import begin_restore
 from dkv_actors.storage.restore_file import (
-    SALT_BYTES,
-    RestoreResult,
-    describe_missed_deadline,
-    find_skip_reason,
-    generate_salt,
-    plan_coordination,
+    generate_restore_id,
     restore_verified,
-    wait_for_input,
 )
-from dkv_actors.storage.restore_source import Coordination, RestoreSource, open_verified
+from dkv_actors.storage.restore_source import RestoreSource, open_verified
 from dkv_cli.backup_options import (
     URL,
     RelativeTime,
@@ -87,7 +78,7 @@ def cluster_options(*, required: bool) -> Callable[[Command], Command]:
             "--certs",
             type=DIRECTORY,
             envvar="DKV_CERTS",
-            help="Certificate directory of the new cluster. Only the `trust` file is read.",
+            help="Certificate directory of the new cluster.",
         ),
         click.option(
             "--peer-trusted-ca-file",
@@ -127,8 +118,8 @@ class RestoreOptions(NamedTuple):
         """Return the member names in --initial-cluster."""
         return tuple(parse_initial_cluster(self.initial_cluster, self.host.strip()).peers)
 
-    def seed(self, salt: bytes) -> ClusterSeed:
-        """Build the new cluster's identity. `salt` distinguishes it from other restores.
+    def seed(self, restore_id: bytes) -> ClusterSeed:
+        """Build the new cluster's identity. `restore_id` distinguishes it from other restores.
 
         Raises:
             Misconfigured: The options are incomplete or inconsistent.
@@ -145,7 +136,48 @@ class RestoreOptions(NamedTuple):
             names = ", ".join(initial_members)
             raise Misconfigured(f"--name {self.name} is not listed in --initial-cluster ({names})")
         authority = load_trust(trust).authority if trust else b""
-        return ClusterSeed(authority, self.initial_cluster_token, initial_members, salt)
+        return ClusterSeed(authority, self.initial_cluster_token, initial_members, restore_id)
+
+
+class _ProbeOptions(NamedTuple):
+    """The options with which --if-empty reaches the other members."""
+
+    probe: tuple[str, ...]
+    listen_client_address: str
+    advertise_nodes: str
+    peer_cert_file: Path | None
+    peer_key_file: Path | None
+
+    def contacts(self, options: RestoreOptions) -> list[Address]:
+        port = parse_address(
+            self.listen_client_address, "--listen-client-address", needs_host=False
+        ).port
+        nodes = parse_initial_cluster(
+            options.initial_cluster, options.host.strip(), client_port=port
+        )
+        if self.advertise_nodes.strip():
+            nodes.clients.update(parse_members(self.advertise_nodes, "--advertise-nodes"))
+        contacts = list(nodes.contacts(options.name, port))
+        for text in self.probe:
+            contacts += resolve_all(parse_address(text, "--probe"))
+        return contacts
+
+    def credentials(self, options: RestoreOptions) -> PeerCredentials | None:
+        if options.insecure:
+            return None
+        certs = options.certs or Path()
+        return PeerCredentials(
+            self.peer_cert_file or certs / f"{options.name}.cert",
+            self.peer_key_file or certs / f"{options.name}.key",
+            options.peer_trusted_ca_file or certs / "trust",
+        )
+
+
+def _node_option(flag: str, **attributes: Any) -> Callable[[Command], Command]:
+    """Return the decorator for an option of the node that only --if-empty needs."""
+    envvar = f"DKV_{flag.removeprefix('--').replace('-', '_').upper()}"
+    help_text = "The node's option of this name, with which --if-empty reaches the other members."
+    return click.option(flag, envvar=envvar, help=help_text, **attributes)
 
 
 def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
@@ -168,26 +200,30 @@ def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
 )
 @cluster_options(required=True)
 @click.option(
-    "--salt",
-    metavar="HEX",
-    help="Random value that `dkv restore` printed when you restored the first member. Pass it "
-    "when you restore each remaining member, so that they all form the same cluster.",
-)
-@click.option(
     "--if-empty",
     is_flag=True,
     help="Skip the restore and exit successfully if this node already has data, if it is not "
-    "listed in --initial-cluster, or if the --until deadline has passed. Intended for init "
-    "containers and startup scripts.",
+    "the first in --initial-cluster, if a peer still belongs to a cluster, or if the --until "
+    "deadline has passed. Intended for init containers and startup scripts.",
 )
 @click.option(
     "--until",
     type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]),
     metavar="TIME",
     help="Time after which --if-empty skips the restore, such as 2027-01-31T12:00:00Z. Must be at "
-    f"most {MAX_RESTORE_AHEAD_HOURS} hours in the future and the same on all initial members. "
-    "Cannot be combined with --salt.",
+    f"most {MAX_RESTORE_AHEAD_HOURS} hours in the future.",
 )
+@click.option(
+    "--probe",
+    multiple=True,
+    metavar="HOST:PORT",
+    help="Client address at which --if-empty looks for members that are not in --initial-cluster. "
+    "Every IP address of HOST is tried. Can be repeated.",
+)
+@_node_option("--listen-client-address", default=":3000", metavar="[HOST]:PORT")
+@_node_option("--advertise-nodes", default="", metavar="NAME=HOST:PORT,…")
+@_node_option("--peer-cert-file", type=FILE)
+@_node_option("--peer-key-file", type=FILE)
 @click.option(
     "--skip-hash-check",
     is_flag=True,
@@ -209,7 +245,6 @@ def restore(
     timeline: str | None,
     identity_files: tuple[Path, ...],
     data_dir: Path | None,
-    salt: str | None,
     if_empty: bool,
     until: datetime | None,
     skip_hash_check: bool,
@@ -223,9 +258,9 @@ def restore(
     `dkvctl snapshot save` or `etcdctl snapshot save`. A continuous backup is restored to its newest
     state, unless you pass --to-time or --to-revision. Its access rules are always the newest.
 
-    Run this command once for each member of the new cluster. The first run prints a salt, which you
-    must pass to the other runs with --salt. Then start the nodes; the cluster becomes available
-    once all of them are running. If URL is -, a snapshot is read from standard input.
+    Run this command for one member only. Then start all members with --initial-cluster-state
+    existing, the others with empty data directories. The cluster becomes available once all of them
+    have received the data. If URL is -, a snapshot is read from standard input.
 
     Keys, values, revisions, grants and revocations are restored. Check the members' clocks first:
     new revisions are derived from the cluster's start time, so that fencing tokens keep increasing.
@@ -238,48 +273,54 @@ def restore(
             "with --if-empty, --keep-revision needs the snapshot on standard input (URL -), "
             "because a restore that repeats by itself would issue the same revisions twice"
         )
+    probe = _ProbeOptions(*map(params.pop, _ProbeOptions._fields))
     options = parse_restore_options(params)
     name = options.name
     directory = data_dir or Path(f"{options.name}.dkv")
-    _check_deadline_options(if_empty, until, salt, to_time)
-    if until is not None:
-        if reason := find_skip_reason(name, options.initial_members(), directory, until):
+    _check_deadline_options(if_empty, until, to_time)
+    restore_id = generate_restore_id()
+    if until is None:
+        begin_restore(directory)
+    else:
+        unattended = UnattendedRestore(
+            name, directory, until, (url, to_time, to_revision, timeline, keep_revision)
+        )
+        if reason := _begin_unattended(unattended, url, options, probe):
             click.echo(f"Skipping restore: {reason}")
             return
-        # No salt is given, because --until, which all members share, takes its place.
-        seed = options.seed(b"")
-        click.echo(f"{name} has no data; waiting for the backup from {snapshot_name(url)}")
-        if not wait_for_input(Path(url), until):
-            click.echo(f"Skipping restore: {describe_missed_deadline(name, until)}")
-            return
-    elif salt is None:
-        seed = options.seed(generate_salt())
-        check_restorable_into(directory)  # Fail before a long download.
-    else:
-        seed = options.seed(_parse_salt(salt))
+        restore_id = unattended.fingerprint + restore_id
+    seed = options.seed(restore_id)
     identities = load_identities(identity_files)
     source = RestoreSource(
         url, identities, Target(to_time, to_revision), timeline, skip_hash_check, keep_revision
     )
-    coordination = plan_coordination(seed, until, is_new_salt=salt is None)
-    result = restore_member(source, directory, name, seed, quota, until, coordination)
-    if coordination and coordination.is_first:
-        _print_next_step(result, name)
+    restore_member(source, directory, name, seed, quota)
 
 
-def _check_deadline_options(
-    if_empty: bool, until: datetime | None, salt: str | None, to_time: int | None
-) -> None:
+def _begin_unattended(
+    unattended: UnattendedRestore, url: str, options: RestoreOptions, probe: _ProbeOptions
+) -> str:
+    """Return why the restore is skipped, or "" once the backup can be read."""
+    check_name(options.name, "--name")
+    if reason := unattended.find_skip_reason(options.initial_members()):
+        return reason
+    options.seed(b"")  # Report incomplete options before any waiting.
+    if reason := unattended.find_cluster(probe.contacts(options), probe.credentials(options)):
+        return reason
+    begin_restore(unattended.directory)
+    click.echo(f"{options.name} has no data; waiting for the backup from {snapshot_name(url)}")
+    return unattended.wait_for_input(Path(url))
+
+
+def _check_deadline_options(if_empty: bool, until: datetime | None, to_time: int | None) -> None:
     if if_empty != (until is not None):
         raise Misconfigured(
             "--if-empty and --until must be used together; without a deadline, a member would "
             "restore the outdated backup again if it ever lost its disk"
         )
-    if until and salt is not None:
-        raise Misconfigured("--until and --salt cannot be used together")
     if until and isinstance(to_time, RelativeTime):
         raise Misconfigured(
-            "with --until, a relative --to-time would be a different time on each member; use an "
+            "with --until, a relative --to-time would be a different time at each start; use an "
             f"absolute time, such as {format_timestamp_ms(to_time)}"
         )
 
@@ -290,38 +331,19 @@ def restore_member(
     name: str,
     seed: ClusterSeed,
     quota: int,
-    until: datetime | None = None,
-    coordination: Coordination | None = None,
-) -> RestoreResult:
+) -> None:
     """Create a member's data directory from a backup, and print a summary.
 
     `open_verified` and `restore_verified` describe the arguments.
     """
     with (
         show_progress() as reporter,
-        open_verified(source, directory, reporter, coordination) as backup,
+        open_verified(source, directory, reporter) as backup,
     ):
-        result = restore_verified(backup, directory, name, seed, reporter, until)
+        result = restore_verified(backup, directory, name, seed, reporter)
     print_result(result, source, name, directory, quota)
-    click.echo(f"salt        {result.seed.salt.hex()}")
-    return result
-
-
-def _print_next_step(result: RestoreResult, name: str) -> None:
-    others = ", ".join(other for other in result.seed.names if other != name)
-    options = f"--salt {result.seed.salt.hex()}"
-    if point := result.backup.point:
-        options = f"{format_options(point.plan)} {options}"
-    click.echo(f"\nNext, restore the same backup on {others} with {options}")
-
-
-def _parse_salt(text: str) -> bytes:
-    try:
-        salt = bytes.fromhex(text)
-    except ValueError:
-        salt = b""
-    if len(salt) != SALT_BYTES:
-        raise Misconfigured(
-            "--salt must be the 32 hexadecimal digits printed when the first member was restored"
+    if others := ", ".join(other for other in seed.names if other != name):
+        click.echo(
+            f"\nNext, start all members with --initial-cluster-state existing. Leave the data "
+            f"directories of the others ({others}) empty: they receive the data from {name}."
         )
-    return salt

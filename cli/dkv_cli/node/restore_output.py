@@ -29,15 +29,12 @@ def show_progress() -> Iterator[Reporter]:
 def print_result(
     result: RestoreResult, source: RestoreSource, name: str, directory: Path, quota: int
 ) -> None:
-    """Print what has been restored for the members called `name`, which have `quota`."""
-    backup, summary, seed, is_new = result
+    """Print what has been restored for the member `name`, which has `quota`."""
+    backup, summary, seed = result
     for warning in summary.warnings:
         print_note(f"warning: {warning}")
-    message = "" if is_new else " (already restored; no changes made)"
     keys = format_count(summary.keys, "key")
-    click.echo(
-        f"Restored {name} in {directory}: {keys}, revision {summary.header.revision}{message}"
-    )
+    click.echo(f"Restored {name} in {directory}: {keys}, revision {summary.header.revision}")
     if point := backup.point:
         click.echo(
             f"point       {format_timestamp_ms(point.time_ms)}, revision {point.plan.revision}"

@@ -18,7 +18,7 @@ from dkv.limits import MIB, MS, RETENTION, LogRetention, RequestLimits, Timing
 from dkv.security.errors import CertificateError
 from dkv_actors.raft.settings import RaftSettings
 from dkv_actors.settings import CertificateFiles, Settings
-from dkv_cli.node.addresses import parse_initial_cluster
+from dkv_cli.node.addresses import NodeAddresses, parse_initial_cluster
 
 if TYPE_CHECKING:
     from dkv_actors.process.child import ChildSpec
@@ -141,16 +141,11 @@ def _resolve_topology(params: dict[str, Any], peer: Address, client: Address) ->
         clients = clients | own_addresses.clients
     if params["advertise_nodes"].strip():
         clients |= parse_members(params["advertise_nodes"], "--advertise-nodes")
-    others = [
-        clients.get(member, Address(address.host, client.port))
-        for member, address in members.items()
-        if member != name
-    ]
     joins_existing = params["initial_cluster_state"] == "existing"
     return _Topology(
         members=members,
         advertised=clients,
-        contacts=tuple(dict.fromkeys(others)),
+        contacts=NodeAddresses(members, clients).contacts(name, client.port),
         joining=is_unlisted or joins_existing,
     )
 

@@ -17,7 +17,7 @@ from dkv.limits import SECOND
 from dkv.protocol.ops import operation
 from tests.support.requests import execute_op, poll, txn
 from tests.support.results import parse_watch
-from tests.support.simulator.backups import SALT, restore_node, take_backup
+from tests.support.simulator.backups import RESTORE_ID, restore_world, take_backup
 from tests.support.simulator.world import World
 
 
@@ -28,13 +28,12 @@ class Backup(NamedTuple):
     history: list[int]
 
 
-def restore_cluster(world: World, data: bytes, salt: bytes = SALT) -> int:
+def restore_cluster(world: World, data: bytes, restore_id: bytes = RESTORE_ID) -> int:
     """Replace the cluster with a restored cluster, and return its initial revision.
 
-    `salt` is mixed into the new cluster's id, so that the id differs from the original.
+    `restore_id` is mixed into the new cluster's id, so that the id differs from the original.
     """
-    for name in world.names:
-        restore_node(world, name, data, salt)
+    restore_world(world, data, restore_id)
     # Make the simulator's invariant checks forget the old cluster.
     world.reset_history()
     world.serve()

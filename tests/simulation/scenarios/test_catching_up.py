@@ -13,7 +13,6 @@ from dkv.errors import Code
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import AppendEntries, Apply
-from dkv.protocol.schema import Role
 from dkv.protocol.status import NodeStatus
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
 from tests.simulation.scenarios.helpers import replace_disk
@@ -30,7 +29,6 @@ from tests.support.simulator.world import World, accept_all
 
 # The fake certificate of the node's own etcd API server. EVE and ROOT are those of two admins.
 ETCD_SERVER = "port"
-JOINING_NODE = "n9"
 # Requests that a node serves without the leader, as (certificate, operation, arguments).
 LOCAL_REQUESTS = (
     (EVE, "get", {"key": b"secret", "serializable": True}),
@@ -40,14 +38,11 @@ LOCAL_REQUESTS = (
     (EVE, "member_list", {}),
     # "access" lists the access rules.
     (ETCD_SERVER, "access", {"serializable": True}),
-    (JOINING_NODE, "join_info", {}),
 )
 
 
 def verify_all(text: bytes, user: str, wall_s: int) -> Principal:
-    """Authenticate ordinary clients, a joining node and the node's own etcd API server."""
-    if user == JOINING_NODE:
-        return Principal(JOINING_NODE, Role.NONE, wall_s + 1_000, is_node=True)
+    """Authenticate ordinary clients and the node's own etcd API server."""
     return ETCD_PORT_PRINCIPAL if user == ETCD_SERVER else parse_certificate(text, user, wall_s)
 
 

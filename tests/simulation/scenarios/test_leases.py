@@ -27,7 +27,7 @@ from tests.support.requests import (
 )
 from tests.support.results import parse_watch
 from tests.support.seeds import seeds
-from tests.support.simulator.backups import restore_node, take_backup
+from tests.support.simulator.backups import restore_world, take_backup
 from tests.support.simulator.world import World, accept_all
 
 
@@ -204,8 +204,7 @@ def test_restored_lease_does_not_expire_before_cluster_serves() -> None:
     start_with_leased_key(old, 10)
     old.run(8 * SECOND)
     backup = take_backup(old, lambda _part: "n1")
-    for name in world.names:
-        restore_node(world, name, backup)
+    restore_world(world, backup)
     world.start("n1", "n2")
     world.run(20 * SECOND)
     world.start("n3")

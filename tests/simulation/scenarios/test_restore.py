@@ -11,7 +11,7 @@ from dkv.limits import SECOND
 from tests.support.requests import leased_put, session_header
 from tests.support.results import parse_list
 from tests.support.seeds import seeds
-from tests.support.simulator.backups import restore_node, take_backup
+from tests.support.simulator.backups import restore_node, restore_world, take_backup
 from tests.support.simulator.world import World
 
 NAMES = ("n1", "n2", "n3")
@@ -38,16 +38,15 @@ def test_restored_cluster_has_keys_revisions_and_hash_of_backup(seed: int) -> No
     expected = list_items(world, "n2")
     # A backup is read in parts, and the callback chooses the node that serves each part.
     data = take_backup(world, lambda _: "n2")
-    summaries = {restore_node(world, name, data) for name in world.names}
-    assert len(summaries) == 1
-    assert {summary.header.applied_index for summary in summaries} == {index}
+    summary = restore_world(world, data)
+    assert summary.header.applied_index == index
     # The disks were replaced, so the simulator's invariant checks must forget the old log.
     world.reset_history()
     world.serve()
     for name in world.names:
         assert list_items(world, name) == expected
         assert world.call(name, "hash", index=index).result == (index, state_hash)
-    backup_revision = summaries.pop().header.revision
+    backup_revision = summary.header.revision
     # A restore skips far ahead, so that revisions issued after the backup are not reused.
     assert world.put("n3", b"new", b"v").revision > backup_revision + 10**9
     for name in world.names:
@@ -74,8 +73,7 @@ def test_access_rules_are_restored() -> None:
     assert world.call("n1", "access_require", on=True).ok
     expected = world.call("n1", "access").result
     data = take_backup(world, lambda _: "n1")
-    for name in world.names:
-        restore_node(world, name, data)
+    restore_world(world, data)
     world.reset_history()
     world.serve()
     world.restart("n2")
@@ -95,8 +93,7 @@ def test_backup_stays_consistent_across_node_failover() -> None:
         assert world.put("n2", b"meanwhile", b"v").ok
 
     data = take_backup(world, lambda part: ("n1", "n2", "n3", "n2", "n3")[part], crash_and_write)
-    for name in world.names:
-        restore_node(world, name, data)
+    restore_world(world, data)
     world.reset_history()
     world.serve()
     assert list_items(world, "n2") == expected
@@ -113,8 +110,7 @@ def test_serializable_backup_works_without_quorum() -> None:
     world.run(5 * SECOND)
     assert world.get("n1", b"last").code == "no_leader"
     data = take_backup(world, lambda _: "n1", serializable=True)
-    for name in world.names:
-        summary = restore_node(world, name, data)
+    summary = restore_world(world, data)
     world.reset_history()
     world.serve()
     assert world.get("n2", b"last").item.value == b"v"
@@ -126,8 +122,7 @@ def test_serializable_backup_works_without_quorum() -> None:
 def test_restored_cluster_waits_for_all_members() -> None:
     world = start_with_data(5)
     data = take_backup(world, lambda _: "n1")
-    for name in world.names:
-        restore_node(world, name, data)
+    restore_world(world, data)
     world.reset_history()
     world.start("n1", "n2")
     world.run(10 * SECOND)
@@ -138,55 +133,11 @@ def test_restored_cluster_waits_for_all_members() -> None:
     world.run_until(world.is_serving)
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize(
-    "mismatch", ["an old member", "an empty one", "another salt", "another file"]
-)
-def test_node_that_was_not_restored_from_same_backup_is_ignored(mismatch: str) -> None:
-    world = start_with_data(6)
-    data = take_backup(world, lambda _: "n1")
-    assert world.put("n1", b"later", b"v").ok
-    other_backup = take_backup(world, lambda _: "n1")
-    original_disk = world.nodes["n3"].disk
-    for name in world.names:
-        restore_node(world, name, data)
-    match mismatch:
-        case "an old member":
-            world.nodes["n3"].disk = original_disk
-        case "an empty one":
-            world.wipe("n3")
-        # The salt is a random value that is mixed into the restored cluster's id.
-        case "another salt":
-            restore_node(world, "n3", data, b"t" * 16)
-        case "another file":
-            restore_node(world, "n3", other_backup)
-    world.reset_history()
-    # Exempt n3 from the invariant checks, because its history differs.
-    world.invariants.tampered_nodes.add("n3")
-    world.start()
-    world.run(10 * SECOND)
-    assert world.invariants.leaders == {}
-    messages = [
-        line.message for line in world.nodes["n1"].log_lines if line.reason == "cluster_mismatch"
-    ]
-    assert any(
-        "n3 belongs to a different cluster" in message and "the same backup" in message
-        for message in messages
-    )
-    assert all(node.exit_error is None for node in world.nodes.values())
-    restore_node(world, "n3", data)
-    world.reset_history()
-    world.start("n3")
-    world.run_until(world.is_serving)
-    assert not world.get("n3", b"later").item
-
-
 def test_member_of_original_cluster_cannot_disrupt_restored_cluster() -> None:
     world = start_with_data(7)
     data = take_backup(world, lambda _: "n1")
     original_disk = world.nodes["n3"].disk
-    for name in world.names:
-        restore_node(world, name, data)
+    restore_world(world, data)
     world.reset_history()
     world.serve()
     world.crash("n3")
@@ -216,8 +167,7 @@ def test_restore_drops_sessions_and_does_not_reuse_their_ids() -> None:
     header = session_header(session)
     assert world.call("n1", "put", header, key=b"once", value=b"v").ok
     data = take_backup(world, lambda _: "n1")
-    for name in world.names:
-        summary = restore_node(world, name, data)
+    summary = restore_world(world, data)
     assert summary.header.session_count == 1
     world.reset_history()
     world.serve()

@@ -34,11 +34,8 @@ def restore(
     return run_dkv("restore", file, *flags, *extra_args)
 
 
-def restore_all(cluster: Cluster, file: Path) -> None:
-    """Restore every node of the cluster from the same backup."""
-    # The first restore prints a random salt. The others need it to derive the same cluster id.
-    salt_args: list[str] = []
-    for name in cluster.names:
-        result = restore(cluster, file, name, *salt_args)
-        assert result.returncode == 0, result.stderr
-        salt_args = ["--salt", result.stdout.split("salt ")[1].split()[0]]
+def restore_cluster(cluster: Cluster, file: Path) -> None:
+    """Restore the first node. The others receive its state when they start."""
+    cluster.options.append("--initial-cluster-state=existing")
+    result = restore(cluster, file, cluster.names[0])
+    assert result.returncode == 0, result.stderr

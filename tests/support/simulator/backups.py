@@ -10,13 +10,13 @@ from dkv.backup.file_format import (
     save_backup,
     verify_backup,
 )
-from dkv.ids import ClusterSeed
+from dkv.ids import ClusterSeed, generate_id
 from dkv.kv.version import Version
 from dkv_actors.storage.restore import create_log, write_state
 from tests.support.simulator.world import World
 from tests.support.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore
 
-SALT = b"s" * 16  # Mixed into the restored cluster's id, so that it differs from the original.
+RESTORE_ID = b"s" * 16
 
 
 def take_backup(
@@ -54,18 +54,29 @@ def take_backup(
     return file.getvalue()
 
 
-def restore_node(world: World, name: str, data: bytes, salt: bytes = SALT) -> BackupSummary:
+def restore_node(
+    world: World, name: str, data: bytes, restore_id: bytes = RESTORE_ID
+) -> BackupSummary:
     """Replace a node's disk with one that is restored from the backup."""
     # A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
-    cluster_seed = ClusterSeed(b"", "", world.names, salt)
+    cluster_seed = ClusterSeed(b"", "", world.names, restore_id)
     summary = verify_backup(BackupReader(io.BytesIO(data), "f"))
     world.wipe(name)
     disk = world.nodes[name].disk
     # Each data directory needs a unique id.
-    disk_id = 50 + world.names.index(name)
+    disk_id = generate_id(world.rng)
     store = MemoryStateStore(disk, disk_id)
     write_state(store, cluster_seed, summary, BackupReader(io.BytesIO(data), "f").versions())
     create_log(
         MemoryLogStore(disk), MemoryWatermarkStore(disk), name, disk_id, cluster_seed, summary
     )
     return summary
+
+
+def restore_world(world: World, data: bytes, restore_id: bytes = RESTORE_ID) -> BackupSummary:
+    """Restore the first node, and leave the others empty, as if they had adopted its seed."""
+    for name in world.names:
+        world.wipe(name)
+        node = world.nodes[name]
+        node.spec = node.spec._replace(seed=node.spec.seed._replace(restore_id=restore_id))
+    return restore_node(world, world.names[0], data, restore_id)

@@ -18,7 +18,7 @@ from dkv.protocol import ops
 from dkv_cli.exit_codes import Exit
 from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
-from tests.support.processes.restore import restore, restore_all
+from tests.support.processes.restore import restore, restore_cluster
 from tests.support.waiting import wait_until
 
 
@@ -98,7 +98,7 @@ def test_backup_taken_under_load_restores_to_the_same_hash(
         assert kv.page(b"load/", limit=1).revision > metadata["revision"]
         items_at_backup = summarize(kv.list(b"", revision=metadata["revision"]))
     with Cluster(tmp_path / "new") as new_cluster:
-        restore_all(new_cluster, file)
+        restore_cluster(new_cluster, file)
         new_cluster.start()
         new_cluster.wait_serving()
         for name in new_cluster.names:

@@ -25,7 +25,7 @@ from dkv_actors.storage.log_db import SqliteLogStore
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
 from tests.support.processes.metrics import probe
-from tests.support.processes.restore import restore_all
+from tests.support.processes.restore import restore_cluster
 from tests.support.processes.uniform_cluster import (
     INITIAL_MEMBERS,
     list_archives,
@@ -228,7 +228,7 @@ def test_wiped_initial_member_rejoins_restored_cluster(tmp_path: Path) -> None:
             kv.put("k", "v")
         old_cluster.ctl(f"snapshot save {tmp_path}/a.dkv")
     with Cluster(tmp_path / "new") as new_cluster:
-        restore_all(new_cluster, tmp_path / "a.dkv")
+        restore_cluster(new_cluster, tmp_path / "a.dkv")
         new_cluster.serve()
         new_cluster.kill("n3")
         shutil.rmtree(new_cluster.data_dir("n3"))

@@ -13,7 +13,7 @@ import pytest
 from dkv.client import Client, Denied
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
-from tests.support.processes.restore import restore_all
+from tests.support.processes.restore import restore_cluster
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.security.in_process_ctl import InProcessCtl
 
@@ -117,6 +117,6 @@ def test_revoked_key_stays_revoked(tmp_path: Path) -> None:
         shutil.copytree(cluster.directory / "certs", restored_cluster.directory / "certs")
         for path in cluster.directory.glob("attacker.*"):
             shutil.copy(path, restored_cluster.directory)
-        restore_all(restored_cluster, backup)
+        restore_cluster(restored_cluster, backup)
         restored_cluster.start()
         assert_only_new_key_works(restored_cluster)

@@ -7,12 +7,9 @@ import pytest
 
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.host.file_lock import lock_file
-from dkv_actors.local.cluster import LocalCluster
+from dkv_actors.local.cluster import LocalCluster, check_no_cluster
 from dkv_actors.local.console import Console
 from dkv_actors.local.etcd_ports import LocalEtcd
-from dkv_actors.local.restore import restore_nodes
-from dkv_actors.storage.restore_source import Reporter, RestoreSource
-from tests.support.sample_backup import SEED
 
 
 def startup_error(directory: Path, client_port: int) -> FatalError:
@@ -45,9 +42,9 @@ def test_directory_of_a_running_cluster_is_rejected(tmp_path: Path) -> None:
 
 def test_restore_into_an_existing_cluster_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "n1").mkdir()
-    (tmp_path / "n1" / "log.db").touch()
+    (tmp_path / "n1" / "state.db").touch()
     with pytest.raises(Misconfigured, match="it already contains a cluster; choose another --dir"):
-        restore_nodes(RestoreSource("backup"), tmp_path, SEED, Reporter())
+        check_no_cluster(tmp_path)
 
 
 def test_taken_etcd_port_disables_the_etcd_api(tmp_path: Path) -> None:

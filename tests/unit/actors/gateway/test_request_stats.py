@@ -16,7 +16,7 @@ from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.process.logger import log_event
 from tests.support.gateway_harness import (
-    CLUSTER_SEED,
+    JOIN_INFO,
     OK_RESPONSE,
     GatewayHarness,
     fake_actor_status,
@@ -39,7 +39,7 @@ class SlowLogHarness(GatewayHarness):
             Admission(self.limits, None, counters),
             fake_actor_status,
             counters,
-            CLUSTER_SEED,  # The bootstrap settings, which these tests do not use.
+            lambda: JOIN_INFO,
             fake_member_key,
             slow_us=100 * MS,
         )

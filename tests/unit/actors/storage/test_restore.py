@@ -1,7 +1,7 @@
 """Tests for creating a data directory from a backup.
 
 The seed holds the bootstrap settings from which the new cluster's id is derived, including a random
-salt. The restored log is empty and starts after its base position.
+restore id. The restored log is empty and starts after its base position.
 """
 
 import os
@@ -29,7 +29,6 @@ from tests.support.sample_backup import (
     build_replica,
     open_backup,
     read_disk_id,
-    read_hard_state,
     restore_sample,
     summarize_sample,
 )
@@ -47,9 +46,8 @@ def test_restored_directory_passes_start_checks_and_has_all_data(tmp_path: Path)
     assert hard_state is not None
     state_store = data_directory.state_store(hard_state.disk_id)
     recovered = start_checks.verify(log_store, watermark_store, state_store.meta())
-    # `seed.backup` identifies the backup, and `start` is the state with which Raft is initialized.
-    assert recovered.seed._replace(backup=b"") == SEED
-    assert recovered.seed.backup == summarize_sample().digest
+    # `start` is the state with which Raft is initialized.
+    assert recovered.seed == SEED
     assert recovered.last == recovered.start.base == base_position(SEED, summarize_sample())
     assert (recovered.start.name, recovered.start.voted_for, recovered.start.joining) == (
         "n1",
@@ -80,23 +78,6 @@ def test_backup_near_maximum_revision_is_rejected(tmp_path: Path) -> None:
     assert not (tmp_path / "d").exists()
 
 
-@pytest.mark.ci
-def test_restored_members_differ_only_in_disk_id_and_name(tmp_path: Path) -> None:
-    for number, name in enumerate(("n1", "n2")):
-        restore(
-            tmp_path / name,
-            name,
-            SEED,
-            summarize_sample(),
-            open_backup().versions(),
-            Random(number),
-        )
-    first = read_hard_state(tmp_path / "n1")
-    second = read_hard_state(tmp_path / "n2")
-    assert first.disk_id != second.disk_id
-    assert first._replace(disk_id=0, name="") == second._replace(disk_id=0, name="")
-
-
 @pytest.mark.parametrize(
     "name", ["log.db", "state.db", "state.7.db", "watermark", "local_settings.db"]
 )
@@ -120,7 +101,7 @@ def test_unrelated_files_do_not_prevent_restore(tmp_path: Path, name: str) -> No
 
 
 @pytest.mark.ci
-def test_restore_is_idempotent_and_recovers_from_crash(
+def test_restore_can_be_repeated_only_after_a_crash(
     tmp_path: Path,
 ) -> None:
     directory = tmp_path / "d"
@@ -133,35 +114,30 @@ def test_restore_is_idempotent_and_recovers_from_crash(
     if not child:
         restore(directory, "n1", SEED, summarize_sample(), crash_after_first_batch(), Random(1))
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 9
-    assert restore(directory, "n1", SEED, summarize_sample(), open_backup().versions(), Random(2))
+    restore_sample(directory)
     disk_id = read_disk_id(directory)
-    assert not restore(
-        directory, "n1", SEED, summarize_sample(), open_backup().versions(), Random(3)
-    )
+    with pytest.raises(Misconfigured, match="already contains node data"):
+        restore_sample(directory)
     assert read_disk_id(directory) == disk_id
-    for name, seed in (("n2", SEED), ("n1", SEED._replace(salt=b"t" * 16))):
-        with pytest.raises(Misconfigured, match="already contains node data"):
-            restore(directory, name, seed, summarize_sample(), open_backup().versions(), Random(4))
-    assert read_disk_id(directory) == disk_id
+    assert not (directory / "unfinished").exists()
 
 
 @pytest.mark.ci
-def test_failed_restore_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_failed_restore_leaves_only_the_mark(tmp_path: Path) -> None:
     """The backup file was changed between the check and the restore."""
     corrupt = bytearray(BACKUP)
     corrupt[-1] ^= 1
     with pytest.raises(BackupError):
         restore_sample(tmp_path / "d", data=bytes(corrupt))
-    assert not (tmp_path / "d").exists()
+    assert {path.name for path in (tmp_path / "d").iterdir()} == {"lock", "unfinished"}
     restore_sample(tmp_path / "d")
 
 
-def test_node_does_not_start_after_interrupted_restore(tmp_path: Path) -> None:
-    """The log is created last, so a killed restore leaves a state without a log."""
+def test_node_does_not_start_from_a_state_without_a_log(tmp_path: Path) -> None:
     restore_sample(tmp_path / "d")
     (tmp_path / "d" / "log.db").unlink()
     data_directory = DataDirectory(tmp_path / "d")
-    with pytest.raises(FatalError, match="`dkv restore` was interrupted") as caught:
+    with pytest.raises(FatalError, match="is missing or empty") as caught:
         data_directory.log_store()
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     data_directory.close()

@@ -18,6 +18,7 @@ from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS
 from dkv.messages.entries import read_genesis
+from dkv_actors.cluster.discovery import NodeInfo, Stage
 from dkv_actors.storage.data_dir import DataDirectory, list_node_files
 from dkv_cli.node.restore import restore
 from tests.support.processes.cluster import make_certificates
@@ -68,33 +69,42 @@ def read_seed(directory: Path) -> ClusterSeed:
     return read_genesis(read_genesis_entry(directory))
 
 
-def test_cluster_id_depends_on_backup_and_deadline(tmp_path: Path) -> None:
+def test_each_restore_creates_another_cluster(tmp_path: Path) -> None:
     make_certificates(tmp_path / "certs", ())
-    cases = {
-        "a/dkv-0": (UNTIL_SOON, ONE_KEY_BACKUP),
-        "a/dkv-1": (UNTIL_SOON, ONE_KEY_BACKUP),
-        "b/dkv-1": (UNTIL_SOON, build_backup(b"w")),
-        "c/dkv-1": (until_option(2), ONE_KEY_BACKUP),
-    }
-    for directory, (until, data) in cases.items():
-        run_restore(tmp_path / directory, until, data=data, DKV_CERTS=str(tmp_path / "certs"))
-    first, second, *others = (read_seed(tmp_path / directory) for directory in cases)
-    assert first == second
+    directories = (tmp_path / "a/dkv-0", tmp_path / "b/dkv-0")
+    for directory in directories:
+        file = str(tmp_path / "a/backup.dkv")
+        run_restore(directory, UNTIL_SOON, file=file, DKV_CERTS=str(tmp_path / "certs"))
+    first, second = map(read_seed, directories)
     assert first.authority  # The public key of the CA.
     assert first.names == ("dkv-0", "dkv-1", "dkv-2")
-    assert len({seed.cluster_id() for seed in (first, *others)}) == 3
+    assert first.cluster_id() != second.cluster_id()
 
 
-def test_restore_skips_existing_data_and_non_initial_members(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["dkv-1", "dkv-3"])
+def test_only_the_first_member_restores(tmp_path: Path, name: str) -> None:
+    assert "data from the cluster" in run_restore(tmp_path / name, UNTIL_SOON)
+    assert not (tmp_path / name).exists()
+
+
+def test_prepared_directory_is_accepted_only_from_the_same_options(tmp_path: Path) -> None:
     directory = tmp_path / "dkv-0"
     run_restore(directory, UNTIL_SOON)
     disk_id = read_disk_id(directory)
-    for until in (UNTIL_SOON, UNTIL_PAST, until_option(1_000)):
-        assert "already contains node data" in run_restore(directory, until, data=INVALID_BACKUP)
+    assert "already contains node data" in run_restore(directory, UNTIL_SOON, data=INVALID_BACKUP)
+    for options in ([until_option(2)], [UNTIL_SOON, "--to-revision=1"]):
+        with pytest.raises(Misconfigured, match="restored with other options"):
+            run_restore(directory, *options)
     assert read_disk_id(directory) == disk_id
-    output = run_restore(tmp_path / "dkv-3", UNTIL_SOON, data=INVALID_BACKUP)
-    assert "not an initial member" in output
-    assert not (tmp_path / "dkv-3").exists()
+
+
+@pytest.mark.parametrize("stage", [Stage.MEMBER, Stage.BOOTSTRAPPED])
+def test_surviving_member_prevents_restore(
+    tmp_path: Path, peers: list[NodeInfo], stage: Stage
+) -> None:
+    peers.append(NodeInfo("dkv-2", stage, ClusterSeed(b"", "dkv", ())))
+    assert "still exists on dkv-2" in run_restore(tmp_path / "dkv-0", UNTIL_SOON)
+    assert not (tmp_path / "dkv-0").exists()
 
 
 @pytest.mark.parametrize("remaining_file", ["log.db", "state.db", "watermark"])
@@ -109,8 +119,8 @@ def test_partial_node_data_is_never_replaced(tmp_path: Path, remaining_file: str
 
 
 def test_lost_disk_is_restored_only_with_new_deadline(tmp_path: Path) -> None:
-    directory = tmp_path / "dkv-1"
-    assert "`dkvctl member replace dkv-1`" in run_restore(directory, UNTIL_PAST)
+    directory = tmp_path / "dkv-0"
+    assert "`dkvctl member replace dkv-0`" in run_restore(directory, UNTIL_PAST)
     assert not directory.exists()
     with closing(DataDirectory(directory)) as data_directory:  # As a node that waits to join.
         data_directory.log_store().close()
@@ -125,11 +135,10 @@ def test_truncated_or_interrupted_restore_counts_as_empty(
     for truncated in (b"", ONE_KEY_BACKUP[:-1]):
         with pytest.raises(BackupError):
             run_restore(directory, UNTIL_SOON, data=truncated)
-        assert not directory.exists()
-    run_restore(tmp_path / "dkv-1", UNTIL_SOON)
-    directory.mkdir()
+        assert not list_node_files(directory)
+    run_restore(tmp_path / "other/dkv-0", UNTIL_SOON)
     for until, output in ((UNTIL_PAST, "has passed"), (UNTIL_SOON, "1 key")):
-        shutil.copy(tmp_path / "dkv-1" / "state.db", directory)
+        shutil.copy(tmp_path / "other/dkv-0" / "state.db", directory)
         # This marker file exists while a restore is in progress.
         (directory / "unfinished").touch()
         assert output in run_restore(directory, until)
@@ -140,10 +149,8 @@ def test_truncated_or_interrupted_restore_counts_as_empty(
     [
         ((), "must be used together"),
         ((until_option(MAX_RESTORE_AHEAD_HOURS + 12),), "hours in the future"),
-        # A salt makes the restored cluster's id unique. With --if-empty, the deadline does that.
-        ((UNTIL_SOON, "--salt=" + "0" * 32), "--salt cannot be used together"),
     ],
-    ids=["no time", "a distant time", "a salt"],
+    ids=["no time", "a distant time"],
 )
 def test_invalid_deadline_options_are_rejected(
     tmp_path: Path, args: tuple[str], message: str
@@ -177,4 +184,4 @@ def test_waiting_for_backup_stops_at_deadline(tmp_path: Path) -> None:
     with open(read_fd), open(write_fd, "w"):
         output = run_restore(directory, until_option(2 / 3600), file=f"/dev/fd/{read_fd}")
     assert "`dkvctl member replace dkv-0`" in output
-    assert not directory.exists()
+    assert not list_node_files(directory)

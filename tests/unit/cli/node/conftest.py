@@ -1,0 +1,15 @@
+"""Keeps `dkv restore --if-empty` off the network."""
+
+import pytest
+
+from dkv_actors.cluster.discovery import NodeInfo
+from dkv_actors.process import unattended_restore
+from dkv_actors.process.joining import Answers
+
+
+@pytest.fixture(autouse=True)
+def peers(monkeypatch: pytest.MonkeyPatch) -> list[NodeInfo]:
+    """The answers of the other members, to which a test may add."""
+    peers: list[NodeInfo] = []
+    monkeypatch.setattr(unattended_restore, "ask_peers", lambda *_: Answers(peers, []))
+    return peers
