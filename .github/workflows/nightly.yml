@@ -31,6 +31,7 @@ jobs:
           - part: mutants
           - part: components
           - part: system
+            apt: sudo
           - part: floods
           - part: chaos
           - part: bindings
@@ -39,7 +40,7 @@ jobs:
               libsodium-dev ruby ruby-ffi-rzmq ruby-msgpack
           - part: etcd
           - part: etcd-applications
-            apt: postgresql
+            apt: postgresql sudo
             conda: kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34
             pip: patroni[etcd3,psycopg2-binary]
           - part: order

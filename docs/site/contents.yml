@@ -42,6 +42,7 @@ subtrees:
       - file: docs/dashboard
       - file: docs/operations/backup
       - file: docs/operations/snapshots
+      - file: docs/operations/restore
       - file: docs/operations/etcd-snapshots
       - file: docs/operations/import-export
       - file: docs/operations/members

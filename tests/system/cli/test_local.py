@@ -68,25 +68,6 @@ def test_configuration_guide(local: Local) -> None:
         assert "dkv.errors.Denied" in service.communicate()[0]
 
 
-@pytest.mark.nightly
-def test_backup_guide(local: Local) -> None:
-    local.start()
-    with local.terminal("operations/snapshots.md") as terminal:
-        # Replace the guide's peer ports (2380 and up) with those of this cluster.
-        terminal.steps = [
-            (
-                re.sub(r":238(\d)", lambda n: f":{local.peer_port + int(n[1])}", command),
-                expected_lines,
-            )
-            for command, expected_lines in terminal.steps
-        ]
-        terminal.run_until("mv ")
-        assert local.stop() == 0
-        terminal.run_until("dkvctl get")
-        local.start()
-        terminal.run_until()
-
-
 @pytest.mark.parametrize("node_count", [1, 2, 3])
 @linux_only("/proc")
 def test_no_node_survives_a_kill_during_startup(local: Local, node_count: int) -> None:

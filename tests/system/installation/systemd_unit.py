@@ -2,7 +2,7 @@
 
     python -m tests.system.installation.systemd_unit RUN_DIRECTORY COMMAND
 
-COMMAND is "daemon-reload", "enable --now UNIT" or "stop UNIT". Logs and PID files go to
+COMMAND is daemon-reload, enable, disable, stop or restart. Logs and PID files go to
 RUN_DIRECTORY. The unit's user, directories, environment and command line are applied, along with
 NoNewPrivileges, an empty CapabilityBoundingSet and MemoryDenyWriteExecute.
 """
@@ -14,6 +14,7 @@ import shlex
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 from tests.support.waiting import wait_until
@@ -45,7 +46,7 @@ def start(unit: str, run_directory: Path) -> None:
     environment = dict(assignment.split("=", 1) for assignment in assignments)
     restrictions = ["--no-new-privs", "--bounding-set=-all", "--inh-caps=-all", "--clear-groups"]
     identity = [f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}"]
-    with (run_directory / f"{unit}.log").open("ab") as log_file:
+    with (run_directory / f"{unit}.log").open("wb") as log_file:
         process = subprocess.Popen(
             ["setpriv", *identity, *restrictions, *shlex.split(service["ExecStart"])],
             stdin=subprocess.DEVNULL,
@@ -69,16 +70,26 @@ def _has_exited(pid: int) -> bool:
 
 
 def stop(unit: str, run_directory: Path) -> None:
-    pid = int((run_directory / f"{unit}.pid").read_text())
-    os.kill(pid, signal.SIGTERM)
+    pid_file = run_directory / f"{unit}.pid"
+    if not pid_file.exists():
+        return
+    pid = int(pid_file.read_text())
+    pid_file.unlink()
+    with suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGTERM)
     wait_until(lambda: _has_exited(pid), f"{unit} exits")
 
 
 if __name__ == "__main__":
-    match sys.argv[2:]:
+    match [arg for arg in sys.argv[2:] if arg != "--no-block"]:
         case ["enable", "--now", unit]:
             start(unit, Path(sys.argv[1]))
-        case ["stop", unit]:
+        case ["enable", _]:
+            pass
+        case ["restart", unit]:
+            stop(unit, Path(sys.argv[1]))
+            start(unit, Path(sys.argv[1]))
+        case ["stop", unit] | ["disable", "--now", unit]:
             stop(unit, Path(sys.argv[1]))
         case args:
             assert args == ["daemon-reload"], args

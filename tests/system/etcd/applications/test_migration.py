@@ -2,6 +2,7 @@
 
 import json
 import re
+import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -36,6 +37,69 @@ def read(runbook: Runbook, key: bytes) -> Any:
     with runbook.client() as etcd:
         [item] = etcd("KV.Range", key=key)["kvs"]
         return item
+
+
+def put(runbook: Runbook, key: bytes) -> int:
+    with runbook.client() as etcd:
+        return etcd("KV.Put", key=key, value=b"v")["header"]["revision"]
+
+
+def assert_nobody_is_admitted(runbook: Runbook) -> None:
+    for host in runbook.hosts:
+        assert ":2379" not in host.run("cat /etc/dkv/env")
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection((host.ip, 2379))
+
+
+def test_rehearsal_uses_the_real_settings_and_the_move_keeps_the_revision(runbook: Runbook) -> None:
+    n1 = runbook.hosts[0]
+    put(runbook, b"before-rehearsal")
+    restore, start, create_user, compare, clean_up = runbook.steps("Rehearse the move")
+    runbook.run(restore)
+    n1.run("echo DKV_ELECTION_TIMEOUT_MS=1 >> /etc/dkv/env")
+    assert "election" in n1.attempt(start.commands).stdout
+    for host in runbook.hosts:
+        host.run(r"printf 'DKV_ELECTION_TIMEOUT_MS=5000\nDKV_TXN_OPS_MAX=1024\n' >> /etc/dkv/env")
+    with n1.second_terminal(start.commands):
+        runbook.run(create_user, compare)
+    runbook.run(clean_up)
+
+    revision = put(runbook, b"after-rehearsal")
+    runbook.follow(MOVES[0])
+    assert read(runbook, b"after-rehearsal")["mod_revision"] == revision
+    with runbook.client() as etcd:
+        puts = [{"request_put": {"key": b"%d" % n}} for n in range(200)]
+        assert etcd("KV.Txn", success=puts)["header"]["revision"] == revision + 1
+
+
+def test_continuing_after_a_failed_restore_admits_nobody(runbook: Runbook) -> None:
+    revision = put(runbook, b"key")
+    cut_off, record, restore, switch, _create_user, _compare, admit = runbook.steps(MOVES[0])
+    runbook.run(cut_off, record)
+    # After a usage error, nothing in the data directory shows that a restore was intended.
+    assert runbook.fails(restore._replace(commands=restore.commands.replace("--name", "--typo")))
+    runbook.run(switch)
+    eventually(
+        lambda: all(" joining: " in host.log(f"dkv@{host.name}") for host in runbook.hosts),
+        "the nodes wait for a cluster",
+    )
+    # The next two steps wait for dkv, so the operator interrupts them.
+    assert runbook.fails(admit)
+    assert_nobody_is_admitted(runbook)
+
+    runbook.follow("Cancel the move")
+    assert read(runbook, b"key")["mod_revision"] == revision
+
+
+def test_continuing_with_different_keys_admits_nobody(runbook: Runbook) -> None:
+    put(runbook, b"key")
+    *steps, compare, admit = runbook.steps(MOVES[0])
+    runbook.run(*steps, compare)
+    for host in runbook.hosts:
+        host.run("""sed -i 's/"key"/"other"/' keys.before""")
+    assert runbook.fails(compare)
+    assert runbook.fails(admit)
+    assert_nobody_is_admitted(runbook)
 
 
 @contextmanager
