@@ -138,7 +138,7 @@ def restore(site: Site) -> None:
     assert workstation.attempt("dkvctl list --consistency serializable").returncode != 0
 
     workstation.run("scp certs/backup.identity docs/systemd/dkv-backup.env root@n1:")
-    n1.run(f"systemctl stop dkv@n1\n{from_repository.commands}{start.commands}")
+    n1.run(stop.commands + from_repository.commands + start.commands)
     site.run(check)
     assert workstation.run("dkvctl get greeting").strip() == "after-drill"
 
