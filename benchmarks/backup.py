@@ -32,6 +32,7 @@ from tests.support.processes.restore import restore_flags
 
 _WRITES_PER_SECOND = 500
 _UPLOAD_INTERVAL_S = 5.0  # The agent's default.
+_RESTORE_TIMEOUT_S = 600.0
 _FILL = Workload("put", 256)
 _DEFAULT_ROUNDS = {"loss": 5, "throughput": 5, "restore": 3}
 _PUT_WORKLOADS = {w.name: w for w in (*WORKLOADS, *OPTIONAL_WORKLOADS) if w.operation == "put"}
@@ -57,7 +58,10 @@ class ThroughputRound(NamedTuple):
 
 
 class RestoreRound(NamedTuple):
-    """The time to restore one member. All rounds use the backup of the same agent."""
+    """The time from the start of `dkv restore` until three secured members serve, by source.
+
+    All rounds use the backup of the same agent.
+    """
 
     snapshot_s: float
     repository_s: float
@@ -153,21 +157,28 @@ class BackupBenchmark:
             with nodes.cluster.client() as kv:
                 revision = kv.page(key(0)).revision
             nodes.close()
-            target = Cluster(nodes.directory / "restored", size=1)
-
-            def time_restore(*command: str) -> float:
-                start_s = time.monotonic()
-                output = repository.run(*command)
-                elapsed_s = time.monotonic() - start_s
-                if f"revision {revision}" not in output:
-                    raise RunFailedError(f"the restore did not reach revision {revision}: {output}")
-                shutil.rmtree(target.data_dir("n1"))
-                return elapsed_s
-
+            bucket = (repository.url, f"--identity={repository.identity}")
             for _ in range(rounds):
-                snapshot_s = time_restore("dkv", "restore", file, *restore_flags(target, "n1"))
-                repository_s = time_restore(*repository.restore_command(target, "n1"))
+                snapshot_s = self._time_restore(repository, revision, file)
+                repository_s = self._time_restore(repository, revision, *bucket)
                 yield RestoreRound(snapshot_s, repository_s, repository_s / snapshot_s, peak_mib)
+
+    def _time_restore(self, repository: EncryptedRepository, revision: int, *source: str) -> float:
+        options = ["--quota=0", "--initial-cluster-state=existing"]
+        with (
+            tempfile.TemporaryDirectory(dir=self._directory) as directory,
+            Cluster(Path(directory), options=options) as cluster,
+        ):
+            start_s = time.monotonic()
+            output = repository.run("dkv", "restore", *source, *restore_flags(cluster, "n1"))
+            if f"revision {revision}" not in output:
+                raise RunFailedError(f"the restore did not reach revision {revision}: {output}")
+            cluster.start()
+            for name in cluster.names:
+                with cluster.client(name, timeout=_RESTORE_TIMEOUT_S) as kv:
+                    if not kv.count(key(0)):
+                        raise RunFailedError(f"{name} serves without the restored keys")
+            return time.monotonic() - start_s
 
     @contextmanager
     def _deployment(self) -> Iterator[tuple[Dkv, EncryptedRepository]]:
