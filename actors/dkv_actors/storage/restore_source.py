@@ -17,6 +17,7 @@ from dkv.backup.chain import RestorePoint, read_versions, verify_chain
 from dkv.backup.download_cache import DownloadCache
 from dkv.backup.encryption import Identity
 from dkv.backup.file_format import BackupSummary, verify_backup
+from dkv.backup.newer_timelines import TimelineCheck, require_single_timeline
 from dkv.backup.repository import Repository
 from dkv.backup.restore_point import RestorePlan, Target, read_point, select_timeline
 from dkv.backup.snapshot_files import is_snapshot, open_snapshot, snapshot_name
@@ -37,6 +38,7 @@ class RestoreSource(NamedTuple):
         timeline: The abbreviated cluster id in a repository.
         skip_hash_check: Accept an etcd database that has no hash.
         keep_revision: Continue at the snapshot's revision, because no write has followed it.
+        timeline_check: Protects newer writes from an unattended restore. None for an attended one.
     """
 
     url: str
@@ -45,6 +47,7 @@ class RestoreSource(NamedTuple):
     timeline: str | None = None
     skip_hash_check: bool = False
     keep_revision: bool = False
+    timeline_check: TimelineCheck | None = None
 
 
 class Reporter(NamedTuple):
@@ -121,6 +124,9 @@ def open_verified(
             stream = copy
         reporter.progress("Verifying", 0, None)
         backup = _verify_snapshot(stream, source.url, source.skip_hash_check)
+        if check := source.timeline_check:
+            later_revision = check.run(backup.summary.header.revision, {})
+            backup = backup._replace(summary=backup.summary._replace(later_revision=later_revision))
         yield _mark_final(backup) if source.keep_revision else backup
 
 
@@ -167,7 +173,13 @@ def _verify_point(
 
     reporter.progress("Listing", 0, None)
     timelines = repository.timelines()
+    if source.timeline_check and not source.timeline:
+        require_single_timeline(timelines)
     timeline = select_timeline(timelines, source.timeline, source.target)
+    if check := source.timeline_check:
+        later_revision = check.run(timeline.revision, {source.url: timelines})
+    else:
+        later_revision = max(item.revision for item in timelines)
     point = read_point(repository, timeline, source.target, verify, reporter.warn)
     newest = timelines[-1].cluster
     if newest != point.plan.base.cluster:
@@ -175,7 +187,6 @@ def _verify_point(
             f"timeline {newest.hex()} is newer than the one being restored, and its access "
             "rules are not included; reapply any revocations that were made in it"
         )
-    later_revision = max(timeline.revision for timeline in timelines)
     return VerifiedBackup(
         url=source.url,
         summary=point.summary._replace(later_revision=later_revision),

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import click
 
+from dkv.backup.newer_timelines import TimelineCheck
 from dkv.backup.restore_point import Target
 from dkv.backup.snapshot_files import snapshot_name
 from dkv.errors import Misconfigured
@@ -214,6 +215,19 @@ def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
     f"most {MAX_RESTORE_AHEAD_HOURS} hours in the future.",
 )
 @click.option(
+    "--backup-url",
+    envvar="DKV_BACKUP_URL",
+    metavar="URL",
+    help="Repository that the restored cluster backs up to. With --if-empty, the restore fails if "
+    "this repository or the source has a timeline with newer writes.",
+)
+@click.option(
+    "--supersede",
+    metavar="ID",
+    help="Let --if-empty discard newer writes. ID is the full id of the newest timeline, as shown "
+    "in the error message.",
+)
+@click.option(
     "--probe",
     multiple=True,
     metavar="HOST:PORT",
@@ -247,6 +261,8 @@ def restore(
     data_dir: Path | None,
     if_empty: bool,
     until: datetime | None,
+    backup_url: str | None,
+    supersede: str | None,
     skip_hash_check: bool,
     keep_revision: bool,
     quota: int,
@@ -268,11 +284,7 @@ def restore(
     communicates with members of the old one. If the command is interrupted, rerun it.
     """
     check_target(to_time, to_revision)
-    if keep_revision and if_empty and url != "-":
-        raise Misconfigured(
-            "with --if-empty, --keep-revision needs the snapshot on standard input (URL -), "
-            "because a restore that repeats by itself would issue the same revisions twice"
-        )
+    _check_revision_options(url, if_empty, keep_revision, supersede)
     probe = _ProbeOptions(*map(params.pop, _ProbeOptions._fields))
     options = parse_restore_options(params)
     name = options.name
@@ -292,7 +304,13 @@ def restore(
     seed = options.seed(restore_id)
     identities = load_identities(identity_files)
     source = RestoreSource(
-        url, identities, Target(to_time, to_revision), timeline, skip_hash_check, keep_revision
+        url,
+        identities,
+        Target(to_time, to_revision),
+        timeline,
+        skip_hash_check,
+        keep_revision,
+        TimelineCheck(backup_url, supersede) if if_empty else None,
     )
     restore_member(source, directory, name, seed, quota)
 
@@ -310,6 +328,24 @@ def _begin_unattended(
     begin_restore(unattended.directory)
     click.echo(f"{options.name} has no data; waiting for the backup from {snapshot_name(url)}")
     return unattended.wait_for_input(Path(url))
+
+
+def _check_revision_options(
+    url: str, if_empty: bool, keep_revision: bool, supersede: str | None
+) -> None:
+    if keep_revision and if_empty and url != "-":
+        raise Misconfigured(
+            "with --if-empty, --keep-revision needs the snapshot on standard input (URL -), "
+            "because a restore that repeats by itself would issue the same revisions twice"
+        )
+    if supersede and not if_empty:
+        raise Misconfigured("--supersede needs --if-empty; omit it when you restore by hand")
+    if supersede and keep_revision:
+        raise Misconfigured(
+            "--supersede and --keep-revision cannot be used together, because that timeline has "
+            "already issued higher revisions; omit --keep-revision, or, if the timeline is from a "
+            "rehearsal, omit --supersede and back up to a new URL"
+        )
 
 
 def _check_deadline_options(if_empty: bool, until: datetime | None, to_time: int | None) -> None:

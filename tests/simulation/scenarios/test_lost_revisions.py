@@ -26,7 +26,7 @@ from tests.simulation.scenarios.lost_revisions import (
     write,
 )
 from tests.support.seeds import seeds
-from tests.support.simulator.backups import take_backup
+from tests.support.simulator.backups import restore_node, take_backup
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World
@@ -67,6 +67,33 @@ def test_gap_survives_a_second_restore(world: World) -> None:
     check_refused(world, "n1", 7)
     assert world.call("n1", "list", revision=start).ok
     assert watched_revisions(world, "n1", 7) == new_revisions
+
+
+def restore_keeping_revision(world: World) -> None:
+    restore_node(world, "n1", back_up(world), is_final=True)
+    world.reset_history()
+    world.serve()
+
+
+def test_kept_revision_leaves_an_inherited_gap_alone(world: World) -> None:
+    restore_cluster(world, back_up(world))
+    (last,) = write(world, 1)
+    restore_keeping_revision(world)
+    write(world, 1)
+    assert watched_revisions(world, "n1", 7) == [last, last + 1]
+    check_refused(world, "n1", 7)
+
+
+@pytest.mark.parametrize("later_writes", [0, 1])
+def test_kept_revision_stays_readable_if_backup_lacks_tombstones(
+    world: World, later_writes: int
+) -> None:
+    deleted = delete_and_compact_like_etcd(world)
+    write(world, later_writes)
+    restore_keeping_revision(world)
+    assert world.call("n1", "list", revision=deleted + later_writes).ok
+    if later_writes:
+        assert world.call("n1", "watch", revision=deleted).code == "compacted"
 
 
 def test_unconfirmed_revisions_are_rejected_but_keep_their_data(world: World) -> None:
@@ -165,13 +192,19 @@ def test_second_restore_invalidates_lock_and_issues_higher_token(world: World) -
         world.run_until(lock.lost.is_set)
 
 
-def test_compacted_revision_cannot_be_watched_if_backup_lacks_its_tombstones(world: World) -> None:
+def delete_and_compact_like_etcd(world: World) -> int:
+    """Return the revision of the deletion."""
     world.put("n1", b"gone", b"")
     deletion, _compaction = world.call_many("n1", ("delete", b"gone"), ("compact",))
     state = world.nodes["n1"].state
     # Like etcd, purge the tombstone along with the value that it hides.
     for revision in (deletion.revision - 1, deletion.revision):
         state.drop_versions([id_at(revision, 0)])
+    return deletion.revision
+
+
+def test_compacted_revision_cannot_be_watched_if_backup_lacks_its_tombstones(world: World) -> None:
+    deleted = delete_and_compact_like_etcd(world)
     restore_cluster(world, back_up(world))
-    assert world.call("n1", "watch", revision=deletion.revision).code == "compacted"
+    assert world.call("n1", "watch", revision=deleted).code == "compacted"
     assert world.call("n1", "list").ok

@@ -55,12 +55,12 @@ def take_backup(
 
 
 def restore_node(
-    world: World, name: str, data: bytes, restore_id: bytes = RESTORE_ID
+    world: World, name: str, data: bytes, restore_id: bytes = RESTORE_ID, *, is_final: bool = False
 ) -> BackupSummary:
     """Replace a node's disk with one that is restored from the backup."""
     # A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
     cluster_seed = ClusterSeed(b"", "", world.names, restore_id)
-    summary = verify_backup(BackupReader(io.BytesIO(data), "f"))
+    summary = verify_backup(BackupReader(io.BytesIO(data), "f"))._replace(is_final=is_final)
     world.wipe(name)
     disk = world.nodes[name].disk
     # Each data directory needs a unique id.

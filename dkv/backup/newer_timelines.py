@@ -1,0 +1,84 @@
+"""Keep an unattended restore from discarding writes that a backup still has.
+
+An init container runs its restore again if the cluster loses all volumes. By then, the restored
+cluster has a timeline of its own, with writes that the original source lacks.
+
+Every restore continues at or above the revisions that it has seen, so revisions tell which timeline
+is newer. Clocks are not consulted, because they may have been wrong.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from dkv.backup.catalog import Timeline, find_timelines
+from dkv.backup.file_format import BackupError
+from dkv.backup.object_store import StorageError
+from dkv.backup.stores import open_store
+
+
+class TimelineCheck(NamedTuple):
+    """Where an unattended restore looks for newer writes, and which ones it may discard.
+
+    Attributes:
+        backup_url: The repository that the restored cluster backs up to, if any.
+        supersede: The id of the newest timeline whose writes may be discarded. It cannot be
+            abbreviated, because an abbreviation might match a future timeline too.
+    """
+
+    backup_url: str | None = None
+    supersede: str | None = None
+
+    def run(self, revision: int, listed: Mapping[str, Sequence[Timeline]]) -> int:
+        """Fail if a timeline is newer than the source, unless it is superseded.
+
+        Args:
+            revision: The last revision of the source's timeline or snapshot.
+            listed: The timelines of the repositories that have already been listed, by URL.
+
+        Returns:
+            The highest revision found. The restore must exceed it, or else the superseded timeline
+            would remain the newest one, and hide the restored cluster's.
+
+        Raises:
+            BackupError: There is a newer timeline.
+            StorageError: `backup_url` cannot be listed.
+        """
+        if self.backup_url and self.backup_url not in listed:
+            listed = {**listed, self.backup_url: _list_timelines(self.backup_url)}
+        newer = [(url, item) for url in listed for item in listed[url] if item.revision > revision]
+        if not newer:
+            return revision
+        url, newest = max(newer, key=lambda pair: pair[1].revision)
+        name = newest.cluster.hex()
+        if name != self.supersede:
+            raise BackupError(
+                f"timeline {name} at {url} may have newer writes: it reaches revision "
+                f"{newest.revision}, but the backup to restore ends at {revision}. To keep them, "
+                f"restore from that URL with --timeline {name}, and without an earlier "
+                f"--to-time or --to-revision (in the Helm chart, restore.timeline={name}). "
+                f"To discard them, pass --supersede {name} (restore.supersede={name})"
+            )
+        return newest.revision
+
+
+def _list_timelines(url: str) -> list[Timeline]:
+    try:
+        return find_timelines(open_store(url).list(""))
+    except StorageError as error:
+        raise type(error)(f"cannot check DKV_BACKUP_URL for newer writes: {error}") from error
+
+
+def require_single_timeline(timelines: Sequence[Timeline]) -> None:
+    """Raise `BackupError` if an unattended restore would have to choose a timeline.
+
+    A leftover target could select the restored cluster's own timeline, and cut off its end.
+    """
+    if len(timelines) > 1:
+        newest = max(timelines, key=lambda item: item.revision)
+        name = newest.cluster.hex()
+        raise BackupError(
+            f"the repository has {len(timelines)} timelines (see `dkvctl backup list`), and "
+            f"--if-empty does not choose between them; for the newest, pass --timeline {name} "
+            f"(in the Helm chart, restore.timeline={name}), and check that no --to-time or "
+            "--to-revision is left from an earlier restore"
+        )
