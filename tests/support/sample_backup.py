@@ -25,7 +25,7 @@ from dkv_actors.storage.restore import restore
 from tests.support.replica import Replica
 
 # A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members, and a
-# salt that distinguishes a restored cluster from the original.
+# restore id that distinguishes a restored cluster from the original.
 SEED = ClusterSeed(b"a" * 32, "token", ("n1", "n2"), b"s" * 16)
 
 

@@ -104,6 +104,8 @@ def decide(me: NodeInfo, peers: Sequence[NodeInfo], *, is_joining: bool) -> Join
         return Wait(UNFINISHED_RESTORE)
 
     for peer in peers:
+        if is_joining and me.name not in peer.seed.names:
+            return Wait(f"the initial members ({', '.join(peer.seed.names)}) are not serving yet")
         if peer.is_member and (is_joining or peer.seed != me.seed):
             return Wait(_describe_member(me, peer))
     offers = {node.seed: node.name for node in (me, *peers) if node.stage is Stage.RESTORED}

@@ -82,6 +82,7 @@ from dkv_actors.gateway.writes import ClientWrites
 from dkv_actors.unsent import UnsentResponses
 
 # Clients need these operations to find another node, and operators to diagnose this node.
+# Starting nodes need `join_info` to learn that this node has data.
 _SERVED_WHILE_CATCHING_UP = frozenset(
     ("authenticate", "members", "status", "join_info", "watch_cancel")
 )

@@ -50,6 +50,7 @@ from tests.simulation.mutants.pushes import PUSHES
 from tests.simulation.mutants.read_cache import READ_CACHE
 from tests.simulation.mutants.recipes import RECIPES
 from tests.simulation.mutants.recreated_cluster import RECREATED_CLUSTER
+from tests.simulation.mutants.restore import RESTORE
 from tests.simulation.mutants.silent_leader import SILENT_LEADER
 from tests.simulation.mutants.space import SPACE
 from tests.simulation.mutants.watch_hints import WATCH_HINTS
@@ -974,6 +975,7 @@ CATALOGUE = (
     *RECREATED_CLUSTER,
     *PUSHES,
     *LOST_REVISIONS,
+    *RESTORE,
     *SILENT_LEADER,
     *PERMISSIONS,
     *JOINING,

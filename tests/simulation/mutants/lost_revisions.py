@@ -30,7 +30,6 @@ LOST_REVISIONS = (
         "restore_forgets_earlier_gaps",
         "A restore keeps only its own gap, so revisions that an earlier one lost are accepted.",
         check_lost_revisions,
-        # `_genesis` builds the restored cluster's first log entry from the backup's `summary`.
         (Edit(restore, "_provisional_gaps", "*summary.gaps, jump", "jump,"),),
     ),
 )

@@ -3,14 +3,21 @@
 `world` is a simulated cluster that runs in virtual time.
 """
 
+import io
 from typing import Any
 
 import pytest
 
-from dkv.limits import SECOND
+from dkv.backup.file_format import save_backup
+from dkv.limits import INT_MAX, SECOND
+from dkv.protocol.schema import Role
+from dkv_actors.gateway.principal import Principal
+from tests.simulation.scenarios import interrupted_restore
+from tests.simulation.scenarios.secured_world import SecuredWorld, parse_certificate
 from tests.support.requests import leased_put, session_header
 from tests.support.results import parse_list
-from tests.support.seeds import seeds
+from tests.support.sample_backup import open_backup
+from tests.support.seeds import fresh_seeds, seeds
 from tests.support.simulator.backups import restore_node, restore_world, take_backup
 from tests.support.simulator.world import World
 
@@ -66,6 +73,62 @@ def test_restored_keys_whose_lease_is_not_in_backup_are_deleted() -> None:
     world.serve()
     assert not world.get("n1", b"orphan").item
     assert world.get("n1", b"leased").item
+
+
+@pytest.mark.parametrize(
+    "seed_range",
+    [
+        pytest.param(range(1, 9), marks=pytest.mark.ci, id="1 to 8"),
+        pytest.param(fresh_seeds(200), marks=pytest.mark.nightly, id="fresh"),
+    ],
+)
+def test_interrupted_restore_serves_the_chosen_state_or_nobody(seed_range: range) -> None:
+    for seed in seed_range:
+        print(f"seed {seed}")
+        interrupted_restore.check_interrupted_restore(seed)
+
+
+def test_members_without_the_state_elect_nobody() -> None:
+    interrupted_restore.check_adopters_elect_nobody(1)
+
+
+def test_provisional_revision_is_never_served() -> None:
+    interrupted_restore.check_provisional_revision_is_hidden(1)
+
+
+@pytest.mark.ci
+def test_revoked_initial_member_may_only_ask_for_the_restored_seed() -> None:
+    def verify(text: bytes, user: str, wall_s: int) -> Principal:
+        if ":" in user:
+            return parse_certificate(text, user, wall_s)
+        return Principal(user, Role.NONE, INT_MAX, serial=1, is_node=True)
+
+    original = start_with_data(1, keys=1)
+    for name in ("n2", "n9"):
+        assert original.call("n1", "access_revoke", name=name, serial=1, until=INT_MAX).ok
+    world = SecuredWorld(verify)
+    restore_world(world, take_backup(original, lambda _: "n1"))
+    world.reset_history()
+    world.start("n1")
+    world.run(SECOND)
+    assert world.authenticate("n9", "n1").code == "denied"
+    assert world.authenticate("n2", "n1").ok
+    assert world.call_as("n2", "n1", "join_info").result["stage"] == "restored"
+    world.start("n2", "n3")
+    world.run_until(world.is_serving)
+    assert world.call_as("n2", "n1", "join_info").code == "denied"
+
+
+def test_backup_without_a_log_position_reaches_all_members() -> None:
+    """A snapshot of etcd may have an index that is no higher than the genesis entry's."""
+    data = take_backup(start_with_data(1, keys=1), lambda _: "n1")
+    reader = open_backup(data)
+    file = io.BytesIO()
+    save_backup(file, reader.header._replace(applied_index=1, term=0), reader.versions())
+    world = World(2)
+    restore_world(world, file.getvalue())
+    world.serve()
+    assert world.get("n3", b"0").item
 
 
 def test_access_rules_are_restored() -> None:
@@ -128,7 +191,8 @@ def test_restored_cluster_waits_for_all_members() -> None:
     world.run(10 * SECOND)
     # `invariants.leaders` records the leader of every term so far.
     assert world.invariants.leaders == {}
-    assert world.get("n1", b"1").code == "bootstrapping"
+    assert world.get("n1", b"1", serializable=True).code == "bootstrapping"
+    assert world.call("n1", "tail").code == "bootstrapping"
     world.start("n3")
     world.run_until(world.is_serving)
 

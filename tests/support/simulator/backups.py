@@ -55,14 +55,24 @@ def take_backup(
 
 
 def restore_node(
-    world: World, name: str, data: bytes, restore_id: bytes = RESTORE_ID, *, is_final: bool = False
+    world: World,
+    name: str,
+    data: bytes,
+    restore_id: bytes = RESTORE_ID,
+    crash_at: int | None = None,
+    *,
+    is_final: bool = False,
 ) -> BackupSummary:
-    """Replace a node's disk with one that is restored from the backup."""
+    """Replace a node's disk with one that is restored from the backup.
+
+    The disk operation with the index `crash_at` raises `PowerLossError`.
+    """
     # A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
     cluster_seed = ClusterSeed(b"", "", world.names, restore_id)
     summary = verify_backup(BackupReader(io.BytesIO(data), "f"))._replace(is_final=is_final)
     world.wipe(name)
     disk = world.nodes[name].disk
+    disk.injector.crash_at = crash_at
     # Each data directory needs a unique id.
     disk_id = generate_id(world.rng)
     store = MemoryStateStore(disk, disk_id)

@@ -136,7 +136,7 @@ def test_backup_with_a_flipped_bit_is_rejected(node: Cluster, tmp_path: Path) ->
         result = restore(node, tmp_path / "b.dkv", "n1", directory=tmp_path / "new")
         assert result.returncode == ExitCode.MISCONFIGURED
         assert "b.dkv" in result.stderr
-        assert not (tmp_path / "new").exists()
+        assert not list((tmp_path / "new").glob("*.db"))
     assert "Traceback" not in output + result.stderr
     assert restore(node, file, "n1", directory=tmp_path / "new").returncode == 0
     assert (

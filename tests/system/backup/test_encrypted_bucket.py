@@ -30,20 +30,17 @@ def list_timelines(repository: EncryptedRepository) -> set[str]:
     return {timeline["timeline"] for timeline in json.loads(output)}
 
 
-def test_members_restored_while_objects_arrive_form_a_cluster_with_a_new_timeline(
+def test_restore_while_objects_arrive_forms_a_cluster_with_a_new_timeline(
     repository: EncryptedRepository, cluster: Cluster, tmp_path: Path
 ) -> None:
     workload = Workload(cluster, Random(1))
-    restored = Cluster(tmp_path / "restored")
+    restored = Cluster(tmp_path / "restored", options=["--initial-cluster-state=existing"])
     with AgentProcess(repository, cluster, INTERVAL) as agent:
         with workload.running():
-            options: list[str] = []
-            for name in restored.names:
-                workload.wait_for_writes()
-                agent.wait_until_caught_up()
-                output = repository.restore(restored, name, *options)
-                # The salt alone must lead the other members to the first one's revision.
-                options = ["--salt", output.split("salt ")[1].split()[0]]
+            workload.wait_for_writes()
+            agent.wait_until_caught_up()
+            output = repository.restore(restored, "n1")
+            workload.wait_for_writes()
         agent.wait_until_caught_up()
     cluster.stop()
     (old_timeline,) = list_timelines(repository)

@@ -9,7 +9,7 @@ from dkv.client import Client
 from dkv.errors import DkvError, ExitCode
 from dkv.kv.revision_gaps import FIXED_JUMP
 from tests.support.processes.cluster import Cluster
-from tests.support.processes.restore import restore, run_dkv
+from tests.support.processes.restore import run_dkv
 from tests.support.waiting import wait_until
 
 
@@ -33,15 +33,11 @@ def test_one_surviving_data_directory_recovers_all_data(cluster: Cluster, tmp_pa
     for name in ("n1", "n2"):
         shutil.rmtree(cluster.data_dir(name))
     old_dir = tmp_path / "old"
-    file = tmp_path / "recovered.dkv"
     shutil.move(cluster.data_dir("n3"), old_dir)
     flags = [f for f in cluster.flags("n1") if f.startswith(("--initial-cluster=", "--certs"))]
-    # `--save` writes a backup for the other members.
     result = run_dkv(
         "recover",
         old_dir,
-        "--save",
-        file,
         "--new-data-dir",
         cluster.data_dir("n1"),
         "--name=n1",
@@ -49,21 +45,16 @@ def test_one_surviving_data_directory_recovers_all_data(cluster: Cluster, tmp_pa
     )
     assert result.returncode == 0, result.stderr
     assert str(old_dir) in result.stdout
-    # All members must restore with the same random salt, which determines the new cluster id.
-    salt = result.stdout.split("--salt ")[1].split()[0]
-    for name in ("n2", "n3"):
-        assert restore(cluster, file, name, "--salt", salt).returncode == 0
-    new_dir = tmp_path / "new"
-    shutil.move(cluster.data_dir("n3"), new_dir)
     # The old n3 must not be accepted as a member of the new cluster.
     shutil.copytree(old_dir, cluster.data_dir("n3"))
     cluster.start()
     cluster.wait_for_log("n1", "cluster_mismatch: peer n3")
-    with cluster.client("n1", timeout=2) as kv, pytest.raises(DkvError):
+    reason = "n3 still has the data of another cluster"
+    cluster.wait_for_log("n1", reason)
+    with cluster.client("n1", timeout=2) as kv, pytest.raises(DkvError, match=reason):
         kv.get(b"key/1")
     cluster.kill("n3")
     shutil.rmtree(cluster.data_dir("n3"))
-    shutil.move(new_dir, cluster.data_dir("n3"))
     cluster.start("n3")
     cluster.wait_serving()
     for name in cluster.names:

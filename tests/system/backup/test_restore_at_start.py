@@ -5,15 +5,11 @@ The nodes of a `uniform_cluster` have identical options, and are named 1, 2, 3 a
 
 import subprocess
 import sys
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from dkv.messages.entries import genesis
 from dkv.recipes import Cache, Registration
-from dkv_actors.storage.log_db import SqliteLogStore
-from dkv_actors.storage.start_checks import read_seed
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.uniform_cluster import (
     INITIAL_MEMBERS,
@@ -23,11 +19,18 @@ from tests.support.processes.uniform_cluster import (
     wait_voting,
     wipe,
 )
-from tests.support.sample_backup import until_option
+from tests.support.sample_backup import BACKUP, until_option
 from tests.support.waiting import wait_until
 
 # The node options that `dkv restore` also accepts.
-_RESTORE_FLAGS = ("--initial-cluster=", "--host", "--certs", "--name", "--data-dir")
+_RESTORE_FLAGS = (
+    "--initial-cluster=",
+    "--host",
+    "--certs",
+    "--name",
+    "--data-dir",
+    "--listen-client-address",
+)
 
 
 def save(pods: Cluster) -> bytes:
@@ -78,8 +81,8 @@ def test_lost_disk_never_rolls_the_cluster_back_to_the_backup(tmp_path: Path) ->
         with pods.client(*INITIAL_MEMBERS) as kv:
             kv.put("later", "v")
 
-        # Node 2 restores the backup again, but the cluster does not trust its new disk.
-        for name, until in (("3", past_deadline), ("2", future_deadline)):
+        # Node 1 finds its cluster alive, so it does not restore again.
+        for name, until in (("3", past_deadline), ("1", future_deadline)):
             wipe(pods, name)
             boot(pods, backup, until, name)
             wait_unready(pods, name, f"dkvctl member replace {name}")
@@ -89,39 +92,34 @@ def test_lost_disk_never_rolls_the_cluster_back_to_the_backup(tmp_path: Path) ->
 
 
 @pytest.mark.nightly
-def test_joining_node_without_the_backup_hash_restarts_its_join(tmp_path: Path) -> None:
-    """The first log entry of a restored cluster includes a hash of the backup.
-
-    Members reject a node whose first entry lacks that hash, so the node must discard its log.
-    """
+def test_member_that_restored_while_its_peers_were_down_can_be_replaced(tmp_path: Path) -> None:
     with uniform_cluster(tmp_path) as pods:
         pods.start(*INITIAL_MEMBERS)
-        with pods.client(*INITIAL_MEMBERS) as kv:
-            kv.put("k", "v")
-        backup = save(pods)
-        for name in INITIAL_MEMBERS:
-            wipe(pods, name)
-        boot(pods, backup, until_option(1), *INITIAL_MEMBERS)
         pods.wait_serving(*INITIAL_MEMBERS)
-        pods.start("4")
-        wait_unready(pods, "4", "dkvctl member add 4")
-        pods.stop("4")
-        with closing(SqliteLogStore(pods.data_dir("4") / "log.db")) as log:
-            hard_state = log.hard_state()
-            assert hard_state is not None
-            # The first log entry (genesis) is derived from the bootstrap settings (seed).
-            seed = read_seed(hard_state)
-            first_entry = genesis(seed._replace(backup=b""))
-            log.set_hard_state(
-                hard_state._replace(
-                    genesis=first_entry.payload, genesis_checksum=first_entry.checksum
-                )
-            )
-            log.replace(1, (first_entry,))
-            log.commit()
-        run_admin_op(pods, "member_add", "4")
-        pods.start("4")
-        wait_voting(pods, "4")
+        backup = save(pods)
+        with pods.client(*INITIAL_MEMBERS) as kv:
+            kv.put("later", "v")
+        wipe(pods, "1")
+        pods.stop("2", "3")
+        boot(pods, backup, until_option(1), *INITIAL_MEMBERS)
+        wait_unready(pods, "1", "dkvctl member replace 1")
+        run_admin_op(pods, "member_replace", "1")
+        wait_voting(pods, "1")
+        assert keys(pods, "1") == [b"later"]
+
+
+@pytest.mark.nightly
+def test_failed_restore_blocks_members_that_would_bootstrap(tmp_path: Path) -> None:
+    with uniform_cluster(tmp_path) as pods:
+        with pytest.raises(subprocess.CalledProcessError):
+            boot(pods, BACKUP[:-1], until_option(1), "1")
+        pods.start(*INITIAL_MEMBERS)
+        wait_unready(pods, "1", "`dkv restore` did not finish")
+        wait_unready(pods, "2", "waiting for 1 to bootstrap")
+        pods.stop("1")
+        boot(pods, BACKUP, until_option(1), "1")
+        pods.wait_serving(*INITIAL_MEMBERS)
+        assert keys(pods, "2")
 
 
 def test_running_recipes_follow_a_restore(tmp_path: Path) -> None:

@@ -205,22 +205,15 @@ def test_import_from_a_pipe_fails_at_the_end_of_a_truncated_export(shell: Shell)
     assert shell.ctl("list", "new/", "--count-only").stdout == b"1\n"
 
 
-def test_restore_that_fails_leaves_no_directory(shell: Shell) -> None:
+def test_restore_that_fails_leaves_no_data(shell: Shell) -> None:
     backup = shell.ctl("snapshot", "save", "-").stdout
     restore = ("restore", "-", "--name=n1", "--initial-cluster=n1=127.0.0.1:9", "--insecure")
     assert shell.run("dkv", *restore, input_data=backup[:-9]).returncode == ExitCode.MISCONFIGURED
-    assert _list_files(shell) == []
     (shell.directory / "backup").write_bytes(backup)
     restore = ("restore", "backup", *restore[2:])
     assert (
         shell.run("dkv", *restore, preexec_fn=_limit_file_size).returncode
         == ExitCode.DISK_UNWRITABLE
     )
-    assert _list_files(shell) == ["backup"]
-    (shell.directory / "n1.dkv").mkdir()  # This could be a mount point, so it must not be removed.
-    assert (
-        shell.run("dkv", *restore, preexec_fn=_limit_file_size).returncode
-        == ExitCode.DISK_UNWRITABLE
-    )
-    assert list((shell.directory / "n1.dkv").iterdir()) == []
+    assert {path.name for path in (shell.directory / "n1.dkv").iterdir()} == {"lock", "unfinished"}
     assert shell.run("dkv", *restore).returncode == 0

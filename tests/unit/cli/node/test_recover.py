@@ -2,8 +2,7 @@
 
 A survivor is the summary of one intact data directory. A log that ends before the watermark must
 have lost entries. The genesis entry is the first entry of every log. It holds the seed: the
-bootstrap settings from which the cluster id is derived. `--salt` gives all recovered members the
-same new cluster id, and `--new-data-dir` creates the first member's data directory.
+bootstrap settings from which the cluster id is derived.
 """
 
 import fcntl
@@ -43,7 +42,6 @@ from dkv_actors.storage.quorum_loss import Loss, compute_loss, most_up_to_date, 
 from dkv_cli.ctl.main import cli
 from dkv_cli.node.inspect import inspect
 from dkv_cli.node.recover import describe_loss, recover
-from dkv_cli.node.restore import restore
 from tests.support.sample_backup import open_backup
 
 LIMITS = StateLimits()
@@ -258,38 +256,13 @@ def test_backup_includes_uncommitted_entries(tmp_path: Path) -> None:
     assert verify_backup(open_backup((tmp_path / "g").read_bytes())).keys == 3
 
 
-def test_restored_members_form_one_new_cluster(tmp_path: Path) -> None:
-    dir_b = create_directory(tmp_path / "b", LONG_LOG)
-    file = tmp_path / "f"
-    (tmp_path / "n1").mkdir()
-    cluster_options = (
-        "--initial-cluster",
-        "n1=h:1,n2=h:2",
-        "--initial-cluster-token",
-        "token",
-        "--insecure",
-    )
-    result = run_recover(
-        dir_b, "--save", file, "--new-data-dir", tmp_path / "n1", "--name", "n1", *cluster_options
-    )
-    assert result.exit_code == 0, result.output
-    salt = result.output.split("--salt ")[1].split()[0]
-    assert f"on n2, run `dkv restore {file}` with --salt {salt}" in result.output
-    args = [file, "--name", "n2", "--data-dir", tmp_path / "n2", "--salt", salt, *cluster_options]
-    second = CliRunner().invoke(restore, [str(arg) for arg in args])
-    assert second.exit_code == 0, second.output
-    bases = set()
-    clusters = set()
-    for name in ("n1", "n2"):
-        with (
-            copy_data_directory(tmp_path / name) as copy,
-            replay_directory(copy) as (survivor, state),
-        ):
-            bases.add(survivor.last)
-            clusters.add(survivor.cluster)
-            assert (survivor.keys, state.applied_index, survivor.hard_state.base.index) == (3, 6, 6)
-    assert len(bases) == len(clusters) == 1
-    assert clusters != {SEED.cluster_id()}
+def test_new_data_directory_needs_no_saved_file(tmp_path: Path) -> None:
+    survivor_dir = create_directory(tmp_path / "b", LONG_LOG)
+    options = ("--name=n1", "--initial-cluster=n1=h:1,n2=h:2", "--insecure")
+    result = run_recover(survivor_dir, "--new-data-dir", tmp_path / "n1", *options)
+    assert "the others (n2) empty" in result.output
+    with copy_data_directory(tmp_path / "n1") as copy, replay_directory(copy) as (survivor, state):
+        assert (survivor.keys, state.applied_index, survivor.hard_state.base.index) == (3, 6, 6)
 
 
 @pytest.mark.parametrize(
@@ -299,18 +272,6 @@ def test_restored_members_form_one_new_cluster(tmp_path: Path) -> None:
         (
             ["--new-data-dir", "x", "--name", "n1", "--initial-cluster", "n1=h:1"],
             "without certificates",
-        ),
-        (
-            [
-                "--new-data-dir",
-                "x",
-                "--name",
-                "n1",
-                "--initial-cluster",
-                "n1=h:1,n2=h:2",
-                "--insecure",
-            ],
-            "requires --save FILE",
         ),
         (["--from", "elsewhere"], "must also be listed as a DIR"),
     ],
