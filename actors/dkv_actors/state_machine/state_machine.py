@@ -175,8 +175,7 @@ class StateMachine:
                 return outbox
             self._quota.measure(state, outbox)
             if self._reads.queues:
-                # A restored state's revision is provisional until the bootstrap is applied.
-                is_readable = state.is_loaded and state.is_bootstrapped
+                is_readable = state.is_loaded and not state.is_revision_provisional
                 applied_index = state.applied_index if is_readable else -1
                 self.deadline = min(self.deadline, self._reads.serve(applied_index))
             if needs_maintenance:

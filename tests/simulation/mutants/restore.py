@@ -21,7 +21,7 @@ RESTORE = (
         "read_before_bootstrap_is_applied",
         "A restored member serves reads at its provisional revision.",
         check_provisional_revision_is_hidden,
-        (Edit(StateMachine, "handle", " and state.is_bootstrapped", ""),),
+        (Edit(StateMachine, "handle", "state.is_revision_provisional", "False"),),
     ),
     Mutant(
         "restore_serves_with_a_majority",
