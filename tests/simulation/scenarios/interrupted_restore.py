@@ -49,7 +49,14 @@ class InterruptedRestore:
     def run(self) -> None:
         self._lose_original_cluster()
         self._restore("n1")
-        for _ in range(_STEPS):
+        # Early steps are more likely, because the bootstrap may soon be over.
+        disaster_steps = {
+            self._rng.randrange(self._rng.choice((15, 40, _STEPS)))
+            for _ in range(self._rng.randint(1, 3))
+        }
+        for step in range(_STEPS):
+            if step in disaster_steps:
+                self._strike(self._rng.choice(self.world.names))
             self._take_random_step()
             self._advance(self._rng.choice((1, 5, 30)))
         self._check_outcome()
@@ -84,6 +91,13 @@ class InterruptedRestore:
         if disk.hard_state is None:
             self._unfinished.add(name)
 
+    def _strike(self, name: str) -> None:
+        if self._disaster == "lost disks":
+            self.world.wipe(name)
+            self._unfinished.discard(name)
+        elif self._disaster == "two restores":
+            self._restore(self._rng.choice(("n1", name)))
+
     def _take_random_step(self) -> None:
         name = self._rng.choice(self.world.names)
         draw = self._rng.random()
@@ -93,12 +107,7 @@ class InterruptedRestore:
             injector = self.world.nodes[name].disk.injector
             injector.crash_at = len(injector.steps) + self._rng.randrange(8)
             injector.crash_after = self._rng.random() < 0.5
-        elif draw < 0.09 and self._disaster == "lost disks":
-            self.world.wipe(name)
-            self._unfinished.discard(name)
-        elif (draw < 0.09 and self._disaster == "two restores") or (
-            draw > 0.9 and name in self._unfinished
-        ):
+        elif draw > 0.8 and name in self._unfinished:
             self._restore(name)
         else:
             self._poll(name, answer_rate=0.7)
