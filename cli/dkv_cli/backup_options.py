@@ -1,16 +1,19 @@
 """The options that `dkvctl backup`, `dkvctl snapshot`, `dkv restore` and `dkv local` share."""
 
 import re
+import shlex
+import sys
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import click
 
 from dkv.backup.encryption import Identity, parse_recipient, read_identities, read_recipients
 from dkv.backup.object_store import parse_url
+from dkv.backup.restore_point import AfterLastWriteError
 from dkv.backup.snapshot_files import has_encrypted_snapshots
 from dkv.errors import Misconfigured
 from dkv.host.clock import now_ms
@@ -103,8 +106,7 @@ timeline_option = click.option(
     "--timeline",
     type=IDENTIFIER,
     metavar="ID",
-    help="The cluster whose backups to use, as shown by `dkvctl backup list`. A unique "
-    "abbreviation is enough.",
+    help="The timeline to use, as shown by `dkvctl backup list`. A unique abbreviation is enough.",
 )
 
 
@@ -119,7 +121,28 @@ def target_options(command: Command) -> Command:
     to_revision = click.option(
         "--to-revision", type=Integer(0), metavar="N", help="Use the state at this revision."
     )
-    return to_time(to_revision(command))
+
+    @wraps(command)
+    def suggest_newest_state(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return command(*args, **kwargs)
+        except AfterLastWriteError as error:
+            advice = f"For the newest state, run:\n  {_command_line_without_target()}"
+            raise AfterLastWriteError(f"{error}. {advice}") from error
+
+    return to_time(to_revision(cast(Command, suggest_newest_state)))
+
+
+def _command_line_without_target() -> str:
+    words = [Path(sys.argv[0]).name]
+    arguments = iter(sys.argv[1:])
+    for word in arguments:
+        option, has_value, _value = word.partition("=")
+        if option not in ("--to-time", "--to-revision"):
+            words.append(word)
+        elif not has_value:
+            next(arguments, None)
+    return shlex.join(words)
 
 
 def check_target(to_time: int | None, to_revision: int | None) -> None:

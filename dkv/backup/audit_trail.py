@@ -123,14 +123,8 @@ class AuditTrail:
         yield from self._fill(end, float("inf"))
 
     def _select_by_time(self, segments: list[BackupObject]) -> Iterator[BackupObject]:
-        # A name lacks the time of the first write, so use that of the write before the segment.
-        times = {
-            item.revision: item.last_write_ms
-            for item in self._timeline.bases + self._timeline.segments
-        }
         for segment in segments:
-            first_ms = min(times.get(segment.after, 0), segment.last_write_ms)
-            if self._wanted.overlaps(first_ms, segment.time_ms):
+            if self._wanted.overlaps(self._timeline.earliest_write_ms(segment), segment.time_ms):
                 yield segment
 
     def _read_segment(self, segment: BackupObject) -> Iterator[Version]:

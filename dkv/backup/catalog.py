@@ -1,26 +1,33 @@
 """What a backup repository can restore, judging by the names of its objects alone.
 
 The agent cannot decrypt what it has uploaded, so names carry everything that is needed to resume,
-to apply retention and to plan a restore. They contain nothing derived from keys or values:
+to apply retention and to plan a restore. They reveal no keys or values:
 
-    CLUSTER/REVISION-KIND-CREATED-aAFTER-iINDEX-wLAST_WRITE-mMAX_WRITE-pACCESS.dkv
-    CLUSTER/REVISION-KIND-CREATED-aAFTER-iINDEX-wLAST_WRITE-mMAX_WRITE-pACCESS-eRECIPIENTS.dkv.age
+    CLUSTER/REVISION-KIND-CREATED-aAFTER-iINDEX-tTERM-wLAST_WRITE-nMIN_WRITE-mMAX_WRITE-pACCESS.dkv
 
-`BackupObject` describes the fields. A *timeline* consists of the objects of one cluster id. A
-revision is restorable if contiguous segments lead to it from the revision of a base snapshot.
+The name of an encrypted object ends with `-eRECIPIENTS.dkv.age`. `BackupObject` describes the
+fields. Names by dkv 0.5 lack TERM and MIN_WRITE.
+
+A *timeline* consists of the objects of one history. If copies of a cluster have used the same
+repository, their cluster id has *forked*, and each *branch* is a timeline (`dkv.backup.lineage`).
+
+A revision is restorable if contiguous segments lead to it from the revision of a base snapshot.
 Segments may overlap, and a base's revision may lie inside a segment.
 """
 
 import re
 import sys
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Container, Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from functools import cached_property
 from hashlib import blake2b
+from itertools import groupby
 from operator import attrgetter
 from typing import NamedTuple
+
+from dkv.backup.lineage import Lineage, Link, parse_link
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
 _MILLISECOND = timedelta(milliseconds=1)
@@ -29,10 +36,12 @@ _NUMBER = r"0|[1-9]\d{0,18}"
 _NAME = re.compile(
     r"(?P<cluster>(?:[0-9a-f]{2})+)/(?P<revision>\d{16})-(?P<kind>[a-z]+)"
     rf"-(?P<created>\d{{8}}T\d{{6}}\.\d{{3}}Z)-a(?P<after>{_NUMBER})-i(?P<index>{_NUMBER})"
-    rf"-w(?P<last_write>{_NUMBER})-m(?P<max_write>{_NUMBER})-p(?P<access>[0-9a-f]*)"
+    rf"(?:-t(?P<term>[0-9a-f]+))?-w(?P<last_write>{_NUMBER})(?:-n(?P<min_write>[1-9]\d{{0,18}}))?"
+    rf"-m(?P<max_write>{_NUMBER})-p(?P<access>[0-9a-f]*)"
     r"(?:\.dkv|-e(?P<recipients>[0-9a-f]+)\.dkv\.age)",
     re.ASCII,
 )
+_log_order = attrgetter("log_index", "revision")
 
 
 class Kind(StrEnum):
@@ -60,6 +69,8 @@ class BackupObject(NamedTuple):
         access_tag: Identifies the access rules at `log_index`.
         recipients_tag: Identifies the set of recipients. Empty if the object is not encrypted.
         size: The stored size in bytes, which is not part of the name.
+        term: The id of the term that `log_index` belongs to.
+        min_write_ms: The earliest time of any write in a segment, or 0 if unknown.
     """
 
     cluster: bytes
@@ -73,16 +84,21 @@ class BackupObject(NamedTuple):
     access_tag: str = ""
     recipients_tag: str = ""
     size: int = 0
+    term: str = ""
+    min_write_ms: int = 0
 
     @property
     def name(self) -> str:
         """The object's name, relative to the repository's URL."""
         created = _EPOCH + self.created_ms * _MILLISECOND
         suffix = f"-e{self.recipients_tag}.dkv.age" if self.is_encrypted else ".dkv"
+        term = f"-t{self.term}" if self.term else ""
+        min_write = f"-n{self.min_write_ms}" if self.min_write_ms else ""
         return (
             f"{self.cluster.hex()}/{self.revision:016}-{self.kind}"
             f"-{created:%Y%m%dT%H%M%S}.{self.created_ms % 1000:03}Z-a{self.after}-i{self.log_index}"
-            f"-w{self.last_write_ms}-m{self.max_write_ms}-p{self.access_tag}{suffix}"
+            f"{term}-w{self.last_write_ms}{min_write}-m{self.max_write_ms}"
+            f"-p{self.access_tag}{suffix}"
         )
 
     @property
@@ -119,6 +135,8 @@ def parse_name(name: str, size: int = 0) -> BackupObject | None:
         access_tag=sys.intern(match["access"]),
         recipients_tag=sys.intern(match["recipients"] or ""),
         size=size,
+        term=sys.intern(match["term"] or ""),
+        min_write_ms=int(match["min_write"] or 0),
     )
 
 
@@ -149,11 +167,23 @@ class Chain(NamedTuple):
         return (self.segments[-1] if self.segments else self.base).revision
 
 
+class Branch(NamedTuple):
+    """The objects, in log order, that only one timeline of a forked cluster has."""
+
+    objects: list[BackupObject]
+
+    @property
+    def id(self) -> str:
+        """The term of the first object, in which no other branch can have objects of its own."""
+        return self.objects[0].term
+
+
 class Timeline:
-    """The objects of one cluster id. All lists are in ascending order of revision.
+    """The objects of one history. All lists are in ascending order of revision.
 
     Attributes:
         cluster: The cluster id.
+        branch: How it differs from the cluster's other timelines, or None if there is no fork.
         objects: All objects.
         bases: The base snapshots.
         segments: The segments.
@@ -161,7 +191,10 @@ class Timeline:
         gaps: The gap markers.
     """
 
-    def __init__(self, cluster: bytes, objects: Iterable[BackupObject]) -> None:
+    def __init__(
+        self, cluster: bytes, objects: Iterable[BackupObject], branch: Branch | None = None
+    ) -> None:
+        self.branch = branch
         self.cluster = cluster
         self.objects = sorted(objects, key=attrgetter("revision", "log_index", "created_ms"))
         self.bases = self._of_kind(Kind.SNAPSHOT)
@@ -171,6 +204,38 @@ class Timeline:
 
     def _of_kind(self, kind: Kind) -> list[BackupObject]:
         return [item for item in self.objects if item.kind is kind]
+
+    @property
+    def id(self) -> str:
+        """The cluster id in hexadecimal, followed after a fork by the id of the branch."""
+        return f"{self.cluster.hex()}-{self.branch.id}" if self.branch else self.cluster.hex()
+
+    def matches(self, abbreviation: str) -> bool:
+        """Return whether a text is the start or the end of `id` or of the cluster id."""
+        text = abbreviation.lower()
+        return (
+            self.id.startswith(text) or self.id.endswith(text) or self.cluster.hex().endswith(text)
+        )
+
+    def without(self, excluded: Container[BackupObject]) -> "Timeline":
+        """Return the timeline without some objects."""
+        objects = [item for item in self.objects if item not in excluded]
+        return Timeline(self.cluster, objects, self.branch)
+
+    @cached_property
+    def dated_objects(self) -> dict[int, list[BackupObject]]:
+        """The objects whose names tell when their revision was written, by that revision."""
+        dated = (item for item in self.objects if item.last_write_ms)
+        return {key: list(items) for key, items in groupby(dated, attrgetter("revision"))}
+
+    def earliest_write_ms(self, segment: BackupObject) -> int:
+        """Return a lower bound for the Unix times of a segment's writes."""
+        if segment.min_write_ms:
+            return segment.min_write_ms
+        # For dkv 0.5, the preceding write stands in, unless a clock has visibly stepped back.
+        previous = self.dated_objects.get(segment.after)
+        previous_ms = previous[0].last_write_ms if previous else 0
+        return previous_ms if max(previous_ms, segment.max_write_ms) <= segment.last_write_ms else 0
 
     def encrypted_to(self, recipients_tag: str) -> "Timeline":
         """Return the part of the timeline that was written for one set of recipients."""
@@ -225,7 +290,7 @@ class Timeline:
                 if segment.revision > reached:
                     reached = segment.revision
                     first_ms = base.last_write_ms or min(first_ms, segment.time_ms)
-                    last_ms = max(last_ms, segment.max_write_ms)
+                    last_ms = segment.last_write_ms
             ranges.append(RestorableRange(base.revision, reached, first_ms, last_ms or first_ms))
         return ranges
 
@@ -268,6 +333,46 @@ class Timeline:
         return sorted(self.segments, key=attrgetter("after"))
 
 
+class Listing(NamedTuple):
+    """Everything that is stored under one cluster id."""
+
+    cluster: bytes
+    objects: list[BackupObject]
+    links: list[Link]
+
+    def history_of(self, lineage: Lineage) -> list[BackupObject]:
+        """Return the objects of a history, which the stored links may extend into the past."""
+        whole = Lineage(lineage.term, self.links + lineage.links)
+        return [item for item in self.objects if whole.contains(item.term, item.log_index)]
+
+    def timelines(self) -> list[Timeline]:
+        """Return a timeline for each object that no other object continues."""
+        histories: list[list[BackupObject]] = []
+        uses: Counter[BackupObject] = Counter()
+        for item in sorted(self.objects, key=_log_order, reverse=True):
+            if item not in uses:
+                histories.append(sorted(self.history_of(Lineage(item.term, ())), key=_log_order))
+                uses.update(histories[-1])
+        if len(histories) == 1:
+            return [Timeline(self.cluster, self.objects)]
+        return [
+            Timeline(self.cluster, objects, Branch([item for item in objects if uses[item] == 1]))
+            for objects in histories
+        ]
+
+
+def parse_listing(listing: Iterable[tuple[str, int]]) -> dict[bytes, Listing]:
+    """Group the names and sizes in bytes of objects by cluster id, ignoring unknown files."""
+    objects: dict[bytes, list[BackupObject]] = defaultdict(list)
+    links: dict[bytes, list[Link]] = defaultdict(list)
+    for name, size in listing:
+        if item := parse_name(name, size):
+            objects[item.cluster].append(item)
+        elif link := parse_link(name):
+            links[link.cluster].append(link)
+    return {key: Listing(key, objects[key], links[key]) for key in sorted({*objects, *links})}
+
+
 def find_timelines(listing: Iterable[tuple[str, int]]) -> list[Timeline]:
     """Group a repository's objects into timelines, ignoring unknown files.
 
@@ -277,9 +382,5 @@ def find_timelines(listing: Iterable[tuple[str, int]]) -> list[Timeline]:
     Returns:
         The timelines, with the most recently written one last.
     """
-    by_cluster: dict[bytes, list[BackupObject]] = defaultdict(list)
-    for name, size in listing:
-        if item := parse_name(name, size):
-            by_cluster[item.cluster].append(item)
-    timelines = [Timeline(cluster, objects) for cluster, objects in by_cluster.items()]
+    timelines = [item for part in parse_listing(listing).values() for item in part.timelines()]
     return sorted(timelines, key=lambda timeline: timeline.objects[-1].created_ms)

@@ -163,9 +163,12 @@ class _ChainReader:
         self.offset = 0
         self.digest = b""
         self.warnings: list[str] = []
-        access = repository.read_access(plan.access)
         with repository.open_base(plan.base) as base:
-            self.header = base.header._replace(access=access)
+            self.header = base.header
+            if base.access_tag != plan.base.access_tag:
+                raise BackupError("the access rules do not match the object's name")
+        if plan.access != plan.base:
+            self.header = self.header._replace(access=repository.read_access(plan.access))
 
     def versions(self) -> Iterator[list[Version]]:
         yield from self._read_base()
@@ -201,7 +204,10 @@ class _ChainReader:
             )
             self.header = self.header._replace(compact_revision=compacted)
             self._leases.begin_object(segment.header.leases)
+            self._check_write(item.after, segment.header.previous_write_ms)
             for batch in segment.versions():
+                for version in _between(batch, item.after, last):
+                    self._check_write(version.revision, version.timestamp_ms)
                 if wanted := _between(batch, after, last):
                     self._advance(wanted)
                     self._on_versions(wanted)
@@ -210,6 +216,15 @@ class _ChainReader:
             _check_complete(self.header.revision, last)
         self.header = self.header._replace(revision=last)
         self._finish_object(segment.digest)
+
+    def _check_write(self, revision: int, time_ms: int) -> None:
+        # A clone of running machines stays in its term, so only its writes tell it apart.
+        for other in self._plan.dated_objects.get(revision, ()):
+            if time_ms not in (0, other.last_write_ms):
+                raise BackupError(
+                    f"the history has forked: {other.name} has a different write at revision "
+                    f"{revision}; move the objects of the unwanted branch away"
+                )
 
     def _advance(self, versions: list[Version]) -> None:
         revision = self.header.revision

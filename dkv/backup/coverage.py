@@ -93,7 +93,8 @@ def find_missing_objects(timeline: Timeline) -> list[Problem]:
     if any(gap.revision > end for gap in timeline.gaps):
         reason = "no base snapshot follows the last gap"
         problems.append(Problem(f"{directory}/*-snapshot-*", reason, end + 1))
-    if timeline.newest and timeline.newest_access() is None:
+    saved_tags = {item.access_tag for item in timeline.access_objects + timeline.bases}
+    if timeline.newest and timeline.newest.access_tag not in saved_tags:
         pattern = f"{directory}/*-access-*-p{timeline.newest.access_tag}*"
         problems.append(Problem(pattern, "the newest access rules are missing"))
     return problems

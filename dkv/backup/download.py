@@ -11,6 +11,7 @@ from typing import IO, Any, NamedTuple
 from msgspec.structs import replace
 
 from dkv.backup.file_format import BackupSummary, parse_header, save_backup
+from dkv.backup.lineage import cluster_lineage
 from dkv.client import Client
 from dkv.client.engine.calls import SERIALIZABLE
 from dkv.errors import Code, DkvError, RequestError
@@ -31,7 +32,7 @@ _ABANDON_TIMEOUT_S = 1.0
 
 
 class ClusterChangedError(DkvError):
-    """The cluster has a different id than expected, because it has been restored or recreated."""
+    """The cluster has been restored, recreated, or replaced with a copy of its data."""
 
 
 class RolledBackError(DkvError):
@@ -85,6 +86,7 @@ class SnapshotDownload:
         last_write_ms: The Unix time at which the backup's revision was written, or 0 if that
             is unknown, as in a new or newly restored cluster.
         access_tag: The fingerprint of `header.access`.
+        terms: The cluster's recent terms, serialized.
 
     Raises:
         RequestError: The request for the first part failed.
@@ -98,6 +100,7 @@ class SnapshotDownload:
         metadata = self._first_part.metadata
         self.header = parse_header(metadata, now_ms())
         self.last_write_ms = BackupMetadata.from_wire(metadata).last_write_ms
+        self.terms = BackupMetadata.from_wire(metadata).terms
         self.access_tag = access_rules_tag(self.header.access)
 
     def save(
@@ -207,7 +210,7 @@ def fetch_changes(
         max_bytes: Stop after the revision with which the versions take this much memory.
 
     Raises:
-        ClusterChangedError: The cluster's id is not `cluster`.
+        ClusterChangedError: The cluster's id is not `cluster`, or it was replaced meanwhile.
         RolledBackError: The cluster has not reached `since`, or wrote it at a different time.
         Compacted: Some of the changes are no longer available.
         RequestError: A request failed.
@@ -230,18 +233,30 @@ def fetch_changes(
             since=since,
             after=versions[-1].id,
             revision=head.revision,
+            applied_index=head.applied_index,
             access_tag=head.access_tag,
         )
+        check_continues(metadata, head.terms, head.applied_index)
         leases |= {record.lease: record for record in metadata.leases}
     return Changes(since, head.revision, versions, tuple(leases.values()), head)
 
 
+def check_continues(head: ChangesMetadata, terms: bytes, log_index: int) -> None:
+    """Raise `ClusterChangedError` unless `head` follows a state with these terms and this index."""
+    if head.terms == terms:
+        return
+    term = cluster_lineage(head.cluster_id, terms).term
+    if not cluster_lineage(head.cluster_id, head.terms).contains(term, log_index):
+        raise ClusterChangedError("the cluster has been replaced with a copy of its data")
+
+
 def _check_history(head: ChangesMetadata, since: int, since_timestamp_ms: int) -> None:
+    # Terms do not reveal a rollback to a snapshot of memory, because no election follows it.
     is_rewritten = since_timestamp_ms and head.since_timestamp_ms not in (0, since_timestamp_ms)
     if head.revision < since or is_rewritten:
         raise RolledBackError(
             f"the cluster no longer has the write that was backed up as revision {since}; if its "
-            "data directories were replaced with older copies, back it up to a new location"
+            "machines were rolled back to snapshots, back it up to a new location"
         )
 
 

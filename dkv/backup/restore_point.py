@@ -1,17 +1,20 @@
 """Choose the objects that restore a repository to a given time or revision."""
 
-from collections.abc import Callable, Collection, Iterator, Sequence
-from itertools import chain
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from itertools import chain, pairwise
 from typing import NamedTuple, TypeVar
 
 from dkv.backup.catalog import BackupObject, Kind, RestorableRange, Timeline
 from dkv.backup.coverage import Status, describe_missing_changes, find_spans
 from dkv.backup.file_format import BackupError
+from dkv.backup.forks import FORK_PROBLEM, describe_branches
+from dkv.backup.object_store import StorageError
 from dkv.backup.repository import IdentityError, ObjectError, Repository
 from dkv.formatting.text import format_timestamp_ms
 from dkv.kv.version import Version
 
 _Result = TypeVar("_Result")
+_MAX_CANDIDATES = 8
 
 
 class Target(NamedTuple):
@@ -34,16 +37,22 @@ class RestorePlan(NamedTuple):
         segments: The segments to apply, in order. The last may extend beyond `revision`.
         access: The object that has the timeline's newest access rules.
         revision: The last revision to restore.
+        dated_objects: `Timeline.dated_objects`, with which the segments must agree.
     """
 
     base: BackupObject
     segments: tuple[BackupObject, ...]
     access: BackupObject
     revision: int
+    dated_objects: Mapping[int, Sequence[BackupObject]] = {}
 
 
 class NotRestorableError(BackupError):
     """The repository lacks the objects that a target needs."""
+
+
+class AfterLastWriteError(NotRestorableError):
+    """The target lies after the newest state, which can be restored instead."""
 
 
 def select_timeline(
@@ -53,14 +62,14 @@ def select_timeline(
 
     Args:
         timelines: The repository's timelines.
-        abbreviation: The first or last hexadecimal digits of a cluster id, if given.
+        abbreviation: The first or last hexadecimal digits of a timeline's id, if given.
         target: The requested point.
 
     Raises:
         BackupError: No timeline matches, or several do.
     """
     if abbreviation:
-        matches = [item for item in timelines if abbreviates(abbreviation, item.cluster)]
+        matches = [item for item in timelines if item.matches(abbreviation)]
         problem = f"--timeline {abbreviation} matches {len(matches) or 'no'} timelines"
     else:
         matches = [item for item in timelines if len(timelines) == 1 or _spans(item, target)]
@@ -69,16 +78,15 @@ def select_timeline(
             problem += ", and the target is in none of them"
         elif len(matches) == 1:
             # The user may mean another cluster that was merely idle, or whose objects have expired.
-            matches += [item for item in timelines if _ran_side_by_side(item, matches[0])]
+            matches += [item for item in timelines if _are_rivals(item, matches[0])]
     if len(matches) == 1:
         return matches[0]
+    if len({item.cluster for item in matches or timelines}) == 1 and (
+        branches := describe_branches(matches or timelines)
+    ):
+        raise BackupError(f"{FORK_PROBLEM}; choose a branch with --timeline:{branches}")
     choices = "".join(f"\n  {_describe_timeline(item)}" for item in matches or timelines)
     raise BackupError(f"{problem}; choose one with --timeline:{choices}")
-
-
-def abbreviates(text: str, cluster: bytes) -> bool:
-    """Return whether `text` is the start or the end of a cluster id in hexadecimal."""
-    return cluster.hex().startswith(text.lower()) or cluster.hex().endswith(text.lower())
 
 
 def _spans(timeline: Timeline, target: Target) -> bool:
@@ -93,22 +101,23 @@ def _spans(timeline: Timeline, target: Target) -> bool:
     return target.revision is None or first_revision <= target.revision <= timeline.revision
 
 
-def _ran_side_by_side(first: Timeline, second: Timeline) -> bool:
-    """Return whether each of two timelines was still written to after the other had begun."""
+def _are_rivals(first: Timeline, second: Timeline) -> bool:
+    """Return whether two timelines are branches of one fork, or were written to side by side."""
+    if first.cluster == second.cluster:
+        return first is not second
     return (
-        first is not second
-        and first.objects[0].created_ms < second.objects[-1].created_ms
+        first.objects[0].created_ms < second.objects[-1].created_ms
         and second.objects[0].created_ms < first.objects[-1].created_ms
     )
 
 
 def _describe_timeline(timeline: Timeline) -> str:
     if not timeline.ranges:
-        return f"{timeline.cluster.hex()}  nothing restorable"
+        return f"{timeline.id}  nothing restorable"
     first = timeline.ranges[0]
     last = timeline.ranges[-1]
     return (
-        f"{timeline.cluster.hex()}  {format_timestamp_ms(first.first_ms)} to "
+        f"{timeline.id}  {format_timestamp_ms(first.first_ms)} to "
         f"{format_timestamp_ms(last.last_ms)}, revisions {first.first_revision} to "
         f"{last.last_revision}"
     )
@@ -150,32 +159,51 @@ def read_point(
             damage.append(error)
             unreadable.add(error.object)
         except IdentityError as error:
-            # An agent with other recipients may have saved the same changes.
+            # Around a key rotation, other recipients may have the same changes.
             identity_error = identity_error or error
             unreadable.update(timeline.encrypted_to(error.object.recipients_tag).objects)
         except NotRestorableError as error:
-            message = "\n".join(map(str, [*damage, identity_error or error]))
             if identity_error:
+                advice = _advise_on_identity(repository, timeline, unreadable)
+                message = "\n".join(map(str, [*damage, identity_error, *advice]))
                 raise IdentityError(identity_error.object, message) from error
-            raise NotRestorableError(message) from error
+            if not damage:
+                raise
+            raise NotRestorableError("\n".join(map(str, [*damage, error]))) from error
     for problem in damage:
         warn(f"{problem}; other objects were used to reach the same point")
-    for message in _plan_warnings(timeline, target, plan):
-        warn(message)
     return result
 
 
-def _plan_warnings(timeline: Timeline, target: Target, plan: RestorePlan) -> Iterator[str]:
-    if plan.access.kind is Kind.SNAPSHOT:
-        yield f"no access object is usable, so the same rules were read from {plan.access.name}"
-    if target.time_ms is None:
+def _advise_on_identity(
+    repository: Repository, timeline: Timeline, unreadable: set[BackupObject]
+) -> Iterator[str]:
+    """Yield the newest point that the identities can restore, if there is one."""
+    remaining = timeline.without(unreadable).objects
+    samples = {item.recipients_tag: item for item in remaining if item.kind is not Kind.GAP}
+    for tag, item in samples.items():
+        try:
+            with repository.open(item):
+                pass
+        except (IdentityError, ObjectError, StorageError):
+            unreadable = unreadable.union(timeline.encrypted_to(tag).objects)
+    readable = timeline.without(unreadable)
+    if not readable.ranges:
         return
-    in_time = [item for item in timeline.objects if 0 < item.last_write_ms <= target.time_ms]
-    if in_time and in_time[-1].revision > plan.revision:
+    span = readable.ranges[-1]
+    try:
+        plan_restore(repository, timeline, Target(revision=span.last_revision), unreadable)
+    except NotRestorableError:
+        base = readable.bases[-1]
         yield (
-            f"stopping at revision {plan.revision}, although revision {in_time[-1].revision} is "
-            "not after the target time either; a leader's clock may have been wrong, so check "
-            "`dkvctl backup log`, and use --to-revision if you need a later point"
+            "the newest access rules need that key too; without it, pass the URL of "
+            f"{base.name} to `dkv restore`, which restores revision {base.revision} with "
+            "older rules"
+        )
+    else:
+        yield (
+            f"without that key, the newest restorable point is --to-revision {span.last_revision} "
+            f"({format_timestamp_ms(span.last_ms)})"
         )
 
 
@@ -187,23 +215,19 @@ def plan_restore(
 ) -> RestorePlan:
     """Choose the objects for a target, avoiding the `unreadable` ones.
 
-    Only the segment in which a target time lies is read.
+    Only the segments in which a target time lies are read.
 
     Raises:
         NotRestorableError: The target cannot be reached.
-        ObjectError: That segment is damaged.
+        ObjectError: Such a segment is damaged.
     """
-    intact = timeline
-    if unreadable:
-        intact = Timeline(
-            timeline.cluster, [item for item in timeline.objects if item not in unreadable]
-        )
+    intact = timeline.without(unreadable) if unreadable else timeline
     if not intact.bases:
         raise NotRestorableError(
-            f"timeline {timeline.cluster.hex()} has no usable base snapshot; use another backup"
+            f"timeline {timeline.id} has no usable base snapshot; use another backup"
         )
     if target.time_ms is not None:
-        revision = _revision_at(repository, intact, target.time_ms)
+        revision = _revision_at(repository, timeline, intact, target.time_ms)
     elif target.revision is not None:
         revision = target.revision
     else:
@@ -214,11 +238,14 @@ def plan_restore(
         raise _unreachable(intact, f"revision {revision}", len(earlier))
     assert timeline.newest is not None
     access = _find_access(intact, timeline.newest.access_tag, found.base)
-    return RestorePlan(found.base, found.segments, access, revision)
+    return RestorePlan(found.base, found.segments, access, revision, timeline.dated_objects)
 
 
 def _find_access(timeline: Timeline, access_tag: str, base: BackupObject) -> BackupObject:
-    """Return an object with these access rules, preferably with the recipients of `base`."""
+    """Return an object with these access rules, preferably `base` or one with its recipients."""
+    # An access object is as old as the last change of the rules, so a bucket may have archived it.
+    if base.access_tag == access_tag:
+        return base
     for items in (timeline.access_objects, timeline.bases):
         if copies := [item for item in reversed(items) if item.access_tag == access_tag]:
             return max(copies, key=lambda item: item.recipients_tag == base.recipients_tag)
@@ -233,33 +260,49 @@ def _versions(repository: Repository, segment: BackupObject) -> Iterator[Version
     return chain.from_iterable(repository.versions(segment))
 
 
-def _revision_at(repository: Repository, timeline: Timeline, time_ms: int) -> int:
-    """Return the revision before the first write that is later than a Unix time."""
-    passed_ranges = 0
-    for span in timeline.ranges:
-        if time_ms < span.first_ms:
-            break
-        if time_ms <= span.last_ms:
-            return _search_range(repository, timeline, span, time_ms)
-        passed_ranges += 1
-    raise _unreachable(timeline, format_timestamp_ms(time_ms), passed_ranges)
-
-
-def _search_range(
-    repository: Repository, timeline: Timeline, span: RestorableRange, time_ms: int
-) -> int:
-    for segment in timeline.segments_from(span.first_revision, span.last_revision):
-        if segment.max_write_ms <= time_ms:
-            continue
-        later_revisions = (
-            version.revision
-            for version in _versions(repository, segment)
-            if version.timestamp_ms > time_ms and version.revision > span.first_revision
+def _revision_at(repository: Repository, timeline: Timeline, intact: Timeline, time_ms: int) -> int:
+    """Return the revision that divides the writes into those up to a Unix time, and later ones."""
+    times = _sample_write_times(repository, timeline, intact, time_ms)
+    late = {revision for revision, written_ms in times.items() if written_ms > time_ms}
+    if len(late) == len(times):
+        raise _unreachable(intact, format_timestamp_ms(time_ms), 0)
+    revision = max(times.keys() - late)
+    if late and min(late) < revision:
+        steps = pairwise(sorted(item for item in times if item < revision))
+        earlier = [old for old, new in steps if old not in late and new in late][:_MAX_CANDIDATES]
+        options = " or ".join(f"--to-revision {item}" for item in [*earlier, revision])
+        raise NotRestorableError(
+            f"{format_timestamp_ms(time_ms)} is ambiguous, because a leader's clock was wrong: "
+            f"revision {min(late)} is dated after it, but the newer revision {revision} is not; "
+            f"check `dkvctl backup log`, and use {options}"
         )
-        # Unlike `next`, `min` reads the segment to its end, which verifies it.
-        if first_later := min(later_revisions, default=0):
-            return first_later - 1
-    return span.last_revision
+    passed = [span for span in intact.ranges if span.first_revision <= revision]
+    if passed:
+        end = passed[-1].last_revision
+        if revision < end or (revision == end and times[revision] == time_ms):
+            return revision
+    raise _unreachable(intact, format_timestamp_ms(time_ms), len(passed))
+
+
+def _sample_write_times(
+    repository: Repository, timeline: Timeline, intact: Timeline, time_ms: int
+) -> dict[int, int]:
+    """Return the Unix times of enough revisions to show wherever the writes cross `time_ms`."""
+    times = {revision: items[0].last_write_ms for revision, items in timeline.dated_objects.items()}
+    for span in intact.ranges:
+        if span.first_ms <= time_ms:
+            times.setdefault(span.first_revision, span.first_ms)
+        for segment in intact.segments_from(span.first_revision, span.last_revision):
+            if timeline.earliest_write_ms(segment) <= time_ms < segment.max_write_ms:
+                times |= {
+                    item.revision: item.timestamp_ms for item in _versions(repository, segment)
+                }
+    # Even a segment that cannot be read shows that one of its writes is not after the target.
+    newest = max((revision for revision, ms in times.items() if ms <= time_ms), default=0)
+    for segment in timeline.segments:
+        if segment.after >= newest and 0 < segment.min_write_ms <= time_ms:
+            times[segment.after + 1] = segment.min_write_ms
+    return times
 
 
 def _unreachable(timeline: Timeline, target: str, passed_ranges: int) -> NotRestorableError:
@@ -279,7 +322,9 @@ def _unreachable(timeline: Timeline, target: str, passed_ranges: int) -> NotRest
             f"--to-revision {after.first_revision} for the first restorable point after it "
             f"({format_timestamp_ms(after.first_ms)})"
         )
-    return NotRestorableError(f"cannot restore to {target}: {reason}; use {', or '.join(options)}")
+    is_after_end = passed_ranges and before.last_revision == timeline.revision
+    error_type = AfterLastWriteError if is_after_end else NotRestorableError
+    return error_type(f"cannot restore to {target}: {reason}; use {', or '.join(options)}")
 
 
 def _describe_end(timeline: Timeline, span: RestorableRange) -> str:

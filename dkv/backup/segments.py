@@ -32,12 +32,14 @@ class SegmentHeader(msgspec.Struct, frozen=True):
         compact_revision: The cluster's compacted revision when the segment was read.
         leases: The leases that the versions use, except for those that had already ended.
         access: The serialized access rules, in an object of the kind `access`.
+        previous_write_ms: The Unix time of the write that a segment continues, or 0 if unknown.
     """
 
     name: str
     compact_revision: int = 0
     leases: tuple[BackupLease, ...] = ()
     access: bytes = b""
+    previous_write_ms: int = 0
 
 
 def pack_segment(header: SegmentHeader, parts: Sequence[list[Version]] = ()) -> Iterator[bytes]:

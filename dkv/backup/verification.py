@@ -52,7 +52,7 @@ def verify_timeline(
     damage = _Verifier(repository, timeline, on_progress).run()
     if damage:
         timeline = _without_expired(repository, timeline)
-    intact = Timeline(timeline.cluster, [item for item in timeline.objects if item not in damage])
+    intact = timeline.without(damage)
     problems = find_missing_objects(timeline) + [
         Problem(item.name, damage[item], _first_affected_revision(item, intact))
         for item in timeline.objects
@@ -85,7 +85,7 @@ def _without_expired(repository: Repository, timeline: Timeline) -> Timeline:
     names = {stored.name for stored in repository.store.list(f"{timeline.cluster.hex()}/")}
     oldest = next((base.revision for base in timeline.bases if base.name in names), -1)
     kept = [item for item in timeline.objects if item.revision > oldest or item.name in names]
-    return Timeline(timeline.cluster, kept)
+    return Timeline(timeline.cluster, kept, timeline.branch)
 
 
 class _Verifier:
@@ -116,10 +116,11 @@ class _Verifier:
 
     def _check_chain(self, base: BackupObject, revision: int) -> None:
         while base not in self._damage:
-            objects = [item for item in self._timeline.objects if item not in self._damage]
-            intact = Timeline(self._timeline.cluster, objects)
+            intact = self._timeline.without(self._damage)
             chain = Chain(base, intact.segments_from(base.revision, revision))
-            plan = RestorePlan(base, chain.segments, intact.newest_access() or base, chain.revision)
+            plan = RestorePlan(
+                base, chain.segments, base, chain.revision, self._timeline.dated_objects
+            )
             try:
                 verify_chain(self._repository, plan, lambda done, _total: self._report(done))
             except ObjectError as error:

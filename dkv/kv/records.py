@@ -14,6 +14,7 @@ NONCE_RECORD = RecordId(RecordKind.NONCE)
 GAPS_RECORD = RecordId(RecordKind.GAPS)
 ACCESS_RECORD = RecordId(RecordKind.ACCESS)
 MARGIN_RECORD = RecordId(RecordKind.MARGIN)
+TERMS_RECORD = RecordId(RecordKind.TERMS)
 
 
 class Packable(Protocol):

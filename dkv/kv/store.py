@@ -39,6 +39,7 @@ class RecordKind(IntEnum):
     NONCE = 4  # The random part of the cluster's id (`dkv.kv.incarnation`).
     GAPS = 5  # The revisions that restores have skipped (`dkv.kv.revision_gaps`).
     MARGIN = 6  # How far the live data may exceed the quota (`dkv.kv.quota`).
+    TERMS = 7  # The recent Raft terms (`dkv.kv.terms`).
 
 
 class RecordId(NamedTuple):

@@ -295,6 +295,7 @@ class BackupMetadata(MapResult):
     leases: list[BackupLease]
     unused_leases: list[BackupLease]  # Those without keys, which only etcd's file format stores.
     last_write_ms: int = 0  # See `ChangesMetadata`.
+    terms: bytes = b""  # Likewise.
 
 
 class ChangesMetadata(MapResult):
@@ -313,6 +314,7 @@ class ChangesMetadata(MapResult):
         access: The serialized rules, or None if the request carried their tag.
         history_versions: How many versions the writes after `since` have added to the history.
         history_bytes: The size of those versions.
+        terms: The recent Raft terms, serialized (`dkv.kv.terms`).
     """
 
     cluster_id: bytes
@@ -326,6 +328,7 @@ class ChangesMetadata(MapResult):
     access: bytes | None
     history_versions: int
     history_bytes: int
+    terms: bytes
 
 
 class SnapshotResult(ArrayResult, frozen=True):

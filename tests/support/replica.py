@@ -91,6 +91,7 @@ class Replica:
         self.limits = limits or StateLimits()
         self.state = State(MemoryStateStore(self.disk, 1), self.limits)
         self.cluster_time_ms = 0  # The next entry's timestamp, by which leases expire.
+        self.term = 1
         self.quota = 0  # What the leader would record in the next entry.
 
     def apply_entry(self, kind: int, payload: bytes = b"") -> EntryResults:
@@ -100,7 +101,7 @@ class Replica:
             create_entry(
                 state.checksum or NO_CHECKSUM,
                 index=state.applied_index + 1,
-                term=1,
+                term=self.term,
                 kind=kind,
                 cluster_time_ms=self.cluster_time_ms,
                 timestamp_ms=1_000 + self.cluster_time_ms,

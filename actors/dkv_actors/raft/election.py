@@ -27,6 +27,7 @@ from dkv.messages.messages import (
     TimeoutNow,
     VoteResponse,
 )
+from dkv.packing import pack
 from dkv_actors.raft import bootstrap, proposals, replication
 from dkv_actors.raft.core import NO_VOTE, Raft
 from dkv_actors.raft.failover import Failover, Rank
@@ -109,7 +110,8 @@ def handle_vote_response(raft: Raft, candidate: Candidate, sender: Peer, msg: Vo
     leader = raft.become_leader()
     # A new leader learns what is committed only by committing an entry of its own term (§6.4).
     if raft.config.has_initial_config:
-        proposals.append_entry(raft, leader, EntryKind.NOOP)
+        # The random boot id makes the term unique among copies of the cluster (`dkv.kv.terms`).
+        proposals.append_entry(raft, leader, EntryKind.NOOP, pack(raft.me.boot_id))
     else:
         bootstrap.append_initial_members(raft, leader, candidate.votes)
     replication.broadcast_heartbeat(raft, leader)

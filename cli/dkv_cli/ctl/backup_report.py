@@ -21,7 +21,8 @@ from dkv_cli.output import print_rows
 def timeline_to_json(timeline: Timeline) -> JsonObject:
     """Return what the names of a timeline's objects say about it."""
     return {
-        "timeline": timeline.cluster.hex(),
+        "timeline": timeline.id,
+        "forked": timeline.branch is not None,
         "snapshots": len(timeline.bases),
         "segments": len(timeline.segments),
         "size_bytes": sum(item.size for item in timeline.objects),
@@ -77,6 +78,8 @@ def print_timelines(output_format: str, records: list[JsonObject]) -> None:
             f"{format_count(record['segments'], 'segment')}, {format_size(record['size_bytes'])}, "
             f"{'encrypted' if record['encrypted'] else 'has unencrypted objects'}"
         )
+        if record["forked"]:
+            click.echo("  one branch of a fork")
         if record["ranges"]:
             _print_ranges(record["ranges"])
         else:

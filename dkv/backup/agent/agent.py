@@ -6,7 +6,7 @@ change none of the agent's state: `step` applies their results.
 """
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future, wait
 from contextlib import AbstractContextManager, ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
@@ -15,12 +15,21 @@ from threading import Event
 from typing import Any, NamedTuple
 
 from dkv.backup.agent.position import Position, is_intact
+from dkv.backup.agent.retention import Period, expired_objects
 from dkv.backup.agent.schedule import Schedule
 from dkv.backup.agent.shipper import Shipper
 from dkv.backup.agent.status import AgentStatus, Clock
+from dkv.backup.agent.survey import Survey
 from dkv.backup.agent.uploader import Uploader
-from dkv.backup.catalog import BackupObject, Kind, Timeline
-from dkv.backup.download import ClusterChangedError, ProgressCallback, SnapshotDownload, fetch_head
+from dkv.backup.catalog import BackupObject, Kind
+from dkv.backup.download import (
+    ClusterChangedError,
+    ProgressCallback,
+    SnapshotDownload,
+    check_continues,
+    fetch_head,
+)
+from dkv.backup.lineage import cluster_lineage
 from dkv.backup.object_store import (
     ObjectStore,
     StorageError,
@@ -30,6 +39,7 @@ from dkv.backup.object_store import (
 from dkv.client import Client
 from dkv.errors import Denied, DkvError
 from dkv.formatting.text import format_count, format_size
+from dkv.kv.version import Version
 from dkv.limits import MIB
 from dkv.tool_errors import AbortedError
 
@@ -71,7 +81,8 @@ class _Job(NamedTuple):
 
 class _MaintenanceResult(NamedTuple):
     is_intact: bool
-    retention_error: StorageError | None
+    is_fork_hidden: bool
+    retention_error: DkvError | None
 
 
 class BackupAgent:
@@ -144,8 +155,9 @@ class BackupAgent:
                 self._start_base(shipper)
             if job := self._job:
                 job.apply_result(job.future.result())
-                timeline = self._uploader.list_timeline(shipper.position.tip.cluster)
-                self._record_retention(self._apply_retention(timeline, self._cutoff_ms(shipper)))
+            if job or self._retention.error:
+                survey = Survey(self._kv, self._uploader, shipper.position.tip.cluster)
+                self._record_retention(self._apply_retention(survey, self._period(shipper)))
         finally:
             self._is_stopping = True
         self._update_status()
@@ -226,15 +238,15 @@ class BackupAgent:
         return shipper
 
     def _resume(self) -> Shipper:
-        head = fetch_head(self._kv)
-        timeline = self._uploader.list_timeline(head.cluster_id)
-        shipper = Shipper(self._kv, self._uploader, self.status, timeline, head)
+        survey = Survey(self._kv, self._uploader, fetch_head(self._kv).cluster_id)
+        timeline = survey.timeline
+        shipper = Shipper(self._kv, self._uploader, self.status, survey)
         verb = "resuming" if timeline.objects else "starting"
         revision = shipper.position.tip.revision
-        logger.info("%s timeline %s at revision %d", verb, head.cluster_id.hex(), revision)
+        logger.info("%s timeline %s at revision %d", verb, timeline.id, revision)
         self.status.load(timeline)
         # Retention comes before the first upload, because the storage may be full.
-        self._record_retention(self._apply_retention(timeline, self._cutoff_ms(shipper)))
+        self._record_retention(self._apply_retention(survey, self._period(shipper)))
         self._schedule_maintenance()
         self._shipper = shipper
         return shipper
@@ -244,7 +256,7 @@ class BackupAgent:
     def _start_job(self, shipper: Shipper) -> None:
         if self._maintenance.is_due:
             position = replace(shipper.position)
-            future = self._executor.submit(self._maintain, position, self._cutoff_ms(shipper))
+            future = self._executor.submit(self._maintain, position, self._period(shipper))
             self._job = _Job(self._maintenance, future, self._finish_maintenance)
         elif self._bases.is_due and not self._shipping.error and self._needs_base(shipper.position):
             self._attempt(self._bases, partial(self._start_base, shipper))
@@ -273,9 +285,7 @@ class BackupAgent:
         download = SnapshotDownload(self._kv, consistency="linearizable")
         with ExitStack() as cleanup:
             cleanup.callback(download.close)
-            header = download.header
-            if header.cluster_id == position.tip.cluster:
-                shipper.ship_access(header.access, download.access_tag, header.applied_index)
+            shipper.prepare_base(download)
             # A base that appeared before the segments leading up to it would look like damage.
             shipper.ship()
             if shipper.position is not position:
@@ -293,6 +303,7 @@ class BackupAgent:
             after=0,
             revision=header.revision,
             log_index=header.applied_index,
+            term=cluster_lineage(header.cluster_id, download.terms).term,
             created_ms=header.timestamp_ms,
             last_write_ms=download.last_write_ms,
             max_write_ms=download.last_write_ms,
@@ -306,8 +317,15 @@ class BackupAgent:
                     raise AbortedError("the agent is stopping")
                 show(*counts)
 
-            size = self._uploader.write_base(item, header, download.versions(on_progress))
+            size = self._uploader.write_base(item, header, self._read_base(download, on_progress))
         return item._replace(size=size)
+
+    def _read_base(
+        self, download: SnapshotDownload, on_progress: ProgressCallback
+    ) -> Iterator[list[Version]]:
+        yield from download.versions(on_progress)
+        # After a rollback, the later parts would have come from another history.
+        check_continues(fetch_head(self._kv), download.terms, download.header.applied_index)
 
     def _finish_base(self, position: Position, covered_bytes: int, base: BackupObject) -> None:
         # After a gap or a new cluster id, `position` is no longer in use, so another base follows.
@@ -317,11 +335,14 @@ class BackupAgent:
         size = format_size(base.size)
         logger.info("saved a base snapshot of revision %d (%s)", base.revision, size)
 
-    def _maintain(self, position: Position, cutoff_ms: int) -> _MaintenanceResult:
-        timeline = self._uploader.list_timeline(position.tip.cluster)
+    def _maintain(self, position: Position, period: Period) -> _MaintenanceResult:
+        survey = Survey(self._kv, self._uploader, position.tip.cluster)
+        for link in survey.missing_links:
+            self._uploader.mark(link)
         return _MaintenanceResult(
-            is_intact(position, timeline, self._uploader.recipients_tag),
-            self._apply_retention(timeline, cutoff_ms),
+            is_intact(position, survey.timeline, self._uploader.recipients_tag),
+            survey.is_fork_hidden,
+            self._apply_retention(survey, period),
         )
 
     def _finish_maintenance(self, result: _MaintenanceResult) -> None:
@@ -333,27 +354,34 @@ class BackupAgent:
                 "check that nothing else deletes objects, and run `dkvctl backup verify`"
             )
             self.status.errors += 1
+        if result.is_fork_hidden or not result.is_intact:
             self._shipper = None
             self._shipping.run_in(0)
 
     def _schedule_maintenance(self) -> None:
         self._maintenance.run_in(min(MAINTENANCE_INTERVAL_S, self._settings.retention_s))
 
-    def _cutoff_ms(self, shipper: Shipper) -> int:
+    def _period(self, shipper: Shipper) -> Period:
         # With the earlier of two clocks, a single one that jumps ahead cannot expire everything.
         now_ms = min(self._clock.wall_ms(), shipper.last_write_ms)
-        return now_ms - round(self._settings.retention_s * 1_000)
+        return Period(now_ms - round(self._settings.retention_s * 1_000), now_ms)
 
-    def _apply_retention(self, timeline: Timeline, cutoff_ms: int) -> StorageError | None:
+    def _apply_retention(self, survey: Survey, period: Period) -> DkvError | None:
         """Delete expired objects. An error is returned, because it must not stop the backup."""
+        if survey.is_forked:
+            return survey.fork_error()  # Another branch may need what this one does not.
+        batches = expired_objects(survey.timeline, period)
         try:
-            if count := self._uploader.delete_expired(timeline, cutoff_ms):
+            for batch in batches:
+                self._uploader.delete(batch)
+            self._uploader.delete(survey.unused_links)
+            if count := sum(map(len, batches)):
                 logger.info("deleted %s", format_count(count, "expired object"))
         except StorageError as error:
             return error
         return None
 
-    def _record_retention(self, error: StorageError | None) -> None:
+    def _record_retention(self, error: DkvError | None) -> None:
         if error:
             self._retention.record_failure(error)
         else:

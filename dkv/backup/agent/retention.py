@@ -1,6 +1,8 @@
 """Decide which objects of a timeline are no longer needed."""
 
+from itertools import takewhile
 from operator import attrgetter
+from typing import NamedTuple
 
 from dkv.backup.catalog import BackupObject, Kind, Timeline
 
@@ -10,7 +12,18 @@ _MIN_BASES = 2
 _base_order = attrgetter("revision", "log_index", "created_ms")
 
 
-def expired_objects(timeline: Timeline, cutoff_ms: int) -> list[list[BackupObject]]:
+class Period(NamedTuple):
+    """The retention period, in Unix milliseconds."""
+
+    cutoff_ms: int
+    now_ms: int
+
+    def includes(self, item: BackupObject) -> bool:
+        """Return whether an object is from this period by the agent's clock or the leader's."""
+        return any(self.cutoff_ms < ms <= self.now_ms for ms in (item.created_ms, item.time_ms))
+
+
+def expired_objects(timeline: Timeline, period: Period) -> list[list[BackupObject]]:
     """Return the objects that no restore point since the cutoff needs.
 
     The newest base at or before the cutoff is kept, with everything after it. An object is thus
@@ -19,13 +32,13 @@ def expired_objects(timeline: Timeline, cutoff_ms: int) -> list[list[BackupObjec
 
     Args:
         timeline: The objects.
-        cutoff_ms: The start of the retention period, in Unix milliseconds.
+        period: The retention period.
 
     Returns:
         Non-empty batches, each of which must be deleted completely before the next. Bases come
         first, because a base that outlived its segments would look like a damaged backup.
     """
-    oldest_kept = _oldest_needed_base(timeline, cutoff_ms)
+    oldest_kept = _oldest_needed_base(timeline, period)
     if oldest_kept is None:
         return []
     bases = [base for base in timeline.bases if _base_order(base) < _base_order(oldest_kept)]
@@ -36,9 +49,12 @@ def expired_objects(timeline: Timeline, cutoff_ms: int) -> list[list[BackupObjec
     return [batch for batch in (bases, history, unused_rules) if batch]
 
 
-def _oldest_needed_base(timeline: Timeline, cutoff_ms: int) -> BackupObject | None:
+def _oldest_needed_base(timeline: Timeline, period: Period) -> BackupObject | None:
+    cutoff_ms = period.cutoff_ms
+    # Whatever its own times say, a base is not old if a lower revision is recent.
+    earlier = takewhile(lambda base: not period.includes(base), timeline.bases)
     # A base has to be old by both the agent's clock and the leader's.
-    old_bases = [base for base in timeline.bases if max(base.created_ms, base.time_ms) <= cutoff_ms]
+    old_bases = [base for base in earlier if max(base.created_ms, base.time_ms) <= cutoff_ms]
     if not old_bases:
         return None
     needed = [old_bases[-1], *timeline.bases[-_MIN_BASES:]]

@@ -50,7 +50,8 @@ class AgentStatus:
         """Set the gauges from a listing. Without a base, the lag counts from the oldest object."""
         wall_ms = self.clock.wall_ms()
         if timeline.ranges:
-            complete_at_ms = timeline.ranges[-1].last_ms
+            # A leader's clock that was ahead must not hide the lag.
+            complete_at_ms = min(timeline.ranges[-1].last_ms, timeline.objects[-1].created_ms)
             self.revision = timeline.ranges[-1].last_revision
             self.last_snapshot_ms = timeline.bases[-1].created_ms
         else:

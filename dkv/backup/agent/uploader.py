@@ -2,11 +2,11 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from dkv.backup.agent.retention import expired_objects
-from dkv.backup.catalog import BackupObject, Timeline, parse_name, tag_recipients
+from dkv.backup.catalog import BackupObject, Listing, parse_listing, tag_recipients
 from dkv.backup.download import Changes
 from dkv.backup.encryption import encrypting
 from dkv.backup.file_format import BackupError, BackupHeader, pack_backup
+from dkv.backup.lineage import Link
 from dkv.backup.object_store import ObjectStore
 from dkv.backup.segments import SegmentHeader, pack_segment
 from dkv.kv.store import SUM_MASK
@@ -32,20 +32,18 @@ class Uploader:
         self._recipients = recipients
         self.recipients_tag = tag_recipients(recipients)
 
-    def list_timeline(self, cluster: bytes) -> Timeline:
+    def list_cluster(self, cluster: bytes) -> Listing:
         """List the objects of one cluster id."""
-        listing = self._store.list(f"{cluster.hex()}/")
-        return Timeline(cluster, filter(None, (parse_name(name, size) for name, size in listing)))
+        listings = parse_listing(self._store.list(f"{cluster.hex()}/"))
+        return listings.get(cluster, Listing(cluster, [], []))
 
-    def delete_expired(self, timeline: Timeline, cutoff_ms: int) -> int:
-        """Delete what `expired_objects` selects, and return the number of objects."""
-        batches = expired_objects(timeline, cutoff_ms)
-        for batch in batches:
-            self._store.delete([item.name for item in batch])
-        return sum(map(len, batches))
+    def delete(self, items: Sequence[BackupObject | Link]) -> None:
+        """Delete objects, in any order."""
+        if items:
+            self._store.delete([item.name for item in items])
 
-    def mark_gap(self, item: BackupObject) -> None:
-        """Store a gap marker."""
+    def mark(self, item: BackupObject | Link) -> None:
+        """Store a gap marker or a link, which have no content."""
         with self._store.open_write(item.name):
             pass
 
@@ -53,9 +51,14 @@ class Uploader:
         """Store serialized access rules."""
         return self._write(item, pack_segment(SegmentHeader(item.name, access=access)))
 
-    def write_segment(self, item: BackupObject, changes: Changes) -> int:
-        """Store a segment."""
-        header = SegmentHeader(item.name, changes.head.compact_revision, changes.leases)
+    def write_segment(self, item: BackupObject, changes: Changes, previous_write_ms: int) -> int:
+        """Store a segment that continues the write at a Unix time."""
+        header = SegmentHeader(
+            item.name,
+            changes.head.compact_revision,
+            changes.leases,
+            previous_write_ms=previous_write_ms,
+        )
         return self._write(item, pack_segment(header, list(_split(changes.versions))))
 
     def write_base(

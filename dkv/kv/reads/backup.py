@@ -20,7 +20,7 @@ from hashlib import blake2b
 from msgspec.structs import astuple
 
 from dkv.errors import Code
-from dkv.kv.records import ACCESS_RECORD
+from dkv.kv.records import ACCESS_RECORD, TERMS_RECORD
 from dkv.kv.response import pack_rejection, pack_response
 from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US, Steps
@@ -71,6 +71,7 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
         after_id = 0
         metadata = backup_metadata(state)
         metadata.last_write_ms = _write_time_ms(state, revision)
+        metadata.terms = state.records.get(TERMS_RECORD)
         # Collecting the metadata is slow, so count it as a full time slice of the event loop.
         state.budget.charge(TURN_WORK_US)
     elif state.purging_id > max(last_compacted_id(op.compact_revision), after_id):
@@ -118,6 +119,7 @@ def _read_changes(state: State, op: ops.Snapshot, since: int) -> bytes:
         access=None if tag == op.access_tag else access,
         history_versions=history.versions,
         history_bytes=history.bytes,
+        terms=state.records.get(TERMS_RECORD),
     )
     return _pack_part(state, versions, metadata)
 

@@ -70,8 +70,10 @@ class ScriptedHistory:
         after = after or self._shipped
         self._shipped = self.revision
         versions = [version for version in self.versions if version.revision > after]
-        max_write_ms = max(version.timestamp_ms for version in versions)
-        item = self._describe(Kind.CHANGES)._replace(after=after, max_write_ms=max_write_ms)
+        times = [version.timestamp_ms for version in versions]
+        item = self._describe(Kind.CHANGES)._replace(
+            after=after, min_write_ms=min(times), max_write_ms=max(times)
+        )
         header = SegmentHeader(item.name, compacted, leases)
         return self._upload(item, pack_segment(header, [versions]))
 

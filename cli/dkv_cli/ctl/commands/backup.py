@@ -1,16 +1,23 @@
-"""`dkvctl backup`: the command group for continuous backups, and `keygen`. See `dkv.backup`."""
+"""`dkvctl backup`: the command group for continuous backups, `keygen` and `delete-branch`."""
 
 from pathlib import Path
 
 import click
 
+from dkv.backup import forks
 from dkv.backup.encryption import Identity
+from dkv.backup.repository import Repository
+from dkv.backup.restore_point import Target, select_timeline
+from dkv.backup.stores import open_store
+from dkv.formatting.text import format_count
 from dkv.host.output_files import is_stdout
+from dkv_cli.backup_options import timeline_option, url_argument
 from dkv_cli.ctl.commands.backup_inspect import export, list_timelines, log, verify
 from dkv_cli.ctl.commands.backup_run import run
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_note, print_result, reserve_stdout_for
 from dkv_cli.parameter_types import FILE
+from dkv_cli.prompts import confirm
 
 
 @click.group(cls=CtlGroup)
@@ -45,3 +52,25 @@ def keygen(global_options: GlobalOptions, file: Path) -> None:
             f"saved the private key to {file}; keep a copy away from the cluster, because "
             "backups cannot be restored without it"
         )
+
+
+@backup.command(name="delete-branch")
+@url_argument
+@timeline_option
+@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.pass_obj
+def delete_branch(global_options: GlobalOptions, url: str, timeline: str | None, yes: bool) -> None:
+    """Delete one branch of a forked backup.
+
+    A backup forks if its cluster is cloned or rolled back. Stop the agent that writes the branch
+    first. Objects that another branch needs are kept.
+    """
+    store = open_store(url)
+    selected = select_timeline(Repository(store).timelines(), timeline, Target())
+    count = len(forks.branch_object_names(selected))
+    objects = f"{format_count(count, 'object')} of branch {selected.id}"
+    if not yes:
+        confirm(f"Delete {objects}?", "nothing was deleted")
+    forks.delete_branch(store, selected)
+    record = {"timeline": selected.id, "deleted": count}
+    print_result(global_options.output_format, record, f"deleted {objects}")

@@ -14,6 +14,7 @@ from dkv.backup.audit_trail import AuditTrail, ChangeFilter, EventKind
 from dkv.backup.catalog import Timeline
 from dkv.backup.coverage import Span, Status
 from dkv.backup.encryption import Identity
+from dkv.backup.forks import FORK_ADVICE, FORK_PROBLEM, describe_branches
 from dkv.backup.repository import Repository
 from dkv.backup.restore_point import Target, select_timeline
 from dkv.backup.stores import open_store
@@ -80,15 +81,18 @@ def verify(
     """Read the whole backup at URL, and check it as a restore would.
 
     Reports every missing or corrupt object, and what can still be restored. Exits with code 8 if
-    the backup is damaged. A gap that compaction caused is shown, but does not count as damage.
+    the backup is damaged or has forked. A gap that compaction caused is shown, but is not damage.
     """
     repository = Repository(open_store(url), identities, warn=print_warning)
     records = []
-    for selected in _select_timelines(repository, timeline):
+    timelines = _select_timelines(repository, timeline)
+    for selected in timelines:
         with ProgressBar() as bar:
-            on_progress = partial(bar.show, f"verifying {selected.cluster.hex()}")
+            on_progress = partial(bar.show, f"verifying {selected.id}")
             records.append(verification_to_json(verify_timeline(repository, selected, on_progress)))
     print_timelines(global_options.output_format, records)
+    if not timeline and (branches := describe_branches(timelines)):
+        raise CommandError(f"{FORK_PROBLEM}; {FORK_ADVICE}{branches}", Exit.UNHEALTHY)
     if count := sum(len(record["problems"]) for record in records):
         raise CommandError(
             f"the backup has {format_count(count, 'problem')}; put back intact copies of these "

@@ -97,7 +97,7 @@ def test_list_shows_every_missing_object_without_reading_any(backup: Backup) -> 
     backup.store.on_operation = lambda operation, name: operation == "list" or pytest.fail(name)
     [record] = backup.records("list")
     assert ranges(record) == [("restorable", 3, 3), ("missing", 4, 5), ("missing", 8, 9)]
-    assert len(record["problems"]) == 3
+    assert len(record["problems"]) == 2  # The base has the access rules too.
     assert record["size_bytes"] == sum(map(len, backup.store.objects.values()))
 
 
@@ -204,7 +204,7 @@ def test_log_reads_only_the_objects_in_its_time_range(backup: Backup) -> None:
     names = set()
     backup.store.on_operation = lambda operation, name: operation == "read" and names.add(name)
     assert backup.log(f"--since {times[6]} --until {times[7]}") == [6, 7]
-    assert names == {item.name for item in backup.timeline.segments[1:3]}
+    assert names == {backup.timeline.segments[1].name}
 
 
 def test_gap_is_always_shown_but_is_not_damage(backup: Backup) -> None:
@@ -264,3 +264,17 @@ def test_failed_export_writes_nothing(backup: Backup, capfd: pytest.CaptureFixtu
     assert not capfd.readouterr().out
     backup.run("export a/ --to-revision 9")
     assert "dkv_export_end" in capfd.readouterr().out
+
+
+@pytest.mark.parametrize("target", ["--to-time 2100-01-01T00:00Z", "--to-time=2100-01-01T00:00Z"])
+def test_late_time_prints_the_command_for_the_newest_state(
+    backup: Backup, monkeypatch: pytest.MonkeyPatch, target: str
+) -> None:
+    arguments = ["backup", "export", "my backups", *target.split(), "a/"]
+    monkeypatch.setattr("sys.argv", ["/bin/dkvctl", *arguments])
+    backup.ship()
+    assert (
+        CliRunner()
+        .invoke(cli, arguments)
+        .stderr.endswith(" dkvctl backup export 'my backups' a/\n")
+    )

@@ -235,6 +235,29 @@ def test_wrong_clock_expires_nothing(harness: AgentHarness, skew_days: int) -> N
     assert len(harness.timeline.bases) == 7
 
 
+def test_base_from_a_slow_clock_expires_no_recent_one(harness: AgentHarness) -> None:
+    for day in (0, 1, -365, 2, 3):
+        harness.elapsed_s = day * DAY_S
+        harness.kv.put("a", str(day))
+        harness.start_agent()
+    assert len(harness.timeline.bases) == 5
+
+
+def test_missing_identity_names_the_newest_readable_point(harness: AgentHarness) -> None:
+    pytest.importorskip("pyrage")
+    identities = [Identity.generate() for _ in range(3)]
+    for identity in identities:
+        harness.kv.put("a", identity.recipient)
+        harness.start_agent(recipients=[identity.recipient])
+    with pytest.raises(IdentityError, match="--to-revision 3 "):
+        harness.restore(identities[0])
+    assert harness.restore(identities[0], revision=3)
+    harness.kv.access.require(True)
+    harness.start_agent(recipients=[identities[-1].recipient])
+    with pytest.raises(IdentityError, match="revision 3 with older rules"):
+        harness.restore(identities[0])
+
+
 def test_newest_identity_alone_can_restore(harness: AgentHarness) -> None:
     pytest.importorskip("pyrage")
     harness.start_agent()

@@ -5,6 +5,8 @@ from collections import Counter
 from functools import partial
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from msgspec.structs import astuple, replace
 
 from dkv.backup.batches import decode_batch
@@ -87,19 +89,36 @@ def test_each_object_is_downloaded_once() -> None:
     backup.store.on_operation = lambda operation, name: operations.append((operation, name))
     assert backup.restore(time_ms=80_500).plan.revision == 80
     reads = Counter(name for operation, name in operations if operation == "read")
-    assert reads == dict.fromkeys(backup.store.objects, 1)
+    assert reads == dict.fromkeys(backup.store.objects.keys() - {backup.first_access.name}, 1)
 
 
-def test_time_stops_at_first_later_write_when_clock_steps_back() -> None:
+@pytest.mark.ci
+@given(
+    segments=st.lists(st.lists(st.integers(1, 9), min_size=1, max_size=3), min_size=1, max_size=3),
+    target_s=st.integers(1, 9),
+)
+def test_time_must_divide_the_revisions(segments: list[list[int]], target_s: int) -> None:
     backup = Backup()
-    for timestamp_ms in (2_000, 9_000, 3_000):
-        backup.write(b"k", timestamp_ms=timestamp_ms)
+    for times_s in [*segments, [10]]:
+        for time_s in times_s:
+            backup.write(b"k", timestamp_ms=time_s * 1_000)
+        backup.upload_segment()
+    time_ms = target_s * 1_000
+    in_time = {item.revision for item in backup.versions if item.timestamp_ms <= time_ms}
+    candidates = sorted(revision for revision in in_time if revision + 1 not in in_time)
+    if len(candidates) == 1:
+        assert [backup.restore(time_ms=time_ms).plan.revision] == candidates
+    else:
+        options = " or ".join(f"--to-revision {revision}" for revision in candidates)
+        assert backup.failure(time_ms=time_ms).endswith(f"use {options}")
+
+
+def test_damage_does_not_hide_that_a_time_is_ambiguous() -> None:
+    backup = Backup()
+    backup.write(b"k", timestamp_ms=9_000)
     backup.upload_segment()
-    backup.upload_base()
-    backup.append_segment()
-    assert backup.restore(time_ms=5_000).plan.revision == 2
-    [warning] = backup.warnings
-    assert "revision 4 " in warning
+    backup.corrupt(backup.append_segment())
+    assert "ambiguous" in backup.failure(time_ms=3_500)
 
 
 def test_unreachable_target_names_the_nearest_points() -> None:
@@ -144,7 +163,7 @@ def test_other_objects_replace_damaged_ones() -> None:
     base = backup.upload_base()
     backup.append_segment()
     overlapping = backup.upload_segment(after=1)
-    damaged = (backup.first_access, base, overlapping)
+    damaged = (base, overlapping)
     for item in damaged:
         backup.corrupt(item)
     assert backup.restore().plan.revision == backup.revision
