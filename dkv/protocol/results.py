@@ -450,7 +450,7 @@ class JoinInfoResult(MapResult):
         cluster_token: The initial cluster token.
         initial_members: The names of the initial members.
         restore_id: Identifies the restore, if the cluster was restored from a backup.
-        invited: The members that were added, but have not joined. Empty without a leader.
+        invited: The members that may join with a new data directory. Empty without a leader.
     """
 
     node: str

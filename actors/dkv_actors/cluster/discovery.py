@@ -61,7 +61,9 @@ def describe_node(raft: Raft, seed: ClusterSeed) -> NodeInfo:
     """Return a running node's answer to `join_info`."""
     if raft.is_bootstrapped:
         records = raft.config_history.committed.records
-        invited = tuple(record.name for record in records if not record.disk_id)
+        invited = tuple(
+            record.name for record in records if not record.is_voter or record.is_replaceable
+        )
         return NodeInfo(raft.name, Stage.BOOTSTRAPPED, seed, invited)
     if raft.joining or raft.config.has_initial_config:
         return NodeInfo(raft.name, Stage.MEMBER, seed)

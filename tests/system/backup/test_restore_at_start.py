@@ -98,14 +98,14 @@ def test_member_that_restored_while_its_peers_were_down_can_be_replaced(tmp_path
         pods.wait_serving(*INITIAL_MEMBERS)
         backup = save(pods)
         with pods.client(*INITIAL_MEMBERS) as kv:
-            kv.put("later", "v")
+            kv.put("k", "later")
         wipe(pods, "1")
         pods.stop("2", "3")
         boot(pods, backup, until_option(1), *INITIAL_MEMBERS)
         wait_unready(pods, "1", "dkvctl member replace 1")
         run_admin_op(pods, "member_replace", "1")
         wait_voting(pods, "1")
-        assert keys(pods, "1") == [b"later"]
+        assert keys(pods, "1") == [b"k"]
 
 
 @pytest.mark.nightly
