@@ -138,7 +138,7 @@ compose-up:  ## Start a three-node cluster in Docker and wait until it is health
 	@base=$$(sh compose/base.sh "$(BASE_IMAGE)") \
 		&& DKV_BASE_IMAGE=$$base sh compose/up.sh $(COMPOSE)
 
-compose-restore:  ## Restore that cluster from DKV_BACKUP_URL: TO_TIME=… TO_REVISION=… TIMELINE=… IDENTITY=… REPLACE=1.
+compose-restore:  ## Restore that cluster from DKV_BACKUP_URL or SNAPSHOT=FILE: TO_TIME=… TO_REVISION=… TIMELINE=… IDENTITY=… REPLACE=1.
 	@base=$$(sh compose/base.sh "$(BASE_IMAGE)") \
 		&& DKV_BASE_IMAGE=$$base sh compose/restore.sh $(COMPOSE)
 

@@ -70,6 +70,20 @@ groups:
             directory. Stop the cloned node.
           runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvduplicatenode'
 
+      - alert: DkvClusterReplaced
+        # An id has appeared within the last hour, and it is not the only one of the last two days.
+        expr: |-
+          (count by (cluster_id) (dkv_cluster_info)
+            unless on (cluster_id) last_over_time(dkv_cluster_info[2d] offset 1h))
+          and on () count(count by (cluster_id) (last_over_time(dkv_cluster_info[2d]))) > 1
+        labels: {severity: page}
+        annotations:
+          summary: dkv cluster was restored or recreated.
+          description: >-
+            The cluster has the new id {{ $labels.cluster_id }}. Unless this was planned, it may have lost
+            writes.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvclusterreplaced'
+
       - alert: DkvStalled
         expr: dkv_stalled == 1
         for: 15s

@@ -4,10 +4,11 @@
 # dkv-backup run|list|verify|log|export …   Run `dkvctl backup` on the repository at DKV_BACKUP_URL.
 # dkv-backup setup                          Prepare the backup directory and the Prometheus target.
 # dkv-backup wait SECONDS                   Wait until the agent in this container has a base snapshot.
-# dkv-backup stage [OPTION…]                Run `dkv restore` for each node, beside its current data.
-#                                           Takes REPLACE and TO_TIME as restore.sh does.
+# dkv-backup stage [OPTION…]                Run `dkv restore` for n1, beside its current data.
+#                                           Takes REPLACE and SNAPSHOT as restore.sh does.
 # dkv-backup activate                       Switch the stopped nodes to the staged data.
 set -eu
+staged=/nodes/n1/staged
 
 fail() {
     echo "Error: $*" >&2
@@ -51,40 +52,34 @@ wait_for_agent() {
     done
 }
 
-# Standard input holds the identity, if any. This user could not read a private file of the host.
+# This user could not read the host's private files, so they come on standard input: a line with the
+# identity in Base64, and then the snapshot. Either may be empty.
 stage() {
-    locate_repository
-    for directory in /nodes/*/node; do
-        if [ -e "$directory" ] && [ "${REPLACE:-}" != 1 ]; then
-            fail "the cluster already has data; add REPLACE=1 to set it aside and restore the backup"
-        fi
-    done
-    (umask 077 && cat >/tmp/identity)
-    [ ! -s /tmp/identity ] || set -- "$@" --identity /tmp/identity
-    rm -rf /nodes/*/staged
-    salt=$(python3 -c "import secrets; print(secrets.token_hex(16))")
-    # Any other nodes join later, and receive their data from the initial members.
-    for name in $(echo "$DKV_INITIAL_CLUSTER" | tr , ' '); do
-        dkv restore "$repository" --name "$name" --data-dir "/nodes/$name/staged" --salt "$salt" \
-            ${TO_TIME:+"--to-time=$TO_TIME"} "$@"
-        # The others follow the first member's choice. A time such as "10m" would have moved on.
-        TO_TIME=
-    done
+    if ls /nodes/*/node/state*.db >/dev/null 2>&1 && [ "${REPLACE:-}" != 1 ]; then
+        fail "the cluster already has data; add REPLACE=1 to set it aside and restore the backup"
+    fi
+    read -r identity
+    if [ -n "$identity" ]; then
+        (umask 077 && echo "$identity" | base64 -d >/tmp/identity)
+        set -- "$@" --identity /tmp/identity
+    fi
+    [ -n "${SNAPSHOT:-}" ] || locate_repository
+    rm -rf "$staged"
+    dkv restore "${repository:--}" --name n1 --data-dir "$staged" "$@"
 }
 
 # All old data moves first, so that an interruption cannot leave members of two clusters.
 activate() {
-    ls -d /nodes/*/staged >/dev/null 2>&1 || fail "no restored data is staged; run make compose-restore"
+    [ -d "$staged" ] || fail "no restored data is staged; run make compose-restore"
     replaced=replaced-$(date -u +%Y%m%dT%H%M%SZ)
     for volume in /nodes/*; do
         [ -e "$volume/node" ] || continue
         mv -T "$volume/node" "$volume/$replaced"
         echo "The previous data of ${volume##*/} is kept in its volume, as /data/$replaced"
     done
-    for directory in /nodes/*/staged; do
-        mv -T "$directory" "${directory%/*}/node"
-    done
     sync --file-system /nodes/*
+    mv -T "$staged" /nodes/n1/node
+    sync /nodes/n1
 }
 
 command=$1

@@ -134,6 +134,17 @@ services:
       DKVCTL_KEY: /certs/backup-agent.key
     volumes: [*backup-directory, "backup-certs:/certs:ro"]
 
+  # The first step of `make compose-restore`. From then on, nodes without data wait for a restored
+  # member instead of bootstrapping an empty cluster, until `docker compose down --volumes`.
+  restore-guard:
+    extends: {file: node.yaml, service: setup}
+    profiles: [restore]
+    image: ${DKV_BASE_IMAGE} # Building dkv's image may fail too.
+    command: [sh, -c, touch /restore-guard/on && sync /restore-guard]
+    user: "0:0" # Root owns the volume.
+    network_mode: none
+    volumes: ["restore-guard:/restore-guard"]
+
   restore: # Used by `make compose-restore`. It extends a node to share its bootstrap settings.
     extends: {file: node.yaml, service: node}
     profiles: [restore]
@@ -173,6 +184,7 @@ volumes:
   backup-certs: {}
   backup-target: {}
   dashboard-certs: {}
+  restore-guard: {}
   n1: {}
   n2: {}
   n3: {}

@@ -3,6 +3,7 @@
 # Restore the cluster from DKV_BACKUP_URL, and start it. See docs/operations/compose.md.
 #
 # TO_TIME, TO_REVISION, TIMELINE, IDENTITY   The options of `dkv restore` with the same names.
+# SNAPSHOT, KEEP_REVISION=1                  Restore this file instead, optionally with --keep-revision.
 # REPLACE=1                                  Proceed even if the nodes have data, which is kept.
 set -eu
 compose=$*
@@ -23,19 +24,27 @@ require_all_overlays() {
     done
 }
 
+# This comes before anything else that can fail or take long.
+(cd "$(dirname "$0")" && $compose run --rm -T restore-guard </dev/null)
+
 identity=${IDENTITY:-${DKV_BACKUP_IDENTITY:-/dev/null}}
+snapshot=${SNAPSHOT:-/dev/null}
 [ -r "$identity" ] || fail "cannot read the identity file; set IDENTITY to its path"
-exec 3<"$identity" # The path may be relative, so open it before changing the directory.
+[ -r "$snapshot" ] || fail "cannot read $snapshot; set SNAPSHOT to the path of a snapshot file"
+exec 3<"$identity" 4<"$snapshot" # The paths may be relative, so open them before changing the directory.
 cd "$(dirname "$0")"
 . ./settings.sh
-[ -n "$backup_url" ] || fail "DKV_BACKUP_URL is not set; set it in compose/.env"
+[ -n "$backup_url${SNAPSHOT:-}" ] || fail "DKV_BACKUP_URL is not set; set it in compose/.env, or add SNAPSHOT=FILE"
+[ "${KEEP_REVISION:-}" = 1 ] || KEEP_REVISION=
 require_all_overlays
 
 $compose build certs
 $compose run --rm -T certs </dev/null
-# The cluster is left alone until the backup has been restored for every node.
-$compose run --rm -T --no-deps -e "REPLACE=${REPLACE:-}" -e "TO_TIME=${TO_TIME:-}" restore stage \
-    ${TO_REVISION:+"--to-revision=$TO_REVISION"} ${TIMELINE:+"--timeline=$TIMELINE"} <&3
+# The cluster is left alone until the backup has been restored.
+{ base64 <&3 | tr -d '\n' && echo && cat <&4; } |
+    $compose run --rm -T --no-deps -e "REPLACE=${REPLACE:-}" -e "SNAPSHOT=${SNAPSHOT:-}" restore stage \
+        ${TO_TIME:+"--to-time=$TO_TIME"} ${TO_REVISION:+"--to-revision=$TO_REVISION"} \
+        ${TIMELINE:+"--timeline=$TIMELINE"} ${KEEP_REVISION:+--keep-revision}
 $compose stop
 $compose run --rm -T --no-deps restore activate </dev/null
 exec sh up.sh "$@"

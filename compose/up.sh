@@ -17,6 +17,9 @@ wait_for() {
             printf '%s\n\n' "$output" >&2
             echo "Error: $failure within ${timeout_s}s; check \`cd compose && $compose logs\`," \
                 "or raise WAIT_SECONDS" >&2
+            if $compose exec -T n2 test -e /restore-guard/on </dev/null >/dev/null 2>&1; then
+                echo "If a restore did not finish, or the nodes lost their data, run make compose-restore." >&2
+            fi
             exit 1
         fi
         sleep 1

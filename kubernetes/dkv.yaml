@@ -352,6 +352,7 @@ spec:
                     app.kubernetes.io/component: node
       containers:
         - name: dkv
+          envFrom: [{configMapRef: {name: dkv-restore-guard, optional: true}}]
           image: "dkv:1.0.0.dev0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError

@@ -174,21 +174,24 @@ backup:
 
 restore:
   # To restore from a backup, set a deadline within the next 24 hours, such as 2030-01-31T12:00:00Z.
-  # Until then, each initial member with an empty volume restores the backup.
-  # While this value is set, the pods never bootstrap an empty cluster.
-  # Use a new deadline for each restore, and clear all of these values afterwards.
+  # Until then, the first pod restores the backup if its volume is empty and no pod has a cluster.
+  # Clear these values afterwards. Even then, the pods never bootstrap an empty cluster.
   until: ""
-  # The backup's URL. Without it, the pods wait for you to send a file with `kubectl attach`.
+  # The backup's URL. Without it, the first pod waits for you to send a file with `kubectl attach`.
   url: ""
   # Name of a Secret whose `identity` entry is the private key from `dkvctl backup keygen`.
   identitySecret: ""
-  # Defaults to backup.credentialsSecret.
+  # Needs read access to `url` and to backup.url. Defaults to backup.credentialsSecret.
   credentialsSecret: ""
   # The point to restore, as an RFC 3339 time or a revision. Defaults to the newest state.
   toTime: ""
   toRevision: ""
   # Required if `dkvctl backup list` shows several timelines.
   timeline: ""
+  # A restore fails if `url` or backup.url has a timeline with newer writes. To discard them, name it here.
+  supersede: ""
+  # Keep the revision of a file that was saved after the last write, as in a planned migration.
+  keepRevision: false
 
 # Restrict incoming traffic. Only members can connect to the peer port.
 # Each list below is used as the `from` field of a NetworkPolicy rule.

@@ -201,6 +201,11 @@ class Gateway:
             Stop: self._handle_stop,
         }
 
+    @property
+    def cluster_id(self) -> bytes:
+        """The id that clients see, which is empty until the cluster has bootstrapped."""
+        return self._local_requests.cluster_id
+
     def find_key_holder(self, user_id: str) -> KeyHolder | None:
         """Return the owner of a client's public key, or None if the key is unauthenticated.
 

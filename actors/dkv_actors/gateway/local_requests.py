@@ -75,7 +75,7 @@ class LocalRequests:
         self._limits = limits
         self._get_join_info = get_join_info
         self._get_status = get_status
-        self._cluster_id = b""  # Empty until the state machine reports the id.
+        self.cluster_id = b""  # Empty until the state machine reports the id.
         # Responses that are the same for every client, by operation name. `flush` clears them.
         self._response_cache: dict[str, bytes] = {}
         self._tail_polls: dict[PendingRequest, _TailPoll] = {}
@@ -134,7 +134,7 @@ class LocalRequests:
 
     def handle_identified(self, msg: ClusterIdAssigned) -> None:
         """Store the cluster id."""
-        self._cluster_id = msg.cluster_id
+        self.cluster_id = msg.cluster_id
 
     def handle_peer_list(self, msg: PeerList) -> None:
         """Store the list of members."""
@@ -211,7 +211,7 @@ class LocalRequests:
             after=msg.after,
             first_index=msg.first_index,
             applied_index=msg.applied_index,
-            cluster_id=self._cluster_id,
+            cluster_id=self.cluster_id,
             role=status.consensus.role,
             leader=status.consensus.leader,
             term=status.consensus.term,
@@ -247,7 +247,7 @@ class LocalRequests:
             term=cluster.term,
             members=[_describe_member(member) for member in self._list_current_members()],
             limits=self._limits.to_dict(),
-            cluster_id=self._cluster_id,
+            cluster_id=self.cluster_id,
             feature_level=cluster.feature_level,
         )
 

@@ -42,6 +42,12 @@ METRICS = (
         "Always 1. The labels give the dkv version and the node name.",
         ("version", "node"),
     ),
+    MetricDescription(
+        "dkv_cluster_info",
+        "gauge",
+        "Always 1, once the cluster has bootstrapped. The label changes with every restore.",
+        ("cluster_id",),
+    ),
     # A part is a component that can hang, such as the event loop.
     MetricDescription(
         "dkv_stalled",
@@ -371,6 +377,7 @@ class MetricSources(NamedTuple):
         etcd_restarts: Returns how often the etcd port has failed.
         stalled: Returns the node's stalled parts.
         client_expiries: Returns the earliest expiry of a connected client's certificate, by port.
+        cluster_id: Returns the cluster's id, which is empty until it has bootstrapped.
         etcd: Returns the input of the metrics with etcd's names. None if the etcd API is disabled.
     """
 
@@ -384,6 +391,7 @@ class MetricSources(NamedTuple):
     etcd_restarts: Callable[[], int] = int
     stalled: Callable[[], list[str]] = list
     client_expiries: Callable[[], dict[str, int]] = dict
+    cluster_id: Callable[[], bytes] = bytes
     etcd: Callable[[], Measurements] | None = None
 
 
@@ -415,6 +423,8 @@ class MetricsCollector(Collector):
     def _samples(self) -> Iterator[_Sample]:
         sources = self._sources
         yield _Sample("dkv_build_info", [__version__, sources.node], 1)
+        if cluster_id := sources.cluster_id():
+            yield _Sample("dkv_cluster_info", [cluster_id.hex()], 1)
         status = sources.status()
         for name, value in _gauges(status).items():
             yield _Sample(name, [], value)

@@ -324,6 +324,7 @@ class Node:
             directory=directory.path,
             etcd_restarts=lambda: self._child.restarts if self._child else 0,
             stalled=self._check_health,
+            cluster_id=lambda: gateway.cluster_id,
             etcd=measure_etcd if self._etcd else None,
         )
         return MetricsCollector(sources)

@@ -103,9 +103,6 @@ env:
   - {name: DKV_CERTS, value: /certs}
   - {name: DKV_PEER_KEY_FILE, value: /key/node.key}
   - {name: DKV_METRICS_ADDRESS, value: ":9464"}
-  {{- if .Values.restore.until }}
-  - {name: DKV_INITIAL_CLUSTER_STATE, value: existing}
-  {{- end }}
   {{- with .Values.featureLevelMax }}
   - {name: DKV_FEATURE_LEVEL_MAX, value: "{{ . }}"}
   {{- end }}

@@ -1,7 +1,7 @@
 {{- $name := include "dkv.fullname" . }}
 {{- $replicas := .Values.replicas | int }}
 {{- $restore := .Values.restore }}
-{{- $mountsIdentity := and $restore.url $restore.identitySecret }}
+{{- $mountsIdentity := and $restore.until $restore.identitySecret }}
 {{- $selector := include "dkv.selectorLabels" (list . "node") }}
 {{- $labels := include "dkv.labels" (list . "node") -}}
 apiVersion: apps/v1
@@ -55,43 +55,43 @@ spec:
                   matchLabels: {{- $selector | nindent 20 }}
             {{- end }}
         {{- end }}
-      {{- if $restore.url }}
+      {{- if $restore.until }}
       initContainers:
-        - name: restore
+        - name: restore # Exits at once in all pods but the first.
           args:
             - restore
-            - {{ quote $restore.url }}
+            - {{ $restore.url | default "-" | quote }}
             - --if-empty
             - --until={{ $restore.until }}
+            - --probe={{ $name }}-peers.$(NAMESPACE).svc:3000
             {{- if $mountsIdentity }}
             - --identity=/identity/identity
             {{- end }}
-            {{- with $restore.toTime }}
-            - {{ printf "--to-time=%s" . | quote }}
+            {{- range $option, $value := dict "to-time" $restore.toTime "to-revision" (int64 $restore.toRevision) "timeline" $restore.timeline "supersede" $restore.supersede }}
+            {{- if $value }}
+            - --{{ $option }}={{ $value }}
             {{- end }}
-            {{- with $restore.toRevision }}
-            - --to-revision={{ int64 . }}
             {{- end }}
-            {{- with $restore.timeline }}
-            - --timeline={{ . }}
+            {{- if $restore.keepRevision }}
+            - --keep-revision
             {{- end }}
+          {{- if not $restore.url }}
+          stdin: true # kubectl attach -i {{ $name }}-0 -c restore < FILE
+          stdinOnce: true
+          {{- end }}
           {{- with $restore.credentialsSecret | default .Values.backup.credentialsSecret }}
           envFrom: [{secretRef: {name: {{ quote . }}}}]
           {{- end }}
-          {{- include "dkv.nodeContainer" (list . .Values.backup.env) | nindent 10 }}
+          {{- /* The restore refuses to discard newer writes that it finds at DKV_BACKUP_URL. */}}
+          {{- $env := merge (dict "DKV_BACKUP_URL" .Values.backup.url) (.Values.backup.env | default dict) }}
+          {{- include "dkv.nodeContainer" (list . $env) | nindent 10 }}
             {{- if $mountsIdentity }}
             - {name: identity, mountPath: /identity, readOnly: true}
             {{- end }}
-      {{- else if $restore.until }}
-      initContainers:
-        - name: restore # kubectl attach -i POD -c restore < FILE
-          args: [restore, "-", --if-empty, "--until={{ $restore.until }}"]
-          stdin: true
-          stdinOnce: true
-          {{- include "dkv.nodeContainer" (list . dict) | nindent 10 }}
       {{- end }}
       containers:
         - name: dkv
+          envFrom: [{configMapRef: {name: {{ $name }}-restore-guard, optional: {{ not $restore.until }}}}]
           {{- include "dkv.nodeContainer" (list . dict) | nindent 10 }}
             - {name: kubernetes-api, mountPath: /kubernetes-api, readOnly: true}
           lifecycle:

@@ -50,14 +50,25 @@ An annotation on the volumes preserves `initialMembers`, even after `helm uninst
 {{- end }}
 {{- end }}
 
-{{- if and .Values.restore.url (not .Values.restore.until) }}
-{{- fail "restore.url needs a deadline. Set restore.until to a time within the next 24 hours, or clear both values if the restore has finished." }}
+{{- /* A forgotten value would silently apply to the next restore. */}}
+{{- range list "url" "supersede" "keepRevision" }}
+{{- if and (get $.Values.restore .) (not $.Values.restore.until) }}
+{{- fail (printf "restore.%s needs a deadline. Set restore.until to a time within the next 24 hours, or clear both values if the restore has finished." .) }}
 {{- end }}
-{{- /* A forgotten value would make the next restore silently return to the same old point. */}}
+{{- end }}
 {{- range list "toTime" "toRevision" "timeline" }}
 {{- if and (get $.Values.restore .) (not $.Values.restore.url) }}
 {{- fail (printf "restore.%s needs restore.url. If the restore has finished, clear this value too." .) }}
 {{- end }}
+{{- end }}
+{{- if and .Values.restore.keepRevision .Values.restore.url }}
+{{- fail "restore.keepRevision conflicts with restore.url, because a repeated restore would reuse revisions. Clear restore.url, and send the snapshot with `kubectl attach`." }}
+{{- end }}
+{{- if and .Values.restore.keepRevision .Values.restore.supersede }}
+{{- fail "restore.keepRevision conflicts with restore.supersede, because the discarded writes' revisions would be reused. Set restore.keepRevision=false." }}
+{{- end }}
+{{- if and .Values.restore.until (ne (dig "DKV_INITIAL_CLUSTER_STATE" "existing" .Values.env) "existing") }}
+{{- fail "env.DKV_INITIAL_CLUSTER_STATE would let the pods bootstrap an empty cluster instead of the restored one. Remove it." }}
 {{- end }}
 {{- if and .Values.restore.toTime .Values.restore.toRevision }}
 {{- fail "restore.toTime conflicts with restore.toRevision. Set only one of them." }}

@@ -178,6 +178,19 @@ class Project:
         print(f"  longest write gap: {workload.longest_write_gap_s():.2f} s")
         self.ctl("check", "hash")
 
+    def put_and_back_up(self, key: str, value: str) -> tuple[str, int]:
+        """Write a key, wait until it can be restored, and return its timeline and revision."""
+        revision = json.loads(self.ctl("put", key, value, "-ojson"))["mod_revision"]
+
+        def find_timeline() -> str | None:
+            output = self.compose("run", "--rm", "-T", "--no-deps", "backup", "list", "-ojson")
+            for timeline in json.loads(output):
+                if timeline["ranges"][-1]["last_revision"] >= revision:
+                    return timeline["timeline"]
+            return None
+
+        return wait_until(find_timeline, f"{key} is backed up", timeout_s=WAIT_TIMEOUT_S), revision
+
     def send(self, node: str, *op: Any) -> RawResponse:
         """Send an operation that this release's client may not know."""
         certs = Path(self._certs.name)

@@ -12,8 +12,7 @@ import pytest
 from tests.support.docker import find_base_image
 from tests.support.external_commands import MissingPrerequisiteError, run
 from tests.support.processes.metrics import http_get
-from tests.support.waiting import wait_until
-from tests.system.compose.project import ALL_NODES, WAIT_TIMEOUT_S, Project
+from tests.system.compose.project import ALL_NODES, Project
 
 IDENTITY = pytest.importorskip("pyrage").x25519.Identity.generate()
 
@@ -55,25 +54,6 @@ def _prometheus_targets(project: Project) -> object:
     return json.loads(run("docker", "run", "--rm", volume, *cat))
 
 
-def _list_timelines(project: Project) -> list[dict]:
-    return json.loads(project.compose("run", "--rm", "-T", "--no-deps", "backup", "list", "-ojson"))
-
-
-def _put_and_back_up(project: Project, value: str) -> tuple[str, int]:
-    """Write a key, wait until it can be restored, and return its timeline and revision."""
-    with project.client() as kv:
-        kv.put("greeting", value)
-        revision = kv.get("greeting").mod_revision
-
-    def find_timeline() -> str | None:
-        for timeline in _list_timelines(project):
-            if timeline["ranges"][-1]["last_revision"] >= revision:
-                return timeline["timeline"]
-        return None
-
-    return wait_until(find_timeline, "the write is backed up", timeout_s=WAIT_TIMEOUT_S), revision
-
-
 def test_backup_is_turned_on_and_restored(project: Project, directory: str, identity: Path) -> None:
     _turn_on_unprivileged_agent(project, directory)
     _restore_after_losing_all_volumes(project, identity)
@@ -95,7 +75,7 @@ def _turn_on_unprivileged_agent(project: Project, directory: str) -> None:
 
 
 def _restore_after_losing_all_volumes(project: Project, identity: Path) -> None:
-    _put_and_back_up(project, "survivor")
+    project.put_and_back_up("greeting", "survivor")
     project.make("compose-down", "VOLUMES=1")
     project.make("compose-restore", f"IDENTITY={identity}")
     project.fetch_certificates()
@@ -116,8 +96,8 @@ def _rewind_five_nodes_and_keep_old_data(project: Project, identity: Path) -> No
     project.files = ["compose.yaml", "five.yaml"]
     project.compose("up", "--detach")
     project.wait_voters(*ALL_NODES)
-    timeline, revision = _put_and_back_up(project, "right")
-    _put_and_back_up(project, "wrong")
+    timeline, revision = project.put_and_back_up("greeting", "right")
+    project.put_and_back_up("greeting", "wrong")
 
     options = (f"IDENTITY={identity}", f"TIMELINE={timeline}", f"TO_REVISION={revision}")
     with pytest.raises(AssertionError, match="belongs to an overlay"):

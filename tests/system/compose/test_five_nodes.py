@@ -1,15 +1,9 @@
 """Growing the Docker Compose cluster, and restoring its snapshot on the initial three nodes."""
 
-import secrets
 from pathlib import Path
 
-from tests.support.external_commands import run
 from tests.support.workload.runner import Workload
-from tests.system.compose.project import (
-    ALL_NODES,
-    INITIAL_MEMBERS,
-    Project,
-)
+from tests.system.compose.project import ALL_NODES, Project
 
 
 def test_cluster_grows_to_five_nodes_and_is_restored_on_three(
@@ -17,7 +11,7 @@ def test_cluster_grows_to_five_nodes_and_is_restored_on_three(
 ) -> None:
     with project.workload() as workload:
         _grow_and_kill_two(project, workload)
-    _restore_on_new_volumes(project, tmp_path)
+    _restore_snapshot(project, tmp_path)
 
 
 def _grow_and_kill_two(project: Project, workload: Workload) -> None:
@@ -31,7 +25,7 @@ def _grow_and_kill_two(project: Project, workload: Workload) -> None:
     project.wait_ready("n1", "n2")
 
 
-def _restore_on_new_volumes(project: Project, tmp_path: Path) -> None:
+def _restore_snapshot(project: Project, tmp_path: Path) -> None:
     """These are the steps of docs/operations/compose.md."""
     backup = tmp_path / "backup.dkv"
     one_off = ("run", "--rm", "-T", "--no-deps")
@@ -40,14 +34,7 @@ def _restore_on_new_volumes(project: Project, tmp_path: Path) -> None:
         streams = {"capture_output": False, "stdout": file}
         project.compose(*one_off, "ctl", "snapshot", "save", "-", **streams)
     project.ctl("put", "restored", "after")
-    project.compose(*one_off, "ctl", "snapshot", "inspect", "-", input=backup.read_bytes())
     project.compose("down")
-    run("docker", "volume", "rm", *(f"{project.name}_{node}" for node in INITIAL_MEMBERS))
     project.files = ["compose.yaml"]
-    # All members must restore with the same salt, so that they derive the same new cluster id.
-    salt = secrets.token_hex(16)
-    for node in INITIAL_MEMBERS:
-        project.compose(*one_off, node, "restore", "-", "--salt", salt, input=backup.read_bytes())
-    project.compose("up", "--detach")
-    project.wait_ready()
+    project.make("compose-restore", f"SNAPSHOT={backup}", "REPLACE=1")
     assert project.ctl("get", "restored") == "before"

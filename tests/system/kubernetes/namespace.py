@@ -179,6 +179,15 @@ class Namespace:
         for pod, uid in uids.items():
             self.wait_replaced(pod, uid)
 
+    def lose_volumes(self, *pods: str) -> None:
+        """Delete these pods with their volumes. Their replacements get empty ones."""
+        self.cluster.provide_volumes()
+        self.kubectl("delete", "pvc", *(f"data-{pod}" for pod in pods), "--wait=false")
+        self.kubectl("delete", "pod", *pods)
+
+    def wait_log(self, pod: str, text: str, container: str = "dkv") -> None:
+        eventually(lambda: text in self.kubectl("logs", pod, "-c", container), f"{pod} logs {text}")
+
     def describe(self) -> str:
         """Return diagnostics for a failed test: pods, warning events and recent logs."""
         parts = [self.kubectl("get", "pods,jobs,pvc", "-o", "wide")]

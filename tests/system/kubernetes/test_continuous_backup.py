@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from dkv_cli.exit_codes import Exit
 from tests.support.external_commands import MissingPrerequisiteError, eventually
 from tests.system.kubernetes.images import build_seaweedfs_image
-from tests.system.kubernetes.namespace import ASSIGNED_IDS, Namespace
+from tests.system.kubernetes.namespace import ASSIGNED_IDS, INITIAL_MEMBERS, Namespace
 
 URL = "s3://backups/dkv"
 
@@ -39,21 +40,38 @@ def _create_secrets(dkv: Namespace, s3_variables: dict[str, str]) -> None:
     dkv.kubectl("create", "secret", "generic", "dkv-bucket", *literals)
 
 
-def _wait_until_backed_up(dkv: Namespace) -> None:
-    """Write a key, and wait until its revision can be restored."""
-    revision = json.loads(dkv.ctl("put", "marker", "x", "-o", "json"))["mod_revision"]
+def _wait_until_backed_up(dkv: Namespace, marker: str = "x") -> str:
+    """Write a key, wait until its revision can be restored, and return its timeline."""
+    revision = json.loads(dkv.ctl("put", "marker", marker, "-o", "json"))["mod_revision"]
 
-    def is_restorable() -> bool:
+    def find_timeline() -> str | None:
         output = dkv.kubectl(
             "exec", "deploy/dkv-backup", "--", "dkvctl", "backup", "list", "-o", "json"
         )
-        return any(
-            span["status"] == "restorable" and span["last_revision"] >= revision
-            for timeline in json.loads(output)
-            for span in timeline["ranges"]
-        )
+        for timeline in json.loads(output):
+            for span in timeline["ranges"]:
+                if span["status"] == "restorable" and span["last_revision"] >= revision:
+                    return timeline["timeline"]
+        return None
 
-    eventually(is_restorable, f"revision {revision} is backed up")
+    return eventually(find_timeline, f"revision {revision} is backed up")
+
+
+def _restore_values(timeline: str) -> str:
+    until = datetime.now(UTC) + timedelta(hours=1)
+    return f"restore.url={URL},restore.timeline={timeline},restore.until={until:%Y-%m-%dT%H:%M:%SZ}"
+
+
+def _reconfigure_unready_pods(dkv: Namespace, *values: str) -> None:
+    dkv.upgrade(*values, wait=False)
+    dkv.kubectl("delete", "pod", *INITIAL_MEMBERS)
+
+
+def _assert_serves_nobody(dkv: Namespace, waiting_pods: tuple[str, ...]) -> None:
+    for pod in waiting_pods:
+        dkv.wait_log(pod, "waiting to join")
+    with pytest.raises(AssertionError, match=f"exited with code {Exit.UNAVAILABLE}"):
+        dkv.ctl("put", "marker", "lost")
 
 
 def test_deleted_namespace_comes_back_from_the_bucket(
@@ -74,23 +92,20 @@ def test_deleted_namespace_comes_back_from_the_bucket(
     _wait_until_backed_up(old)
     with old.workload() as workload, workload.step("changes are uploaded"):
         _wait_until_backed_up(old)
-    _wait_until_backed_up(old)
+    timeline = _wait_until_backed_up(old)
     old.delete()
     eventually(lambda: not old.get("pods")["items"], "the pods are gone")
 
     new = new_namespace()
+    _abandon_a_restore_that_cannot_start(new, *values, _restore_values(timeline))
     _create_secrets(new, s3_variables)
     new.kubectl("create", "secret", "generic", "dkv-identity", "--from-file=identity")
-    until = datetime.now(UTC) + timedelta(hours=1)
-    restore = f"restore.url={URL},restore.until={until:%Y-%m-%dT%H:%M:%SZ}"
-    new.apply_chart(*values, restore, "restore.identitySecret=dkv-identity")
+    _reconfigure_unready_pods(new, _restore_values(timeline), "restore.identitySecret=dkv-identity")
     new.wait_healthy()
-    _wait_until_backed_up(new)
-    # A restored pod must restart without the identity, although there are now two timelines.
+    _lose_volumes_before_the_deadline(new)
+    # A restored pod must restart without the identity, although there is a newer timeline.
     new.kubectl("delete", "secret", "dkv-identity")
     new.delete_pods("dkv-0")
-    new.apply_chart(*values)
-    new.wait_rollout()
 
     items = map(json.loads, new.ctl("list", "load/", "-o", "jsonl").splitlines())
     restored = {item["key"]: item["value"] for item in items}
@@ -98,6 +113,39 @@ def test_deleted_namespace_comes_back_from_the_bucket(
     print(f"  {len(acknowledged_puts):,} keys were acknowledged before the deletion")
     assert acknowledged_puts
     assert {key: restored.get(key) for key in acknowledged_puts} == acknowledged_puts
+
+
+def _abandon_a_restore_that_cannot_start(dkv: Namespace, *values: str) -> None:
+    """Without the bucket's Secret, `dkv restore` never runs, and leaves no mark on a volume."""
+    dkv.apply_secrets()
+    dkv.install_chart(*values, wait=False)
+    eventually(lambda: dkv.get("pod", *INITIAL_MEMBERS), "the pods exist")
+    _reconfigure_unready_pods(dkv, "restore.url=,restore.until=,restore.timeline=")
+    _assert_serves_nobody(dkv, INITIAL_MEMBERS)
+
+
+def _lose_volumes_before_the_deadline(dkv: Namespace) -> None:
+    timeline = _wait_until_backed_up(dkv, "newer")
+
+    dkv.lose_volumes("dkv-0")
+    dkv.wait_log("dkv-0", "member replace")
+    dkv.ctl("member", "replace", "dkv-0")
+    dkv.wait_rollout()
+    dkv.wait_healthy()
+    assert dkv.ctl("get", "marker") == "newer"
+
+    dkv.lose_volumes("dkv-0", "dkv-1")
+    _assert_serves_nobody(dkv, ("dkv-0", "dkv-1"))
+    assert dkv.ctl("get", "marker", "--consistency=serializable") == "newer"
+
+    # The last member goes first. Otherwise dkv-0 could still find it, and not look at the bucket.
+    dkv.lose_volumes("dkv-2")
+    dkv.lose_volumes("dkv-0")
+    dkv.wait_log("dkv-0", "restore.supersede", container="restore")
+    _assert_serves_nobody(dkv, ("dkv-1", "dkv-2"))
+    _reconfigure_unready_pods(dkv, f"restore.timeline={timeline}")
+    dkv.wait_healthy()
+    assert dkv.ctl("get", "marker") == "newer"
 
 
 def test_agent_backs_up_to_the_volume(dkv: Namespace) -> None:

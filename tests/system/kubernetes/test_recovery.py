@@ -9,8 +9,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from tests.support.external_commands import eventually
-from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
+from tests.system.kubernetes.namespace import Namespace
 
 
 def test_pod_with_lost_volume_rejoins_after_member_replace(dkv: Namespace) -> None:
@@ -19,9 +18,8 @@ def test_pod_with_lost_volume_rejoins_after_member_replace(dkv: Namespace) -> No
         pod, _term = dkv.leader()
         uid = dkv.uid(pod)
         with workload.step(f"leader {pod} is deleted with its volume"):
-            dkv.kubectl("delete", "pvc", f"data-{pod}", "--wait=false")
-            dkv.kubectl("delete", "pod", pod)
-            eventually(lambda: "member replace" in dkv.kubectl("logs", pod), "the remedy is logged")
+            dkv.lose_volumes(pod)
+            dkv.wait_log(pod, "member replace")
         assert dkv.uid(pod) != uid
         assert not dkv.get("pod", pod)["status"]["containerStatuses"][0]["ready"]
         with workload.step("dkvctl member replace"):
@@ -38,15 +36,14 @@ def _save_snapshot(dkv: Namespace, destination: Path) -> None:
 
 
 def _restore(dkv: Namespace, backup: Path) -> None:
-    # Until this time, a pod with an empty volume waits for a backup on stdin.
+    # Until this time, the first pod waits for a backup on stdin.
     until = datetime.now(UTC) + timedelta(hours=1)
     dkv.apply_secrets()
     dkv.install_chart(f"restore.until={until:%Y-%m-%dT%H:%M:%SZ}", wait=False)
-    for pod in INITIAL_MEMBERS:
-        for state in ("create", "jsonpath={.status.initContainerStatuses[0].state.running}"):
-            dkv.kubectl("wait", f"pod/{pod}", "--for", state, "--timeout=5m")
-        with backup.open("rb") as file:
-            dkv.kubectl("attach", "-i", pod, "-c", "restore", stdin=file)
+    for state in ("create", "jsonpath={.status.initContainerStatuses[0].state.running}"):
+        dkv.kubectl("wait", "pod/dkv-0", "--for", state, "--timeout=5m")
+    with backup.open("rb") as file:
+        dkv.kubectl("attach", "-i", "dkv-0", "-c", "restore", stdin=file)
     dkv.wait_rollout()
 
 

@@ -24,6 +24,8 @@ TIMEOUTS = 'dkv_gateway_requests_total{op="put",outcome="timeout"}'
 FAST_WRITES = 'dkv_gateway_request_seconds_bucket{kind="write",le="0.004096"}'
 FAST_FSYNCS = 'dkv_log_sync_seconds_bucket{le="0.004096"}'
 DUPLICATES = 'dkv_actor_events_total{event="peer_duplicate_process"}'
+OLD_CLUSTER = 'dkv_cluster_info{cluster_id="aa"}'
+NEW_CLUSTER = 'dkv_cluster_info{cluster_id="bb"}'
 AGENT_UP = 'up{job="dkv-backup"}'
 BACKUP_LAG = "dkv_backup_lag_seconds"
 BACKUP_GAPS = "dkv_backup_gaps_total"
@@ -63,6 +65,7 @@ FAULTS = {
     "DkvReplicationLag": {"dkv_state_applied_index": "0+100x60"},
     "DkvReplicasDiverged": {"dkv_raft_diverged_members": "2x60"},
     "DkvDuplicateNode": {DUPLICATES: "0+1x60"},
+    "DkvClusterReplaced": {OLD_CLUSTER: "1x40 stale", NEW_CLUSTER: "_x50 1x10"},
     "DkvStalled": {'dkv_stalled{part="log"}': "1x60"},
     "DkvHighErrorRate": {TIMEOUTS: "0+6x60"},
     "DkvHighRequestLatency": {FAST_WRITES: "0+90x60"},
@@ -83,6 +86,7 @@ HARMLESS = {
     "healthy with backups": HEALTHY_AGENT,
     "backup agent restarts": {AGENT_UP: "1x55 0x4", BACKUP_LAG: "5x55 stale"},
     "short storage outage": {BACKUP_LAG: "5x52 35+30x7", BACKUP_ERRORS: "0x52 1+1x7"},
+    "first cluster": {NEW_CLUSTER: "_x50 1x10"},
     "no quota": {"dkv_state_quota_bytes": "0x60"},
     "new node learns the term": {"dkv_raft_term": "_x50 0 50x9"},
     "node restart resets a counter": {"dkv_etcd_restarts_total": "2x50 0x9"},
@@ -156,6 +160,14 @@ def test_backup_alert_fires_despite_missing_samples(
 @pytest.mark.parametrize(("gaps", "alerts"), [("1x240", []), ("1x200 2x39", ["DkvBackupGap"])])
 def test_only_recent_gaps_are_reported(gaps: str, alerts: list[str], tmp_path: Path) -> None:
     assert_firing(tmp_path, {"dkv_raft_is_leader": "1x240", BACKUP_GAPS: gaps}, alerts, after="2h")
+
+
+@pytest.mark.parametrize(("after", "alerts"), [("150m", ["DkvClusterReplaced"]), ("190m", [])])
+def test_new_cluster_is_reported_for_an_hour_even_after_a_long_outage(
+    after: str, alerts: list[str], tmp_path: Path
+) -> None:
+    changes = {"dkv_raft_is_leader": "1x400", OLD_CLUSTER: "1x10 stale", NEW_CLUSTER: "_x240 1x160"}
+    assert_firing(tmp_path, changes, alerts, after)
 
 
 @pytest.mark.parametrize("url", ["", "https://wiki.example/dkv"])

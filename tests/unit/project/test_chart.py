@@ -23,12 +23,13 @@ ROOT = Path(__file__).resolve().parents[3]
 CHART = ROOT / "kubernetes/dkv"
 # The optional parts of the chart.
 FEATURES = ("etcd", "dashboard", "backup", "networkPolicy", "monitoring")
+DEADLINE = "restore.until=2030-01-31T12:00:00Z"
 ALL_FEATURES = (
     *(f"{feature}.enabled=true" for feature in FEATURES),
     "replicas=5",
     "service.type=NodePort",
     "featureLevelMax=4",
-    "restore.until=2030-01-31T12:00:00Z",
+    DEADLINE,
     "dashboard.hosts={dkv.example}",
 )
 BUCKET = ("backup.url=s3://b/p", "backup.recipients={age1a,age1b}", "backup.credentialsSecret=s3")
@@ -36,6 +37,7 @@ RESTORE = (
     "restore.url=s3://b/p",
     "restore.identitySecret=key",
     "restore.timeline=ab12",
+    "restore.supersede=cd34",
     "restore.toRevision=123456789012345",
 )
 ID_FIELDS = {"runAsUser", "runAsGroup", "fsGroup"}
@@ -140,7 +142,7 @@ def test_every_pod_is_restricted_and_runs_no_shell() -> None:
             assert container.get("command", ["dkv"])[0] in ("dkv", "dkvctl", "sleep")
 
 
-@pytest.mark.parametrize("values", [(), (*BUCKET, *RESTORE), ("featureLevelMax=3",)])
+@pytest.mark.parametrize("values", [(), (*BUCKET, *RESTORE), ("restore.keepRevision=true",)])
 def test_every_variable_command_and_option_exists(values: tuple[str, ...]) -> None:
     variables = {f"DKV_{str(p.name).upper()}" for p in dkv.params}
     variables |= {"NAMESPACE", "DKV_BACKUP_URL", *(str(p.envvar) for p in dkvctl.params)}
@@ -469,10 +471,26 @@ def test_only_the_restore_container_gets_the_identity_and_bucket_credentials() -
     restore, node = _containers(pods["StatefulSet/dkv"])
     assert {"s3://b/p", "--timeline=ab12", "--to-revision=123456789012345"} <= set(restore["args"])
     assert restore["envFrom"] == [{"secretRef": {"name": "s3"}}]
-    assert "envFrom" not in node
+    assert "secretRef" not in str(node)
     assert "identity" in [mount["name"] for mount in restore["volumeMounts"]]
     assert "identity" not in [mount["name"] for mount in node["volumeMounts"]]
-    assert _variables(node)["DKV_INITIAL_CLUSTER_STATE"] == "existing"
+
+
+def test_restore_of_a_file_looks_for_newer_writes_in_the_bucket() -> None:
+    objects = _render(*ALL_FEATURES, *BUCKET, "restore.supersede=cd34")
+    restore, _node = _containers(_pods(objects)["StatefulSet/dkv"])
+    assert {"-", "--supersede=cd34"} <= set(restore["args"])
+    assert _variables(restore)["DKV_BACKUP_URL"] == "s3://b/p"
+    assert restore["envFrom"] == [{"secretRef": {"name": "s3"}}]
+
+
+def test_restore_guard_outlives_the_restore_values() -> None:
+    guard = _render(*ALL_FEATURES)["ConfigMap/dkv-restore-guard"]
+    assert guard["data"] == {"DKV_INITIAL_CLUSTER_STATE": "existing"}
+    assert guard["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
+    assert "ConfigMap/dkv-restore-guard" not in _render()
+    [node] = _containers(_pods(_render())["StatefulSet/dkv"])
+    assert node["envFrom"] == [{"configMapRef": {"name": "dkv-restore-guard", "optional": True}}]
 
 
 def test_volume_claim_metadata_is_stable() -> None:
@@ -499,6 +517,10 @@ def test_large_number_in_env_keeps_its_notation(tmp_path: Path) -> None:
         ("dkv", "restore.toTime=2030-01-31T12:00:00Z", "needs restore.url"),
         ("dkv", "restore.toRevision=7", "needs restore.url"),
         ("dkv", "restore.timeline=ab12", "needs restore.url"),
+        ("dkv", "restore.keepRevision=true", "needs a deadline"),
+        ("dkv", f"{DEADLINE},restore.url=s3://b,restore.keepRevision=true", "reuse revisions"),
+        ("dkv", f"{DEADLINE},env.DKV_INITIAL_CLUSTER_STATE=new", "an empty cluster"),
+        ("dkv", f"{DEADLINE},restore.supersede=ab,restore.keepRevision=true", "would be reused"),
         ("dkv", "ingress.enabled=true", "dashboard.enabled"),
         ("dkv", "initialMembers=1,replicas=2", "one initial member cannot grow"),
         ("dkv", "initialMembers=null", "initialMembers"),
