@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from dkv.backup.catalog import Timeline, find_timelines
 from dkv.backup.file_format import BackupError
+from dkv.backup.forks import FORK_PROBLEM, describe_branches
 from dkv.backup.object_store import StorageError
 from dkv.backup.stores import open_store
 
@@ -75,6 +76,11 @@ def require_single_timeline(timelines: Sequence[Timeline]) -> None:
     """
     if len(timelines) > 1:
         newest = max(timelines, key=lambda item: item.revision)
+        if newest.branch:  # The longer branch may well be a clone's.
+            raise BackupError(
+                f"{FORK_PROBLEM}; choose a branch with --timeline ID (in the Helm chart, "
+                f"restore.timeline=ID):{describe_branches(timelines)}"
+            )
         name = newest.cluster.hex()
         raise BackupError(
             f"the repository has {len(timelines)} timelines (see `dkvctl backup list`), and "

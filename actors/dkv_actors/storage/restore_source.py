@@ -70,12 +70,14 @@ class VerifiedBackup(NamedTuple):
         summary: The state that it restores.
         read_versions: Returns its key versions in batches.
         point: The restore point, or None for a snapshot.
+        timeline: The id of the point's timeline.
     """
 
     url: str
     summary: BackupSummary
     read_versions: Callable[[], Iterator[list[Version]]]
     point: RestorePoint | None = None
+    timeline: str = ""
 
 
 @contextmanager
@@ -181,10 +183,10 @@ def _verify_point(
     else:
         later_revision = max(item.revision for item in timelines)
     point = read_point(repository, timeline, source.target, verify, reporter.warn)
-    newest = timelines[-1].cluster
-    if newest != point.plan.base.cluster:
+    newest = max(timelines, key=lambda item: item.revision)
+    if newest.cluster != timeline.cluster and newest.revision >= timeline.revision:
         reporter.warn(
-            f"timeline {newest.hex()} is newer than the one being restored, and its access "
+            f"timeline {newest.id} is newer than the one being restored, and its access "
             "rules are not included; reapply any revocations that were made in it"
         )
     return VerifiedBackup(
@@ -192,4 +194,5 @@ def _verify_point(
         summary=point.summary._replace(later_revision=later_revision),
         read_versions=partial(read_versions, repository, point.plan),
         point=point,
+        timeline=timeline.id,
     )

@@ -39,7 +39,7 @@ def print_result(
         click.echo(
             f"point       {format_timestamp_ms(point.time_ms)}, revision {point.plan.revision}"
         )
-        click.echo(f"timeline    {point.plan.base.cluster.hex()}")
+        click.echo(f"timeline    {backup.timeline}")
     elif backup.url != source.url:
         click.echo(f"snapshot    {backup.url}")
     if summary.orphans:  # Orphans are keys whose lease no longer exists.

@@ -12,7 +12,9 @@ from dkv.backup.agent.agent import MAINTENANCE_INTERVAL_S, AgentSettings, Backup
 from dkv.backup.agent.status import Clock
 from dkv.backup.catalog import BackupObject, Timeline, find_timelines, parse_name
 from dkv.backup.chain import read_versions, verify_chain
+from dkv.backup.file_format import BackupError
 from dkv.backup.forks import delete_branch
+from dkv.backup.newer_timelines import require_single_timeline
 from dkv.backup.object_store import StorageUnreachableError
 from dkv.backup.repository import Repository
 from dkv.backup.restore_point import NotRestorableError, Target, read_point
@@ -256,6 +258,8 @@ def test_operator_resolves_a_fork_of_an_idle_cluster(
     production.settle()
     unwanted, wanted = (timeline.id for timeline in find_timelines(store.list()))
     assert f"is backed up to branch {wanted}" in caplog.text
+    with pytest.raises(BackupError, match=wanted):
+        require_single_timeline(find_timelines(store.list()))
     for result in (run("verify"), run("export", "", "--to-revision=3"), run("delete-branch", "-y")):
         assert result.exit_code
         assert wanted in result.stderr
