@@ -72,7 +72,7 @@ class EncryptedRepository:
             yield cluster
 
     def download(self) -> dict[str, bytes]:
-        """Return the stored objects by name, without using dkv's code."""
+        """Return the non-empty objects by name, without using dkv's code."""
         from obstore.store import S3Store
 
         assert self._server is not None
@@ -84,7 +84,7 @@ class EncryptedRepository:
             secret_access_key=self._server.environment["AWS_SECRET_ACCESS_KEY"],
             client_options={"allow_http": True},
         )
-        names = [item["path"] for item in store.list().collect()]
+        names = [item["path"] for item in store.list().collect() if item["size"]]
         return {name: bytes(store.get(name).bytes()) for name in names}
 
 

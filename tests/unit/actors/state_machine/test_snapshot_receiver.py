@@ -190,7 +190,7 @@ def test_session_transfer_restarts_if_source_state_changes(
     meta = transfer.copy_chunks()
     assert meta is not None
     assert meta.applied_index == source.state.applied_index
-    assert len(transfer.receiver.records) == len(AUTHORS)
+    assert len(transfer.receiver.records) == len(AUTHORS) + 1  # The sessions and the terms.
 
 
 def generate_bad_chunks(chunk: Chunk) -> Iterator[Chunk]:
