@@ -17,6 +17,7 @@ CA_VARIABLES = {
     "gs": "CLOUDSDK_CORE_CUSTOM_CA_CERTS_FILE",
     "az": "REQUESTS_CA_BUNDLE",
 }
+_PEM_MARKER = "-----BEGIN CERTIFICATE-----"
 _SECRET_VARIABLE = r"(AWS|GOOGLE|AZURE)_\w*(KEY|KEY_BASE64|TOKEN|SECRET)"
 _MIN_SECRET_CHARS = 4  # Redacting a shorter placeholder would garble ordinary words.
 _PREFIXES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
@@ -67,20 +68,22 @@ def has_http_endpoint(scheme: str) -> bool:
 def read_custom_cas(scheme: str) -> bytes:
     """Return the PEM certificates that the user has configured for a cloud, or b"".
 
+    The variable may also hold the certificates themselves, so that a container needs no volume.
+
     Raises:
         Misconfigured: The file is unreadable or has no certificate.
     """
     variable = CA_VARIABLES[scheme]
-    path = os.environ.get(variable)
-    if not path:
-        return b""
+    value = os.environ.get(variable, "")
+    if not value or _PEM_MARKER in value:
+        return value.encode()
     try:
-        certificates = Path(path).expanduser().read_bytes()
+        certificates = Path(value).expanduser().read_bytes()
     except OSError as error:
         raise Misconfigured(
             f"cannot read the file in {variable}: {error.strerror}; check its path and permissions"
         ) from None
-    if b"-----BEGIN CERTIFICATE-----" not in certificates:
+    if _PEM_MARKER.encode() not in certificates:
         raise Misconfigured(f"the file in {variable} has no certificate; use the PEM format")
     return certificates
 

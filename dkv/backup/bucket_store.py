@@ -12,7 +12,7 @@ from itertools import chain, islice
 from typing import IO, TYPE_CHECKING
 
 import obstore.store
-from obstore.exceptions import AlreadyExistsError, BaseError
+from obstore.exceptions import BaseError
 
 from dkv.backup.bucket_environment import (
     checksum_options,
@@ -120,15 +120,6 @@ class BucketStore:
             else:
                 data = chain([head], chunks)
                 client.put(path, data, chunk_size=PART_BYTES, max_concurrency=_CONCURRENT_PARTS)
-
-    def create(self, name: str, data: bytes) -> bool:
-        """Upload an object with a conditional request. Return whether the name was free."""
-        with self._storage_errors("write", name):
-            try:
-                self._client.put(self._root + name, data, mode="create")
-            except AlreadyExistsError:
-                return False
-        return True
 
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects, in batches where the cloud supports that."""

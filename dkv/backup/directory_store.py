@@ -94,18 +94,6 @@ class DirectoryStore:
             with writer_to(write_chunk) as stream:
                 yield stream
 
-    def create(self, name: str, data: bytes) -> bool:
-        """Write a file unless it exists. Return whether it was written."""
-        path = self._root / name
-        with _storage_errors("write", path):
-            self._prepare(path.parent)
-            try:
-                with write_atomically(str(path), replace=False) as file:
-                    file.write(data)
-            except FileExistsError:
-                return False
-        return True
-
     def delete(self, names: Iterable[str]) -> None:
         """Delete files. Directories remain, because another process may be about to use them."""
         for name in names:

@@ -72,9 +72,6 @@ class ObjectStore(Protocol):
         It replaces any object of that name. If the block raises, the store is left unchanged.
         """
 
-    def create(self, name: str, data: bytes) -> bool:
-        """Store a small object unless the name is taken. Return whether it was stored."""
-
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects in any order, ignoring those that do not exist."""
 

@@ -60,11 +60,7 @@ class MemoryStore:
         """Open a buffer that is stored when the `with` block succeeds."""
         buffer = io.BytesIO()
         yield buffer
-        self._put(name, buffer.getvalue(), replace=True)
-
-    def create(self, name: str, data: bytes) -> bool:
-        """Store an object unless it exists."""
-        return self._put(name, data, replace=False)
+        self._put(name, buffer.getvalue())
 
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects one by one."""
@@ -72,11 +68,9 @@ class MemoryStore:
             self._begin("delete", name)
             self.objects.pop(name, None)
 
-    def _put(self, name: str, data: bytes, replace: bool) -> bool:
+    def _put(self, name: str, data: bytes) -> None:
         self._begin("write", name)
         with self._lock:
-            if name in self.objects and not replace:
-                return False
             if self.capacity is not None:
                 needed = sum(map(len, self.objects.values())) + len(data)
                 if needed > self.capacity:
@@ -84,7 +78,6 @@ class MemoryStore:
             self.objects[name] = data
             self.written.append(name)
         self.on_operation("written", name)
-        return True
 
     def _begin(self, operation: str, name: str) -> None:
         self.on_operation(operation, name)

@@ -1,6 +1,5 @@
 """The tests that every `ObjectStore` must pass."""
 
-from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 import pytest
@@ -72,12 +71,6 @@ class StoreContract:
             write_object(store, name)
         for prefix in ("", "a", "a/", "a/x", "a/y", "missing/"):
             assert list_names(store, prefix) == [name for name in names if name.startswith(prefix)]
-
-    def test_one_of_several_concurrent_creators_wins(self, store: ObjectStore) -> None:
-        with ThreadPoolExecutor(4) as pool:
-            results = list(pool.map(lambda n: store.create("a/plan", bytes([n])), range(4)))
-        assert results.count(True) == 1
-        assert read_object(store, "a/plan") == bytes([results.index(True)])
 
     def test_delete_ignores_missing_objects(self, store: ObjectStore) -> None:
         for name in ("a", "ab", "c/d"):

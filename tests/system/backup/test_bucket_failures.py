@@ -166,8 +166,9 @@ def test_private_ca_is_named_and_can_be_trusted(
         try:
             with pytest.raises(StorageError, match=r"\(UnknownIssuer\); set AWS_CA_BUNDLE"):
                 write_object(open_store("s3://bucket"), "a")
-            monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "cert"))
-            write_object(open_store("s3://bucket"), "a")
+            for value in (str(tmp_path / "cert"), (tmp_path / "cert").read_text()):
+                monkeypatch.setenv("AWS_CA_BUNDLE", value)
+                write_object(open_store("s3://bucket"), "a")
         finally:
             server.shutdown()
 

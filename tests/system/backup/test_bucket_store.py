@@ -58,7 +58,7 @@ def test_insufficient_credentials_are_reported(
     monkeypatch.setenv(variable, value)
     denied = open_store(store.url)
     with pytest.raises(StorageDeniedError, match=advice):
-        denied.create("a", b"")
+        write_object(denied, "a")
     with pytest.raises(StorageDeniedError):
         write_object(denied, "a", bytes(LARGE_BYTES))
     with pytest.raises(StorageDeniedError):

@@ -10,6 +10,7 @@ from dkv.backup.snapshot_files import create_snapshot, is_snapshot, open_snapsho
 from dkv.errors import Misconfigured
 from tests.support.backup.memory_store import MemoryStore
 from tests.support.backup.scripted_history import ScriptedHistory
+from tests.support.backup.store_contract import write_object
 
 
 @pytest.fixture
@@ -27,12 +28,12 @@ def test_directory_does_not_stand_for_a_snapshot_in_it(tmp_path: Path) -> None:
 
 def test_object_that_appears_during_a_save_is_kept(store: MemoryStore) -> None:
     with pytest.raises(Misconfigured, match="--force"), create_snapshot("s3://b/x", replace=False):
-        store.create("x", b"theirs")
+        write_object(store, "x", b"theirs")
     assert store.objects == {"x": b"theirs"}
 
 
 def test_taken_name_is_rejected_before_the_download(store: MemoryStore, tmp_path: Path) -> None:
-    store.create("x", b"theirs")
+    write_object(store, "x", b"theirs")
     (tmp_path / "x").touch()
     for url in ("s3://b/x", str(tmp_path / "x")):
         with pytest.raises(Misconfigured, match="--force"), create_snapshot(url, replace=False):
@@ -42,7 +43,7 @@ def test_taken_name_is_rejected_before_the_download(store: MemoryStore, tmp_path
 def test_object_is_read_without_permission_to_list(
     store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store.create("x", bytes(range(100)))
+    write_object(store, "x", bytes(range(100)))
     monkeypatch.setattr(store, "list", Mock(side_effect=StorageDeniedError("denied")))
     assert is_snapshot("s3://b/x")
     with open_snapshot("s3://b/x", (), warn=pytest.fail) as stream:
@@ -50,6 +51,6 @@ def test_object_is_read_without_permission_to_list(
 
 
 def test_continuous_backup_takes_precedence_over_an_object(store: MemoryStore) -> None:
-    store.create("x", b"old")
+    write_object(store, "x", b"old")
     ScriptedHistory(store)
     assert not is_snapshot("s3://b/x")
