@@ -4,6 +4,7 @@ import pytest
 
 from dkv.errors import Code
 from dkv.kv.leases import NO_OWNER
+from dkv.kv.store import RecordKind
 from dkv.limits import MAX_LEASE_ID
 from dkv.messages.entries import TRUSTED_CALLER, EntryKind
 from dkv.protocol.results import LockQueueResult
@@ -26,7 +27,7 @@ def test_leases_with_63_bit_ids_survive_a_restart_and_expire() -> None:
     assert replica.state.lock_queue(b"lock", 0) == LockQueueResult(len(IDS), 1, MAX_LEASE_ID)
     replica.cluster_time_ms = 5_000
     replica.apply_entry(EntryKind.EXPIRE)
-    assert not replica.state.records.packed()
+    assert not replica.state.records.of_kind(RecordKind.LEASE)
     assert not list(replica.state.keys.live)
 
 
