@@ -12,9 +12,9 @@ import re
 import sys
 from pathlib import Path
 
+from tests.support.processes.machine import Machine, Step, read_steps
 from tests.support.processes.network import run_privileged
 from tests.support.waiting import wait_until
-from tests.system.installation.machine import Machine, Step, read_steps
 
 HOSTS = ("n1", "n2", "n3", "n4")
 WAIT_TIMEOUT_S = 60

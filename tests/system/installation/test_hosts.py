@@ -9,9 +9,9 @@ import pytest
 
 from dkv.errors import ExitCode
 from tests.support.markdown import ROOT
+from tests.support.processes.machine import machine_skip_reason
 from tests.support.processes.namespaces import run_in_sandbox
-from tests.system.installation.machine import machine_skip_reason
-from tests.system.installation.systemd_unit import read_unit
+from tests.support.processes.systemd_unit import read_unit
 
 UNIT = ROOT / "docs" / "systemd" / "dkv@.service"
 

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from tests.support.external_commands import eventually
+from tests.support.processes.machine import Machine
 from tests.system.etcd.applications.api_server import NAMESPACE, ApiServer
 from tests.system.etcd.applications.patroni import NAMES, Patroni
 from tests.system.etcd.applications.runbook import MOVES, Runbook
@@ -42,6 +43,12 @@ def read(runbook: Runbook, key: bytes) -> Any:
 def put(runbook: Runbook, key: bytes) -> int:
     with runbook.client() as etcd:
         return etcd("KV.Put", key=key, value=b"v")["header"]["revision"]
+
+
+def wait_for_start(host: Machine) -> str:
+    """Return the log reason that tells whether a node waits for a cluster or creates one."""
+    reasons = re.compile(" (joining|bootstrapping|ready): ")
+    return eventually(lambda: reasons.search(host.log(f"dkv@{host.name}")), "the node starts")[1]
 
 
 def assert_nobody_is_admitted(runbook: Runbook) -> None:
@@ -79,10 +86,8 @@ def test_continuing_after_a_failed_restore_admits_nobody(runbook: Runbook) -> No
     # After a usage error, nothing in the data directory shows that a restore was intended.
     assert runbook.fails(restore._replace(commands=restore.commands.replace("--name", "--typo")))
     runbook.run(switch)
-    eventually(
-        lambda: all(" joining: " in host.log(f"dkv@{host.name}") for host in runbook.hosts),
-        "the nodes wait for a cluster",
-    )
+    for host in runbook.hosts:
+        assert wait_for_start(host) == "joining"
     # The next two steps wait for dkv, so the operator interrupts them.
     assert runbook.fails(admit)
     assert_nobody_is_admitted(runbook)

@@ -29,7 +29,7 @@ _RUN_MODULE = (
 )
 _SCRIPTS = {
     "bin/python3": "mkdir -p /opt/dkv/bin && cp /opt/wheel/* /opt/dkv/bin",
-    "bin/systemctl": f'{_RUN_MODULE} tests.system.installation.systemd_unit /opt/run "$@"',
+    "bin/systemctl": f'{_RUN_MODULE} tests.support.processes.systemd_unit /opt/run "$@"',
     "wheel/pip": "",
     "wheel/dkv": f'{_RUN_MODULE} dkv_cli.node.main "$@"',
     "wheel/dkvctl": f'{_RUN_MODULE} dkv_cli.ctl.main "$@"',

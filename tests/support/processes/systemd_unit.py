@@ -1,6 +1,6 @@
 """A minimal `systemctl` that runs the units in docs/systemd without systemd.
 
-    python -m tests.system.installation.systemd_unit RUN_DIRECTORY COMMAND
+    python -m tests.support.processes.systemd_unit RUN_DIRECTORY COMMAND
 
 COMMAND is daemon-reload, enable, disable, stop or restart. Logs and PID files go to
 RUN_DIRECTORY. The unit's user, directories, environment and command line are applied, along with
