@@ -50,7 +50,7 @@ class TimelineCheck(NamedTuple):
         if not newer:
             return revision
         url, newest = max(newer, key=lambda pair: pair[1].revision)
-        name = newest.cluster.hex()
+        name = newest.id
         if name != self.supersede:
             raise BackupError(
                 f"timeline {name} at {url} may have newer writes: it reaches revision "
@@ -81,7 +81,7 @@ def require_single_timeline(timelines: Sequence[Timeline]) -> None:
                 f"{FORK_PROBLEM}; choose a branch with --timeline ID (in the Helm chart, "
                 f"restore.timeline=ID):{describe_branches(timelines)}"
             )
-        name = newest.cluster.hex()
+        name = newest.id
         raise BackupError(
             f"the repository has {len(timelines)} timelines (see `dkvctl backup list`), and "
             f"--if-empty does not choose between them; for the newest, pass --timeline {name} "
