@@ -61,9 +61,12 @@ def summarize(items: Iterable[Item]) -> list[tuple[object, ...]]:
 
 
 def fill(kv: Client, count: int, size: int) -> None:
-    with kv.pipeline() as pipeline:
-        for number in range(count):
-            pipeline.put(b"key/%05d" % number, os.urandom(size))
+    # In one long pipeline, the last puts could time out on a busy machine.
+    for start in range(0, count, 100):
+        with kv.pipeline() as pipeline:
+            for number in range(start, min(start + 100, count)):
+                pipeline.put(b"key/%05d" % number, os.urandom(size))
+    assert kv.count(b"key/") == count
 
 
 def test_backup_taken_under_load_restores_to_the_same_hash(
