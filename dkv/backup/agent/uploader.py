@@ -7,7 +7,7 @@ from dkv.backup.download import Changes
 from dkv.backup.encryption import encrypting
 from dkv.backup.file_format import BackupError, BackupHeader, pack_backup
 from dkv.backup.lineage import Link
-from dkv.backup.object_store import ObjectStore
+from dkv.backup.object_store import ObjectStore, StorageError, StorageUnreachableError
 from dkv.backup.segments import SegmentHeader, pack_segment
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Version, version_bytes
@@ -44,8 +44,15 @@ class Uploader:
 
     def mark(self, item: BackupObject | Link) -> None:
         """Store a gap marker or a link, which have no content."""
-        with self._store.open_write(item.name):
-            pass
+        try:
+            with self._store.open_write(item.name):
+                pass
+        except StorageUnreachableError:
+            raise
+        except StorageError:
+            # Agents and retries store the same links, but a locked bucket may forbid overwriting.
+            if item not in self.list_cluster(item.cluster).links:
+                raise
 
     def write_access(self, item: BackupObject, access: bytes) -> int:
         """Store serialized access rules."""

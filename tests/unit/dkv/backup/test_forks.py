@@ -15,7 +15,7 @@ from dkv.backup.chain import read_versions, verify_chain
 from dkv.backup.file_format import BackupError
 from dkv.backup.forks import delete_branch
 from dkv.backup.newer_timelines import require_single_timeline
-from dkv.backup.object_store import StorageUnreachableError
+from dkv.backup.object_store import StorageDeniedError, StorageUnreachableError
 from dkv.backup.repository import Repository
 from dkv.backup.restore_point import NotRestorableError, Target, read_point
 from dkv.backup.verification import verify_timeline
@@ -270,3 +270,16 @@ def test_operator_resolves_a_fork_of_an_idle_cluster(
     assert "has not forked" in run("delete-branch", "--yes").stderr
     assert run("verify").exit_code == Exit.OK
     assert "1 key " in run("export", "").stderr
+
+
+def test_agents_share_links_in_a_bucket_that_forbids_overwriting() -> None:
+    def forbid_overwriting(operation: str, name: str) -> None:
+        if operation == "write" and name in store.objects:
+            raise StorageDeniedError("the object is immutable")
+
+    store = MemoryStore()
+    store.on_operation = forbid_overwriting
+    cluster = Cluster()
+    agents = [Agent(cluster, store).settle() for _ in range(2)]
+    cluster.elect().write()
+    assert [agent.settle().status.errors for agent in agents] == [0, 0]
