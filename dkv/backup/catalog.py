@@ -217,6 +217,14 @@ class Timeline:
             self.id.startswith(text) or self.id.endswith(text) or self.cluster.hex().endswith(text)
         )
 
+    def ran_beside(self, other: "Timeline") -> bool:
+        """Return whether another cluster was backed up during the same period."""
+        return (
+            self.cluster != other.cluster
+            and self.objects[0].created_ms < other.objects[-1].created_ms
+            and other.objects[0].created_ms < self.objects[-1].created_ms
+        )
+
     def without(self, excluded: Container[BackupObject]) -> "Timeline":
         """Return the timeline without some objects."""
         objects = [item for item in self.objects if item not in excluded]

@@ -4,7 +4,8 @@ An init container runs its restore again if the cluster loses all volumes. By th
 cluster has a timeline of its own, with writes that the original source lacks.
 
 Every restore continues at or above the revisions that it has seen, so revisions tell which timeline
-is newer. Clocks are not consulted, because they may have been wrong.
+began later. But a drill outranks a cluster that keeps running beside it, so either of those two may
+have the newer writes. Clocks may have been wrong, so they can only stop a restore, never allow one.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,6 +15,7 @@ from dkv.backup.catalog import Timeline, find_timelines
 from dkv.backup.file_format import BackupError
 from dkv.backup.forks import FORK_PROBLEM, describe_branches
 from dkv.backup.object_store import StorageError
+from dkv.backup.restore_point import describe_timelines
 from dkv.backup.stores import open_store
 
 
@@ -29,12 +31,18 @@ class TimelineCheck(NamedTuple):
     backup_url: str | None = None
     supersede: str | None = None
 
-    def run(self, revision: int, listed: Mapping[str, Sequence[Timeline]]) -> int:
+    def run(
+        self,
+        revision: int,
+        listed: Mapping[str, Sequence[Timeline]],
+        source: Timeline | None = None,
+    ) -> int:
         """Fail if a timeline is newer than the source, unless it is superseded.
 
         Args:
             revision: The last revision of the source's timeline or snapshot.
             listed: The timelines of the repositories that have already been listed, by URL.
+            source: The timeline to restore, or None for a snapshot.
 
         Returns:
             The highest revision found. The restore must exceed it, or else the superseded timeline
@@ -46,20 +54,29 @@ class TimelineCheck(NamedTuple):
         """
         if self.backup_url and self.backup_url not in listed:
             listed = {**listed, self.backup_url: _list_timelines(self.backup_url)}
-        newer = [(url, item) for url in listed for item in listed[url] if item.revision > revision]
+        newer = [
+            (url, item)
+            for url in listed
+            for item in listed[url]
+            if item.revision > revision or (source and item.ran_beside(source))
+        ]
         if not newer:
             return revision
         url, newest = max(newer, key=lambda pair: pair[1].revision)
         name = newest.id
         if name != self.supersede:
+            reason = (
+                f"it reaches revision {newest.revision}, but the source ends at {revision}"
+                if newest.revision > revision
+                else "its cluster was still running after the one to restore had started"
+            )
             raise BackupError(
-                f"timeline {name} at {url} may have newer writes: it reaches revision "
-                f"{newest.revision}, but the backup to restore ends at {revision}. To keep them, "
+                f"timeline {name} at {url} may have newer writes: {reason}. To keep them, "
                 f"restore from that URL with --timeline {name}, and without an earlier "
                 f"--to-time or --to-revision (in the Helm chart, restore.timeline={name}). "
                 f"To discard them, pass --supersede {name} (restore.supersede={name})"
             )
-        return newest.revision
+        return max(newest.revision, revision)
 
 
 def _list_timelines(url: str) -> list[Timeline]:
@@ -80,6 +97,12 @@ def require_single_timeline(timelines: Sequence[Timeline]) -> None:
             raise BackupError(
                 f"{FORK_PROBLEM}; choose a branch with --timeline ID (in the Helm chart, "
                 f"restore.timeline=ID):{describe_branches(timelines)}"
+            )
+        if any(item.ran_beside(newest) for item in timelines):
+            raise BackupError(
+                "the repository has clusters that ran side by side, as in a drill; choose one with "
+                "--timeline ID (in the Helm chart, restore.timeline=ID):"
+                + describe_timelines(timelines)
             )
         name = newest.id
         raise BackupError(

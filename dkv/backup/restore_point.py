@@ -1,6 +1,6 @@
 """Choose the objects that restore a repository to a given time or revision."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, pairwise
 from typing import NamedTuple, TypeVar
 
@@ -78,15 +78,20 @@ def select_timeline(
             problem += ", and the target is in none of them"
         elif len(matches) == 1:
             # The user may mean another cluster that was merely idle, or whose objects have expired.
-            matches += [item for item in timelines if _are_rivals(item, matches[0])]
+            matches += [item for item in timelines if _is_rival(item, matches[0], target)]
     if len(matches) == 1:
         return matches[0]
     if len({item.cluster for item in matches or timelines}) == 1 and (
         branches := describe_branches(matches or timelines)
     ):
         raise BackupError(f"{FORK_PROBLEM}; choose a branch with --timeline:{branches}")
-    choices = "".join(f"\n  {_describe_timeline(item)}" for item in matches or timelines)
+    choices = describe_timelines(matches or timelines)
     raise BackupError(f"{problem}; choose one with --timeline:{choices}")
+
+
+def describe_timelines(timelines: Sequence[Timeline]) -> str:
+    """Return a new, indented line for each timeline."""
+    return "".join(f"\n  {_describe_timeline(item)}" for item in timelines)
 
 
 def _spans(timeline: Timeline, target: Target) -> bool:
@@ -101,14 +106,13 @@ def _spans(timeline: Timeline, target: Target) -> bool:
     return target.revision is None or first_revision <= target.revision <= timeline.revision
 
 
-def _are_rivals(first: Timeline, second: Timeline) -> bool:
-    """Return whether two timelines are branches of one fork, or were written to side by side."""
-    if first.cluster == second.cluster:
-        return first is not second
-    return (
-        first.objects[0].created_ms < second.objects[-1].created_ms
-        and second.objects[0].created_ms < first.objects[-1].created_ms
-    )
+def _is_rival(other: Timeline, match: Timeline, target: Target) -> bool:
+    """Return whether the user may mean another timeline, although the target is not in it."""
+    if other.cluster == match.cluster:
+        return other is not match
+    # A write under a wrong clock can stretch a timeline beyond the start of its successor.
+    had_begun = target.time_ms is not None and other.objects[0].created_ms <= target.time_ms
+    return other.ran_beside(match) or (had_begun and other.revision > match.revision)
 
 
 def _describe_timeline(timeline: Timeline) -> str:
@@ -215,7 +219,7 @@ def plan_restore(
 ) -> RestorePlan:
     """Choose the objects for a target, avoiding the `unreadable` ones.
 
-    Only the segments in which a target time lies are read.
+    Only the segments around a target time are read.
 
     Raises:
         NotRestorableError: The target cannot be reached.
@@ -270,33 +274,70 @@ def _revision_at(repository: Repository, timeline: Timeline, intact: Timeline, t
     if late and min(late) < revision:
         steps = pairwise(sorted(item for item in times if item < revision))
         earlier = [old for old, new in steps if old not in late and new in late][:_MAX_CANDIDATES]
-        options = " or ".join(f"--to-revision {item}" for item in [*earlier, revision])
-        raise NotRestorableError(
-            f"{format_timestamp_ms(time_ms)} is ambiguous, because a leader's clock was wrong: "
-            f"revision {min(late)} is dated after it, but the newer revision {revision} is not; "
-            f"check `dkvctl backup log`, and use {options}"
-        )
+        raise _ambiguous(time_ms, [*earlier, revision])
     passed = [span for span in intact.ranges if span.first_revision <= revision]
     if passed:
         end = passed[-1].last_revision
         if revision < end or (revision == end and times[revision] == time_ms):
+            if others := set(_find_other_candidates(repository, intact, revision, time_ms)):
+                raise _ambiguous(time_ms, sorted({revision, *others}))
             return revision
     raise _unreachable(intact, format_timestamp_ms(time_ms), len(passed))
+
+
+def _find_other_candidates(
+    repository: Repository, timeline: Timeline, revision: int, time_ms: int
+) -> Iterator[int]:
+    """Yield what a time may also mean, if `revision` or the next write is visibly misdated."""
+    uploaded = [item.revision for item in timeline.objects if item.created_ms < time_ms]
+    if uploaded and uploaded[-1] > revision:
+        yield uploaded[-1]
+    segments = timeline.segments_from(revision, revision + 1)
+    times = _read_write_times(repository, timeline, segments)
+    if last_ms := times.get(revision):
+        sample = _read_write_times(repository, timeline, _segments_around(timeline, last_ms))
+        if older := [item for item, ms in sample.items() if item < revision and ms > last_ms]:
+            yield max(older)
+    if next_ms := times.get(revision + 1):
+        sample = _read_write_times(repository, timeline, _segments_around(timeline, next_ms - 1))
+        if newer := [item for item, ms in sample.items() if item > revision and ms < next_ms]:
+            yield min(newer) - 1
+
+
+def _ambiguous(time_ms: int, candidates: Sequence[int]) -> NotRestorableError:
+    options = " or ".join(f"--to-revision {item}" for item in candidates)
+    return NotRestorableError(
+        f"{format_timestamp_ms(time_ms)} is ambiguous, because a clock was wrong: the writes "
+        "around it are dated out of order, or after their own backup; check "
+        f"`dkvctl backup log`, and use {options}"
+    )
+
+
+def _read_write_times(
+    repository: Repository, timeline: Timeline, segments: Iterable[BackupObject]
+) -> dict[int, int]:
+    """Return the Unix times that the timeline's names and these segments show, by revision."""
+    times = {revision: items[0].last_write_ms for revision, items in timeline.dated_objects.items()}
+    for segment in segments:
+        times |= {item.revision: item.timestamp_ms for item in _versions(repository, segment)}
+    return times
+
+
+def _segments_around(timeline: Timeline, time_ms: int) -> Iterator[BackupObject]:
+    for span in timeline.ranges:
+        for segment in timeline.segments_from(span.first_revision, span.last_revision):
+            if timeline.earliest_write_ms(segment) <= time_ms < segment.max_write_ms:
+                yield segment
 
 
 def _sample_write_times(
     repository: Repository, timeline: Timeline, intact: Timeline, time_ms: int
 ) -> dict[int, int]:
     """Return the Unix times of enough revisions to show wherever the writes cross `time_ms`."""
-    times = {revision: items[0].last_write_ms for revision, items in timeline.dated_objects.items()}
+    times = _read_write_times(repository, timeline, _segments_around(intact, time_ms))
     for span in intact.ranges:
         if span.first_ms <= time_ms:
             times.setdefault(span.first_revision, span.first_ms)
-        for segment in intact.segments_from(span.first_revision, span.last_revision):
-            if timeline.earliest_write_ms(segment) <= time_ms < segment.max_write_ms:
-                times |= {
-                    item.revision: item.timestamp_ms for item in _versions(repository, segment)
-                }
     # Even a segment that cannot be read shows that one of its writes is not after the target.
     newest = max((revision for revision, ms in times.items() if ms <= time_ms), default=0)
     for segment in timeline.segments:

@@ -179,7 +179,7 @@ def _verify_point(
         require_single_timeline(timelines)
     timeline = select_timeline(timelines, source.timeline, source.target)
     if check := source.timeline_check:
-        later_revision = check.run(timeline.revision, {source.url: timelines})
+        later_revision = check.run(timeline.revision, {source.url: timelines}, timeline)
     else:
         later_revision = max(item.revision for item in timelines)
     point = read_point(repository, timeline, source.target, verify, reporter.warn)

@@ -31,11 +31,11 @@ def _backups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("snapshot.dkv").write_bytes(Path("source", history.first_base.name).read_bytes())
 
 
-def add_timeline(url: str, cluster: str, revision: int) -> None:
-    """Add a timeline that looks like the oldest one by its clock."""
+def add_timeline(url: str, cluster: str, revision: int, timestamp_ms: int = 1) -> None:
+    """Add a timeline. By default, it looks like the oldest one by its clock."""
     history = ScriptedHistory(DirectoryStore(Path(url)), bytes.fromhex(cluster))
     while history.revision < revision:
-        history.write(b"k", timestamp_ms=1)
+        history.write(b"k", timestamp_ms=timestamp_ms)
     history.upload_segment()
 
 
@@ -123,3 +123,12 @@ def test_failed_listing_stops_the_restore() -> None:
     Path("target").touch()
     with pytest.raises(StorageError, match="cannot check DKV_BACKUP_URL"):
         run("source", *UNATTENDED)
+
+
+def test_drill_beside_production_is_not_taken_for_its_successor() -> None:
+    add_timeline("source", NEW, 9, timestamp_ms=2_000)
+    with pytest.raises(Misconfigured, match=f"(?s)side by side.*{OLD}"):
+        run("source", *UNATTENDED)
+    with pytest.raises(Misconfigured, match=f"--supersede {OLD}"):
+        run("source", f"--timeline={NEW}", *UNATTENDED)
+    assert run("source", f"--timeline={NEW}", f"--supersede={OLD}", *UNATTENDED) > 9

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import astuple, replace
 
 from dkv.backup.batches import decode_batch
-from dkv.backup.catalog import BackupObject
+from dkv.backup.catalog import BackupObject, Timeline
 from dkv.backup.chain import DEFAULT_LEASE_TTL_MS, RestorePoint, read_versions, verify_chain
 from dkv.backup.download import fetch_head
 from dkv.backup.download_cache import DownloadCache
@@ -106,8 +106,12 @@ def test_time_must_divide_the_revisions(segments: list[list[int]], target_s: int
     time_ms = target_s * 1_000
     in_time = {item.revision for item in backup.versions if item.timestamp_ms <= time_ms}
     candidates = sorted(revision for revision in in_time if revision + 1 not in in_time)
-    if len(candidates) == 1:
+    times = [item.timestamp_ms for item in backup.versions]
+    before, after = times[: candidates[0]], times[candidates[0] :]
+    if len(candidates) == 1 and (before[-1], after[0]) == (max(before), min(after)):
         assert [backup.restore(time_ms=time_ms).plan.revision] == candidates
+    elif len(candidates) == 1:
+        assert backup.failure(time_ms=time_ms).count("--to-revision") > 1
     else:
         options = " or ".join(f"--to-revision {revision}" for revision in candidates)
         assert backup.failure(time_ms=time_ms).endswith(f"use {options}")
@@ -312,3 +316,36 @@ def test_fast_agent_clock_does_not_hide_the_first_writes_of_a_cluster() -> None:
     backup.append_segment()
     assert backup.restore(time_ms=4_000).plan.revision == 4
     assert "after the last write" in backup.failure(time_ms=3_600_000)
+
+
+@pytest.mark.parametrize("uploads_each_write", [False, True])
+@pytest.mark.parametrize("wrong_ms", [1, 99_000])
+def test_misdated_write_next_to_the_target_is_ambiguous(
+    wrong_ms: int, uploads_each_write: bool
+) -> None:
+    backup = Backup()
+    for time_ms in (wrong_ms, 5_000):
+        backup.write(b"k", timestamp_ms=time_ms)
+        if uploads_each_write:
+            backup.upload_segment()
+    backup.write(b"k", timestamp_ms=100_000)
+    backup.upload_segment()
+    assert backup.failure(time_ms=3_000).endswith("use --to-revision 1 or --to-revision 2")
+
+
+def test_write_that_was_uploaded_before_the_target_is_not_left_out() -> None:
+    backup = Backup()
+    backup.write(b"k", timestamp_ms=99_000)
+    backup.upload_segment()
+    backup.store.objects[backup.upload_base()._replace(created_ms=2_000).name] = b""
+    assert backup.failure(time_ms=3_000).endswith("use --to-revision 1 or --to-revision 2")
+
+
+def test_misdated_write_does_not_select_a_replaced_cluster() -> None:
+    old = Backup().first_base
+    misdated = old._replace(revision=2, last_write_ms=99_000)
+    new = old._replace(cluster=b"new", revision=9, created_ms=5_000, last_write_ms=5_000)
+    timelines = [Timeline(old.cluster, [old, misdated]), Timeline(new.cluster, [new])]
+    assert select_timeline(timelines, None, Target(time_ms=4_000)) is timelines[0]
+    with pytest.raises(BackupError, match="choose one with --timeline"):
+        select_timeline(timelines, None, Target(time_ms=6_000))
