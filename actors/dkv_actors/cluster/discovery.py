@@ -112,8 +112,9 @@ def decide(me: NodeInfo, peers: Sequence[NodeInfo], *, is_joining: bool) -> Join
             return Wait(_describe_member(me, peer))
     offers = {node.seed: node.name for node in (me, *peers) if node.stage is Stage.RESTORED}
     if len(offers) > 1:
+        *others, last = sorted(offers.values())
         return Wait(
-            f"{' and '.join(sorted(offers.values()))} have the data of different restores; keep "
+            f"{', '.join(others)} and {last} have the data of different restores; keep "
             "one, and restart the other members with empty data directories"
         )
     if me.stage is not Stage.EMPTY or not offers or me.seed in offers:
@@ -136,8 +137,9 @@ def _describe_member(me: NodeInfo, peer: NodeInfo) -> str:
     if peer.stage is Stage.BOOTSTRAPPED:
         return (
             f"{peer.name} still has the data of another cluster, which may be newer. To keep that "
-            f"cluster, run `dkvctl member replace {me.name}`; to abandon it, restart {peer.name} "
-            "with an empty data directory"
+            f"cluster, run `dkvctl member replace {me.name}` if it has a quorum, or else see "
+            f"docs/operations/disaster-recovery.md; to abandon it, restart {peer.name} with an "
+            "empty data directory"
         )
     return (
         f"{peer.name} is in a cluster that began to bootstrap without this data directory of "

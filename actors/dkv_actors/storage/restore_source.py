@@ -186,8 +186,9 @@ def _verify_point(
     newest = max(timelines, key=lambda item: item.revision)
     if newest.cluster != timeline.cluster and newest.revision >= timeline.revision:
         reporter.warn(
-            f"timeline {newest.id} is newer than the one being restored, and its access "
-            "rules are not included; reapply any revocations that were made in it"
+            f"timeline {newest.id} is newer than the one being restored, so its writes and "
+            f"access rules are not included; restore it instead with --timeline {newest.id}, or "
+            "reapply any revocations that were made in it"
         )
     return VerifiedBackup(
         url=source.url,
