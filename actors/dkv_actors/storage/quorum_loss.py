@@ -77,9 +77,6 @@ class Survivor(NamedTuple):
         A later leader may have used the same revisions for other writes, which clients have seen.
         They therefore become a `Gap`: a range of revisions that the restored cluster rejects.
         """
-        # Take the minimum, because the revision can decrease along the log. A cluster that was
-        # restored from a backup starts at a provisional revision. The entry that completes its
-        # bootstrap sets the final revision, which may be lower.
         recent = [revision for index, revision in self.revisions.items() if index >= self.committed]
         confirmed = min(recent, default=self.revision)
         return Gap(confirmed + 1, self.revision) if confirmed < self.revision else None
@@ -226,9 +223,9 @@ def save(state: State, file: IO[bytes], timestamp_ms: int, unconfirmed: Gap | No
     Raises:
         Misconfigured: The node had not received any data.
     """
-    if not state.applied_index:
+    if state.applied_index <= 1:  # An initial member creates entry 1 by itself.
         raise Misconfigured(
-            "nothing to recover: this node joined the cluster but never received any data; use "
+            "nothing to recover: this node never received any data from its cluster; use "
             "another member's data directory"
         )
     header = parse_header(asdict(backup_metadata(state)), timestamp_ms)

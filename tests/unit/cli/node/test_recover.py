@@ -384,3 +384,9 @@ def test_unapplied_access_rules_are_recovered(tmp_path: Path) -> None:
     for command, args in ((cli, ["snapshot", "inspect", str(file)]), (inspect, [str(new)])):
         report = json.loads(CliRunner().invoke(command, [*args, "-o", "json"]).stdout)
         assert (report["grants"], report["grants_required"], report["revocations"]) == (1, True, 1)
+
+
+def test_member_that_still_waits_for_a_restored_state_is_not_recovered(tmp_path: Path) -> None:
+    directory = create_directory(tmp_path / "n2", Log((), committed=1, applied=1))
+    result = run_recover(directory, "--save", tmp_path / "backup.dkv")
+    assert "never received any data" in str(result.exception)
