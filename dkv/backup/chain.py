@@ -1,18 +1,13 @@
-"""Present a base snapshot and its segments as one backup that ends at a restore point.
-
-All members of a restored cluster must get the same state, so the result depends only on the plan.
-"""
+"""Present a base snapshot and its segments as one backup that ends at a restore point."""
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
-from hashlib import blake2b
 from typing import NamedTuple
 
 from dkv.backup.catalog import BackupObject
 from dkv.backup.file_format import BackupError, BackupSummary, verify_backup
 from dkv.backup.repository import ObjectError, Repository
 from dkv.backup.restore_point import RestorePlan
-from dkv.ids import BACKUP_DIGEST_BYTES
 from dkv.kv.leases import LeasedKeys
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Version
@@ -157,11 +152,10 @@ class _ChainReader:
         self._on_versions = on_versions
         self._total_bytes = plan.base.size + sum(item.size for item in plan.segments)
         self._leases = _LeaseTracker()
-        self._hash = blake2b(digest_size=BACKUP_DIGEST_BYTES)
         self.current = plan.base
         self.time_ms = plan.base.time_ms
         self.offset = 0
-        self.digest = b""
+        self.digest = b""  # Each object has its own.
         self.warnings: list[str] = []
         with repository.open_base(plan.base) as base:
             self.header = base.header
@@ -179,8 +173,6 @@ class _ChainReader:
         if self.header.revision != self._plan.revision:
             raise BackupError(f"the changes do not lead to revision {self._plan.revision}")
         self.header = self.header._replace(leases=self._leases.finish())
-        self._hash.update(self.header.pack())
-        self.digest = self._hash.digest()
 
     def _read_base(self) -> Iterator[list[Version]]:
         with self._repository.open_base(self._plan.base) as base:
@@ -191,7 +183,7 @@ class _ChainReader:
                 self._on_versions(batch)
                 yield batch
         self._leases.finish_base()
-        self._finish_object(base.digest)
+        self._finish_object()
 
     def _read_segment(self, item: BackupObject) -> Iterator[list[Version]]:
         after = self.header.revision
@@ -215,7 +207,7 @@ class _ChainReader:
                 self._leases.look_ahead(_between(batch, last, item.revision))
             _check_complete(self.header.revision, last)
         self.header = self.header._replace(revision=last)
-        self._finish_object(segment.digest)
+        self._finish_object()
 
     def _check_write(self, revision: int, time_ms: int) -> None:
         # A clone of running machines stays in its term, so only its writes tell it apart.
@@ -237,8 +229,7 @@ class _ChainReader:
         self.time_ms = versions[-1].timestamp_ms
         self._leases.apply(versions)
 
-    def _finish_object(self, digest: bytes) -> None:
-        self._hash.update(digest)
+    def _finish_object(self) -> None:
         self.offset += self.current.size
         self._on_progress(self.offset, self._total_bytes)
 

@@ -21,12 +21,10 @@ class RestoreResult(NamedTuple):
 
     Attributes:
         backup: What was restored.
-        summary: The backup's summary.
         seed: The new cluster's identity.
     """
 
     backup: VerifiedBackup
-    summary: BackupSummary
     seed: ClusterSeed
 
 
@@ -52,7 +50,7 @@ def restore_verified(
     summary = backup.summary
     parts = _read_with_progress(backup, f"Writing {name}", reporter)
     restore(directory, name, seed, summary, parts, SystemRandom())
-    return RestoreResult(backup, summary, seed)
+    return RestoreResult(backup, seed)
 
 
 def _read_with_progress(

@@ -30,7 +30,8 @@ def print_result(
     result: RestoreResult, source: RestoreSource, name: str, directory: Path, quota: int
 ) -> None:
     """Print what has been restored for the member `name`, which has `quota`."""
-    backup, summary, seed = result
+    backup, seed = result
+    summary = backup.summary
     for warning in summary.warnings:
         print_note(f"warning: {warning}")
     keys = format_count(summary.keys, "key")

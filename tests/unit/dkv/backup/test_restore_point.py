@@ -70,13 +70,10 @@ def test_every_point_is_restored_from_overlapping_objects() -> None:
     backup.write(b"a", value=None)
     backup.upload_segment(after=2)
     backup.append_segment()
-    digests = set()
     for revision in range(1, backup.revision + 1):
         point = backup.restore(revision=revision)
         assert (point.plan.revision, point.time_ms) == (revision, revision * 1_000)
         assert backup.restore(time_ms=point.time_ms) == point
-        digests.add(point.summary.digest)
-    assert len(digests) == backup.revision
     assert backup.restore() == point
     assert not backup.warnings
 
