@@ -174,10 +174,10 @@ class _ProbeOptions(NamedTuple):
         )
 
 
-def _node_option(flag: str, **attributes: Any) -> Callable[[Command], Command]:
+def _node_option(flag: str, subject: str, **attributes: Any) -> Callable[[Command], Command]:
     """Return the decorator for an option of the node that only --if-empty needs."""
     envvar = f"DKV_{flag.removeprefix('--').replace('-', '_').upper()}"
-    help_text = "The node's option of this name, with which --if-empty reaches the other members."
+    help_text = f"{subject}, as given to the node. --if-empty needs it to reach the other members."
     return click.option(flag, envvar=envvar, help=help_text, **attributes)
 
 
@@ -234,10 +234,12 @@ def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
     help="Client address at which --if-empty looks for members that are not in --initial-cluster. "
     "Every IP address of HOST is tried. Can be repeated.",
 )
-@_node_option("--listen-client-address", default=":3000", metavar="[HOST]:PORT")
-@_node_option("--advertise-nodes", default="", metavar="NAME=HOST:PORT,…")
-@_node_option("--peer-cert-file", type=FILE)
-@_node_option("--peer-key-file", type=FILE)
+@_node_option("--listen-client-address", "Client address", default=":3000", metavar="[HOST]:PORT")
+@_node_option(
+    "--advertise-nodes", "List of client addresses", default="", metavar="NAME=HOST:PORT,…"
+)
+@_node_option("--peer-cert-file", "Node certificate", type=FILE)
+@_node_option("--peer-key-file", "Private key", type=FILE)
 @click.option(
     "--skip-hash-check",
     is_flag=True,

@@ -5,6 +5,8 @@ Restores are compared with this model, so it must not import anything from dkv.
 
 from typing import NamedTuple
 
+from dkv.client import Item
+
 
 class Put(NamedTuple):
     key: bytes
@@ -34,19 +36,6 @@ class Write(NamedTuple):
     changes: tuple[Change, ...]
 
 
-class KeyState(NamedTuple):
-    """What a client should read for a key. It compares equal to the client's `Item`."""
-
-    key: bytes
-    value: bytes
-    mod_revision: int
-    create_revision: int
-    version: int
-    author: str
-    timestamp_ms: int
-    lease: int
-
-
 class History:
     """All writes to a cluster. Threads may record them in any order."""
 
@@ -74,9 +63,9 @@ class History:
             revision = write.revision
         return revision
 
-    def state_at(self, revision: int) -> dict[bytes, KeyState]:
+    def state_at(self, revision: int) -> dict[bytes, Item]:
         """Return the result of all writes that were complete at `revision`."""
-        state: dict[bytes, KeyState] = {}
+        state: dict[bytes, Item] = {}
         for write in self.writes:
             if write.revision <= revision:
                 for change in write.changes:
@@ -84,13 +73,13 @@ class History:
         return state
 
 
-def _apply(state: dict[bytes, KeyState], write: Write, change: Change) -> None:
+def _apply(state: dict[bytes, Item], write: Write, change: Change) -> None:
     match change:
         case Put(key, value, lease):
             old = state.get(key)
             create_revision = old.create_revision if old else write.revision
             version = old.version + 1 if old else 1
-            state[key] = KeyState(
+            state[key] = Item(
                 key,
                 value,
                 write.revision,

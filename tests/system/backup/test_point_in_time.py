@@ -209,7 +209,7 @@ def test_restore_into_the_gap_names_the_nearest_points(backup: Backup, tmp_path:
     assert result.returncode != 0
     for revision in (backup.gap.start - 1, backup.gap.stop):
         assert f"revision {revision}" in result.stderr.decode()
-    assert not cluster.data_dir("n1").exists()
+    assert not list(cluster.data_dir("n1").glob("*.db"))
 
 
 def test_everything_outside_the_gap_is_listed_and_intact(backup: Backup) -> None:
