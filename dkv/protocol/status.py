@@ -142,12 +142,68 @@ class ConnectionCounts(Struct):
     full: bool = False
 
 
+# How messages refer to each kind of `CertificateInfo`.
+CERTIFICATE_KINDS = {
+    "ca": "CA certificate",
+    "peer-ca": "CA certificate",
+    "etcd-ca": "etcd CA certificate",
+    "server": "server certificate",
+    "etcd-server": "etcd server certificate",
+    "node": "node certificate",
+    "member": "recorded certificate of member",
+    "client": "client certificate",
+    "etcd-client": "etcd client certificate",
+}
+RETIRED_ISSUER = "retired"
+
+
+class CertificateInfo(Struct, frozen=True):
+    """A certificate that a node uses, trusts, or has recently accepted from a client.
+
+    Attributes:
+        kind: One of `CERTIFICATE_KINDS`. "member" is a record of the committed Raft configuration.
+        name: The name of the node, client or external CA. Only admins see the names of clients.
+        issuer: The CA's fingerprint, or "" for an external CA. `RETIRED_ISSUER` for a member whose
+            CA is no longer trusted.
+        expires_at_ms: In Unix milliseconds.
+        serial: What revocations apply to: the time of issue, in Unix milliseconds, or 0.
+        is_connected: Whether a client is connected with this certificate.
+    """
+
+    kind: str = ""
+    name: str = ""
+    issuer: str = ""
+    expires_at_ms: int = 0
+    serial: int = 0
+    is_connected: bool = False
+
+    @property
+    def is_authority(self) -> bool:
+        """Whether this is a trusted CA, on any port."""
+        return self.kind in ("ca", "peer-ca", "etcd-ca")
+
+    @property
+    def is_client(self) -> bool:
+        """Whether this is a client's certificate, on either protocol."""
+        return self.kind in ("client", "etcd-client")
+
+    @property
+    def description(self) -> str:
+        """A phrase for messages, such as `client certificate "web"`."""
+        kind = CERTIFICATE_KINDS.get(self.kind, "certificate")
+        return f'{kind} "{self.name}"' if self.name else kind
+
+
 class ProcessStatus(Struct):
     """The state of a node's process.
 
     Attributes:
         cluster_name: The initial cluster token.
         certificate_expiry: In Unix milliseconds, by certificate.
+        trust_domain: The id of the CA directory in hexadecimal, or "" in insecure mode.
+        certificates: The certificates in use. Each port's CAs are listed newest first.
+        clients_omitted: The number of recent clients that `certificates` has no room for.
+        certificates_pending: Whether those of the etcd port are missing, because it is starting.
         stalled: The parts that make no progress (see `dkv.health`).
         unreachable_peers: The address and the cause of the failure, by name.
         settings: The values of the options that should be equal on all members, by option.
@@ -158,6 +214,10 @@ class ProcessStatus(Struct):
     pid: int = 0
     secure: bool = False
     certificate_expiry: dict[str, int] = field(default_factory=dict)
+    trust_domain: str = ""
+    certificates: list[CertificateInfo] = field(default_factory=list)
+    clients_omitted: int = 0
+    certificates_pending: bool = False
     disk_free_bytes: int | None = None
     uptime_us: int = 0
     cpu: CpuTime = field(default_factory=CpuTime)
@@ -333,3 +393,14 @@ def redact_status(status: NodeStatus) -> NodeStatus:
         unpurged_bytes=round(exact.unpurged_bytes, -4),
     )
     return structs.replace(status, state_machine=state_machine)
+
+
+def redact_clients(status: NodeStatus) -> NodeStatus:
+    """Return a copy without the names of clients."""
+    # Without its name, nobody can tell whether a disconnected certificate has been replaced.
+    certificates = [
+        structs.replace(cert, name="", serial=0) if cert.is_client else cert
+        for cert in status.node.certificates
+        if cert.is_connected or not cert.is_client
+    ]
+    return structs.replace(status, node=structs.replace(status.node, certificates=certificates))

@@ -8,7 +8,7 @@ Modules:
     armor: PEM encoding.
     files: Reads files, checking their size and permissions.
     dates: Formats dates for messages.
-    expiry_report: The expiry times that the etcd port reports to its node.
+    certificate_usage: Tracks which certificates a port's clients use.
     errors: Exceptions.
     issuing: Creates and renews certificates.
 """

@@ -411,6 +411,13 @@ def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bo
 
 certs.add_command(
     LazyCommand(
+        "status",
+        "Show the certificates that members and clients use.",
+        "dkv_cli.ctl.commands.certs_status",
+    )
+)
+certs.add_command(
+    LazyCommand(
         "revoke",
         "Revoke the certificates of a client or a node.",
         "dkv_cli.ctl.commands.certs_revoke",
