@@ -38,7 +38,7 @@ _HINTS = {
 
 
 def is_valid_name(text: object) -> bool:
-    """Return whether `text` is a valid node or certificate name, and thus safe in a file name."""
+    """Return whether `text` is a valid node name, and thus safe in a file name."""
     if type(text) is not str or not 0 < len(text) <= MAX_NAME_BYTES:
         return False
     return text.isascii() and text[0].isalnum() and text.translate(_REMOVE_PUNCTUATION).isalnum()
@@ -50,7 +50,7 @@ def is_valid_user_name(text: str) -> bool:
 
 
 def check_name(text: str, label: str = "name") -> str:
-    """Validate a node or certificate name and return it.
+    """Validate a node name and return it.
 
     Args:
         text: The name.
@@ -60,13 +60,24 @@ def check_name(text: str, label: str = "name") -> str:
         Misconfigured: The name is invalid.
     """
     if not is_valid_name(text):
-        if ":" in text:  # The text may contain a password: etcdctl accepts NAME:PASSWORD.
-            text = f"{text.partition(':')[0]}:{REDACTED}"
-        raise Misconfigured(
-            f"{label} {text!r} is invalid: a name must start with a letter or digit, contain only "
-            f"letters, digits, '.', '_' and '-', and be at most {MAX_NAME_BYTES} characters long"
-        )
+        raise _invalid_name_error(text, label, "'.', '_' and '-'")
     return text
+
+
+def check_user_name(text: str, label: str = "name") -> str:
+    """Like `check_name`, but for the name of a user, a role or a client certificate."""
+    if not is_valid_user_name(text):
+        raise _invalid_name_error(text, label, "'.', '_', '-', ':' and '@'")
+    return text
+
+
+def _invalid_name_error(text: str, label: str, punctuation: str) -> Misconfigured:
+    if ":" in text:  # The text may contain a password: etcdctl accepts NAME:PASSWORD.
+        text = f"{text.partition(':')[0]}:{REDACTED}"
+    return Misconfigured(
+        f"{label} {text!r} is invalid: a name must start with a letter or digit, contain only "
+        f"letters, digits, {punctuation}, and be at most {MAX_NAME_BYTES} characters long"
+    )
 
 
 def generate_id(rng: Random) -> int:

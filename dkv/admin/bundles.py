@@ -1,18 +1,20 @@
 """Write bundles: single files with a client's certificate, key, trust file and endpoints.
 
-The trust file holds the CA's public key (`authority`) and the server certificates.
+The trust file holds the public keys of the CA and the server.
 """
 
+from collections.abc import Iterator
 from pathlib import Path
 
 from dkv.client.config.bundle import MAX_BUNDLE_BYTES, Bundle, format_bundle, is_bundle, load_bundle
-from dkv.client.config.target import TargetOptions, find_target, parse_endpoints, read_authority
+from dkv.client.config.target import TargetOptions, find_target, parse_endpoints, read_trust_domain
 from dkv.errors import Misconfigured
 from dkv.host.output_files import is_stream
 from dkv.security.certificate import CLIENT_ROLES
-from dkv.security.errors import CertificateError
-from dkv.security.files import read_file
+from dkv.security.errors import CertificateError, ObsoleteFormatError
+from dkv.security.files import file_stem, read_file
 from dkv.security.identity import load_certificate
+from dkv.security.issuing.directory import CertificateDirectory
 from dkv.security.issuing.writing import replace_file
 from dkv.security.trust_file import Trust, load_trust
 
@@ -33,7 +35,7 @@ def write_bundle(path: Path, directory: Path, name: str, target_options: TargetO
         Misconfigured: An input file is missing or invalid, or `path` is some other file.
     """
     trust = load_trust(directory / "trust")
-    key = directory / f"{name}.key"
+    key = directory / f"{file_stem(name)}.key"
     if not trust.server_certificates:
         message = f"{directory / 'trust'} contains no server certificate"
         raise CertificateError(f"{message}; run `dkvctl certs server --dir {directory}` first")
@@ -42,7 +44,7 @@ def write_bundle(path: Path, directory: Path, name: str, target_options: TargetO
             f"cannot create a bundle: private key {key} does not exist; restore it, or generate a "
             f"new key with `dkvctl certs renew --new-key {name} --dir {directory}`"
         )
-    certificate = load_certificate(directory / f"{name}.cert", trust, None, CLIENT_ROLES)
+    certificate = load_certificate(directory / f"{file_stem(name)}.cert", trust, None, CLIENT_ROLES)
     old = _load_existing_bundle(path, name, trust)
     endpoints, description = _choose_endpoints(target_options, old, trust)
     text = format_bundle(certificate, read_file(key, private=True), trust, endpoints)
@@ -54,6 +56,20 @@ def write_bundle(path: Path, directory: Path, name: str, target_options: TargetO
     return f"{action}: bundle (keep it secret), {description}"
 
 
+def rebuild_bundles(directory: CertificateDirectory) -> Iterator[str]:
+    """Update the *.dkvkey files in a CA's directory, yielding a status line for each."""
+    for path in sorted(directory.path.glob("*.dkvkey")):
+        try:
+            name = load_bundle(path).certificate.name
+            current = directory.current(name)
+            if current is None or directory.has_old_issuer(current):
+                yield f"{path}  not updated: {name} has no certificate from the new CA"
+            else:
+                yield f"{path}  {write_bundle(path, directory.path, name, TargetOptions())}"
+        except Misconfigured as error:
+            yield f"{path}  not updated: {error}"
+
+
 def _load_existing_bundle(path: Path, name: str, trust: Trust) -> Bundle | None:
     """Load the bundle to be replaced. Any other file is an error, because it might be a key."""
     if is_stream(path) or not path.is_file():
@@ -61,8 +77,11 @@ def _load_existing_bundle(path: Path, name: str, trust: Trust) -> Bundle | None:
     hint = "choose another file name, or move the existing file"
     if not is_bundle(read_file(path, max_bytes=MAX_BUNDLE_BYTES)):
         raise CertificateError(f"{path} already exists and is not a bundle; {hint}")
-    old = load_bundle(path)
-    if old.trust.authority != trust.authority:
+    try:
+        old = load_bundle(path)
+    except ObsoleteFormatError as error:
+        raise CertificateError(f"{path} already contains a bundle of dkv 0.5; {hint}") from error
+    if old.trust.domain != trust.domain:
         raise CertificateError(f"{path} already contains a bundle for another cluster; {hint}")
     if old.certificate.name != name:
         raise CertificateError(
@@ -87,7 +106,7 @@ def _choose_endpoints(
             target = find_target(target_options)
         except Misconfigured as error:
             return (), f"no endpoints ({error}); add them with --endpoint"
-        if not target.endpoints or read_authority(target) != trust.authority:
+        if not target.endpoints or read_trust_domain(target) != trust.domain:
             reason = "dkvctl is not configured for this cluster"
             return (), f"no endpoints ({reason}); add them with --endpoint"
         endpoints = target.endpoints

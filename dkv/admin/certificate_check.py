@@ -12,7 +12,12 @@ from dkv.client.config.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
-from dkv.security.identity import CURVE_KEY_KIND, explain_wrong_authority, load_certificate
+from dkv.security.identity import (
+    CURVE_KEY_KIND,
+    explain_wrong_authority,
+    load_certificate,
+    load_trust_for,
+)
 from dkv.security.issuing.revocation_file import read_revocations
 from dkv.security.secrets import derive_curve_pair, is_encrypted, read_secret
 from dkv.security.trust_file import load_trust
@@ -52,7 +57,7 @@ def verify_file(path: Path, cacert: Path | None, now_s: int) -> VerifiedFile:
         result = _verify_bundle(path, cacert, now_s)
     else:
         trust_path = cacert or find_trust_file(path)
-        trust = load_trust(trust_path)
+        trust = load_trust_for(path, trust_path)
         with explain_wrong_authority(path, trust_path):
             certificate = load_certificate(path, trust, now_s, ROLES)
         result = VerifiedFile(certificate, _check_key(path, certificate))

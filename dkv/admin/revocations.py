@@ -83,10 +83,10 @@ class RevocationResult(NamedTuple):
     is_node: bool
 
 
-def contains_authority(directory: Path, authority: bytes) -> bool:
-    """Return whether `directory` is that of the CA whose public key is `authority`."""
+def contains_authority(directory: Path, trust_domain: bytes) -> bool:
+    """Return whether `directory` holds the CA of this trust domain."""
     has_key = (directory / AUTHORITY_KEY_FILE).exists()
-    return has_key and load_trust(directory / "trust").authority == authority
+    return has_key and load_trust(directory / "trust").domain == trust_domain
 
 
 def fetch_principal_status(kv: Client, name: str) -> PrincipalStatus:
@@ -154,7 +154,7 @@ def revoke_certificates(
             if newest := ca.newest(name):
                 certificates.append(newest)
         if file is not None:
-            certificates.append(read_signed_certificate(file, caller.authority))
+            certificates.append(read_signed_certificate(file, caller.trust.authority_keys))
         _check_revocable(name, certificates)
         roles = {cert.role for cert in certificates}
         is_node = "node" in roles if roles else principal.is_node
@@ -206,8 +206,8 @@ def _check_revocable(name: str, certificates: list[Certificate]) -> None:
     if any(cert.role == SERVER for cert in certificates) or (not certificates and name == SERVER):
         raise NotRevocableError(
             "the server certificate cannot be revoked, because clients verify it against their own "
-            "trust files. Replace it with `dkvctl certs renew --new-key server`; see "
-            '"Rotate the server key" in docs/certificates.md'
+            "trust files. Replace it with `dkvctl certs rotate`; see "
+            '"Rotate the CA" in docs/certificates.md'
         )
 
 

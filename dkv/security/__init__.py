@@ -2,7 +2,7 @@
 
 Modules:
     certificate: The certificate format.
-    trust_file: The file with the CA's public key and the server certificates.
+    trust_file: The file with the public keys of the CAs and the server.
     secrets: Secret key files, optionally encrypted with a passphrase.
     identity: Loads a certificate together with its key and trust file.
     armor: PEM encoding.

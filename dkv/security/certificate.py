@@ -1,18 +1,19 @@
 """Certificates, which bind a CurveZMQ public key to a name and a role.
 
 A certificate is the CA's Ed25519 signature, followed by the msgpack array
-`[1, name, curve_key, role, not_before, not_after, serial]`. The signature covers
+`[2, name, curve_key, role, not_before, not_after, serial]`. The signature covers
 `SIGNATURE_PREFIX` and the array. The prefix provides domain separation: nothing else that the CA
 signs can be mistaken for a certificate.
 """
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from nacl.exceptions import BadSignatureError
 from nacl.signing import VerifyKey
 
 from dkv.errors import Code
-from dkv.ids import is_valid_name
+from dkv.ids import check_name, check_user_name, is_valid_name, is_valid_user_name
 from dkv.limits import INT_MAX
 from dkv.packing import unpack
 from dkv.security.armor import decode_pem, encode_pem
@@ -21,14 +22,17 @@ from dkv.security.errors import (
     CertificateError,
     CorruptFileError,
     NotYetValidError,
+    ObsoleteFormatError,
     WrongAuthorityError,
 )
 from dkv.security.files import MAX_FILE_BYTES
 
 USER_ROLES = ("admin", "writer", "reader")  # The roles that a user of the etcd API can have.
-CLIENT_ROLES = (*USER_ROLES, "backup")
+NO_ROLE = "client"  # Marks a client certificate that carries no built-in role.
+CLIENT_ROLES = (NO_ROLE, "reader", "writer", "backup", "admin")
 ROLES = ("node", "server", *CLIENT_ROLES)
-SIGNATURE_PREFIX = b"dkv certificate 1\0"
+FORMAT_VERSION = 2
+SIGNATURE_PREFIX = b"dkv certificate 2\0"
 CERTIFICATE_PEM_LABEL = "DKV CERTIFICATE"
 SIGNATURE_BYTES = 64
 PUBLIC_KEY_BYTES = 32  # The same for Ed25519 and Curve25519.
@@ -46,6 +50,7 @@ class Certificate(NamedTuple):
         serial: The time of issue, in Unix milliseconds. It increases with each certificate that
             is issued for the same name.
         blob: The signature and the signed bytes.
+        issuer: The public key of the CA that signed it.
     """
 
     name: str
@@ -55,6 +60,7 @@ class Certificate(NamedTuple):
     not_after: int
     serial: int
     blob: bytes
+    issuer: bytes
 
     @property
     def text(self) -> bytes:
@@ -89,23 +95,40 @@ class Certificate(NamedTuple):
         raise CertificateError(message, Code.CERTIFICATE_EXPIRED)
 
 
-def read_certificate(text: bytes, authority: bytes, source: str = "certificate") -> Certificate:
+def fingerprint(key: bytes) -> str:
+    """Return the short form in which a CA's public key or a trust domain is displayed."""
+    return key.hex()[:16]
+
+
+def check_subject(name: str, role: str) -> None:
+    """Raise `Misconfigured` unless a certificate can have this name and role."""
+    if role not in ROLES:
+        raise CertificateError(f"invalid role {role!r}; valid roles are {', '.join(ROLES)}")
+    if role in CLIENT_ROLES:
+        check_user_name(name)
+    else:
+        check_name(name)
+
+
+def read_certificate(
+    text: bytes, authorities: Sequence[bytes], source: str = "certificate"
+) -> Certificate:
     """Parse a PEM-encoded certificate and verify its signature, but not its validity period.
 
     Args:
         text: The content of a certificate file or message.
-        authority: The CA's public key.
+        authorities: The public keys of the trusted CAs.
         source: How error messages refer to the text.
 
     Raises:
-        CertificateError: The certificate is malformed or not signed by this CA.
+        CertificateError: The certificate is malformed or not signed by one of these CAs.
     """
     if len(text) > MAX_FILE_BYTES:
         raise CertificateError(f"{source} exceeds the size limit of {MAX_FILE_BYTES} bytes")
     blobs = decode_pem(CERTIFICATE_PEM_LABEL, text, source)
     if len(blobs) != 1:
         raise CorruptFileError(f"{source} contains {len(blobs)} dkv certificates, expected 1")
-    return decode_certificate(blobs[0], authority, source)
+    return decode_certificate(blobs[0], authorities, source)
 
 
 def read_serial(text: bytes) -> int:
@@ -119,42 +142,64 @@ def read_serial(text: bytes) -> int:
 
 
 def format_issue_command(blob: bytes) -> str:
-    """Return the command that issues a certificate with the name and role that `blob` claims."""
-    try:
-        _version, *fields = unpack(blob[SIGNATURE_BYTES:])
-    except Exception:  # The signature was not verified, so the content may be anything.
-        fields = []
-    if not _are_fields_valid(fields):
+    """Return the command that issues a replacement for an unverified certificate."""
+    version, claimed = _parse(blob, issuer=b"")
+    if claimed is None:
         return "dkvctl certs"
-    claimed = Certificate._make((*fields, blob))
     if claimed.role == "server":
         return "dkvctl certs server"
     if claimed.role == "node":
         return f"dkvctl certs node {claimed.name}"
-    return f"dkvctl certs client {claimed.name} --role {claimed.role}"
+    # In format 1 these roles only limited a client. Now they would give it every key.
+    was_upper_bound = version == 1 and claimed.role in ("reader", "writer")
+    option = "" if was_upper_bound or claimed.role == NO_ROLE else f" --role {claimed.role}"
+    return f"dkvctl certs client {claimed.name}{option}"
 
 
-def decode_certificate(blob: bytes, authority: bytes, source: str) -> Certificate:
+def reject_obsolete(blob: bytes, source: str, roles: Sequence[str] = ROLES) -> None:
+    """Raise `ObsoleteFormatError` if `blob` is a certificate of dkv 0.5 with one of `roles`."""
+    version, claimed = _parse(blob, issuer=b"")
+    if version == 1 and claimed is not None and claimed.role in roles:
+        raise ObsoleteFormatError(
+            f"{source} was issued by dkv 0.5, where the role was an upper bound; reissue it with "
+            f'`{format_issue_command(blob)}` (see "Move from 0.5" in docs/operations/upgrade.md)'
+        )
+
+
+def decode_certificate(blob: bytes, authorities: Sequence[bytes], source: str) -> Certificate:
     """Like `read_certificate`, but for the binary content of a PEM block."""
-    signature = blob[:SIGNATURE_BYTES]
-    body = blob[SIGNATURE_BYTES:]
-    try:
-        VerifyKey(authority).verify(SIGNATURE_PREFIX + body, signature)
-    except (BadSignatureError, ValueError) as error:
+    issuer = next((key for key in authorities if is_signed(blob, SIGNATURE_PREFIX, key)), None)
+    if issuer is None:
+        reject_obsolete(blob, source)
         raise WrongAuthorityError(
-            f"{source} is not signed by this cluster's CA; it belongs to another cluster or has "
-            "been modified",
+            f"{source} is not signed by this cluster's CA; it belongs to another cluster or a "
+            "retired CA, or has been modified",
             blob,
-        ) from error
-    try:
-        version, *fields = unpack(body)
-    except Exception as error:
-        raise CertificateError(f"{source} has a valid signature but cannot be decoded") from error
-    if version != 1:
-        raise CertificateError(f"{source} has unsupported format version {version}; upgrade dkv")
-    if not _are_fields_valid(fields):
+        )
+    version, certificate = _parse(blob, issuer)
+    if version != FORMAT_VERSION or certificate is None:
         raise CertificateError(f"{source} is correctly signed but contains invalid fields")
-    return Certificate._make((*fields, blob))
+    return certificate
+
+
+def is_signed(blob: bytes, prefix: bytes, key: bytes) -> bool:
+    """Return whether `blob` starts with `key`'s signature of `prefix` and the rest of `blob`."""
+    try:
+        VerifyKey(key).verify(prefix + blob[SIGNATURE_BYTES:], blob[:SIGNATURE_BYTES])
+    except (BadSignatureError, ValueError):
+        return False
+    return True
+
+
+def _parse(blob: bytes, issuer: bytes) -> tuple[object, Certificate | None]:
+    """Return the format version, and the certificate if its fields are valid."""
+    try:
+        version, *fields = unpack(blob[SIGNATURE_BYTES:])
+    except Exception:  # The signature may not have been verified, so the content may be anything.
+        return None, None
+    if not _are_fields_valid(fields):
+        return version, None
+    return version, Certificate._make((*fields, blob, issuer))
 
 
 def _are_fields_valid(fields: list[object]) -> bool:
@@ -162,7 +207,8 @@ def _are_fields_valid(fields: list[object]) -> bool:
         return False
     name, key, role, *numbers = fields
     return (
-        is_valid_name(name)
+        type(name) is str
+        and (is_valid_user_name(name) if role in CLIENT_ROLES else is_valid_name(name))
         and type(key) is bytes
         and len(key) == PUBLIC_KEY_BYTES
         and role in ROLES

@@ -26,7 +26,7 @@ class NotYetValidError(CertificateError):
 
 
 class WrongAuthorityError(CertificateError):
-    """A certificate is not signed by the trusted CA.
+    """A certificate is not signed by a trusted CA.
 
     Attributes:
         blob: The certificate's unverified content.
@@ -39,3 +39,7 @@ class WrongAuthorityError(CertificateError):
 
 class CorruptFileError(CertificateError):
     """A certificate, key or CA file cannot be parsed, for example because it is truncated."""
+
+
+class ObsoleteFormatError(CertificateError):
+    """A certificate or trust file was issued by dkv 0.5."""

@@ -31,6 +31,11 @@ class _Content(NamedTuple):
 _copies: dict[Path, _Content] = {}  # By the path that `make_rereadable` has returned.
 
 
+def file_stem(name: str) -> str:
+    """Return the name of a certificate's files, without a suffix. Windows forbids ':' in it."""
+    return name.replace(":", "%3A")
+
+
 def make_rereadable(path: str) -> str:
     """Return a path with the same content that `read_file` can read more than once.
 

@@ -1,6 +1,6 @@
 """Load the certificate, key and trust file of a node or client, and check that they match.
 
-The trust file holds the public key of the certificate authority (CA) and the server certificates.
+The trust file holds the public keys of the certificate authority (CA) and the server.
 """
 
 from collections.abc import Iterator
@@ -9,8 +9,21 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dkv.errors import Code
-from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate, format_issue_command
-from dkv.security.errors import CertificateError, NotYetValidError, WrongAuthorityError
+from dkv.security.armor import decode_pem
+from dkv.security.certificate import (
+    CERTIFICATE_PEM_LABEL,
+    CLIENT_ROLES,
+    ROLES,
+    Certificate,
+    format_issue_command,
+    reject_obsolete,
+)
+from dkv.security.errors import (
+    CertificateError,
+    NotYetValidError,
+    ObsoleteFormatError,
+    WrongAuthorityError,
+)
 from dkv.security.files import read_file
 from dkv.security.secrets import CurvePair, derive_curve_pair, read_secret
 from dkv.security.trust_file import Trust, load_trust
@@ -25,7 +38,7 @@ class Identity(NamedTuple):
     Attributes:
         certificate: The holder's certificate.
         pair: The key pair that the certificate was issued for.
-        trust: The cluster's CA and server certificates.
+        trust: The cluster's CAs and server keys.
     """
 
     certificate: Certificate
@@ -61,13 +74,23 @@ def load_identity(
         CertificateError: A file is missing or corrupt, the certificate fails verification, or the
             key does not match the certificate.
     """
-    trust_file = load_trust(trust)
+    trust_file = load_trust_for(cert, trust)
     with explain_wrong_authority(cert, trust):
         certificate = load_certificate(cert, trust_file, now_s, roles)
     pair = derive_curve_pair(read_secret(key, CURVE_KEY_KIND, passphrase))
     if pair.public != certificate.curve_key:
         raise CertificateError(f"private key {key} does not match certificate {cert}")
     return Identity(certificate, pair, trust_file)
+
+
+def load_trust_for(cert: Path, trust: Path) -> Trust:
+    """Like `load_trust`, but if a client's files are from dkv 0.5, say how to reissue `cert`."""
+    try:
+        return load_trust(trust)
+    except ObsoleteFormatError:
+        for blob in decode_pem(CERTIFICATE_PEM_LABEL, read_file(cert), str(cert)):
+            reject_obsolete(blob, str(cert), CLIENT_ROLES)
+        raise
 
 
 @contextmanager
@@ -78,7 +101,8 @@ def explain_wrong_authority(cert: Path, trust: Path) -> Iterator[None]:
     except WrongAuthorityError as error:
         raise CertificateError(
             f"certificate {cert} is not signed by the CA in {trust}; one of the two files probably "
-            "belongs to another cluster. Use the certificate, key and trust file from your "
+            "belongs to another cluster, or predates a CA rotation. "
+            "Use the certificate, key and trust file from your "
             f"cluster's CA directory (the one with {AUTHORITY_KEY_FILE}). To issue a new "
             f"certificate, run `{format_issue_command(error.blob)} --dir CA_DIR`"
         ) from error

@@ -1,7 +1,6 @@
 """Run `dkvctl certs` in-process, and parse its output."""
 
 import re
-import time
 from base64 import b64decode
 from pathlib import Path
 from typing import NamedTuple
@@ -47,12 +46,14 @@ class CertsCli:
 
     def read_files(self) -> dict[str, bytes]:
         return {
-            path.name: path.read_bytes() for path in self.path.iterdir() if path.name != ".lock"
+            path.name: path.read_bytes()
+            for path in self.path.iterdir()
+            if path.is_file() and path.name != ".lock"
         }
 
     def servers(self) -> tuple[Certificate, ...]:
-        """Return the valid server certificates in the trust file (the CA bundle), newest first."""
-        return load_trust(self.path / "trust").servers(int(time.time()))
+        """Return the pins in the trust file, newest first."""
+        return load_trust(self.path / "trust").server_certificates
 
 
 def parse_secrets(result: CommandResult) -> dict[str, dict[str, bytes]]:

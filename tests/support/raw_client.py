@@ -4,7 +4,6 @@ Writes may be numbered within a session, so that the cluster can deduplicate ret
 """
 
 import itertools
-import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
@@ -163,9 +162,7 @@ class RawClient:
         self._server_key = b""
         self._trusted_keys: tuple[bytes, ...] = (b"",)
         if identity is not None:
-            # `trust` lists the server certificates that the client accepts.
-            servers = identity.trust.servers(int(time.time()))
-            self._trusted_keys = tuple(z85.encode(server.curve_key) for server in servers)
+            self._trusted_keys = tuple(z85.encode(key) for key in identity.trust.server_keys)
 
     def find_server_key(self) -> None:
         """Try each trusted server key, and keep the one with which the node responds."""

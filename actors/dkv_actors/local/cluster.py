@@ -196,8 +196,8 @@ class LocalCluster:
         name = _NODE_NAMES[0]
         directory = self._directory / name
         begin_restore(directory)
-        authority = load_trust(self._directory / "certs" / "trust").authority
-        seed = ClusterSeed(authority, _CLUSTER_TOKEN, _NODE_NAMES, generate_restore_id())
+        domain = load_trust(self._directory / "certs" / "trust").domain
+        seed = ClusterSeed(domain, _CLUSTER_TOKEN, _NODE_NAMES, generate_restore_id())
         with open_verified(source, directory, reporter) as backup:
             return restore_verified(backup, directory, name, seed, reporter)
 

@@ -61,7 +61,7 @@ class ClientCertificates:
         if trust is None or principal.is_node or len(self._by_connection) > 2 * MAX_CONNECTIONS:
             return
         try:
-            certificate = _read_certificate(text, trust.authority)
+            certificate = _read_certificate(text, trust.authority_keys)
         except CertificateError:
             return
         if certificate.curve_key == principal.key:

@@ -277,7 +277,7 @@ class NodeCredentials:
         expiries[str(files.server_cert)] = server.certificate.not_after
         expiries |= {f"peer:{name}": cert.not_after for name, cert in node_certs.items()}
         del expiries[f"peer:{node.certificate.name}"]
-        expiries[_CA_LABEL] = server.trust.not_after
+        expiries[_CA_LABEL] = server.trust.authorities[0].not_after
         now_s = int(time.time())
         # A certificate's serial number is its time of issue in Unix milliseconds.
         newest_serial = max(cert.serial for cert in (server.certificate, *node_certs.values()))
@@ -288,7 +288,7 @@ class NodeCredentials:
                 cert.curve_key: name for name, cert in node_certs.items() if cert.is_valid(now_s)
             },
             by_name={name: cert.curve_key for name, cert in node_certs.items()},
-            authority=node.trust.authority,
+            authority=node.trust.domain,
             client_trust=server.trust,
             expiries=expiries,
             certificates=tuple(
@@ -298,8 +298,8 @@ class NodeCredentials:
             ignored_files=tuple(ignored_files),
             trust_expiries={
                 # Peers use only the CA. If both paths are the same, the second entry applies.
-                str(files.peer_trust): node.trust.not_after,
-                str(files.trust): _trust_expiry(server.trust),
+                str(files.peer_trust): node.trust.authorities[0].not_after,
+                str(files.trust): server.trust.authorities[0].not_after,
             },
         )
 
@@ -307,12 +307,6 @@ class NodeCredentials:
 def _describe_certificate(label: str) -> str:
     """Name a certificate, given its key in `expiries`. The keys are stable metric labels."""
     return "the CA certificate" if label == _CA_LABEL else f"the certificate {label}"
-
-
-def _trust_expiry(trust: Trust) -> int:
-    """Return until when clients can use a trust file: they need its CA and a server certificate."""
-    server_expiries = (certificate.not_after for certificate in trust.server_certificates)
-    return min(trust.not_after, max(server_expiries, default=trust.not_after))
 
 
 def _encode_key_pair(identity: Identity) -> KeyPair:

@@ -136,7 +136,7 @@ class RestoreOptions(NamedTuple):
         if check_name(self.name, "--name") not in initial_members:
             names = ", ".join(initial_members)
             raise Misconfigured(f"--name {self.name} is not listed in --initial-cluster ({names})")
-        authority = load_trust(trust).authority if trust else b""
+        authority = load_trust(trust).domain if trust else b""
         return ClusterSeed(authority, self.initial_cluster_token, initial_members, restore_id)
 
 

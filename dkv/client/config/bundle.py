@@ -167,7 +167,7 @@ def load_bundle(source: str | Path | BundleText) -> Bundle:
     ]
     trust = read_trust(text, label)
     certificate = decode_certificate(
-        decode_pem(CERTIFICATE_PEM_LABEL, text, label)[0], trust.authority, label
+        decode_pem(CERTIFICATE_PEM_LABEL, text, label)[0], trust.authority_keys, label
     )
     return Bundle(path, tuple(endpoints), certificate, trust, text)
 

@@ -4,6 +4,7 @@ The certificate is in a file of its own, or in a bundle: one file that also hold
 the trust file. The trust file is dkv's equivalent of a CA certificate.
 """
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -12,8 +13,8 @@ from dkv.security.armor import decode_pem
 from dkv.security.certificate import CERTIFICATE_PEM_LABEL, Certificate, decode_certificate
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
-from dkv.security.identity import explain_wrong_authority
-from dkv.security.trust_file import load_trust
+from dkv.security.identity import explain_wrong_authority, load_trust_for
+from dkv.security.trust_file import Trust
 
 _MAX_FILE_BYTES = 64 * 1024
 
@@ -23,11 +24,11 @@ class CallerIdentity(NamedTuple):
 
     Attributes:
         certificate: The client's certificate.
-        authority: The public key of the cluster's certificate authority.
+        trust: Its trust file.
     """
 
     certificate: Certificate
-    authority: bytes
+    trust: Trust
 
 
 def load_caller_identity(client_options: dict[str, Any]) -> CallerIdentity | None:
@@ -43,25 +44,25 @@ def load_caller_identity(client_options: dict[str, Any]) -> CallerIdentity | Non
         return None
     if client_options.get("bundle"):
         bundle = load_bundle(client_options["bundle"])
-        return CallerIdentity(bundle.certificate, bundle.trust.authority)
+        return CallerIdentity(bundle.certificate, bundle.trust)
     cert = Path(client_options["cert"])
     trust = Path(client_options["cacert"])
-    authority = load_trust(trust).authority
+    trust_file = load_trust_for(cert, trust)
     with explain_wrong_authority(cert, trust):
-        return CallerIdentity(read_signed_certificate(cert, authority), authority)
+        return CallerIdentity(read_signed_certificate(cert, trust_file.authority_keys), trust_file)
 
 
-def read_signed_certificate(path: Path, authority: bytes) -> Certificate:
+def read_signed_certificate(path: Path, authorities: Sequence[bytes]) -> Certificate:
     """Read a certificate and verify its signature, but not its validity period.
 
     Args:
         path: A certificate file, or a credentials bundle, whose client certificate is used.
-        authority: The public key of the certificate authority.
+        authorities: The public keys of the trusted CAs.
 
     Raises:
-        CertificateError: The file has no certificate that this authority signed.
+        CertificateError: The file has no certificate that one of these CAs signed.
     """
     blobs = decode_pem(CERTIFICATE_PEM_LABEL, read_file(path, max_bytes=_MAX_FILE_BYTES), str(path))
     if not blobs:
         raise CertificateError(f"{path} is neither a certificate nor a bundle")
-    return decode_certificate(blobs[0], authority, str(path))
+    return decode_certificate(blobs[0], authorities, str(path))

@@ -134,7 +134,7 @@ class CredentialFiles:
             identity = load_identity(
                 cert, key, trust_source, now_s, passphrase=self._passphrase, roles=self._roles
             )
-        servers = tuple(z85.encode(server.curve_key) for server in identity.trust.servers(now_s))
+        servers = tuple(z85.encode(key) for key in identity.trust.server_keys)
         if not servers:
             raise Misconfigured(
                 f"{trust_source}: the server certificate is missing, expired or not valid yet; "
@@ -145,7 +145,7 @@ class CredentialFiles:
             z85.encode(identity.pair.public), z85.encode(identity.pair.secret), servers
         )
         self.loaded = Credentials(keys, identity.text)  # `text` is the encoded certificate.
-        self.certificates = (identity.certificate, identity.trust.servers(now_s)[0])
+        self.certificates = (identity.certificate, identity.trust.server_certificates[0])
         # The program may change its directory before the files are read again.
         self._paths = tuple(path.absolute() for path in self._paths)
         # Update the versions last. Another thread may copy this object at any time, and must not

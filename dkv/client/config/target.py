@@ -133,13 +133,13 @@ def find_for_client() -> Context:
     return target
 
 
-def read_authority(target: Context) -> bytes | None:
-    """Return the public key of the certificate authority that a target trusts, if readable."""
+def read_trust_domain(target: Context) -> bytes | None:
+    """Return the trust domain of a target's credentials, if readable."""
     path = target.bundle or target.cacert
     try:
         if isinstance(path, BundleText):
-            return load_bundle(path).trust.authority
-        return load_trust(Path(path)).authority if _is_file(path) else None
+            return load_bundle(path).trust.domain
+        return load_trust(Path(path)).domain if _is_file(path) else None
     except CertificateError:
         # The error is reported later, when the file is used to connect.
         return None
@@ -244,7 +244,7 @@ def _check_cluster(target: Context, source: Context, origin: str) -> None:
     source_trust = source.bundle or source.cacert
     if (
         target_trust != source_trust
-        and len({read_authority(target), read_authority(source)} - {None}) > 1
+        and len({read_trust_domain(target), read_trust_domain(source)} - {None}) > 1
     ):
         raise Misconfigured(
             f"{target_trust} is from a different CA than the cluster configured in {origin}; use "

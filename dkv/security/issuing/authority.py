@@ -12,13 +12,17 @@ from pathlib import Path
 
 from nacl.signing import SigningKey
 
-from dkv.ids import check_name
 from dkv.packing import pack
-from dkv.security.certificate import ROLES, SIGNATURE_PREFIX, Certificate, decode_certificate
-from dkv.security.errors import CertificateError
+from dkv.security.certificate import (
+    FORMAT_VERSION,
+    SIGNATURE_PREFIX,
+    Certificate,
+    check_subject,
+    decode_certificate,
+)
 from dkv.security.issuing.writing import write_secret
 from dkv.security.secrets import read_secret
-from dkv.security.trust_file import AUTHORITY_SIGNATURE_PREFIX, Trust
+from dkv.security.trust_file import AUTHORITY_SIGNATURE_PREFIX, AuthorityCertificate, Trust
 
 _KEY_KIND = "authority"
 BACKDATE_S = 3_600  # Validity starts this long before the time of issue, to tolerate clock skew.
@@ -47,12 +51,16 @@ class Authority:
         return blake2b(key=bytes(self._key), person=purpose, digest_size=32).digest()
 
     def create_trust(self, now_s: int, days: int) -> Trust:
-        """Self-sign a trust file that is valid for `days` and has no server certificates yet."""
+        """Return the first trust file of a new trust domain, without a server key yet."""
+        return Trust(self.derive(b"trust domain"), 1, (self.self_sign(now_s, days),))
+
+    def self_sign(self, now_s: int, days: int) -> AuthorityCertificate:
+        """Return a certificate for this CA that is valid for `days`."""
         not_before = now_s - BACKDATE_S
         not_after = now_s + days * DAY_S
         body = pack([1, self.public, not_before, not_after])
         blob = self._key.sign(AUTHORITY_SIGNATURE_PREFIX + body).signature + body
-        return Trust(self.public, not_before, not_after, blob, ())
+        return AuthorityCertificate(self.public, not_before, not_after, blob)
 
     def certify(
         self, name: str, curve_key: bytes, role: str, now_ms: int, days: int
@@ -69,15 +77,13 @@ class Authority:
         Raises:
             Misconfigured: The name or role is invalid.
         """
-        check_name(name)
-        if role not in ROLES:
-            raise CertificateError(f"invalid role {role!r}; valid roles are {', '.join(ROLES)}")
+        check_subject(name, role)
         now_s = now_ms // 1000
         not_before = now_s - BACKDATE_S
         not_after = now_s + days * DAY_S
-        body = pack([1, name, curve_key, role, not_before, not_after, now_ms])
+        body = pack([FORMAT_VERSION, name, curve_key, role, not_before, not_after, now_ms])
         blob = self._key.sign(SIGNATURE_PREFIX + body).signature + body
-        return decode_certificate(blob, self.public, name)
+        return decode_certificate(blob, [self.public], name)
 
 
 def create_authority(path: Path, passphrase: str | None) -> Authority:

@@ -3,8 +3,8 @@
 The Helm chart in kubernetes/ relies on the names used here. The node keys have a separate Secret,
 so that each pod can mount only its own key.
 
-A Secret's type contains the CA's fingerprint. The type is immutable in Kubernetes, so a cluster's
-Secrets cannot accidentally be replaced with those of another CA.
+A Secret's type contains the trust domain. The type is immutable in Kubernetes, so a cluster's
+Secrets cannot accidentally be replaced with those of another CA directory.
 
 The `render_*` functions take the CA's directory, the name of the Helm release and an optional
 namespace. They raise `CertificateError` if a file is missing or a key is encrypted.
@@ -17,10 +17,11 @@ from pathlib import Path
 
 from dkv.errors import Misconfigured
 from dkv.limits import MAX_MEMBERS
+from dkv.security.certificate import fingerprint
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.secrets import is_encrypted
-from dkv.security.trust_file import load_trust
+from dkv.security.trust_file import MAX_TRUST_FILE_BYTES, load_trust
 
 BACKUP_AGENT = "backup-agent"  # The client name of the chart's backup agent.
 _DNS_LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")  # RFC 1123
@@ -100,7 +101,7 @@ def _render_secret(
         "  labels:",
         "    app.kubernetes.io/name: dkv",
         f'    app.kubernetes.io/instance: "{release}"',
-        f"type: dkv/authority-{load_trust(directory / 'trust').authority.hex()[:16]}",
+        f"type: dkv/domain-{fingerprint(load_trust(directory / 'trust').domain)}",
         "data:",
         *(
             f"  {key}: {b64encode(_read_unencrypted(directory / file_by_key[key])).decode()}"
@@ -111,7 +112,7 @@ def _render_secret(
 
 
 def _read_unencrypted(path: Path) -> bytes:
-    content = read_file(path)
+    content = read_file(path, max_bytes=MAX_TRUST_FILE_BYTES)
     if path.suffix == ".key" and b"BEGIN DKV" in content and is_encrypted(path):
         raise CertificateError(
             f"{path} is encrypted with a passphrase, so a pod cannot use it; generate an "

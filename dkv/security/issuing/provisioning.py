@@ -12,7 +12,6 @@ from dkv.security.dates import format_date
 from dkv.security.errors import CertificateError
 from dkv.security.issuing.directory import (
     ADMIN,
-    SERVER,
     CertificateDirectory,
     GetPassphrase,
     IssueResult,
@@ -67,7 +66,7 @@ def renew_certificates(
 
     Args:
         directory: The CA's open directory.
-        names: The names to renew. If empty, all expiring certificates are renewed.
+        names: The names to renew. If empty, all expiring certificates are renewed, unless revoked.
         days: The new lifetime, or None to keep the previous lifetime.
         new_key: Whether to replace the keys too. X.509 keys are always replaced.
         get_new_passphrase: Returns the passphrase for a key that replaces an encrypted one.
@@ -84,17 +83,17 @@ def renew_certificates(
         ]
         has_x509 = any(directory.has_x509(name) for name in names)
     else:
-        certificates = directory.expiring()
+        certificates = [cert for cert in directory.expiring() if not directory.has_old_issuer(cert)]
+        if not directory.has_reached("nodes"):
+            report_note(
+                "The old CA's certificates are not renewed. Continue with `dkvctl certs rotate`, "
+                "which replaces them."
+            )
         has_x509 = (directory.path / "etcd-ca.crt").exists()
-
-    def choose_passphrase(old: Certificate) -> str | None:
-        if not directory.has_encrypted_key(old):
-            return None
-        return get_new_passphrase(directory.path / f"{old.name}.key")
 
     for certificate in certificates:
         # A revoked key is replaced even without `new_key`.
-        new_passphrase = partial(choose_passphrase, certificate)
+        new_passphrase = partial(directory.replacement_passphrase, certificate, get_new_passphrase)
         if new_key:
             result = directory.rekey(certificate.name, days, new_passphrase)
         else:
@@ -109,13 +108,7 @@ def renew_certificates(
         if certificate.role in CLIENT_ROLES:
             report_note(
                 f"Existing bundles for {name} still hold the old certificate. Rebuild them with "
-                f"`dkvctl certs client {name} --role {certificate.role} --dir {directory.path} "
-                "--bundle FILE`."
-            )
-        elif certificate.role == SERVER:
-            report_note(
-                "All existing bundles still hold the old server certificate. To rebuild a bundle, "
-                "rerun the `dkvctl certs client` command that created it."
+                f"`dkvctl certs client {name} --dir {directory.path} --bundle FILE`."
             )
 
 
@@ -135,7 +128,7 @@ def create_x509_issuer(directory: CertificateDirectory) -> "X509Issuer":
 
 def describe_result(directory: CertificateDirectory, result: IssueResult) -> str:
     """Return a status line with the certificate's path, what was done, and its fields."""
-    path = directory.path / f"{result.certificate.name}.cert"
+    path = directory.cert_path(result.certificate.name)
     return f"{path}  {result.action or 'unchanged'}: {describe_certificate(result.certificate)}"
 
 

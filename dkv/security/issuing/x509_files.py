@@ -1,6 +1,6 @@
 """Issue and renew X.509 certificates for the etcd-compatible port.
 
-    etcd-ca.crt                    The X.509 CA certificate.
+    etcd-ca.crt                    The X.509 CA certificate, and during a rotation the old one.
     NAME.etcd.crt, NAME.etcd.key   A node's server certificate or a user's client certificate.
 
 The X.509 CA's key is derived from authority.key, the key of dkv's native CA, so a cluster has a
@@ -11,11 +11,12 @@ not match, and the next run replaces both.
 
 import re
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from ipaddress import ip_address
 from pathlib import Path
+from urllib.parse import unquote
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -23,10 +24,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from dkv.ids import check_name
+from dkv.ids import check_name, check_user_name
+from dkv.limits import MIB
+from dkv.security.certificate import fingerprint
 from dkv.security.dates import expires_soon, format_date
 from dkv.security.errors import CertificateError
-from dkv.security.files import read_file
+from dkv.security.files import file_stem, read_file
 from dkv.security.identity import AUTHORITY_KEY_FILE
 from dkv.security.issuing.authority import AUTHORITY_DAYS, BACKDATE_S, CERTIFICATE_DAYS, DAY_S
 from dkv.security.issuing.directory import CertificateDirectory
@@ -68,24 +71,61 @@ class X509Issuer:
 
     def ensure_authority(self) -> str:
         """Create or renew etcd-ca.crt. The key never changes, so issued certificates stay valid."""
-        path = self._authority_path
-        old = _load_certificate(path)
+        self._directory.require_step("start")
+        authorities = _load_certificates(self._authority_path)
+        old = self._current_authority()
+        is_external = bool(authorities) and not self.has_own_authority()
         action = "unchanged"
-        if old is None or self._needs_renewal(old):
-            if old is not None:
-                # This call raises if the certificate belongs to another CA.
-                self._matching_authority_key(old)
+        if not is_external and (old is None or self._needs_renewal(old)):
             key = self._authority_key()
-            name = _subject_name(f"dkv authority {_key_id(key).digest.hex()[:16]}")
+            name = self._authority_names()[0]
             start = self._now_s - BACKDATE_S
             builder = self._create_builder(name, key, start, AUTHORITY_DAYS, is_authority=True)
-            self._write(path, builder.issuer_name(name).sign(key, hashes.SHA256()))
-            action = "renewed" if old else "created"
-        return f"{path}  {action}: X.509 CA certificate; copy it to every node and etcd client"
+            new = builder.issuer_name(name).sign(key, hashes.SHA256())
+            self._write(self._authority_path, new, *(ca for ca in authorities if ca != old))
+            action = "renewed" if old else "updated" if authorities else "created"
+        return (
+            f"{self._authority_path}  {action}: X.509 CA certificate; copy it to every node and "
+            "etcd client"
+        )
+
+    def has_own_authority(self) -> bool:
+        """Return whether etcd-ca.crt contains a CA of this directory."""
+        names = self._authority_names()
+        return any(ca.subject in names for ca in _load_certificates(self._authority_path))
+
+    def rotate_users(self, revoked: Mapping[str, int]) -> Iterator[str]:
+        """Replace the old CA's valid client certificates, given the cluster's revoked serials."""
+        for name, old in self._issued_certificates():
+            if _subject_alt_names(old) or not self._has_old_issuer(old):
+                continue
+            start, end = _validity_period(old)
+            if self._is_revoked(name, old) or start * 1_000 <= revoked.get(name, 0):
+                yield f"{self._cert_path(name)}  not reissued: revoked"
+            elif end < self._now_s:
+                yield f"{self._cert_path(name)}  not reissued: expired"
+            else:
+                yield self._ensure_certificate(name, [], None, renew=True)
+
+    def rotate_nodes(self) -> Iterator[str]:
+        """Replace the old CA's server certificates."""
+        for name, old in self._issued_certificates():
+            if (hosts := _subject_alt_names(old)) and self._has_old_issuer(old):
+                yield self._ensure_certificate(name, hosts, None, renew=True)
+
+    def retire_old_authority(self) -> str:
+        """Move the old CA's remaining files away, and remove it from etcd-ca.crt."""
+        for name, old in self._issued_certificates():
+            if self._has_old_issuer(old):
+                self._directory.retire(self._cert_path(name).with_suffix(".key"))
+                self._directory.retire(self._cert_path(name))
+        path = self._authority_path
+        self._write(path, *(ca for ca in _load_certificates(path) if not self._has_old_issuer(ca)))
+        return f"{path}  updated: the old CA is no longer trusted"
 
     def ensure_user(self, name: str, days: int | None = None) -> str:
         """Issue a user's client certificate, unless a valid one exists."""
-        dkv_certificate = self._directory.newest(check_name(name))
+        dkv_certificate = self._directory.newest(check_user_name(name))
         if dkv_certificate is not None and dkv_certificate.role == "node":
             raise CertificateError(f"{name} is a node, not a user; use --node {name}")
         return self._ensure_certificate(name, [], days, renew=False)
@@ -96,7 +136,7 @@ class X509Issuer:
         The certificate covers the node's name, localhost and `hosts`. If `hosts` is empty, the
         hosts of the previous certificate are kept.
         """
-        old = _load_certificate(self._cert_path(name))
+        old = _load_certificate(self._cert_path(check_name(name)))
         extra_hosts = list(hosts) or (_subject_alt_names(old) if old else [])
         names = dict.fromkeys(
             map(_normalize_host, (name.strip("."), *_LOOPBACK_HOSTS, *extra_hosts))
@@ -104,26 +144,29 @@ class X509Issuer:
         return self._ensure_certificate(name, list(names), days, renew=False)
 
     def renew(self, names: Iterable[str], days: int | None) -> Iterator[str]:
-        """Reissue the named certificates or, without names, all expiring and revoked ones."""
+        """Reissue the named certificates or, without names, the expiring ones not revoked."""
         yield self.ensure_authority()
         selected_names = set(names)
-        for path in sorted(self._directory.path.glob(f"*{_CERT_SUFFIX}")):
-            name = path.name.removesuffix(_CERT_SUFFIX)
-            old = _load_certificate(path)
-            if old is None or not self._is_issued_by_ca(old):
-                continue
+        for name, old in self._issued_certificates():
             if selected_names:
                 should_renew = name in selected_names
             else:
-                should_renew = self._needs_renewal(old) or self._is_revoked(name, old)
+                is_excluded = self._is_revoked(name, old) or self._has_old_issuer(old)
+                should_renew = self._needs_renewal(old) and not is_excluded
             if should_renew:
                 yield self._ensure_certificate(name, _subject_alt_names(old), days, renew=True)
+
+    def _issued_certificates(self) -> Iterator[tuple[str, x509.Certificate]]:
+        for path in sorted(self._directory.path.glob(f"*{_CERT_SUFFIX}")):
+            certificate = _load_certificate(path)
+            if certificate is not None and self._is_issued_by_ca(certificate):
+                yield unquote(path.name.removesuffix(_CERT_SUFFIX)), certificate
 
     def _ensure_certificate(
         self, name: str, hosts: list[str], days: int | None, *, renew: bool
     ) -> str:
         """Ensure a server certificate for `hosts`, or a client certificate if there are none."""
-        path = self._cert_path(check_name(name))
+        path = self._cert_path(name)
         old = _load_certificate(path)
         key_path = path.with_suffix(".key")
         # A native dkv key for the name "NAME.etcd" has the same file name, and must not be
@@ -156,6 +199,9 @@ class X509Issuer:
             action = "renewed with a new key"
         else:
             return f"{path}  unchanged: {_describe(name, old)}"
+        self._directory.require_step(
+            _rotation_step(old) if old and self._has_old_issuer(old) else "clients"
+        )
         days = days or (_lifetime_days(old) if old else CERTIFICATE_DAYS)
         key = ec.generate_private_key(ec.SECP256R1())
         new = self._sign(name, key, hosts, days)
@@ -169,9 +215,14 @@ class X509Issuer:
     def _sign(
         self, name: str, key: ec.EllipticCurvePrivateKey, hosts: list[str], days: int
     ) -> x509.Certificate:
-        authority = _load_certificate(self._authority_path)
-        assert authority is not None
-        signer = self._matching_authority_key(authority)
+        authority = self._current_authority()
+        if authority is None:
+            raise CertificateError(
+                f"cannot issue etcd certificates: {self._authority_path} belongs to another CA and "
+                f"does not match {AUTHORITY_KEY_FILE}. Request certificates from the other CA, or "
+                f"move {self._authority_path.name} out of the directory to use dkv's own CA"
+            )
+        signer = self._authority_key()
         # A revocation covers a user's certificates whose validity starts before it. The new
         # certificate must therefore start after the last revocation. X.509 times are whole seconds,
         # so it starts in the following second at the earliest. If that is still in the future, wait
@@ -232,8 +283,8 @@ class X509Issuer:
             .add_extension(_key_id(key), critical=False)
         )
 
-    def _write(self, path: Path, certificate: x509.Certificate) -> None:
-        replace_file(path, certificate.public_bytes(_PEM), 0o644)
+    def _write(self, path: Path, *certificates: x509.Certificate) -> None:
+        replace_file(path, b"".join(cert.public_bytes(_PEM) for cert in certificates), 0o644)
         self.is_changed = True
 
     def _authority_key(self) -> ec.EllipticCurvePrivateKey:
@@ -241,18 +292,23 @@ class X509Issuer:
         # The scalar must be positive and below the order of the curve.
         return ec.derive_private_key((secret >> 1) + 1, ec.SECP256R1())
 
-    def _matching_authority_key(self, authority: x509.Certificate) -> ec.EllipticCurvePrivateKey:
-        key = self._authority_key()
-        if authority.public_key() != key.public_key():
-            raise CertificateError(
-                f"cannot issue etcd certificates: {self._authority_path} belongs to another CA and "
-                f"does not match {AUTHORITY_KEY_FILE}. Request certificates from the other CA, or "
-                f"move {self._authority_path.name} out of the directory to use dkv's own CA"
-            )
-        return key
+    def _authority_names(self) -> list[x509.Name]:
+        """Return the subjects of the directory's CAs, the newest first."""
+        keys = self._directory.trust().authority_keys
+        return [_subject_name(f"dkv authority {fingerprint(key)}") for key in keys]
+
+    def _current_authority(self) -> x509.Certificate | None:
+        by_subject = {ca.subject: ca for ca in _load_certificates(self._authority_path)}
+        return by_subject.get(self._authority_names()[0])
+
+    def _has_old_issuer(self, certificate: x509.Certificate) -> bool:
+        return certificate.issuer in self._authority_names()[1:]
 
     def _is_issued_by_ca(self, certificate: x509.Certificate) -> bool:
-        if authority := _load_certificate(self._authority_path):
+        authorities = _load_certificates(self._authority_path)
+        # If the file also has an external CA, that CA's certificates must not be replaced.
+        names = self._authority_names()
+        for authority in [ca for ca in authorities if ca.subject in names] or authorities:
             with suppress(ValueError, TypeError, InvalidSignature):
                 certificate.verify_directly_issued_by(authority)
                 return True
@@ -260,6 +316,8 @@ class X509Issuer:
 
     def _needs_renewal(self, certificate: x509.Certificate) -> bool:
         """Return whether to renew. Without the CA's key, a certificate is kept until it expires."""
+        if self._has_old_issuer(certificate):
+            return self._directory.has_reached(_rotation_step(certificate))
         start, end = _validity_period(certificate)
         if (self._directory.path / AUTHORITY_KEY_FILE).exists():
             return expires_soon(start, end, self._now_s)
@@ -281,15 +339,23 @@ class X509Issuer:
         return max(serials, default=0)
 
     def _cert_path(self, name: str) -> Path:
-        return self._directory.path / f"{name}{_CERT_SUFFIX}"
+        return self._directory.path / f"{file_stem(name)}{_CERT_SUFFIX}"
+
+
+def _load_certificates(path: Path) -> list[x509.Certificate]:
+    """Return the certificates in a file, or none if the file is missing or corrupt."""
+    if path.exists():
+        with suppress(ValueError):
+            return x509.load_pem_x509_certificates(read_file(path, max_bytes=MIB))
+    return []
 
 
 def _load_certificate(path: Path) -> x509.Certificate | None:
-    """Return the certificate in a file, or None if the file is missing or corrupt."""
-    try:
-        return x509.load_pem_x509_certificate(read_file(path)) if path.exists() else None
-    except ValueError:
-        return None
+    return next(iter(_load_certificates(path)), None)
+
+
+def _rotation_step(certificate: x509.Certificate) -> str:
+    return "nodes" if _subject_alt_names(certificate) else "clients"
 
 
 def _is_key_mismatched(path: Path, certificate: x509.Certificate) -> bool:

@@ -47,7 +47,7 @@ def test_revocation_denies_pending_watch_and_closes_connection(node: Cluster) ->
         socket.reconnect_ivl = -1
         socket.curve_publickey = z85.encode(identity.pair.public)
         socket.curve_secretkey = z85.encode(identity.pair.secret)
-        socket.curve_serverkey = z85.encode(identity.trust.servers(int(time.time()))[0].curve_key)
+        socket.curve_serverkey = z85.encode(identity.trust.server_keys[0])
         with socket.get_monitor_socket(zmq.EVENT_DISCONNECTED) as monitor:
             socket.connect(f"tcp://{node.endpoints()[0]}")
             socket.send(pack_message(1, (("authenticate", identity.text),)))
@@ -113,7 +113,7 @@ def test_principal_without_grants_can_read_node_status(node: Cluster) -> None:
 
 def test_changing_keys_reconnects_before_sending(shared_node: Cluster) -> None:
     identity = load_identity(*shared_node.client_options("reader").values(), None)
-    servers = (z85.encode(identity.trust.servers(int(time.time()))[0].curve_key),)
+    servers = (z85.encode(identity.trust.server_keys[0]),)
     with zmq.Context() as context:
         keys = CurveKeys(*zmq.curve_keypair(), servers)
         with closing(

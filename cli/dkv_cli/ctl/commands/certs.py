@@ -1,9 +1,9 @@
 """`dkvctl certs`: issue, renew and verify certificates. See `dkv.security.issuing`.
 
-The commands in this module work offline. `revoke` and `prune` are in `certs_revoke`.
+The commands in this module work offline. Those that contact a cluster have their own modules.
 
 Most commands create files in dkv's own certificate format. A client needs its certificate, its
-private key, and the trust file, which holds the CA's public key and the server certificates. These
+private key, and the trust file, which holds the public keys of the CA and the server. These
 three can be combined with the cluster's endpoints into a single file, a bundle.
 
 Some commands also create X.509 files. Those are used only on the "etcd port", where a node serves
@@ -22,9 +22,10 @@ from dkv.admin.certificate_check import KeyStatus, find_trust_file, verify_file
 from dkv.client.config.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
 from dkv.host.clock import now_ms
 from dkv.host.output_files import is_stdout
-from dkv.security.certificate import CLIENT_ROLES, read_certificate
-from dkv.security.dates import describe_expiry, format_date
+from dkv.security.certificate import CLIENT_ROLES, NO_ROLE, fingerprint, read_certificate
+from dkv.security.dates import describe_expiry
 from dkv.security.files import read_file
+from dkv.security.identity import load_trust_for
 from dkv.security.issuing.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS
 from dkv.security.issuing.directory import (
     ADMIN,
@@ -49,7 +50,7 @@ from dkv.security.issuing.provisioning import (
     renew_certificates,
 )
 from dkv.security.secrets import is_encrypted
-from dkv.security.trust_file import load_trust
+from dkv.security.trust_file import Trust, describe_key, load_trust
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.entry_point import CommandGroup, LazyCommand
 from dkv_cli.parameter_types import DIRECTORY, FILE
@@ -59,6 +60,13 @@ _KEY_STATUS_TEXT = {
     KeyStatus.MATCHES: "private key matches",
     KeyStatus.ENCRYPTED: "private key not checked (encrypted)",
     KeyStatus.MISSING: "private key not checked (not in the same directory)",
+}
+_PERMITS = {
+    NO_ROLE: "has only what user {name} is given; see `dkvctl access grant`",
+    "reader": "reads every key",
+    "writer": "reads and writes every key",
+    "backup": "backs up all data",
+    "admin": "permits everything",
 }
 _dir_option = click.option(
     "--dir",
@@ -78,10 +86,9 @@ _days_option = click.option(
 _role_option = click.option(
     "--role",
     type=click.Choice(CLIENT_ROLES),
-    default="writer",
-    show_default=True,
-    help="The client's role: readers can read keys, writers can also write them, and admins can "
-    "also manage the cluster. The backup role can only take backups and view the cluster's status.",
+    help="Built-in role that the certificate carries, in addition to its user's roles: a reader "
+    "reads every key, a writer also writes them, backup takes backups, and an admin does "
+    "everything. client means none.  [default: the previous certificate's role, or client]",
 )
 _lock_option = click.option(
     "--lock", is_flag=True, help="Prompt for a passphrase and encrypt the new private key with it."
@@ -172,7 +179,7 @@ def kubernetes(
     name: str,
     namespace: str | None,
     client: str | None,
-    role: str,
+    role: str | None,
     directory: Path,
     days: int | None,
     lock: bool,
@@ -215,7 +222,7 @@ def kubernetes(
                 directory, name, namespace, f"etcd-client-{client}", client
             )
         elif client:
-            _print_issued(ca, ca.certify(client, role, days))
+            _print_issued(ca, ca.certify(client, role or ca.client_role(client), days))
             secrets = render_client_secret(directory, name, namespace, client)
         else:
             _print_authority(
@@ -260,8 +267,8 @@ def init(directory: Path, days: int, lock: bool) -> None:
 def server(directory: Path, days: int | None) -> None:
     """Create the server certificate that nodes present to clients.
 
-    All nodes share this certificate and its key. The certificate is also added to the trust file.
-    To rotate the key later, run `dkvctl certs renew --new-key server`.
+    All nodes share this certificate and its key. Clients learn the key from the trust file.
+    To replace the key later, use `dkvctl certs rotate`.
     """
     with _open_ca(directory) as ca:
         _print_issued(ca, ca.certify(SERVER, SERVER, days))  # Both its name and its role.
@@ -305,7 +312,7 @@ def client(
     name: str,
     directory: Path,
     days: int | None,
-    role: str,
+    role: str | None,
     lock: bool,
     bundle: Path | None,
     endpoints: tuple[str, ...],
@@ -319,7 +326,9 @@ def client(
         raise click.UsageError("--endpoint requires --bundle FILE")
     is_piped = bundle is not None and is_stdout(bundle)
     with _open_ca(directory) as ca:
-        result = ca.certify(name, role, days, lambda: _prompt_new_passphrase(lock))
+        result = ca.certify(
+            name, role or ca.client_role(name), days, lambda: _prompt_new_passphrase(lock)
+        )
         with redirect_stdout(sys.stderr if is_piped else sys.stdout):
             _print_issued(ca, result)
         if bundle:
@@ -357,8 +366,7 @@ def etcd_files(
 
     Writes NAME.etcd.crt and NAME.etcd.key, to be used together with etcd-ca.crt. A node certificate
     is valid for the node's name, localhost, and the most recently specified hosts. Renewal also
-    replaces the key, so copy both files. A user also needs a role: `dkvctl access user NAME --role
-    ROLE`.
+    replaces the key, so copy both files. A user also needs permissions: see `dkvctl access grant`.
     """
     if not users and not nodes:
         raise click.UsageError("specify a user name or --node NAME")
@@ -384,18 +392,20 @@ def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bo
     """Renew certificates, or rotate their keys.
 
     Renews the certificates given in NAMES. By default, renews all certificates, including the CA's,
-    that have expired or expire within 30 days.
+    that have expired or expire within 30 days, unless they are revoked.
 
     Private keys are reused unless they were revoked. Copy each new .cert file over the old one
-    wherever it is used, and also copy `trust` if `server` was renewed. Running nodes and clients
+    wherever it is used, and also copy `trust` if the CA was renewed. Running nodes and clients
     reload the files automatically. To update a bundle, rerun the `dkvctl certs client` command that
     created it. Certificates for the etcd API get a new key, so copy both NAME.etcd.crt and
     NAME.etcd.key.
+
+    Renewing `server` or a node changes nothing on any client.
     """
     if new_key and not names:
         raise click.UsageError("--new-key requires at least one certificate name")
     with _open_ca(directory) as ca:
-        ca.require_authority()
+        ca.trust()  # Fails if there is no CA, which this command must not create.
         if not names:
             _print_authority(ca, ca.ensure_authority())
         for line in renew_certificates(
@@ -509,16 +519,18 @@ def _print_authority(directory: CertificateDirectory, action: str) -> None:
 
 
 def _print_user_reminder(name: str) -> None:
-    role = "admin" if name == ADMIN else "ROLE"
+    command = f"user add {name} --role admin" if name == ADMIN else f"grant {name} --write PREFIX"
     click.echo(
-        f"{name}.etcd.crt works only if the user {name} exists. Once the cluster is running, "
-        f"create the user with `dkvctl access user {name} --role {role}`.",
+        f"The etcd certificate has only what user {name} is given. Once the cluster is running, "
+        f"run `dkvctl access {command}`.",
         err=True,
     )
 
 
 def _print_issued(directory: CertificateDirectory, result: IssueResult) -> None:
     click.echo(describe_result(directory, result))
+    if permits := _PERMITS.get(result.certificate.role):
+        click.echo(f"  This certificate {permits.format(name=result.certificate.name)}.")
 
 
 def _describe_file(path: Path) -> list[str]:
@@ -529,13 +541,19 @@ def _describe_file(path: Path) -> list[str]:
             f"{path}: bundle, {describe_certificate(bundle.certificate)}",
             f"  key {'encrypted' if is_encrypted(path) else 'not encrypted'}",
             f"  endpoints {','.join(bundle.endpoints) or 'none'}",
-            f"  CA fingerprint {bundle.trust.authority.hex()[:16]}",
-            *(f"  {describe_certificate(cert)}" for cert in bundle.trust.server_certificates),
+            *_describe_trust(bundle.trust),
         ]
     if b"DKV AUTHORITY" in text:
-        trust = load_trust(path)
-        days = f"{format_date(trust.not_before)} to {format_date(trust.not_after)}"
-        lines = [f"{path}: trust file, CA fingerprint {trust.authority.hex()[:16]}, valid {days}"]
-        return lines + [f"  {describe_certificate(cert)}" for cert in trust.server_certificates]
-    certificate = read_certificate(text, load_trust(find_trust_file(path)).authority, str(path))
-    return [f"{path}: {describe_certificate(certificate)}"]
+        return [f"{path}: trust file", *_describe_trust(load_trust(path))]
+    trust = load_trust_for(path, find_trust_file(path))
+    certificate = read_certificate(text, trust.authority_keys, str(path))
+    return [f"{path}: {describe_certificate(certificate)}, CA {fingerprint(certificate.issuer)}"]
+
+
+def _describe_trust(trust: Trust) -> list[str]:
+    lines = [
+        f"trust domain {fingerprint(trust.domain)}, generation {trust.generation}",
+        *(authority.describe() for authority in trust.authorities),
+        *map(describe_key, (*trust.server_certificates, *trust.node_certificates)),
+    ]
+    return [f"  {line}" for line in lines]

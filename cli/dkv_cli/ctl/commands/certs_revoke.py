@@ -84,7 +84,7 @@ def revoke(
         except RequestError as error:
             raise CommandError(f"nothing was revoked: {error}", exit_code_for(error)) from error
         directory = _find_ca_directory(directory, options.get("bundle") or options.get("cacert"))
-        has_authority = _check_ca_directory(directory, caller.authority)
+        has_authority = _check_ca_directory(directory, caller.trust.domain)
         try:
             result = revoke_certificates(
                 kv,
@@ -158,7 +158,7 @@ def prune(global_options: GlobalOptions, name: str, directory: Path, yes: bool) 
     options = global_options.client_options()
     caller = _require_admin(load_caller_identity(options))
     directory = _find_ca_directory(directory, options.get("bundle") or options.get("cacert"))
-    if not _check_ca_directory(directory, caller.authority):
+    if not _check_ca_directory(directory, caller.trust.domain):
         raise click.UsageError(
             f"this cluster's CA is not in {directory}; set --dir to the CA directory"
         )
@@ -206,9 +206,9 @@ def _find_ca_directory(directory: Path, credentials_file: object) -> Path:
     return directory
 
 
-def _check_ca_directory(directory: Path, authority: bytes) -> bool:
+def _check_ca_directory(directory: Path, trust_domain: bytes) -> bool:
     """Return whether the cluster's CA is in `directory`. A wrong explicit --dir is an error."""
-    if contains_authority(directory, authority):
+    if contains_authority(directory, trust_domain):
         return True
     if not _is_dir_option_default():
         raise click.UsageError(

@@ -17,7 +17,7 @@ from dkv_actors.gateway.principal import Principal
 
 NOT_AFTER = 1_700_000_000
 CERTIFICATE = Certificate(
-    "anna", bytes(32), "writer", not_before=0, not_after=NOT_AFTER, serial=1, blob=b""
+    "anna", bytes(32), "writer", not_before=0, not_after=NOT_AFTER, serial=1, blob=b"", issuer=b""
 )
 
 
