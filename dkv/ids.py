@@ -21,6 +21,7 @@ CLUSTER_ID_BYTES = 16
 
 INSECURE_PRINCIPAL = "insecure"  # The identity of every client in a cluster without certificates.
 ETCD_PORT_NAME = "etcd port"  # The identity of that process. No certificate or user can have it.
+NOBODY = "no user"  # The identity of X.509 certificates that name no user. It cannot have roles.
 WILDCARD_HOSTS = ("", "0.0.0.0", "::")  # Valid for listening, but not for connecting.
 
 _REMOVE_PUNCTUATION = str.maketrans("", "", "._-")

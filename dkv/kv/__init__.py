@@ -24,7 +24,6 @@ Storage and indexes:
 
 Other:
     reads            the read operations
-    access_summary   counts grants and revocations, for display
     steps            splits long work into short steps
     incarnation      distinguishes a recreated cluster from its predecessor
     revision_gaps    the revisions that a restored cluster skips

@@ -25,8 +25,9 @@ from typing import Any, get_args
 from msgspec import Struct
 
 from dkv.errors import Code, ExitCode, FatalError
-from dkv.kv.access import Access, Grant, Revocation, RevocationId
+from dkv.kv.access import AccessChange, apply_change
 from dkv.kv.entry_budget import EntryBudget, EntryFullError, ImplicitWrites
+from dkv.kv.leases import lease_owner
 from dkv.kv.quota import admit_below_quota, enforce_quota
 from dkv.kv.response import (
     OperationFailure,
@@ -37,8 +38,6 @@ from dkv.kv.response import (
     unpack_response,
 )
 from dkv.kv.revision_gaps import final_gaps
-from dkv.kv.role_changes import RoleChange, apply_role_change
-from dkv.kv.roles import count_rows
 from dkv.kv.sessions import CachedResponse
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, TURN_WORK_US, Steps, run_to_completion
@@ -50,7 +49,6 @@ from dkv.limits import (
     MAX_SUB_REVISIONS,
 )
 from dkv.messages.entries import (
-    TRUSTED_CALLER,
     Caller,
     Entry,
     EntryKind,
@@ -73,17 +71,6 @@ _UNCOMMITTED_VERSION_BYTES = 512
 # With this size, the ids wrap around only after about a million terms.
 _SESSION_SKIP_BYTES = 4
 _TXN_BYTES_PARSED_PER_US = 10
-
-_AccessChange = (
-    ops.AccessGrant
-    | ops.AccessRemove
-    | ops.AccessForget
-    | ops.AccessRequire
-    | ops.AccessUser
-    | ops.AccessRevoke
-    | ops.AccessUnrevoke
-    | RoleChange
-)
 
 
 class EntryResults(Struct, frozen=True, gc=False):
@@ -145,7 +132,7 @@ class Applier:
             ops.LeaseRevoke: self._revoke,
             TxnBody: self._transact,
             **dict.fromkeys((ops.Add, ops.Copy, ops.LeaseGrant), self._execute_as_txn),
-            **dict.fromkeys(get_args(_AccessChange), self._change_access),
+            **dict.fromkeys(get_args(AccessChange), self._change_access),
             ops.AccessTokenKey: self._set_token_key,
         }
 
@@ -409,7 +396,7 @@ class Applier:
         state = self._state
         # Opening a session may scan all sessions for one to evict.
         state.budget.charge(len(state.sessions) // 4)
-        has_priority = self._caller.is_admin
+        has_priority = state.access.permissions_for(self._caller).is_admin
         session_id = state.sessions.open(self._caller.name, state.cluster_time_ms, has_priority)
         if session_id is None:
             raise OperationRejectedError(Code.TOO_MANY_SESSIONS)
@@ -451,19 +438,12 @@ class Applier:
         self._state.remove_lease(lease)
 
     # -- access control --------------------------------------------------------------------------
-    def _change_access(self, op: _AccessChange) -> bool:
+    def _change_access(self, op: AccessChange) -> bool:
         """Change the access rules, and return whether the operation had any effect."""
-        # The node that received the request normally checks the role. But if that node runs an
-        # older release, it may have proposed the operation without knowing that it needs an admin.
-        if not self._caller.is_admin:
-            raise OperationRejectedError(Code.DENIED)
         state = self._state
         old = state.access
-        state.budget.charge(count_rows(old.roles, old.user_roles))
-        new = self._compute_access(old, op)
-        state.budget.charge((len(old.principals) + len(old.users)) // 4 + len(old.revoked))
-        if not isinstance(op, ops.AccessRequire | ops.AccessAuth) and op.name in new.principals:
-            state.budget.charge(new.principals[op.name].size // 8)
+        state.budget.charge(old.count_rows() + len(old.revoked))
+        new = apply_change(old, op, self._caller, self._timestamp_ms)
         if new is old:
             return False
         # The second argument goes into the hash with which replicas compare their states. It must
@@ -472,44 +452,15 @@ class Applier:
         state.set_access(new, pack((self._raw_op, (self._caller.name, self._timestamp_ms))))
         return True
 
-    def _compute_access(self, access: Access, op: _AccessChange) -> Access:
-        author = self._caller.name
-        match op:
-            case ops.AccessGrant():
-                return access.grant(op.name, Grant(op.prefix, op.write, author, self._timestamp_ms))
-            case ops.AccessRemove():
-                return access.remove(op.name, op.prefix, op.write)
-            case ops.AccessForget():
-                return access.forget(op.name)
-            case ops.AccessRequire():
-                return access.require(op.on)
-            case ops.AccessUser():
-                return access.set_user(op.name, op.role, op.password, author, self._timestamp_ms)
-            case ops.AccessUnrevoke():
-                identity = RevocationId(op.name, op.serial, op.author, op.key)
-                return access.unrevoke(identity, self._caller)
-            case ops.AccessRevoke():
-                revocation = Revocation(
-                    op.name, op.serial, op.until, op.key, author, self._timestamp_ms
-                )
-                return access.revoke(revocation, self._caller)
-            case _:
-                return apply_role_change(access, op, author, self._timestamp_ms)
-
     def _set_token_key(self, op: ops.AccessTokenKey) -> None:
-        # A token key verifies an etcd user's auth tokens, so whoever sets it can log in as that
-        # user. An attacker with an admin certificate could thus keep access, unnoticed, after the
-        # certificate is revoked. So only a node's own etcd API server may set the key. That server
-        # has no certificate, and is recognized by the special serial number of `TRUSTED_CALLER`.
-        if self._caller.serial != TRUSTED_CALLER.serial:
-            raise OperationRejectedError(Code.DENIED)
-        state = self._state
-        access = state.access.set_token_key(op.name, op.password_id, op.public_key)
-        state.set_access(access, op.password_id + op.public_key)
-        state.budget.charge(len(access.principals) + len(access.users) + len(access.revoked))
+        # It has no result, because it is retried without a session.
+        self._change_access(op)
 
     # -- transactions ----------------------------------------------------------------------------
     def _parse_txn(self, body: bytes, cached_bytes: int) -> TxnBody:
+        # The check of the body would let a reader pass if the transaction only reads.
+        if self._state.access.check_kind(self._caller, ops.Txn.kind):
+            raise OperationRejectedError(Code.DENIED)
         # A session must fit into one message of a snapshot, along with the responses that it has
         # cached. Only the results of transactions are large enough to prevent that.
         if cached_bytes > MAX_SESSION_CACHE_BYTES:
@@ -531,7 +482,7 @@ class Applier:
         if evaluator.implicit_writes.key_count:
             self._entry_budget.spend(evaluator.implicit_writes)
         for lease, ttl_ms in evaluator.granted_leases.items():
-            state.set_lease(lease, ttl_ms, self._caller.name)
+            state.set_lease(lease, ttl_ms, lease_owner(self._caller))
         self._write(evaluator.changes)
         for lease in evaluator.revoked_leases:
             state.remove_lease(lease)

@@ -19,13 +19,19 @@ from dkv.kv.records import Records
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.store import RecordId, RecordKind
 from dkv.limits import MAX_LEASE_ID
+from dkv.messages.entries import ANONYMOUS_CREDENTIALS, Caller
 from dkv.packing import pack, unpack
 
 # Bounds the work of an EXPIRE entry even if its leases have no keys.
 MAX_EXPIRED_LEASES_PER_ENTRY = 4_096
-# The owner of a lease that was imported from etcd, which does not record who granted a lease.
+# The owner of a lease that was created anonymously, or imported from etcd, which records no owner.
 NO_OWNER = ""
 _ID_BITS = MAX_LEASE_ID.bit_length()
+
+
+def lease_owner(creator: Caller) -> str:
+    """Return the owner of a new lease. An anonymous client keeps its leases once it logs in."""
+    return NO_OWNER if creator.credential in ANONYMOUS_CREDENTIALS else creator.name
 
 
 class LeaseRecord(NamedTuple):

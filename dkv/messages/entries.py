@@ -161,37 +161,50 @@ def read_genesis(entry: Entry) -> ClusterSeed:
     return ClusterSeed(*identity)
 
 
-class Caller(Struct, frozen=True, array_like=True, gc=False):
-    """The authenticated identity behind a request: a dkv certificate or a user of the etcd API.
+class Credential(IntEnum):
+    """How a caller has proved its name."""
 
-    A caller with only a name gets the fewest permissions possible for that name, and counts as
-    revoked if any certificate with that name is revoked.
+    CERTIFICATE = 0  # A dkv certificate.
+    X509 = 1  # A client certificate on an etcd port.
+    PASSWORD = 2
+    SHARED = 3  # Any client certificate on an etcd port that has a shared user.
+    ANONYMOUS = 4  # None, on an open etcd port.
+    TRUSTED = 5  # None is needed: a node, its etcd port, or any client in insecure mode.
+
+
+# These do not tell who the caller is, and are valid only until authentication is enabled.
+ANONYMOUS_CREDENTIALS = (Credential.SHARED, Credential.ANONYMOUS)
+
+
+class Caller(Struct, frozen=True, array_like=True, gc=False):
+    """The authenticated identity behind a request.
+
+    A caller with only a name has just the roles of that user, and counts as revoked if any
+    certificate with that name is revoked.
 
     Attributes:
-        name: The name of the certificate or the user.
-        is_admin: Whether the caller has the admin role.
-        serial: The certificate's serial number. For an etcd user, the time at which its password
-            or X.509 certificate was created.
-        key: The certificate's 32-byte CURVE key. For an etcd user, the `User.password_id` that it
-            logged in with, or empty if it used an X.509 certificate.
-        user_role: For an etcd user, the role under which the gateway admitted the request.
+        name: The user's name.
+        role: The built-in role that the credential carries in addition to the user's roles, or "".
+        serial: When the certificate or password was created, in Unix milliseconds.
+        key: A dkv certificate's 32-byte CURVE key, a password's `User.password_id`, or empty.
+        credential: The kind of credential. Compare it with `==`: the log holds a plain integer.
     """
 
     name: str
-    is_admin: bool = False
+    role: str = ""
     serial: int = 0
     key: bytes = b""
-    user_role: str = ""
+    credential: Credential = Credential.CERTIFICATE
 
     @property
-    def credentials(self) -> tuple[bool, int, bytes, str]:
+    def credentials(self) -> tuple[str, int, bytes, int]:
         """The fields other than the name, as stored in `Request.caller`."""
-        return (self.is_admin, self.serial, self.key, self.user_role)
+        return (self.role, self.serial, self.key, int(self.credential))
 
 
 # The caller for the node's own requests, and for every client in insecure mode. A revocation covers
 # serials up to a number below INT_MAX, so this caller can never be revoked.
-TRUSTED_CALLER = Caller(INSECURE_PRINCIPAL, is_admin=True, serial=INT_MAX)
+TRUSTED_CALLER = Caller(INSECURE_PRINCIPAL, "admin", serial=INT_MAX, credential=Credential.TRUSTED)
 
 
 class Request(Struct, frozen=True, array_like=True, gc=False):
@@ -220,14 +233,24 @@ _REQUEST_HEADER = pack_array_header(len(Request.__struct_fields__))
 
 
 def pack_request(
-    author: str, session: int, first_sequence: int, lowest_sequence: int, ops: tuple[Any, ...]
+    author: str,
+    session: int,
+    first_sequence: int,
+    lowest_sequence: int,
+    ops: tuple[Any, ...],
+    caller: Caller = TRUSTED_CALLER,
 ) -> bytes:
-    """Pack a `Request` from a caller without credentials, computing its digest."""
+    """Pack a `Request` with the credentials of `caller`, by default the node's own."""
     packed_ops = pack(ops)
     digest = compute_digest(packed_ops) if session else b""
-    caller = pack(Caller(author).credentials)
     return join_request(
-        author, session, first_sequence, lowest_sequence, digest, packed_ops, caller
+        author,
+        session,
+        first_sequence,
+        lowest_sequence,
+        digest,
+        packed_ops,
+        pack(caller.credentials),
     )
 
 

@@ -82,6 +82,7 @@ _Bytes32 = Annotated[bytes, Rules(32, 32, scope=Scope.NOTHING)]
 # The range of a single key ends one byte after it.
 _PermissionBound = Annotated[bytes, Rules(0, 4096 + 1, scope=Scope.NOTHING)]
 _Name = Annotated[str, Rules(1, MAX_NAME_BYTES)]
+_RoleName = Annotated[str, Rules(1, MAX_NAME_BYTES + 1)]  # A personal role is "@" and a name.
 _Address = Annotated[str, Rules(0, 300)]
 _PositiveInt = Annotated[int, Rules(minimum=1)]
 
@@ -111,8 +112,8 @@ class Put(Operation, frozen=True):
         lease: The lease to attach the key to, or 0.
         ignore_lease: Keep the key's current lease.
         ignore_value: Keep the key's current value.
-        sequential: Append a unique, increasing suffix to the key. Permissions are granted on
-            prefixes, so a permission for the key also covers the longer key.
+        sequential: Append a unique, increasing suffix to the key. It needs permission for all keys
+            that start with `key`.
     """
 
     kind = replace(_WRITE, needs_space=True)
@@ -149,11 +150,7 @@ class DeleteRange(Operation, frozen=True):
 
 @register
 class Compact(Operation, frozen=True):
-    """Discard the history before `revision`, or all but the last `keep` revisions.
-
-    It needs no key permissions. Automatic compaction uses this operation too, and has no principal
-    whose permissions could be checked.
-    """
+    """Discard the history before `revision`, or all but the last `keep` revisions."""
 
     kind = replace(_ADMIN_WRITE, returns=results.CompactResult)
 
@@ -245,46 +242,6 @@ class CloseSession(Operation, frozen=True):
 
 
 @register
-class AccessGrant(Operation, frozen=True):
-    """Permit the principal `name` to read, or also to write, the keys under a prefix."""
-
-    kind = _ACCESS
-
-    name: _Name
-    prefix: Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.NOTHING)] = b""
-    write: bool = False
-
-
-@register
-class AccessRemove(Operation, frozen=True):
-    """Remove one grant of a principal, or all of its grants if `prefix` is None."""
-
-    kind = _ACCESS
-
-    name: _Name
-    prefix: Annotated[bytes | None, Rules(0, _KEY_LIMIT, scope=Scope.NOTHING)] = None
-    write: bool = False
-
-
-@register
-class AccessForget(Operation, frozen=True):
-    """Treat a principal as if it had never been given a grant."""
-
-    kind = _ACCESS
-
-    name: _Name
-
-
-@register
-class AccessRequire(Operation, frozen=True):
-    """Set whether all principals except admins need grants to access keys."""
-
-    kind = _ACCESS
-
-    on: bool
-
-
-@register
 class AccessRevoke(Operation, frozen=True):
     """Revoke certificates.
 
@@ -317,20 +274,10 @@ class AccessUnrevoke(Operation, frozen=True):
 
 
 @register
-class AccessUser(Operation, frozen=True):
-    """Add, change or remove a user of the etcd API.
-
-    Attributes:
-        name: The user name.
-        role: The user's role. An empty role removes the user.
-        password: A password hash, "" for no password, or None to keep the current password.
-    """
+class AccessReset(Operation, frozen=True):
+    """Delete all users and roles, and enable authentication. The revocations stay."""
 
     kind = _ACCESS
-
-    name: _Name
-    role: Annotated[str, Rules(0, 16)] = ""
-    password: Annotated[str | None, Rules(0, 128)] = None
 
 
 @register
@@ -350,7 +297,7 @@ class AccessTokenKey(Operation, frozen=True):
 
 @register
 class AccessUserAdd(Operation, frozen=True):
-    """Create an etcd API user that has no access until it is assigned a named role."""
+    """Create a user that has no access until it is assigned a role."""
 
     kind = _ACCESS
 
@@ -360,7 +307,7 @@ class AccessUserAdd(Operation, frozen=True):
 
 @register
 class AccessUserDelete(Operation, frozen=True):
-    """Delete an existing etcd API user."""
+    """Delete an existing user and its personal role."""
 
     kind = _ACCESS
 
@@ -369,7 +316,7 @@ class AccessUserDelete(Operation, frozen=True):
 
 @register
 class AccessPassword(Operation, frozen=True):
-    """Set the password hash of an existing etcd API user."""
+    """Set the password hash of an existing user."""
 
     kind = _ACCESS
 
@@ -379,61 +326,66 @@ class AccessPassword(Operation, frozen=True):
 
 @register
 class AccessAssign(Operation, frozen=True):
-    """Assign a named role to the user `name`."""
+    """Assign a role to the user `name`."""
 
     kind = _ACCESS
 
     name: _Name
-    role: _Name
+    role: _RoleName
 
 
 @register
 class AccessUnassign(Operation, frozen=True):
-    """Take a named role from the user `name`."""
+    """Take a role from the user `name`."""
 
     kind = _ACCESS
 
     name: _Name
-    role: _Name
+    role: _RoleName
 
 
 @register
 class AccessRoleAdd(Operation, frozen=True):
-    """Create a named role without permissions."""
+    """Create a role without permissions."""
 
     kind = _ACCESS
 
-    name: _Name
+    name: _RoleName
 
 
 @register
 class AccessRoleDelete(Operation, frozen=True):
-    """Delete a named role, and take it from its users."""
+    """Delete a role, and take it from its users."""
 
     kind = _ACCESS
 
-    name: _Name
+    name: _RoleName
 
 
 @register
 class AccessRoleGrant(Operation, frozen=True):
-    """Permit a named role to read, or also to write, the keys from `start` up to `end`."""
+    """Permit a role to read, or also to write, the keys from `start` up to `end`.
+
+    A personal role and its user are created if necessary. An existing permission to write the same
+    range is reduced to reading only with `replace`.
+    """
 
     kind = _ACCESS
 
-    name: _Name
+    name: _RoleName
     start: _PermissionBound = b""
     end: _PermissionBound = b""
     write: bool = False
+    replace: bool = False
 
 
 @register
 class AccessRoleRemove(Operation, frozen=True):
-    """Remove a named role's permission for exactly this range."""
+    """Remove a role's permission for exactly this range."""
 
     kind = _ACCESS
 
-    name: _Name
+    name: _RoleName
     start: _PermissionBound = b""
     end: _PermissionBound = b""
 
@@ -450,7 +402,7 @@ class AccessAuth(Operation, frozen=True):
 # -- Reads -----------------------------------------------------------------------------------------
 @register
 class Access(Operation, frozen=True):
-    """Read the grants, certificate revocations and users."""
+    """Read the users, roles and certificate revocations."""
 
     kind = replace(_READ, returns=dict, scope=Scope.NOTHING)
 
@@ -605,8 +557,6 @@ class Snapshot(Operation, frozen=True):
 
     With `since`, read only the changes after that revision. The access rules are then included
     unless `access_tag` shows that the client has them.
-
-    Grants do not apply: the admin and backup roles both cover the whole store.
     """
 
     kind = replace(
@@ -644,11 +594,7 @@ class Space(Operation, frozen=True):
 class Members(Operation, frozen=True):
     """Read this node's view of the members, the leader and its own size limits."""
 
-    kind = replace(
-        _LOCAL,
-        returns=status.ClusterInfo,
-        allows_backup=True,
-    )
+    kind = replace(_LOCAL, returns=status.ClusterInfo)
 
 
 @register
@@ -658,7 +604,6 @@ class Status(Operation, frozen=True):
     kind = replace(
         _LOCAL,
         returns=status.NodeStatus,
-        allows_backup=True,
         weight=_HEAVY_WEIGHT,
     )
 
@@ -691,7 +636,7 @@ class Tail(Operation, frozen=True):
 class MemberList(Operation, frozen=True):
     """Read the leader's view of the members and their replication progress."""
 
-    kind = replace(_LEADER, role=Role.READER, allows_backup=True)
+    kind = replace(_LEADER, role=Role.READER)
 
 
 @register

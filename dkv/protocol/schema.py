@@ -25,10 +25,10 @@ Route = Literal["write", "read", "local", "leader"]
 
 
 class Role(IntEnum):
-    """The role in a client's certificate. See `OperationKind.permits` for what it may do."""
+    """The built-in role that a certificate carries, or that an operation needs."""
 
-    NONE = 0  # No access to keys: an unauthenticated client, or a node that wants to join.
-    BACKUP = 1  # Only the operations that are marked with `allows_backup`.
+    NONE = 0
+    BACKUP = 1
     READER = 2
     WRITER = 3
     ADMIN = 4
@@ -36,7 +36,7 @@ class Role(IntEnum):
     @property
     def label(self) -> str:
         """The role's name in the client protocol and in error messages."""
-        return "unauthenticated" if self is Role.NONE else self.name.lower()
+        return "client" if self is Role.NONE else self.name.lower()
 
 
 class Scope(Enum):
@@ -93,13 +93,14 @@ class OperationKind(Struct, frozen=True):
 
     Attributes:
         route: Where the operation is executed.
-        role: The lowest role that may use the operation.
+        role: Who may use it, given permission for its keys. ADMIN: admins. WRITER: those who may
+            write any key. Otherwise everyone who is authenticated.
         returns: The type of the result, or None if it is always nil.
         needs_space: Whether the operation is rejected while disk space is low.
         is_sequenced: Whether it can have a sequence number in a client session, which ensures
             that it is executed at most once.
         allows_nodes: Whether it is meant for node certificates. Admins may use it too.
-        allows_backup: Whether the backup role may use it, regardless of `role`.
+        allows_backup: Whether the backup role may use it, although `role` is ADMIN.
         is_long_poll: Whether it may wait for changes, so that a long duration is normal.
         level: The cluster feature level that enables the operation (see `dkv.release`).
         weight: Extra cost for fair scheduling, where a small `put` or `get` operation costs 1.
@@ -126,10 +127,6 @@ class OperationKind(Struct, frozen=True):
     def is_mutation(self) -> bool:
         """Whether it may change state, so that a lost response leaves the outcome unknown."""
         return self.route == "write" or (self.route == "leader" and self.name != "member_list")
-
-    def permits(self, role: Role) -> bool:
-        """Return whether a role is sufficient for the operation."""
-        return role >= self.role or (role is Role.BACKUP and self.allows_backup)
 
 
 def to_snake_case(class_name: str) -> str:

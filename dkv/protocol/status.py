@@ -249,7 +249,7 @@ class GatewayStatus(ActorStatus):
     in_flight: int = 0
     in_flight_bytes: int = 0
     unavailable_reason: str = ""
-    grants: int = 0
+    permissions: int = 0
     revocations: int = 0
     failed_writes: int = 0
     request_latency: dict[str, list[int]] = field(default_factory=dict)

@@ -29,7 +29,7 @@ from dkv.messages.entries import (
     pack_request,
 )
 from dkv.packing import pack
-from dkv.protocol.ops import Get, operation
+from dkv.protocol.ops import Get, operation, operation_name
 from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.state_check import check_store
@@ -123,7 +123,10 @@ class Replica:
         `lowest_sequence` is the lowest sequence number for which the client still awaits a
         response.
         """
-        packed = pack_request(author, session, first_sequence, lowest_sequence, ops)
+        # The author is a writer, unless it must be an admin to compact.
+        role = "admin" if "compact" in map(operation_name, ops) else "writer"
+        caller = Caller(author, role)
+        packed = pack_request(author, session, first_sequence, lowest_sequence, ops, caller)
         outcome = self.apply_entry(
             EntryKind.COMMANDS, pack_batch("n1", 1, 1, (packed,), self.quota)
         )

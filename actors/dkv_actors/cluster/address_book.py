@@ -28,7 +28,7 @@ It therefore uses the configuration that it received when joining, until its log
 from typing import NamedTuple
 
 from dkv.ids import is_valid_address, is_valid_name
-from dkv.kv.access import UNRESTRICTED, Access
+from dkv.kv.access import NO_RULES, Access
 from dkv.limits import MAX_MEMBERS
 from dkv.messages.entries import Caller
 from dkv.messages.messages import Hello, MemberAddress, MemberWithDiskId, PeerList
@@ -79,7 +79,7 @@ class AddressBook:
         """
         self.read_serial = read_serial
         self.own_address: MemberAddress | None = None
-        self.access: Access = UNRESTRICTED
+        self.access: Access = NO_RULES
         self.introductions: tuple[Introduction, ...] = ()
         self.version = 0
         self._name = name

@@ -1,4 +1,4 @@
-"""Authenticate, decode and validate clients' messages, and check the sender's role.
+"""Authenticate, decode and validate clients' messages.
 
 A message is untrusted until it has passed these checks. ZeroMQ labels it with a User-Id, which is
 the client's public CURVE key. The client authenticates by sending the certificate for that key in
@@ -18,17 +18,18 @@ from msgspec.structs import replace
 
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.access import UNRESTRICTED, Access
+from dkv.ids import NOBODY
+from dkv.kv.access import NO_RULES, SHARED_PASSWORD_ID, Access, Denial
 from dkv.limits import (
     INT_MAX,
     MAX_CONNECTIONS,
-    MAX_NAME_BYTES,
     MAX_UNAUTHENTICATED_MESSAGE_BYTES,
     REQUEST_CEILINGS,
     SEQUENCE_WINDOW,
     RequestLimits,
 )
 from dkv.messages.address import Instant
+from dkv.messages.entries import Credential
 from dkv.messages.messages import FromClient
 from dkv.protocol import ops
 from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
@@ -64,13 +65,11 @@ Verifier = Callable[[bytes, str, int], Principal]
 UNAUTHENTICATED_PRINCIPAL = "the pool of unauthenticated clients"
 
 _DEFAULT_FLAGS = WriteFlags()
-# A client session numbers its writes, so that retries are deduplicated (Raft thesis, section 6.3).
-# Using a session needs the same role as opening one. The name appears in error messages.
-_SESSION_USE = replace(ops.OpenSession.kind, name="writing")
 _RAW_OPEN_SESSION = ops.OpenSession().to_wire()
 # Each new session may evict another session of the same principal. Without this limit, a single
 # message could evict a large number of them.
 _MAX_NEW_SESSIONS_PER_MESSAGE = 16
+_CREDENTIALS_BY_PASSWORD_ID = {b"": Credential.X509, SHARED_PASSWORD_ID: Credential.SHARED}
 _SCALAR_TYPES = frozenset((bytes, int, str, bool, type(None)))
 
 
@@ -105,7 +104,7 @@ class Admission:
 
     Attributes:
         validator: The validator for the cluster's current feature level.
-        access: This node's copy of the grants, revocations and users.
+        access: This node's copy of the users, roles and revocations.
         is_access_current: False while the node is catching up, so that `access` may be outdated.
     """
 
@@ -118,7 +117,7 @@ class Admission:
     ) -> None:
         # The lowest feature level, `BOOTSTRAP_LEVEL`, applies until the cluster's level is known.
         self.validator = Validator(limits, BOOTSTRAP_LEVEL)
-        self.access = UNRESTRICTED
+        self.access = NO_RULES
         self.is_access_current = verify is None
         self._limits = limits
         self._max_request_bytes = limits.request_bytes_max
@@ -157,9 +156,31 @@ class Admission:
 
     def revocation_reason(self, principal: Principal) -> str:
         """Return the error message if the principal's credentials are revoked, otherwise ""."""
-        # This operation needs no grant, so only a revocation can deny it.
-        reason = self.access.denial_reason(principal.caller, ops.OpenSession())
+        reason = self.access.revocation_reason(principal.caller)
         return "" if reason and self._is_exempt(principal) else reason
+
+    def check_roles(self, request: PendingRequest) -> Denial | None:
+        """Return why this node's rules deny a request whatever its arguments, or None.
+
+        Invalid operations count too: the feature level may rise and make them valid in the log.
+        """
+        principal = request.principal
+        if principal.is_node:  # It has no roles, and was admitted only for joining.
+            return None
+        denied = self.access.permissions_for(principal.caller).denied_operations
+        if not denied or denied.isdisjoint(request.op_names):
+            return None
+        name = next(name for name in request.op_names if name in denied)
+        return self.access.check_kind(principal.caller, OPERATIONS[name])
+
+    def denial_reason(self, request: PendingRequest) -> str:
+        """Return the error message if a request's sender is revoked or lacks a role, else ""."""
+        denial = self.check_roles(request)
+        return self.revocation_reason(request.principal) or (denial.message() if denial else "")
+
+    def is_admin(self, principal: Principal) -> bool:
+        """Return whether a principal's certificate or user has the admin role. Thread-safe."""
+        return not principal.is_node and self.access.permissions_for(principal.caller).is_admin
 
     def _is_exempt(self, principal: Principal) -> bool:
         # A backup may revoke a member's certificate, which only a running cluster can undo.
@@ -182,8 +203,10 @@ class Admission:
         if self._verify is None:
             return ""
         principal = self.find_principal(user_id)
-        if principal is ETCD_PORT_PRINCIPAL and (user := peek_user(frame)) in self.access.users:
-            return user
+        if principal is ETCD_PORT_PRINCIPAL:
+            user = peek_user(frame)
+            if user in self.access.users or user == NOBODY:
+                return user
         return principal.name if principal else UNAUTHENTICATED_PRINCIPAL
 
     def admit(self, msg: FromClient, now: Instant) -> Sequence[PendingRequest | RejectedRequest]:
@@ -221,7 +244,7 @@ class Admission:
             if message.session:
                 return (self._admit_session_writes(reply_to, principal, message, now.us),)
             if len(message.ops) == 1:
-                op = self._parse_and_authorize(principal, message.ops[0])
+                op = self._parse(principal, message.ops[0])
                 return (self._admit_group(reply_to, principal, message, [op], now.us),)
             return self._admit_groups(reply_to, principal, message, now.us)
         except InvalidRequestError as error:
@@ -244,15 +267,12 @@ class Admission:
     ) -> PendingRequest:
         """Admit a message with a session as a single request.
 
-        The session recognizes a retry only if it is identical, so the message cannot be split. It
-        enters the Raft log as a whole, so its sender needs the writer role whatever it contains.
-
+        The session recognizes a retry only if it is identical, so the message cannot be split.
         If one of several operations is invalid, it enters the log too, and is rejected when it is
-        applied. However, it may be invalid only because the feature level is too low, and the level
-        may rise before the entry is applied. The operation would then be executed. So the sender's
-        role is checked for invalid operations as well.
+        applied. At least one must be a known write, so that `check_roles` keeps readers out.
         """
-        _check_role(principal, _SESSION_USE)
+        if principal.is_node:
+            raise _node_certificate_error(principal)
         _check_sequence_numbers(message)
         writes: list[Operation | RawOp] = []
         kinds: dict[str, OperationKind] = {}
@@ -276,7 +296,6 @@ class Admission:
             if not kind.is_sequenced:
                 reason = f"operation {kind.name} must be sent without a session"
                 raise InvalidRequestError(Code.BAD_REQUEST, reason)
-            _check_role(principal, kind)
         # The flags summarize the writes, for example whether they need disk space.
         flags = self._classify(writes)
         first_kind = next(iter(kinds.values()))
@@ -293,6 +312,7 @@ class Admission:
         requests: list[PendingRequest | RejectedRequest] = []
         group: list[Operation] = []
         group_key = None
+        denied = self.access.permissions_for(principal.caller).denied_operations
 
         def finish_group(end: int) -> None:
             if group:
@@ -303,13 +323,14 @@ class Admission:
 
         for index, raw_op in enumerate(message.ops):
             try:
-                op = self._parse_and_authorize(principal, raw_op)
+                op = self._parse(principal, raw_op)
             except InvalidRequestError as error:
                 finish_group(index)
                 address = replace(reply_to, op_index=index, is_whole_message=False)
                 requests.append(self._reject(address, error, principal, raw_op))
                 continue
-            key = _grouping_key(op)
+            # A request is denied as a whole, which must not affect the other operations.
+            key = op.kind.name if op.kind.name in denied else _grouping_key(op)
             if key is None or key != group_key:
                 finish_group(index)
                 group_key = key
@@ -348,15 +369,10 @@ class Admission:
             writes, self._ceiling_validator if is_batch else self._max_level_validator
         )
 
-    def _parse_and_authorize(self, principal: Principal, raw_op: RawOp) -> Operation:
+    def _parse(self, principal: Principal, raw_op: RawOp) -> Operation:
         op = self.validator.parse(raw_op)
-        _check_role(principal, op.kind)
-        if principal.is_node and isinstance(op, ops.Join) and op.name != principal.name:
-            reason = (
-                "permission denied: this certificate can only be used to join as node "
-                f"{principal.name}"
-            )
-            raise InvalidRequestError(Code.DENIED, reason)
+        if principal.is_node:
+            _check_node_operation(principal, op)
         return op
 
     def _reject(
@@ -426,24 +442,10 @@ class Admission:
             )
             raise InvalidRequestError(Code.DENIED, reason)
         is_anonymous = message.user == ANONYMOUS_ETCD_CLIENT.name
-        user = ANONYMOUS_ETCD_CLIENT if is_anonymous else self._find_user(sender, message)
+        user = ANONYMOUS_ETCD_CLIENT if is_anonymous else _identify_user(sender, message)
         if reason := self.revocation_reason(user):
             raise InvalidRequestError(Code.DENIED, reason)
         return user
-
-    def _find_user(self, sender: Principal, message: RequestMessage) -> Principal:
-        role = self.access.user_role(message.user)
-        if not role:
-            reason = f"permission denied: user {message.user[:MAX_NAME_BYTES]!r} does not exist"
-            raise InvalidRequestError(Code.DENIED, reason)
-        return Principal(
-            name=message.user,
-            role=Role[role.upper()],
-            not_after=sender.not_after,
-            serial=message.serial,
-            key=message.password_id,
-            user_role=role,
-        )
 
     def _unauthenticated_error(self, user_id: str) -> InvalidRequestError:
         principal = self._principals.get(user_id)
@@ -451,6 +453,19 @@ class Admission:
             return InvalidRequestError(Code.DENIED, reason)
         reason = "this connection is not authenticated"
         return InvalidRequestError(Code.CERTIFICATE_REQUIRED, reason)
+
+
+def _identify_user(port: Principal, message: RequestMessage) -> Principal:
+    """Return the user that the etcd port has authenticated. An unknown one merely has no roles."""
+    credential = _CREDENTIALS_BY_PASSWORD_ID.get(message.password_id, Credential.PASSWORD)
+    return Principal(
+        name=message.user,
+        role=Role.NONE,
+        not_after=port.not_after,
+        serial=message.serial,
+        key=message.password_id if credential is Credential.PASSWORD else b"",
+        credential=credential,
+    )
 
 
 def _grouping_key(op: Operation) -> str | None:
@@ -479,38 +494,21 @@ def _is_flat(raw_op: object) -> bool:
     return type(raw_op) is tuple and bool(raw_op) and _SCALAR_TYPES.issuperset(map(type, raw_op))
 
 
-def _check_role(principal: Principal, kind: OperationKind) -> None:
-    """Raise `InvalidRequestError` unless the principal may use this kind of operation."""
-    if kind.allows_nodes:
-        if not principal.is_node and principal.role < Role.ADMIN:
-            raise InvalidRequestError(
-                Code.DENIED, f"permission denied: {kind.name} requires a node or admin certificate"
-            )
-    elif principal.is_node and kind.name != "authenticate":
-        reason = (
-            f"permission denied: {principal.name} is a node certificate, which can only be used "
-            "to join the cluster; create a client certificate with `dkvctl certs client NAME`"
-        )
+def _check_node_operation(node: Principal, op: Operation) -> None:
+    """Raise `InvalidRequestError` unless the node needs this operation to join the cluster."""
+    if not op.kind.allows_nodes and not isinstance(op, ops.Authenticate):
+        raise _node_certificate_error(node)
+    if isinstance(op, ops.Join) and op.name != node.name:
+        reason = f"permission denied: this certificate can only be used to join as node {node.name}"
         raise InvalidRequestError(Code.DENIED, reason)
-    if not kind.permits(principal.role):
-        # Client libraries open a session before their first write, unknown to the user.
-        action = _SESSION_USE.name if kind.name == "open_session" else kind.name
-        # Suggest the least powerful role. Users of the etcd API cannot have the backup role.
-        needed = (
-            Role.BACKUP if kind.allows_backup and not principal.user_role else kind.role
-        ).label
-        accepted = needed if needed == kind.role.label else f"{needed} or {kind.role.label}"
-        remedy = (
-            f"change the role with `dkvctl access user {principal.name} --role {needed}`"
-            if principal.user_role
-            else "use a certificate with that role, or create one with "
-            f"`dkvctl certs client NEW_NAME --role {needed}`"
-        )
-        reason = (
-            f"permission denied: {principal.name} has the {principal.role.label} role, but "
-            f"{action} requires the {accepted} role; {remedy}"
-        )
-        raise InvalidRequestError(Code.DENIED, reason)
+
+
+def _node_certificate_error(node: Principal) -> InvalidRequestError:
+    reason = (
+        f"permission denied: {node.name} is a node certificate, which can only be used "
+        "to join the cluster; create a client certificate with `dkvctl certs client NAME`"
+    )
+    return InvalidRequestError(Code.DENIED, reason)
 
 
 def _check_new_session_count(message: RequestMessage) -> None:

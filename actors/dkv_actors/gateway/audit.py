@@ -1,7 +1,7 @@
 """The audit log: denied requests and administrative actions.
 
     denied  web at 10.0.0.7: put key='config/db': web may not write ...
-    admin   alice at 10.0.0.2: access_grant name='web' prefix='apps/web/' write=True
+    admin   alice at 10.0.0.2: access_assign name='web' role='reader'
 
 An administrative action is logged before it is executed, because the admin may disconnect before
 the reply. Denials and actions have separate rate limits, so that a flood of denials cannot hide an
@@ -26,7 +26,7 @@ AUDITED_OPERATIONS = frozenset(
 )
 # The allowlist, by the argument names in `dkv.protocol.ops`.
 _KEY_ARGUMENTS = {"key", "start", "end", "prefix", "to", "lease", "revision", "keep"}
-_ACCESS_ARGUMENTS = {"name", "role", "write", "on", "serial", "until"}
+_ACCESS_ARGUMENTS = {"name", "role", "write", "replace", "on", "serial", "until"}
 _MEMBER_ARGUMENTS = {"peer_address", "client_address", "learner", "force"}
 _LOGGED_ARGUMENTS = _KEY_ARGUMENTS | _ACCESS_ARGUMENTS | _MEMBER_ARGUMENTS
 _MAX_ARGUMENT_LENGTH = 128

@@ -6,10 +6,8 @@ gateway reconstructs the explanation from that code and the operation.
 
 from dkv.errors import Code
 from dkv.host.text import quote_key
-from dkv.kv.access import Access
+from dkv.kv.access import Access, AccessChange, Conflict
 from dkv.kv.response import OperationFailure
-from dkv.kv.role_changes import RoleChange
-from dkv.kv.roles import Conflict
 from dkv.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
@@ -34,8 +32,10 @@ _EXPLANATIONS = {
             for name in OPERATIONS
             if "access_" in name
         },
-        "access_role_grant": "the key range is empty; its end must be greater than its start",
-        "access_user": "invalid user name or role; the role must be admin, writer or reader",
+        "access_role_grant": (
+            "either the user name is invalid, or the key range is empty: its end must be greater "
+            "than its start"
+        ),
     },
     Code.CONDITION_FAILED: {
         "txn": (
@@ -47,20 +47,16 @@ _EXPLANATIONS = {
         "access_token_key": "the user's password was changed during login",
     },
     Code.TOO_LARGE: {
-        "access_grant": (
-            "total size of all grants would exceed the limit of 1 MiB; remove unused grants with "
-            "`dkvctl access remove NAME`"
-        ),
-        "access_remove": (
-            "total size of all grants would exceed the limit of 1 MiB; remove unused grants with "
-            "`dkvctl access remove NAME`"
-        ),
-        "access_user": "cluster has reached the limit of 1,000 users; remove unused users first",
-        "access_user_add": "cluster has reached the limit of 1,000 users; remove unused users",
         **dict.fromkeys(
-            ("access_role_add", "access_role_grant", "access_assign"),
-            "roles would exceed 1 MiB, or their users would have more than 100,000 permissions in "
-            "total; delete unused roles with `dkvctl access role delete ROLE`",
+            (
+                "access_user_add",
+                "access_password",
+                "access_role_add",
+                "access_role_grant",
+                "access_assign",
+            ),
+            "the access rules would exceed 2 MiB, 10,000 users, or 100,000 permissions of all "
+            "users together; delete unused users and roles (see `dkvctl access list`)",
         ),
         "access_revoke": "the certificate revocation list is full",
     },
@@ -69,15 +65,20 @@ _EXPLANATIONS = {
             "permission denied: only a node's own etcd API process can store the keys that sign "
             "authentication tokens"
         ),
+        "access_reset": (
+            "permission denied: a reset requires a certificate that itself carries the admin role; "
+            "create one with `dkvctl certs client NAME --role admin`"
+        ),
         "access_unrevoke": (
             "permission denied: undoing a certificate revocation requires an admin certificate "
-            "issued after that revocation; renew your certificate and retry"
+            "issued after that revocation; create one with "
+            "`dkvctl certs client NAME --role admin`"
         ),
     },
 }
 _CONFLICTS = {
     Conflict.USER_EXISTS: "the user already exists; choose another name",
-    Conflict.USER_NOT_FOUND: "the user does not exist; create it with `dkvctl access user`",
+    Conflict.USER_NOT_FOUND: "the user does not exist; create it with `dkvctl access user add`",
     Conflict.ROLE_EXISTS: "the role already exists; choose another name",
     Conflict.ROLE_NOT_FOUND: "the role does not exist; create it with `dkvctl access role add`",
     Conflict.ROLE_NOT_ASSIGNED: "the user does not have this role; see `dkvctl access list`",
@@ -85,13 +86,13 @@ _CONFLICTS = {
         "the role has no permission for exactly this range; see `dkvctl access list`"
     ),
     Conflict.ROOT_NOT_FOUND: "the user root does not exist; create it with the admin role",
-    Conflict.ROOT_NOT_ADMIN: "the user root is not an admin; assign the role root to it",
+    Conflict.ROOT_NOT_ADMIN: "the user root is not an admin; assign the admin role to it",
     Conflict.ROOT_REQUIRED: (
         "root is required while authentication is enabled; run `dkvctl access auth off` first"
     ),
-    Conflict.NAME_HAS_GRANTS: (
-        "the user would inherit the grants of a client with the same name; choose another name, "
-        "or run `dkvctl access remove NAME`"
+    Conflict.RESERVED_ROLE: (
+        "the role name is reserved: reader, writer, backup and admin (root in etcdctl) are built "
+        "in, and @NAME is the personal role of the user NAME; choose another name"
     ),
 }
 _DEFAULT_EXPLANATIONS = {
@@ -130,10 +131,12 @@ def explain_write_error(
     if code is Code.DENIED:
         if explanation := access.denial_reason(caller, txn or op):
             return explanation
-        resource = "a session" if isinstance(op, ops.KeepAlive | ops.CloseSession) else "a lease"
-        return (
-            f"permission denied: {caller.name} cannot use {resource} that belongs to another user"
+        resource = (
+            f"a lease that belongs to another user or has a key that {caller.name} may not write"
         )
+        if isinstance(op, ops.KeepAlive | ops.CloseSession):
+            resource = "a session that belongs to another user"
+        return f"permission denied: {caller.name} cannot use {resource}"
     if code is Code.TOO_LARGE:
         return (
             f"the {op.kind.name} operation would write a key or value that is too large (limits: "
@@ -159,7 +162,7 @@ def _explain_txn(txn: TxnBody, failure: OperationFailure) -> str:
 def _explain_operation(op: Operation, failure: OperationFailure) -> str:
     """Return an explanation that names the operation's key, lease or revision, or else ""."""
     match failure.code, op:
-        case Code.CONDITION_FAILED, _ if isinstance(op, RoleChange):
+        case Code.CONDITION_FAILED, _ if isinstance(op, AccessChange) and failure.mod_revision:
             return _CONFLICTS[Conflict(failure.mod_revision)]
         case Code.CONDITION_FAILED, ops.Put() | ops.Delete() as write:
             return _explain_condition(write, failure.mod_revision)

@@ -18,6 +18,9 @@ lists recent log entries, therefore first wait for a *read barrier*, a lineariza
 the copy up to date. While the node is catching up, its rules may be far out of date. It then
 rejects most requests other than writes and linearizable reads.
 
+A request whose sender lacks the role for it is never routed, so readers cannot fill the log. But
+the role may just have been assigned, so the denial also waits for a barrier.
+
 The gateway shares a thread with other actors, so each turn must be short. Every request has a
 `cost`, where one small operation costs 1, and `TURN_BUDGET` limits the total cost per turn.
 """
@@ -56,7 +59,6 @@ from dkv.messages.messages import (
 )
 from dkv.protocol import ops
 from dkv.protocol.results import JoinInfoResult
-from dkv.protocol.schema import Role
 from dkv.protocol.status import GatewayStatus, NodeStatus
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.audit import AUDITED_OPERATIONS, AuditLog
@@ -88,6 +90,9 @@ _SERVED_WHILE_CATCHING_UP = frozenset(
 )
 _CATCHING_UP = Rejection(
     Code.NOT_READY, "this node is still catching up and cannot check permissions yet"
+)
+_ROLES_CHANGED = Rejection(
+    Code.NOT_READY, "this node has only just learned of your new permissions; retry"
 )
 _UNSENT_REFRESH_INTERVAL_US = 20 * MS
 _STOP_GRACE_US = 2 * SECOND
@@ -215,7 +220,8 @@ class Gateway:
         if principal is None:
             return None
         # Admins have no limit of their own.
-        return KeyHolder("" if principal.role is Role.ADMIN else principal.name, principal.is_node)
+        name = "" if self._admission.is_admin(principal) else principal.name
+        return KeyHolder(name, principal.is_node)
 
     def notify_connection_closed(self, client: bytes) -> None:
         """Schedule the requests of a closed connection to be dropped. Thread-safe."""
@@ -266,7 +272,7 @@ class Gateway:
             in_flight=self._tracker.op_count,
             in_flight_bytes=self._tracker.size,
             unavailable_reason="" if availability.is_available else availability.problem,
-            grants=sum(len(permissions.grants) for permissions in access.principals.values()),
+            permissions=access.count_permissions(),
             revocations=len(access.revoked),
             failed_writes=self.stats.failed_writes,
             request_latency=self.stats.duration_buckets(),
@@ -288,6 +294,10 @@ class Gateway:
             self._replies.reject(request, rejection.code, rejection.message)
             # The request was only decoded, so do not charge `weight`, the cost of executing it.
             return request.cost - request.weight
+        if self._admission.check_roles(request):
+            request.was_denied = True
+            self._dispatch(request)
+            return request.cost - request.weight
         if not AUDITED_OPERATIONS.isdisjoint(request.op_names):
             self._audit.record_actions(request)
         route = request.kind.route
@@ -302,7 +312,7 @@ class Gateway:
         return request.cost
 
     def _dispatch(self, request: PendingRequest) -> None:
-        """Authorize and route a request that is neither a write nor an ordinary read.
+        """Authorize and route a request that was denied, or is no write or ordinary read.
 
         This runs again after the request's read barrier, and before each retry.
         """
@@ -313,6 +323,11 @@ class Gateway:
             self._replies.reject(request, rejection.code, rejection.message)
         elif _needs_barrier(request, has_leader=bool(self._context.cluster.leader)):
             self._reads.add_linearizable(request.create_barrier(self._context.now.us))
+        elif denial := self._admission.check_roles(request):
+            self._replies.reject(request, Code.DENIED, denial.message())
+        elif request.was_denied and not is_watch_poll(request):
+            # Later writes may have overtaken this request, so the client decides how to go on.
+            self._replies.reject(request, *_ROLES_CHANGED)
         elif isinstance(request.op, ops.WatchCancel):
             self._watches.cancel_watch(request, request.op)
         elif request.kind.route == "local":
@@ -496,12 +511,13 @@ def _needs_barrier(request: PendingRequest, has_leader: bool) -> bool:
     """Return whether the access rules must be brought up to date before a request is authorized."""
     if request.has_passed_barrier:
         return False
-    # A barrier needs a leader. Without one, `tail` is served like a serializable read, because
+    # A barrier needs a leader. Without one, `tail` is judged like a serializable read, because
     # operators then need to see what this node has applied.
-    is_sensitive = request.kind.is_mutation or (request.kind.name == "tail" and has_leader)
-    principal = request.principal
-    # Without security, every client is ANONYMOUS_ADMIN, which has no certificate to revoke.
-    is_revocable_admin = principal.role is Role.ADMIN and principal is not ANONYMOUS_ADMIN
-    # A watch may have been denied (`was_denied`) only because this node had not yet applied a new
-    # grant. It is therefore checked once more after a barrier.
-    return request.was_denied or (is_sensitive and (is_revocable_admin or principal.is_node))
+    if not has_leader and (request.kind.route == "local" or request.is_serializable):
+        return False
+    # The request may have been denied only because this node had not yet applied a new permission.
+    if request.was_denied:
+        return True
+    # Without security, every client is ANONYMOUS_ADMIN, whose access cannot be taken away.
+    is_sensitive = request.kind.is_mutation or request.kind.name == "tail"
+    return is_sensitive and request.principal is not ANONYMOUS_ADMIN

@@ -166,7 +166,7 @@ class LocalRequests:
             poll = self._tail_polls[request]
             after = poll.query.after
             has_new_entries = after is not None and after < self._applied_index
-            if reason := self._admission.revocation_reason(request.principal):
+            if reason := self._admission.denial_reason(request):
                 self._replies.fail(request, Code.DENIED, reason)
             elif not has_new_entries and poll.wait_until_us > self._context.now.us:
                 self.due_us = min(self.due_us, poll.wait_until_us)
@@ -202,7 +202,7 @@ class LocalRequests:
         self._applied_index = msg.applied_index
         if request is None or self._tail_polls.pop(request, None) is None:
             return
-        if reason := self._admission.revocation_reason(request.principal):
+        if reason := self._admission.denial_reason(request):
             self._replies.fail(request, Code.DENIED, reason)
             return
         status = self._get_status()
@@ -227,7 +227,8 @@ class LocalRequests:
         full_response = pack_response(0, (status,))
         redacted_response = pack_response(0, (redact_status(status),))
         for request in self._status_requests:
-            is_restricted = self._admission.access.is_restricted(request.principal.caller)
+            permissions = self._admission.access.permissions_for(request.principal.caller)
+            is_restricted = not (permissions.reads_all or permissions.may_back_up)
             # While this node is catching up, its access rules may lack a recent restriction.
             may_see_all = self._admission.is_access_current and not is_restricted
             self._replies.complete(request, full_response if may_see_all else redacted_response)

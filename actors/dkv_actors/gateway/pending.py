@@ -139,8 +139,8 @@ class PendingRequest:
             waits for it.
         has_passed_barrier: Whether a read barrier for this request has completed.
         is_deferred: Whether some of its writes did not fit into an earlier log entry.
-        was_denied: Whether this is a watch that has been denied once already, based on this node's
-            copy of the permissions, which may have been stale.
+        was_denied: Whether it has been denied once already, based on this node's copy of the
+            permissions, which may have been stale.
         has_pushed: Whether this is a watch that has been sent events and is still pending.
     """
 

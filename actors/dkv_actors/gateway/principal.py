@@ -5,8 +5,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from dkv.ids import ETCD_PORT_NAME, INSECURE_PRINCIPAL
-from dkv.kv.access import ANONYMOUS_KEY
-from dkv.messages.entries import TRUSTED_CALLER, Caller
+from dkv.messages.entries import TRUSTED_CALLER, Caller, Credential
 from dkv.packing import pack
 from dkv.protocol.schema import Role
 
@@ -19,7 +18,7 @@ class Principal:
 
     Attributes:
         name: The name in the certificate, or the user name.
-        role: The role that limits which operations the principal may use.
+        role: The role that the certificate carries. The access rules hold the user's other roles.
         not_after: When the certificate expires, in Unix seconds.
         is_node: Whether this is a node's certificate, which may only be used to join the cluster.
         key: The certificate's public CURVE key, or the id of the password that a user logged in
@@ -27,7 +26,7 @@ class Principal:
         certificate: The certificate itself, for nodes only.
         serial: The certificate's serial number, or when a user's credentials were created.
             Both are issue times. Revoking a name rejects its credentials up to a given serial.
-        user_role: The name of the role, for users of the etcd API only.
+        credential: How the principal has proved its name.
     """
 
     name: str
@@ -37,12 +36,13 @@ class Principal:
     key: bytes = b""
     certificate: bytes = b""
     serial: int = 0
-    user_role: str = ""
+    credential: Credential = Credential.CERTIFICATE
 
     @cached_property
     def caller(self) -> Caller:
         """The part of the identity that the state machine needs to check permissions."""
-        return Caller(self.name, self.role is Role.ADMIN, self.serial, self.key, self.user_role)
+        role = self.role.label if self.role else ""
+        return Caller(self.name, role, self.serial, self.key, self.credential)
 
     @cached_property
     def packed_caller(self) -> bytes:
@@ -65,11 +65,19 @@ class KeyHolder(NamedTuple):
 # The principal of every client when security is disabled. A revocation only covers serials up to a
 # given number, and this serial is too high for any revocation to cover.
 ANONYMOUS_ADMIN = Principal(
-    INSECURE_PRINCIPAL, Role.ADMIN, _NEVER_EXPIRES, serial=TRUSTED_CALLER.serial
+    INSECURE_PRINCIPAL,
+    Role.ADMIN,
+    _NEVER_EXPIRES,
+    serial=TRUSTED_CALLER.serial,
+    credential=Credential.TRUSTED,
 )
 # The etcd port. No certificate can have this name.
 ETCD_PORT_PRINCIPAL = Principal(
-    ETCD_PORT_NAME, Role.ADMIN, _NEVER_EXPIRES, serial=TRUSTED_CALLER.serial
+    ETCD_PORT_NAME,
+    Role.ADMIN,
+    _NEVER_EXPIRES,
+    serial=TRUSTED_CALLER.serial,
+    credential=Credential.TRUSTED,
 )
 # A client without credentials on an open etcd port. It is denied once authentication is enabled.
-ANONYMOUS_ETCD_CLIENT = replace(ETCD_PORT_PRINCIPAL, key=ANONYMOUS_KEY)
+ANONYMOUS_ETCD_CLIENT = replace(ETCD_PORT_PRINCIPAL, credential=Credential.ANONYMOUS)

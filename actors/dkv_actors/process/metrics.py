@@ -312,9 +312,9 @@ METRICS = (
         "dkv_access_denied_total", "counter", "Number of requests denied by access control."
     ),
     MetricDescription(
-        "dkv_access_grants",
+        "dkv_access_permissions",
         "gauge",
-        "Number of access control grants across all clients and users.",
+        "Number of permissions on key ranges in all roles.",
     ),
     MetricDescription(
         "dkv_access_revocations", "gauge", "Number of certificate revocation records."
@@ -493,7 +493,7 @@ def _gauges(status: NodeStatus) -> dict[str, int]:
         "dkv_state_used_bytes": status.state_machine.db_size_in_use,
         "dkv_gateway_in_flight_requests": status.gateway.in_flight,
         "dkv_gateway_in_flight_bytes": status.gateway.in_flight_bytes,
-        "dkv_access_grants": status.gateway.grants,
+        "dkv_access_permissions": status.gateway.permissions,
         "dkv_access_revocations": status.gateway.revocations,
         "dkv_connections_clients": status.node.connections.clients,
         "dkv_connections_clients_max": status.node.connections.clients_max,

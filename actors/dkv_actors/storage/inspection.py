@@ -13,7 +13,7 @@ from pathlib import Path
 from dkv.errors import ExitCode, FatalError, Misconfigured, ObsoleteDirectoryError
 from dkv.formatting.json_values import JsonObject
 from dkv.host.file_lock import lock_file
-from dkv.kv.access_summary import access_summary
+from dkv.kv.access import access_summary
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.records import ACCESS_RECORD, NONCE_RECORD, Records
 from dkv.kv.store import Store

@@ -10,7 +10,7 @@ from dkv.backup.file_format import BackupSummary
 from dkv.formatting.text import format_count, format_size, format_timestamp_ms
 from dkv.host.clock import now_ms
 from dkv.kv.access import Access, unpack_access
-from dkv.kv.access_summary import access_summary
+from dkv.kv.access import access_summary
 from dkv.kv.revision_gaps import LONG_REVISION, clock_revision
 from dkv.limits import DEFAULT_VALUE_BYTES
 from dkv_actors.storage.restore_file import RestoreResult, recommend_quota_mib

@@ -30,7 +30,6 @@ from dkv.kv.reads.txn import (
 )
 from dkv.kv.reads.watch_poll import watch_from_now
 from dkv.kv.response import OperationRejectedError, pack_rejection, pack_response
-from dkv.kv.roles import count_rows
 from dkv.kv.state import State
 from dkv.kv.steps import Steps
 from dkv.limits import MAX_TXN_LIST_LENGTH
@@ -99,9 +98,9 @@ def execute_read(
 def _read_access(state: State, caller: Caller) -> bytes:
     """Return the access control rules."""
     access = state.access
-    state.budget.charge((len(access.principals) + len(access.revoked) + len(access.users)) // 8)
-    state.budget.charge(count_rows(access.roles, access.user_roles) // 8)
-    result = access.to_dict(caller) | {"version": access.version}
+    state.budget.charge((access.count_rows() + len(access.revoked)) // 4)
+    result = access.to_dict(caller)
+    result |= {"version": access.version, "caller_roles": access.roles_of(caller)}
     return pack_response(state.revision, [result])
 
 

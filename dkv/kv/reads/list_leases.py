@@ -1,8 +1,7 @@
 """The `leases` operation, which pages through all leases or through the keys of one lease.
 
-A lease's keys are visible only to its owner and to admins, and only if the caller may read them. A
-caller whose access is restricted to certain keys sees only its own leases in the list. A lease
-without an owner counts as owned by everyone who may use it (`State.may_use_lease`).
+A caller sees only the keys that it may read. Unless it may read all keys, the list has only its own
+leases, and those without an owner that it may use.
 
 A page token is the next lease id or key, followed by a random nonce that the cluster chose when it
 was created. If the cluster is recreated, the new incarnation has another nonce, and so rejects the
@@ -12,6 +11,8 @@ old tokens.
 from collections.abc import Iterator
 from itertools import islice
 
+from dkv.kv.access import Permissions
+from dkv.kv.leases import NO_OWNER
 from dkv.kv.response import pack_response
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US
@@ -63,7 +64,7 @@ def _read_all_leases(state: State, caller: Caller, start_lease: int) -> LeasesRe
     permissions = state.access.permissions_for(caller)
     for lease in state.leases.ids.iter_from(start_lease):
         # A page must not end at a hidden lease, because the token would leak that lease's id.
-        if permissions is not None and not state.may_use_lease(caller.name, permissions, lease):
+        if not permissions.reads_all and not _is_own(state, caller.name, permissions, lease):
             state.budget.charge(1)
             continue
         if state.budget.spent_us >= limit_us or size >= MAX_LIST_BYTES:
@@ -74,13 +75,18 @@ def _read_all_leases(state: State, caller: Caller, start_lease: int) -> LeasesRe
     return LeasesResult(rows, token=b"")
 
 
+def _is_own(state: State, name: str, permissions: Permissions, lease: int) -> bool:
+    owner = state.leases.by_id[lease].owner
+    if owner == NO_OWNER:
+        return permissions.may_write and state.may_use_lease(name, permissions, lease)
+    return owner == name
+
+
 def _visible_keys(state: State, caller: Caller, lease: int, start: bytes = b"") -> Iterator[bytes]:
     permissions = state.access.permissions_for(caller)
-    if not caller.is_admin and not state.may_use_lease(caller.name, permissions, lease):
-        return
     keys = state.leased_keys.iter_from(lease, start)
     while key := next(keys, b""):
-        if permissions is None or permissions.covers(key, key + b"\0", write=False):
+        if permissions.reads_all or permissions.covers(key, key + b"\0", write=False):
             yield key
         elif next_granted := permissions.next_bound(key, write=False):
             # Skip the hidden keys in one go, because there may be millions.

@@ -179,28 +179,20 @@ class AppliedEntries:
         return _OperationInfo(name, keys[0] if keys else b"", value_bytes)
 
     def _describe_access(self, raw_op: RawOp) -> bytes:
-        """Return the text that stands in for an access change's key, such as `web write apps/*`."""
+        """Return the text that stands in for an access change's key, such as `web reader`."""
         try:
             op = self._validator.parse(raw_op)
         except InvalidRequestError:
             return b""
         match op:
-            case ops.AccessRequire() | ops.AccessAuth():
+            case ops.AccessAuth():
                 return b"on" if op.on else b"off"
             case ops.AccessAssign() | ops.AccessUnassign():
                 return f"{op.name} {op.role}".encode()
             case ops.AccessRoleGrant() | ops.AccessRoleRemove():
                 return b"%b [%b, %b)" % (op.name.encode(), op.start, op.end)
-            case ops.AccessUser():
-                return f"{op.name} {op.role or 'removed'}".encode()
-            case ops.AccessGrant() | ops.AccessRemove():
-                if op.prefix is None:
-                    return f"{op.name} all grants".encode()
-                mode = b"write" if op.write else b"read"
-                return b"%b %b %b*" % (op.name.encode(), mode, op.prefix)
             case (
-                ops.AccessForget()
-                | ops.AccessRevoke()
+                ops.AccessRevoke()
                 | ops.AccessUnrevoke()
                 | ops.AccessTokenKey()
                 | ops.AccessUserAdd()

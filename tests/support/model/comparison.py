@@ -20,7 +20,7 @@ from tests.support.model.interpreter import RejectedError, results_match
 from tests.support.model.store import ModelStore
 from tests.support.replica import Replica
 
-_UNMODELLED_OPS = ("open_session", "keep_alive", "close_session", "access_grant")
+_UNMODELLED_OPS = ("open_session", "keep_alive", "close_session", "access_role_grant")
 
 
 class Comparison:

@@ -16,7 +16,7 @@ class ModelStore:
         self.changes: list[list[Item]] = [[], []]  # Indexed by revision.
         self.ttls: dict[int, int] = {}  # Milliseconds, by lease id.
         self.deadlines: dict[int, int] = {}  # Cluster time, by lease id.
-        # The leases that the next write's author does not own. That write is denied if it moves
+        # The leases that the next write's author may not use. That write is denied if it moves
         # (renames) a key that is attached to one of them.
         self.foreign_leases: frozenset[int] = frozenset()
         self.compacted = 0  # The compacted revision.

@@ -23,7 +23,7 @@ from dkv.etcd.snapshot.detection import open_backup
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import format_count, format_timestamp
 from dkv.host.output_files import is_stdout
-from dkv.kv.access_summary import access_summary
+from dkv.kv.access import access_summary
 from dkv_cli.backup_options import URL, encryption_options, identity_option, resolve_recipients
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_note, print_result, print_warning, reserve_stdout_for

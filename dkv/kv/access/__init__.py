@@ -1,0 +1,67 @@
+"""Role-based access control, as docs/access-control.md describes it.
+
+A credential proves a user's name. Users have roles, a dkv certificate may carry one more, and roles
+have permissions on key ranges. Permissions only add up, and everything else is denied.
+
+    roles, users, revocations  the rows of the rules
+    rules                      `Access`, the immutable rules in the replicated state
+    permissions                what a set of roles permits, and what an operation needs
+    denials                    why a request is denied
+    changes                    the operations that change the rules
+"""
+
+from dkv.kv.access.changes import AccessChange, Conflict, apply_change, reset_access
+from dkv.kv.access.denials import Denial, format_range
+from dkv.kv.access.permissions import Permissions
+from dkv.kv.access.revocations import Revocation, RevocationId
+from dkv.kv.access.roles import (
+    ADMIN,
+    BACKUP,
+    BUILT_IN_ROLES,
+    READER,
+    ROOT,
+    WRITER,
+    RangePermission,
+    Roles,
+    is_reserved_role,
+    is_valid_range,
+    is_valid_role_name,
+    personal_role,
+    personal_role_owner,
+    rename_reserved,
+)
+from dkv.kv.access.rules import NO_RULES, Access, access_from_dict, access_summary, unpack_access
+from dkv.kv.access.users import SHARED_PASSWORD_ID, User
+
+__all__ = [
+    "ADMIN",
+    "BACKUP",
+    "BUILT_IN_ROLES",
+    "NO_RULES",
+    "READER",
+    "ROOT",
+    "SHARED_PASSWORD_ID",
+    "WRITER",
+    "Access",
+    "AccessChange",
+    "Conflict",
+    "Denial",
+    "Permissions",
+    "RangePermission",
+    "Revocation",
+    "RevocationId",
+    "Roles",
+    "User",
+    "access_from_dict",
+    "access_summary",
+    "apply_change",
+    "format_range",
+    "is_reserved_role",
+    "is_valid_range",
+    "is_valid_role_name",
+    "personal_role",
+    "personal_role_owner",
+    "rename_reserved",
+    "reset_access",
+    "unpack_access",
+]

@@ -1,0 +1,29 @@
+"""Shorthands for changing the access rules."""
+
+from typing import cast
+
+from dkv.kv.access import NO_RULES, Access, AccessChange, apply_change, personal_role
+from dkv.messages.entries import TRUSTED_CALLER
+from dkv.protocol import ops
+from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.schema import RawOp
+
+
+def grant_op(name: str, prefix: bytes = b"", write: bool = False) -> RawOp:
+    """Return the operation that adds a prefix to a user's personal role."""
+    return "access_role_grant", personal_role(name), prefix, end_of_prefix(prefix), write
+
+
+def remove_op(name: str, prefix: bytes | None = None) -> RawOp:
+    """Return the operation that removes one prefix, or all, from a user's personal role."""
+    if prefix is None:
+        return "access_role_delete", personal_role(name)
+    return "access_role_remove", personal_role(name), prefix, end_of_prefix(prefix)
+
+
+def build_access(*changes: RawOp, access: Access = NO_RULES, timestamp_ms: int = 1) -> Access:
+    """Return the rules that result from applying the changes to `access`."""
+    for change in changes:
+        op = cast(AccessChange, ops.from_wire(change))
+        access = apply_change(access, op, TRUSTED_CALLER, timestamp_ms)
+    return access
