@@ -4,7 +4,7 @@
 #   with_cluster.sh [--kill] CMD ARG...
 #
 # CMD gets the admin's credentials as DKV_BUNDLE, and also as DKV_ENDPOINTS, DKV_TRUST,
-# DKV_CERTIFICATE and DKV_KEY. DKV_WRITER_BUNDLE is a bundle without endpoints for the writer `app`.
+# DKV_CERTIFICATE and DKV_KEY. DKV_WRITER_BUNDLE is a bundle for `app`, without endpoints or role.
 # With --kill, the nodes get SIGKILL one after another, 2 s apart, which forces a failover. Their
 # supervisor restarts them.
 #

@@ -11,7 +11,7 @@
 # DKV_CERT_ETCD_USERS       Users of the etcd port besides admin. Each has a volume /certs/NAME.
 # DKV_CERT_DASHBOARD_ROLE   If set, /certs/dashboard gets a certificate with this role.
 # DKV_CERT_BACKUP_AGENT     If set, /certs/backup gets a certificate with this name and the role backup.
-# DKV_CERT_WRITERS          Applications with the role writer. Each has a volume /certs/NAME.
+# DKV_CERT_CLIENTS          Applications, without a role. Each has a volume /certs/NAME.
 set -eu
 umask 077
 owner=10001:10001
@@ -60,8 +60,8 @@ if [ -n "${DKV_CERT_BACKUP_AGENT:-}" ]; then
     install_files backup trust "$name.cert" "$name.key"
 fi
 
-for name in ${DKV_CERT_WRITERS:-}; do
-    dkvctl certs client "$name" --role writer --dir . --days "${DKV_CERT_DAYS:-365}"
+for name in ${DKV_CERT_CLIENTS:-}; do
+    dkvctl certs client "$name" --dir . --days "${DKV_CERT_DAYS:-365}"
     install_files "$name" trust "$name.cert" "$name.key"
 done
 

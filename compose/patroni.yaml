@@ -36,10 +36,7 @@ services:
   patroni-user: # Creates the patroni user with access to /service/demo/ only, then exits.
     extends: {file: node.yaml, service: setup}
     depends_on: [n1, n2, n3]
-    command:
-      - sh
-      - -c
-      - dkvctl access grant patroni --write /service/demo/ && dkvctl access user patroni --role writer
+    command: dkvctl access grant patroni --write /service/demo/
     volumes: ["admin-certs:/certs:ro"]
 
   pg1:

@@ -148,12 +148,13 @@ def main() -> None:
     with ExitStack() as stack:
         directory = cleanup.create_scratch_directory(stack)
         cluster = stack.enter_context(_create_cluster(directory)).serve()
-        cluster.ctl("access grant writer --write app/")
+        cluster.issue("app", "client")
+        cluster.ctl("access grant app --write app/")
         repository = EncryptedRepository(None, directory / "backup")
         interval = f"--snapshot-interval={seconds / _BASE_SNAPSHOTS:.0f}s"
         agent = stack.enter_context(AgentProcess(repository, cluster, interval))
         agent.wait_until_caught_up()
-        churn = Churn(stack.enter_context(cluster.client(principal="writer", timeout=5)))
+        churn = Churn(stack.enter_context(cluster.client(principal="app", timeout=5)))
         samples = _run(cluster, churn, agent, seconds)
         agent.wait_until_caught_up()
         with repository.restored_node(directory / "restored") as node, node.client() as kv:

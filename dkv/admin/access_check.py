@@ -14,7 +14,6 @@ from dkv.limits import INT_MAX
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.schema import Role
 
 
 class CommandSpec(NamedTuple):
@@ -60,58 +59,46 @@ class AccessDecision(NamedTuple):
     """The result of `check_access`.
 
     Attributes:
-        role: The role that was evaluated.
+        roles: The roles that allow the operations.
         denial_reason: Why access would be denied, or "" if it would be allowed.
         is_revoked: Whether the reason is a revoked certificate.
-        depends_on_assumed_role: Whether the role is a guess that could change the result.
     """
 
-    role: str
-    denial_reason: str
+    roles: tuple[str, ...] = ()
+    denial_reason: str = ""
     is_revoked: bool = False
-    depends_on_assumed_role: bool = False
 
 
 def check_access(
     client: Client,
-    principal: str,
+    name: str,
     operations: Sequence[ops.Operation],
     *,
-    role: str | None,
+    certificate_role: str,
     ignore_revocations: bool,
 ) -> AccessDecision:
     """Evaluate the access rules for operations without executing them.
 
     Args:
-        client: A client that may read the principal's rules: an admin, or the principal itself.
-        principal: The name in the certificate to test.
+        client: A client that may read the user's rules: an admin, or the user itself.
+        name: The user to test.
         operations: The operations, all of which must be allowed.
-        role: The role in that certificate, which the cluster does not store. Defaults to the role
-            of the etcd user with the same name, or else to "writer". Named roles count only
-            if it is omitted, because they do not apply to certificates.
+        certificate_role: The built-in role that the user's certificate carries, or "".
         ignore_revocations: Assume that the certificate is newer than any revocation.
     """
     rules = access_from_dict(client.execute(ops.Access()).result)
-    user_role = "" if role else rules.user_role(principal)
-    known_role = role or user_role
-    role = known_role or "writer"
     # A certificate's serial number is the time at which it was issued.
-    serials = [revocation.serial for revocation in rules.revoked if revocation.name == principal]
+    serials = [revocation.serial for revocation in rules.revoked if revocation.name == name]
     if serials and not ignore_revocations:
         cutoff = format_timestamp(max(serials))
-        reason = f"all certificates issued to {principal} up to {cutoff} are revoked"
-        return AccessDecision(role, reason, is_revoked=True)
+        reason = f"all certificates issued to {name} up to {cutoff} are revoked"
+        return AccessDecision(denial_reason=reason, is_revoked=True)
 
     # No revocation covers the highest possible serial number.
-    caller = Caller(principal, role == "admin", INT_MAX, b"", user_role)
+    caller = Caller(name, certificate_role, INT_MAX)
+    roles: set[str] = set()
     for operation in operations:
-        # `kind.role` is the lowest role that may run this kind of operation.
-        kind = operation.kind
-        if not kind.permits(Role[role.upper()]):
-            reason = f"{kind.name} requires the {kind.role.label} role; {principal} has role {role}"
-        else:
-            reason = rules.denial_reason(caller, operation)
-        if reason:
-            return AccessDecision(role, reason, depends_on_assumed_role=not known_role)
-    writes = any(operation.kind.role > Role.READER for operation in operations)
-    return AccessDecision(role, "", depends_on_assumed_role=writes and not known_role)
+        if denial := rules.check(caller, operation):
+            return AccessDecision(denial_reason=denial.message())
+        roles.update(rules.allowing_roles(caller, operation))
+    return AccessDecision(tuple(sorted(roles)))

@@ -35,7 +35,6 @@ from dkv.client.results import (
     Deleted,
     Difference,
     Event,
-    Grant,
     LeaseInfo,
     Page,
     RangePermission,
@@ -99,7 +98,6 @@ __all__ = [
     "Do",  # Builds a transaction's operations.
     "Election",
     "Event",
-    "Grant",  # A permission for a key prefix.
     "If",  # Builds a transaction's compares.
     "Invalid",
     "Item",

@@ -7,6 +7,7 @@ so nothing here may use asyncio. The docstring of `Client` lists the errors that
 import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from random import Random, SystemRandom
 from typing import TypeVar, Unpack
@@ -679,7 +680,7 @@ class AsyncMethods(ABC):
     # -- access ----------------------------------------------------------------------------------
     @property
     def access(self) -> "AsyncAccessControl":
-        """The methods that read and change grants, users, roles and revocations."""
+        """The methods that read and change users, roles and revocations."""
         return AsyncAccessControl(self)
 
     # -- the cluster -----------------------------------------------------------------------------
@@ -762,20 +763,20 @@ class AsyncAccessControl:
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
-            All rules for an admin, and otherwise the rules for the client's own certificate name.
+            All rules for an admin, and otherwise those that concern the client's own user.
         """
         return await self._kv._call(calls.access(consistency or self._kv.consistency), timeout)
 
     async def grant(
         self, name: str, *, read: Prefixes = (), write: Prefixes = (), timeout: float | None = None
     ) -> bool:
-        """Give a principal access to the keys under some prefixes.
+        """Give a user access to the keys under some prefixes, in addition to what it has.
 
-        From its first grant on, the principal is limited to its grants. Up to 256 prefixes, or
-        64 KiB, take effect atomically.
+        The permissions go to the user's personal role, "@NAME". The user and that role are created
+        if necessary. Up to 256 prefixes, or 32 KiB, take effect atomically.
 
         Args:
-            name: The principal: a certificate name or a user name.
+            name: The user's name.
             read: One or more prefixes that it may read. An empty prefix covers all keys.
             write: One or more prefixes that it may read and write.
             timeout: Seconds allowed for each request, including retries. Default: the client's.
@@ -785,9 +786,9 @@ class AsyncAccessControl:
 
         Raises:
             Denied: The client is not an admin.
-            Invalid: No prefix was given, or the cluster's grants would become too large.
+            Invalid: No prefix was given, or the rules would become too large.
         """
-        changes = calls.change_grants(ops.AccessGrant, name, read, write)
+        changes = calls.grant_prefixes(name, read, write)
         if not changes:
             raise Invalid(
                 Code.BAD_REQUEST,
@@ -796,21 +797,13 @@ class AsyncAccessControl:
         return any(await self._kv._call_batch(changes, timeout))
 
     async def remove(
-        self,
-        name: str,
-        *,
-        read: Prefixes | None = None,
-        write: Prefixes | None = None,
-        timeout: float | None = None,
+        self, name: str, prefixes: Prefixes | None = None, *, timeout: float | None = None
     ) -> bool:
-        """Remove some grants of a principal, or all if neither `read` nor `write` is given.
-
-        A principal whose last grant is removed has no access. See also `forget`.
+        """Undo `grant`. The user keeps its other roles, and any role in its certificate.
 
         Args:
-            name: The principal.
-            read: The exact prefixes of the read grants to remove.
-            write: The exact prefixes of the write grants to remove.
+            name: The user's name.
+            prefixes: One or more prefixes, exactly as they were granted. Default: all of them.
             timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
@@ -819,52 +812,11 @@ class AsyncAccessControl:
         Raises:
             Denied: The client is not an admin.
         """
-        if read is None and write is None:
-            # Send no arguments after `name`. Without a prefix, all grants are removed.
-            return await self._kv._call(
-                calls.change_access(ops.AccessRemove(name), last_field="name"), timeout
-            )
-        read = () if read is None else read
-        write = () if write is None else write
-        return any(
-            await self._kv._call_batch(
-                calls.change_grants(ops.AccessRemove, name, read, write), timeout
-            )
-        )
-
-    async def forget(self, name: str, *, timeout: float | None = None) -> bool:
-        """Remove a principal from the list of grants.
-
-        The principal regains the permissions of its role, unless grants are required. Its revoked
-        certificates stay revoked.
-
-        Args:
-            name: The principal.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            Whether anything changed.
-
-        Raises:
-            Denied: The client is not an admin.
-        """
-        return await self._kv._call(calls.change_access(ops.AccessForget(name)), timeout)
-
-    async def require(self, on: bool, *, timeout: float | None = None) -> bool:
-        """Set whether principals other than admins need grants.
-
-        Args:
-            on: If true, a principal without grants has no access. Otherwise it has the permissions
-                of its role.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            Whether anything changed.
-
-        Raises:
-            Denied: The client is not an admin.
-        """
-        return await self._kv._call(calls.change_access(ops.AccessRequire(on)), timeout)
+        changed = False
+        for call in calls.remove_prefixes(name, prefixes):
+            with suppress(ConditionFailed):
+                changed |= await self._kv._call(call, timeout)
+        return changed
 
     async def revoke(
         self,
@@ -896,21 +848,51 @@ class AsyncAccessControl:
         op = ops.AccessRevoke(name, serial, until, calls.nullable(key))
         return await self._kv._call(calls.change_access(op), timeout)
 
-    async def user(
-        self,
-        name: str,
-        role: str,
-        password_hash: str | None = None,
-        *,
-        timeout: float | None = None,
+    async def user_add(
+        self, name: str, password_hash: str = "", *, timeout: float | None = None
     ) -> bool:
-        """Create, change or remove a user of the etcd-compatible port.
+        """Create a user without roles.
 
         Args:
-            name: The user name.
-            role: "admin", "writer" or "reader". An empty string removes the user.
-            password_hash: A hash from `nacl.pwhash.argon2id.str`. An empty string removes the
-                password, and None leaves it unchanged.
+            name: The user's name.
+            password_hash: As for `set_password`.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The user already exists.
+        """
+        op = ops.AccessUserAdd(name, password_hash)
+        return await self._kv._call(calls.change_access(op), timeout)
+
+    async def user_delete(self, name: str, *, timeout: float | None = None) -> bool:
+        """Delete a user and its personal role. Its certificates keep any role that they carry.
+
+        Args:
+            name: The user's name.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The user does not exist, or is "root" while `auth` is on.
+        """
+        op = ops.AccessUserDelete(name)
+        return await self._kv._call(calls.change_access(op), timeout)
+
+    async def set_password(
+        self, name: str, password_hash: str, *, timeout: float | None = None
+    ) -> bool:
+        """Set or remove a user's password for the etcd port, which invalidates its auth tokens.
+
+        Args:
+            name: The user's name.
+            password_hash: A hash from `nacl.pwhash.argon2id.str`, or "" for no password.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
@@ -918,13 +900,13 @@ class AsyncAccessControl:
 
         Raises:
             Denied: The client is not an admin.
+            ConditionFailed: The user does not exist.
         """
-        return await self._kv._call(
-            calls.change_access(ops.AccessUser(name, role, password_hash)), timeout
-        )
+        op = ops.AccessPassword(name, password_hash)
+        return await self._kv._call(calls.change_access(op), timeout)
 
     async def role_add(self, role: str, *, timeout: float | None = None) -> bool:
-        """Create a named role, without permissions, for users of the etcd-compatible port.
+        """Create a role without permissions.
 
         Args:
             role: The role's name.
@@ -935,13 +917,13 @@ class AsyncAccessControl:
 
         Raises:
             Denied: The client is not an admin.
-            ConditionFailed: The role already exists.
+            ConditionFailed: The role already exists, or its name is reserved.
         """
         op = ops.AccessRoleAdd(role)
         return await self._kv._call(calls.change_access(op), timeout)
 
     async def role_delete(self, role: str, *, timeout: float | None = None) -> bool:
-        """Delete a named role, and take it from its users.
+        """Delete a role, and take it from its users.
 
         Args:
             role: The role's name.
@@ -952,7 +934,7 @@ class AsyncAccessControl:
 
         Raises:
             Denied: The client is not an admin.
-            ConditionFailed: The role does not exist, or is "root" while `auth` is on.
+            ConditionFailed: The role does not exist, or is built in.
         """
         op = ops.AccessRoleDelete(role)
         return await self._kv._call(calls.change_access(op), timeout)
@@ -960,7 +942,7 @@ class AsyncAccessControl:
     async def role_grant(
         self, role: str, start: Key, end: Key, *, write: bool = False, timeout: float | None = None
     ) -> bool:
-        """Set a named role's permission for a range of keys.
+        """Permit a role to access a range of keys. This never takes write permission away.
 
         Args:
             role: The role's name.
@@ -983,7 +965,7 @@ class AsyncAccessControl:
     async def role_remove(
         self, role: str, start: Key, end: Key, *, timeout: float | None = None
     ) -> bool:
-        """Remove a named role's permission for exactly this range.
+        """Remove a role's permission for exactly this range.
 
         Args:
             role: The role's name.
@@ -1002,11 +984,11 @@ class AsyncAccessControl:
         return await self._kv._call(calls.change_access(op), timeout)
 
     async def assign(self, user: str, role: str, *, timeout: float | None = None) -> bool:
-        """Assign a named role to a user, who is from then on limited to its roles and grants.
+        """Assign a role to a user.
 
         Args:
             user: The user's name.
-            role: The role's name. "root" makes the user an admin.
+            role: "reader", "writer", "backup", "admin", or a role from `role_add`.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
@@ -1020,7 +1002,7 @@ class AsyncAccessControl:
         return await self._kv._call(calls.change_access(op), timeout)
 
     async def unassign(self, user: str, role: str, *, timeout: float | None = None) -> bool:
-        """Take a named role from a user. A user left without roles and grants has no access.
+        """Take a role from a user.
 
         Args:
             user: The user's name.
@@ -1053,3 +1035,19 @@ class AsyncAccessControl:
         """
         op = ops.AccessAuth(on)
         return await self._kv._call(calls.change_access(op), timeout)
+
+    async def reset(self, *, timeout: float | None = None) -> bool:
+        """Delete all users and roles, and turn `auth` on. Revocations stay.
+
+        After a key was stolen, use `dkvctl access reset`, which also repairs the revocations.
+
+        Args:
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client's certificate does not carry the admin role.
+        """
+        return await self._kv._call(calls.change_access(ops.AccessReset()), timeout)

@@ -89,24 +89,8 @@ class LeaseInfo(NamedTuple):
     keys: tuple[bytes, ...]
 
 
-class Grant(NamedTuple):
-    """The permission to access the keys under a prefix.
-
-    Attributes:
-        prefix: The prefix. An empty prefix covers all keys.
-        write: Whether the keys may be written as well as read.
-        author: The admin who added the grant.
-        timestamp_ms: When the grant was added, in Unix milliseconds.
-    """
-
-    prefix: bytes
-    write: bool
-    author: str
-    timestamp_ms: int
-
-
 class RangePermission(NamedTuple):
-    """A named role's permission to access a range of keys.
+    """A role's permission to access a range of keys.
 
     Attributes:
         start: The first key.
@@ -144,11 +128,11 @@ class Revocation(NamedTuple):
 
 
 class User(NamedTuple):
-    """A user of the etcd-compatible port.
+    """A user of either protocol.
 
     Attributes:
         name: The user name.
-        role: "admin", "writer" or "reader".
+        roles: The assigned roles. A certificate may carry one more.
         password: The Argon2id or bcrypt hash. It is empty if the user has no password, or
             if the caller is not an admin.
         serial: When the password was set, in Unix milliseconds.
@@ -157,7 +141,7 @@ class User(NamedTuple):
     """
 
     name: str
-    role: str
+    roles: tuple[str, ...]
     password: str
     serial: int
     author: str
@@ -178,30 +162,28 @@ class Response(NamedTuple):
 
 
 class AccessList(NamedTuple):
-    """The access rules for principals (the names in certificates). Admins are never restricted.
+    """The access rules. Only an admin receives those of other users.
 
     Attributes:
-        required: Whether a principal that is not in `names` is denied everything. Otherwise such
-            a principal has the permissions of its role.
-        names: The grants by principal. A listed principal is limited to its grants, even if it
-            has none.
+        users: The users, sorted by name.
+        roles: The permissions of each role, except the built-in roles.
         revoked: The certificate revocation list.
-        users: The users of the etcd-compatible port.
-        version: A number that changes whenever the rules change.
-        roles: The permissions of each named role.
-        user_roles: The named roles of each user, except "root", which is the role "admin" in
-            `users`. A listed user is limited to its roles and grants, even if it has none.
         auth_enabled: Whether even open etcd-compatible ports require a user.
+        version: A number that changes whenever the rules change.
+        caller_roles: All roles of the client that read the rules, including its certificate's.
     """
 
-    required: bool
-    names: dict[str, tuple[Grant, ...]]
+    users: tuple[User, ...]
+    roles: Mapping[str, tuple[RangePermission, ...]]
     revoked: tuple[Revocation, ...]
-    users: tuple[User, ...] = ()
-    version: int = 0
-    roles: Mapping[str, tuple[RangePermission, ...]] = {}
-    user_roles: Mapping[str, tuple[str, ...]] = {}
-    auth_enabled: bool = False
+    auth_enabled: bool
+    version: int
+    caller_roles: tuple[str, ...]
+
+    @property
+    def is_admin(self) -> bool:
+        """Whether the client that read the rules is an admin."""
+        return "admin" in self.caller_roles
 
 
 class Event(NamedTuple):

@@ -1,17 +1,14 @@
-"""Poll the grants, roles, users and certificate revocations while a browser is connected.
+"""Poll the users, roles and certificate revocations while a browser is connected.
 
-An admin certificate receives all access rules. Any other certificate receives only its own.
-
-In the JSON for the frontend, "required" is whether clients without grants are denied.
+An admin receives all access rules. Any other user receives only its own.
 """
 
 import asyncio
 
 from dkv.client import AsyncClient, RequestError
-from dkv.client.results import AccessList, Grant, Revocation, User
+from dkv.client.results import AccessList, Revocation, User
 from dkv.dashboard.model import ClusterModel
-from dkv.dashboard.payloads import AccessTables, GrantRow, RevocationRow, RoleRow, UserRow
-from dkv.formatting.json_values import to_json_value
+from dkv.dashboard.payloads import AccessTables, RevocationRow, RoleRow, UserRow
 from dkv.kv.access import format_range
 
 MAX_ROWS_PER_TABLE = 200
@@ -26,8 +23,7 @@ async def poll_access(model: ClusterModel, kv: AsyncClient) -> None:
         # Each connected browser tab has one open event stream.
         model.access = await read_access(kv) if model.open_streams else {}
         row_count = (
-            model.access.get("grant_count", 0)
-            + model.access.get("user_count", 0)
+            model.access.get("user_count", 0)
             + model.access.get("role_count", 0)
             + model.access.get("revoked_count", 0)
         )
@@ -35,39 +31,20 @@ async def poll_access(model: ClusterModel, kv: AsyncClient) -> None:
 
 
 async def read_access(kv: AsyncClient) -> AccessTables:
-    """Read the grants and users, sorted by name, and the revocations, newest first."""
+    """Read the users and roles, sorted by name, and the revocations, newest first."""
     try:
         access = await kv.access.rules(consistency="linearizable")
     except RequestError as error:
         return {"problem": str(error)}
-    grant_rows: list[GrantRow] = []
-    for principal, grants in sorted(access.names.items()):
-        if grants:
-            grant_rows.extend(_build_grant_row(principal, grant) for grant in sorted(grants))
-        else:
-            grant_rows.append({"name": principal})
     role_rows = _build_role_rows(access)
     revocations = sorted(access.revoked, key=lambda revocation: -revocation.timestamp_ms)
     return {
-        "required": access.required,
-        "grants": grant_rows[:MAX_ROWS_PER_TABLE],
-        "grant_count": len(grant_rows),
-        "users": [_build_user_row(user, access) for user in access.users[:MAX_ROWS_PER_TABLE]],
+        "users": [_build_user_row(user) for user in access.users[:MAX_ROWS_PER_TABLE]],
         "user_count": len(access.users),
         "roles": role_rows[:MAX_ROWS_PER_TABLE],
         "role_count": len(role_rows),
         "revoked": [_build_revocation_row(entry) for entry in revocations[:MAX_ROWS_PER_TABLE]],
         "revoked_count": len(revocations),
-    }
-
-
-def _build_grant_row(principal: str, grant: Grant) -> GrantRow:
-    return {
-        "name": principal,
-        "prefix": to_json_value(grant.prefix),
-        "write": grant.write,
-        "author": grant.author,
-        "timestamp_ms": grant.timestamp_ms,
     }
 
 
@@ -89,12 +66,10 @@ def _build_role_rows(access: AccessList) -> list[RoleRow]:
     return rows
 
 
-def _build_user_row(user: User, access: AccessList) -> UserRow:
-    is_limited = user.name in access.user_roles and user.role != "admin"
+def _build_user_row(user: User) -> UserRow:
     return {
         "name": user.name,
-        "role": user.role,
-        "roles": list(access.user_roles[user.name]) if is_limited else None,
+        "roles": list(user.roles),
         "has_password": bool(user.password),
         "author": user.author,
         "timestamp_ms": user.timestamp_ms,

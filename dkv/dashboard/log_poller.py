@@ -8,13 +8,11 @@ leases exist. Both would crowd out the writes.
 """
 
 import asyncio
-from typing import Any
 
 from dkv.client import AsyncClient, Denied, RequestError
-from dkv.client.config.caller_identity import load_caller_identity
 from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.dashboard.recent_log import CommandView, EntryTiming, EntryView
-from dkv.errors import Code, Misconfigured
+from dkv.errors import Code
 from dkv.host.clock import now_ms
 from dkv.protocol import ops
 from dkv.protocol.results import CommandSummary, EntrySummary, TailResult
@@ -22,7 +20,7 @@ from dkv.protocol.results import CommandSummary, EntrySummary, TailResult
 _LONG_POLL_MS = 1_500  # Must be less than the client's timeout.
 _POLL_INTERVAL_S = 0.05  # Lets a busy node batch many entries into each response.
 _RETRY_DELAY_S = 1.0
-_DENIED_RETRY_DELAY_S = 300
+_DENIED_RETRY_DELAY_S = 5.0
 _BACKFILL_ENTRIES = 500  # How many existing entries are loaded at startup.
 _MAX_LAG_ENTRIES = 4_096  # A poller that falls further behind skips ahead.
 
@@ -55,25 +53,22 @@ class LogPoller:
         self._was_source = False
         self._cluster_id = b""  # The cluster to whose log the cursor refers.
 
-    async def run(self, kv: AsyncClient, client_options: dict[str, Any]) -> None:
-        """Poll until cancelled.
-
-        Args:
-            kv: A client that is connected to this poller's node only.
-            client_options: The keyword arguments from which `kv` got its credentials.
-        """
+    async def run(self, kv: AsyncClient) -> None:
+        """Poll until cancelled, with a client that is connected to this poller's node only."""
         while True:
-            # Nodes log a warning for every denied request, so do not send one that must fail.
-            if _may_read_log(client_options):
-                await self._poll_until_denied(kv)
+            await self._poll_until_denied(kv)
             self._model.mark_log_denied(self._node)
             self._cursor = 0
-            await self._wait_after_denial()
-            await asyncio.sleep(_RETRY_DELAY_S)
+            await asyncio.sleep(_DENIED_RETRY_DELAY_S)
 
     async def _poll_until_denied(self, kv: AsyncClient) -> None:
+        is_admin = False
         while True:
             try:
+                # Nodes log a warning for every denied request, so do not send one that must fail.
+                is_admin = is_admin or (await kv.access.rules(consistency="serializable")).is_admin
+                if not is_admin:
+                    return
                 delay_s = await self.poll_once(kv)
             except RequestError as error:
                 # `Code.DENIED` means no permission to read the log. The exception `Denied` also
@@ -86,15 +81,6 @@ class LogPoller:
                     self._model.mark_down(self._node, str(error), now_ms())
                 delay_s = _RETRY_DELAY_S
             await asyncio.sleep(delay_s)
-
-    async def _wait_after_denial(self) -> None:
-        """Back off, because a certificate's role rarely changes and the node logs every denial."""
-        for _ in range(_DENIED_RETRY_DELAY_S):
-            if self._node.certificate_error:
-                # The certificate itself is now rejected, so the operator may replace it soon. The
-                # new one may be allowed to read the log.
-                return
-            await asyncio.sleep(1)
 
     async def poll_once(self, kv: AsyncClient) -> float:
         """Send one request and store the response.
@@ -176,15 +162,6 @@ class LogPoller:
                 write_count = sum(command.key is not None for command in commands)
                 self._model.record_latency(latency_ms, write_count)
         recent_log.record_timing(index, term, self._node.name, timing)
-
-
-def _may_read_log(client_options: dict[str, Any]) -> bool:
-    """Return False if the client's certificate is known to lack the admin role."""
-    try:
-        identity = load_caller_identity(client_options)
-    except Misconfigured:
-        return True  # The files may be in the middle of a renewal. Let the node decide.
-    return identity is None or identity.certificate.role == "admin"
 
 
 def _to_ms(microseconds: int | None) -> float | None:

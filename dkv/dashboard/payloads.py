@@ -7,7 +7,7 @@ order matters. Three field names recur:
 - `problem`: an error message. If a table cannot be read, this is its only field.
 """
 
-from typing import NamedTuple, NotRequired, TypedDict
+from typing import NamedTuple, TypedDict
 
 # Bytes as a string if they are valid UTF-8, and otherwise as {"base64": ...}.
 JsonBytes = str | dict[str, str]
@@ -154,18 +154,8 @@ class LeaseTables(TypedDict, total=False):
     problem: str
 
 
-class GrantRow(TypedDict):
-    """A principal's permission for a key prefix. A principal without grants has only `name`."""
-
-    name: str
-    prefix: NotRequired[JsonBytes]
-    write: NotRequired[bool]
-    author: NotRequired[str]
-    timestamp_ms: NotRequired[int]
-
-
 class RoleRow(TypedDict, total=False):
-    """One permission of a named role. A role without permissions has only a name."""
+    """One permission of a role. A role without permissions has only a name."""
 
     name: str
     range: str  # A description of the keys.
@@ -175,11 +165,10 @@ class RoleRow(TypedDict, total=False):
 
 
 class UserRow(TypedDict):
-    """A user of the etcd-compatible port, without the password hash."""
+    """A user, without the password hash."""
 
     name: str
-    role: str
-    roles: list[str] | None  # The named roles that limit the user, or None if it is not limited.
+    roles: list[str]
     has_password: bool
     author: str
     timestamp_ms: int
@@ -198,9 +187,6 @@ class RevocationRow(TypedDict):
 class AccessTables(TypedDict, total=False):
     """The access control rules. The lists may be truncated, whereas the counts are totals."""
 
-    required: bool  # Whether principals without grants are denied everything.
-    grants: list[GrantRow]
-    grant_count: int
     users: list[UserRow]
     user_count: int
     roles: list[RoleRow]

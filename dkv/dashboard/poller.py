@@ -44,7 +44,7 @@ async def poll_cluster(
         try:
             await asyncio.gather(
                 _poll_status(model, node_set, node, kv),
-                LogPoller(model, node).run(kv, client_options),
+                LogPoller(model, node).run(kv),
             )
         finally:
             model.remove_node(address)

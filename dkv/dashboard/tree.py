@@ -9,7 +9,9 @@ import asyncio
 import time
 from base64 import b64encode
 from contextlib import suppress
+from typing import NamedTuple
 
+from dkv.admin.access_rules import caller_permissions
 from dkv.client import AsyncClient, Item, RequestError
 from dkv.dashboard.payloads import FolderRow, KeyRow, TreeListing
 from dkv.errors import Code, Compacted
@@ -19,7 +21,15 @@ MAX_ROWS_PER_PAGE = 100
 _SCAN_BATCH_SIZE = 32  # Small, because only the first key of each folder is useful.
 _MIN_REFRESH_INTERVAL_S = 0.1
 _MAX_REFRESH_INTERVAL_S = 30.0  # New permissions can reveal keys without triggering a watch.
+_UNWATCHED_REFRESH_INTERVAL_S = 2.0  # The client can watch only keys and prefixes.
 _RETRY_DELAY_S = 1.0
+
+
+class KeyRange(NamedTuple):
+    """The keys in [start, end). An empty `end` means unbounded."""
+
+    start: bytes
+    end: bytes
 
 
 class Tree:
@@ -32,9 +42,10 @@ class Tree:
     def __init__(self, kv: AsyncClient, prefix: bytes, start: bytes) -> None:
         self._kv = kv
         self._prefix = prefix
+        self._range = KeyRange(prefix, end_of_prefix(prefix))
         self._start = prefix + start
         # Set once a scan has been denied. Repeating that scan would fill the node's log with
-        # denials, so later scans cover only the prefixes that the client may read.
+        # denials, so later scans cover only the ranges that the client may read.
         self._is_restricted = False
         self._watch_revision = 0  # The first revision that the listing may not reflect.
         self.listing: TreeListing = {}
@@ -44,23 +55,23 @@ class Tree:
         while True:
             try:
                 start_s = time.monotonic()
-                prefixes = await self.refresh()
+                ranges = await self.refresh()
                 duration_s = time.monotonic() - start_s
                 await asyncio.sleep(_MIN_REFRESH_INTERVAL_S + duration_s)
-                await self._wait_for_change(prefixes)
+                await self._wait_for_change(ranges)
             except RequestError as error:
                 self.listing = {"problem": str(error)}  # The frontend displays this error.
                 await asyncio.sleep(_RETRY_DELAY_S)
 
-    async def refresh(self) -> list[bytes]:
-        """Update `listing`, and return the key prefixes that it covers.
+    async def refresh(self) -> list[KeyRange]:
+        """Update `listing`, and return the key ranges that it covers.
 
         Raises:
             RequestError: The keys could not be read.
         """
-        prefixes = await self._fetch_readable_prefixes() if self._is_restricted else [self._prefix]
+        ranges = await self._fetch_readable_ranges() if self._is_restricted else [self._range]
         try:
-            children = await self._scan(prefixes)
+            children = await self._scan(ranges)
         except RequestError as error:
             if error.code is not Code.DENIED or self._is_restricted:
                 raise
@@ -69,35 +80,27 @@ class Tree:
         rows = [_build_row(name, item) for name, item in children.items()]
         next_name = rows.pop().name if len(rows) > MAX_ROWS_PER_PAGE else None
         # "partial" tells the frontend that missing permissions may hide some keys.
-        self.listing = {"rows": rows, "next": next_name, "partial": prefixes != [self._prefix]}
-        return prefixes
+        self.listing = {"rows": rows, "next": next_name, "partial": ranges != [self._range]}
+        return ranges
 
-    async def _fetch_readable_prefixes(self) -> list[bytes]:
-        """Return the sorted, disjoint prefixes within the tree that the certificate may read."""
-        # `access.names` maps client names to their grants, which are permissions for a prefix. Only
-        # admins see the grants of other clients. This client was denied a scan, so it is not an
-        # admin, and all grants in the response are its own.
-        access = await self._kv.access.rules()
-        # A client without grants may read everything, unless the cluster requires grants.
-        if not access.names and not access.required:
-            return [self._prefix]
-        prefixes: list[bytes] = []
-        for prefix in sorted(grant.prefix for grants in access.names.values() for grant in grants):
-            if self._prefix.startswith(prefix):
-                return [self._prefix]
-            if prefix.startswith(self._prefix) and not (
-                prefixes and prefix.startswith(prefixes[-1])
-            ):
-                prefixes.append(prefix)
-        return prefixes
+    async def _fetch_readable_ranges(self) -> list[KeyRange]:
+        """Return the sorted ranges within the tree that the client may read. They may overlap."""
+        ranges: list[KeyRange] = []
+        for permission in sorted(caller_permissions(await self._kv.access.rules())):
+            start = max(permission.start, self._range.start)
+            end = min(filter(None, (permission.end, self._range.end)), default=b"")
+            if (start, end) == self._range:
+                return [self._range]
+            if not end or start < end:
+                ranges.append(KeyRange(start, end))
+        return ranges
 
-    async def _scan(self, prefixes: list[bytes]) -> dict[bytes, Item | None]:
+    async def _scan(self, ranges: list[KeyRange]) -> dict[bytes, Item | None]:
         """Return a page of rows plus the next page's first row, by name. Folders map to None."""
         self._watch_revision = 0
         children: dict[bytes, Item | None] = {}
-        for prefix in prefixes:
-            start = max(prefix, self._start)
-            end = end_of_prefix(prefix)
+        for first_key, end in ranges:
+            start = max(first_key, self._start)
             while not end or start < end:
                 page = await self._kv.page(
                     start=start, end=end, limit=_SCAN_BATCH_SIZE, keys_only=True
@@ -120,12 +123,18 @@ class Tree:
         """Return the key up to the first slash after the prefix, or b"" without such a slash."""
         return key[: key.find(b"/", len(self._prefix)) + 1]
 
-    async def _wait_for_change(self, prefixes: list[bytes]) -> None:
-        watches = [
-            self._kv.watch(prefix=prefix, revision=self._watch_revision) for prefix in prefixes
-        ]
+    async def _wait_for_change(self, ranges: list[KeyRange]) -> None:
+        watches = []
+        interval_s = _MAX_REFRESH_INTERVAL_S
+        for start, end in ranges:
+            if end == end_of_prefix(start):
+                watches.append(self._kv.watch(prefix=start, revision=self._watch_revision))
+            elif end == start + b"\0":
+                watches.append(self._kv.watch(start, revision=self._watch_revision))
+            else:
+                interval_s = _UNWATCHED_REFRESH_INTERVAL_S
         tasks = [asyncio.create_task(watch.next()) for watch in watches]
-        tasks.append(asyncio.create_task(asyncio.sleep(_MAX_REFRESH_INTERVAL_S)))
+        tasks.append(asyncio.create_task(asyncio.sleep(interval_s)))
         try:
             done, _pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             with suppress(Compacted):  # Changes may have been missed, so a refresh is due.

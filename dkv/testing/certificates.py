@@ -1,13 +1,14 @@
-"""Simulated certificates and access grants for the clients of a `MemoryCluster`."""
+"""Simulated certificates and permissions for the clients of a `MemoryCluster`."""
 
 import os
 from collections.abc import Callable
 
 from dkv.client.engine.calls import Prefixes, list_prefixes
 from dkv.errors import Misconfigured
-from dkv.ids import INSECURE_PRINCIPAL, check_name
+from dkv.ids import INSECURE_PRINCIPAL, check_user_name, personal_role
 from dkv.limits import MAX_KEY_BYTES
 from dkv.protocol import ops
+from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import Role
 from dkv.security.certificate import CLIENT_ROLES
 from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, Principal
@@ -38,7 +39,7 @@ class Certificates:
 
         Args:
             name: The principal's name, or None for the anonymous admin of an insecure cluster.
-            role: The role. Default: "writer".
+            role: The built-in role that it carries, or "client" for none. Default: "writer".
 
         Raises:
             Misconfigured: The name or the role is invalid.
@@ -51,12 +52,12 @@ class Certificates:
             return INSECURE_PRINCIPAL
         if role not in (None, *CLIENT_ROLES):
             raise Misconfigured(f"`role` must be one of {', '.join(CLIENT_ROLES)}, not {role!r}")
-        if check_name(name) == INSECURE_PRINCIPAL:
+        if check_user_name(name) == INSECURE_PRINCIPAL:
             raise Misconfigured(
                 f"the name {name!r} is reserved for unnamed clients; choose another name"
             )
         self._serial = max(self._wall_ms(), self._serial + 1)
-        parsed_role = Role[(role or "writer").upper()]
+        parsed_role = Role.NONE if role == "client" else Role[(role or "writer").upper()]
         key = os.urandom(_KEY_BYTES)
         # Borrow the anonymous admin's expiry time, which is never reached.
         not_after = ANONYMOUS_ADMIN.not_after
@@ -78,30 +79,18 @@ class Certificates:
         return ops.AccessRevoke(name, self._serial, until=ANONYMOUS_ADMIN.not_after)
 
 
-def build_grants(
-    owner: Principal, read: Prefixes | None, write: Prefixes | None
-) -> list[ops.Operation]:
+def build_grants(name: str, read: Prefixes | None, write: Prefixes | None) -> list[ops.Operation]:
     """Return the operations for the options `read` and `write` of `MemoryCluster.client`.
 
     Raises:
-        Misconfigured: The principal is an admin, or a prefix is invalid.
+        Misconfigured: A prefix is invalid.
     """
-    if read is None and write is None:
-        return []
-    if owner.role is Role.ADMIN:
-        raise Misconfigured(
-            "`read` and `write` prefixes cannot restrict an admin, who can access every key; "
-            'pass a `name` and the role "reader" or "writer"'
-        )
-    grants: list[ops.Operation] = []
-    for prefixes, is_write in ((read, False), (write, True)):
-        if prefixes or isinstance(prefixes, str | bytes):  # An empty prefix covers all keys.
-            grants += [
-                ops.AccessGrant(owner.name, _validate_prefix(prefix), is_write)
-                for prefix in list_prefixes(prefixes)
-            ]
-    # Without any prefix, remove all grants, which leaves the principal with no access.
-    return grants or [ops.AccessRemove(owner.name)]
+    return [
+        ops.AccessRoleGrant(personal_role(name), prefix, end_of_prefix(prefix), is_write)
+        for prefixes, is_write in ((read, False), (write, True))
+        if prefixes is not None
+        for prefix in map(_validate_prefix, list_prefixes(prefixes))
+    ]
 
 
 def _validate_prefix(value: object) -> bytes:

@@ -108,10 +108,10 @@ class MemoryCluster:
         Keyword Args:
             name: The client acts as if it had a new certificate with this name. Without a name,
                 it is an admin.
-            role: The certificate's role: "reader", "writer" (the default), "admin" or "backup".
-            read: Prefixes to which the name is granted read access.
-            write: Prefixes to which the name is granted write access. If `read` or `write` is
-                passed but neither has a prefix, the name loses all its grants.
+            role: The role that the certificate carries: "reader", "writer", "admin", "backup", or
+                "client" for none. Default: none with `read` or `write`, and otherwise "writer".
+            read: Prefixes that the user may read, in addition to what it was granted before.
+            write: Prefixes that the user may read and write.
             timeout: As for `Client`.
             consistency: As for `Client`.
             pin: Whether to use only the given endpoint, without discovering members.
@@ -259,7 +259,7 @@ class MemoryCluster:
             self._node.compact()
 
     def reset(self) -> None:
-        """Delete all keys, leases and grants, and stop all faults, so that another test can start.
+        """Delete all keys, leases, users and roles, and stop all faults, for the next test.
 
         Clients from `client` are closed, and those from `async_client` must not be used again.
         Clients of `endpoint` keep working, and their watches see the deletions. The revision, the
@@ -275,9 +275,8 @@ class MemoryCluster:
                 with suppress(Rejected):  # Its holder may have just revoked it.
                     admin.lease_revoke(lease.id)
             admin.delete_prefix("")
-            admin.access.require(False)
-            for name in admin.access.rules().names:
-                admin.access.forget(name)
+            admin.access.reset()
+            admin.access.auth(False)
 
     def close(self) -> None:
         """Stop the cluster, and close its synchronous clients."""
@@ -300,9 +299,16 @@ class MemoryCluster:
         role = client_options.pop("role", None)
         read = client_options.pop("read", None)
         write = client_options.pop("write", None)
+        if read is not None or write is not None:
+            if name is None or role not in (None, "client"):
+                raise Misconfigured(
+                    "`read` and `write` cannot restrict a client that has a built-in role; "
+                    "pass a `name` and no `role`"
+                )
+            role = "client"
         with self._mutex:
             user = self._node.certificates.issue(name, role)
-            grants = build_grants(self._node.certificates.owners[user], read, write)
+            grants = build_grants(name, read, write)
             index = self._listen(user)
             client = client_type(self._addresses[index], insecure=True, **client_options)
             if grants:

@@ -29,10 +29,10 @@ x-replica: &replica
 services:
   certs:
     environment:
-      DKV_CERT_WRITERS: greeter
+      DKV_CERT_CLIENTS: greeter
     volumes: ["greeter-certs:/certs/greeter"]
 
-  greeter-access: # Limits the service to reading its configuration and writing its own keys.
+  greeter-access: # Lets the service read its configuration and write its own keys.
     extends: {file: node.yaml, service: setup}
     depends_on: [n1, n2, n3]
     command: dkvctl access grant greeter --read config/greeter/ --write greeter/

@@ -48,14 +48,16 @@ std::optional<CredentialSource> credentials_of(const Options& options) {
 
 Kind kind_of(const std::string& name) {
   static const std::set<std::string> session_writes{
-      "put",           "delete",        "delete_range",   "compact",      "txn",
-      "add",           "copy",          "lease_grant",    "lease_revoke", "access_grant",
-      "access_remove", "access_forget", "access_require", "access_revoke"};
+      "put", "delete", "delete_range", "compact",     "txn",
+      "add", "copy",   "lease_grant",  "lease_revoke"};
   // `tail` is not retried like a read, because it is a long poll on one specific node.
   static const std::set<std::string> reads{
       "get",      "list",        "hash",      "snapshot",     "space",       "members",
       "status",   "member_list", "join_info", "open_session", "keep_alive",  "close_session",
       "read_txn", "watch",       "history",   "leases",       "lease_renew", "access"};
+  if (name.starts_with("access_")) {
+    return Kind::session_write;
+  }
   return session_writes.contains(name) ? Kind::session_write
          : reads.contains(name)        ? Kind::read
                                        : Kind::sessionless_write;

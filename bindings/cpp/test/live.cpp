@@ -132,7 +132,7 @@ void test_permissions(dkv::Client& admin) {
   const dkv::Options writer{.endpoints = options().endpoints,
                             .bundle = std::getenv("DKV_WRITER_BUNDLE")};
   dkv::Client kv(writer);
-  admin.call("access_grant", {dkv::Text{"app"}, "app/", true});
+  admin.call("access_role_grant", {dkv::Text{"@app"}, "app/", "app0", true});
   check(kv.put("app/k", "v") > 0, "a write within the grant");
   check(error_code_of<dkv::Rejected>([&] { kv.put("k", "v"); }) == "denied",
         "a write without a grant");

@@ -118,7 +118,7 @@ class LiveTest < Minitest::Test
 
   def test_a_missing_grant_and_a_revoked_key_are_denied
     as_writer do |kv|
-      @kv.call("access_grant", "app", "app/".b, true)
+      @kv.call("access_role_grant", "@app", "app/".b, "app0".b, true)
       assert_operator kv.put("app/k", "v"), :>, 0
       assert_denied(kv, "k", Dkv::Rejected)
       @kv.call("access_revoke", "app", (Time.now.to_i + 1) * 1000, Time.now.to_i + 3600)

@@ -43,8 +43,7 @@ impl Repeat {
         match name {
             "put" | "delete" | "delete_range" | "compact" => Repeat::InSession,
             "txn" | "add" | "copy" | "lease_grant" | "lease_revoke" => Repeat::InSession,
-            "access_grant" | "access_remove" | "access_forget" => Repeat::InSession,
-            "access_require" | "access_revoke" => Repeat::InSession,
+            _ if name.starts_with("access_") => Repeat::InSession,
             "read_txn" | "watch" | "history" | "leases" | "lease_renew" | "access" => {
                 Repeat::Freely
             }

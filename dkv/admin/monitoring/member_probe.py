@@ -9,9 +9,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from dkv.admin.access_rules import caller_permissions
 from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.client import Client, RequestError
-from dkv.client.config.caller_identity import load_caller_identity
 from dkv.health import REPLICATION, MemberHealth
 from dkv.protocol import ops
 from dkv.protocol.results import OpenSessionResult
@@ -20,7 +20,7 @@ from dkv.protocol.status import MemberList
 _POLL_INTERVAL_S = 0.05
 
 
-def send_probe_write(client: Client, client_options: dict[str, Any]) -> None:
+def send_probe_write(client: Client) -> None:
     """Make every member write to its log, because an idle member does not notice a hung disk.
 
     The probe opens and closes a client session (Raft thesis §6.3). Both steps append a log entry,
@@ -28,14 +28,13 @@ def send_probe_write(client: Client, client_options: dict[str, Any]) -> None:
     fetches next explains them.
 
     Args:
-        client: The client. If its role is read-only, no probe is sent, because the node would deny
-            the write and log the denial.
-        client_options: The keyword arguments with which the client was created.
+        client: The client. If it may not write, no probe is sent, because the node would deny the
+            write and log the denial.
     """
-    identity = load_caller_identity(client_options)
-    if identity is not None and identity.certificate.role in ("reader", "backup"):
-        return
     with suppress(RequestError):
+        rules = client.access.rules(consistency="serializable")
+        if not any(permission.write for permission in caller_permissions(rules)):
+            return
         session = OpenSessionResult.from_wire(client.execute(ops.OpenSession()).result).session
         client.execute(ops.CloseSession(session=session))
 
@@ -53,7 +52,7 @@ def probe_members(client: Client, client_options: dict[str, Any]) -> MemberList:
     # This first call makes the function fail after one timeout if there is no leader. Starting with
     # the probe would take two timeouts, because the probe ignores errors.
     fetch_member_list(client)
-    send_probe_write(client, client_options)
+    send_probe_write(client)
     return poll_member_list(lambda: fetch_member_list(client), client_options["timeout"])
 
 

@@ -17,7 +17,6 @@ from dkv.client.results import (
     AccessList,
     Deleted,
     Event,
-    Grant,
     LeaseInfo,
     Page,
     RangePermission,
@@ -29,6 +28,7 @@ from dkv.client.results import (
 )
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.host.text import quote_key
+from dkv.ids import personal_role
 from dkv.limits import MAX_LEASE_TTL_MS, MAX_TXN_KEYS
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
@@ -374,15 +374,8 @@ def access(consistency: str) -> CallSpec[AccessList]:
     """Build a read of the access control rules."""
 
     def parse(response: CallResult) -> AccessList:
-        # "names" holds each principal's grants, and "required" is whether everyone but an admin
-        # needs a grant.
         rules = response.result
         return AccessList(
-            required=rules["required"],
-            names={
-                name: tuple(parse_record(Grant, row) for row in grants)
-                for name, grants, *_ in rules["names"]
-            },
             revoked=tuple(parse_record(Revocation, row) for row in rules["revoked"]),
             users=tuple(parse_record(User, row) for row in rules["users"]),
             version=rules["version"],
@@ -390,29 +383,41 @@ def access(consistency: str) -> CallSpec[AccessList]:
                 name: tuple(parse_record(RangePermission, row) for row in rows)
                 for name, rows, *_ in rules["roles"]
             },
-            user_roles={user: tuple(roles) for user, roles, *_ in rules["user_roles"]},
+            caller_roles=tuple(rules["caller_roles"]),
             auth_enabled=rules["auth_enabled"],
         )
 
     return CallSpec(encode(ops.Access(serializable_flag(consistency))), parse)
 
 
-def change_access(op: ops.Operation, last_field: str | None = None) -> CallSpec[bool]:
-    """Build a change of the access control rules. `last_field` is passed to `encode`."""
+def change_access(op: ops.Operation) -> CallSpec[bool]:
+    """Build a change of the access control rules."""
     # Most changes are sent in the client's session, with which nodes deduplicate retries. A
     # certificate revocation is sent without a session. A session applies to a whole message, so the
     # revocation needs a message of its own.
     kind = UNBATCHED if isinstance(op, ops.AccessRevoke) else ACCESS
-    return CallSpec(encode(op, last_field), raw_result, kind=kind)
+    return CallSpec(encode(op), raw_result, kind=kind)
 
 
-def change_grants(
-    op_class: type[ops.AccessGrant | ops.AccessRemove], name: str, read: Prefixes, write: Prefixes
-) -> list[CallSpec[bool]]:
-    """Build one call per prefix that adds or removes a grant."""
-    changes = [op_class(name, as_bytes(prefix), write=False) for prefix in list_prefixes(read)]
-    changes += [op_class(name, as_bytes(prefix), write=True) for prefix in list_prefixes(write)]
-    return [change_access(op) for op in changes]
+def grant_prefixes(name: str, read: Prefixes, write: Prefixes) -> list[CallSpec[bool]]:
+    """Build one call per prefix that adds a permission to a user's personal role."""
+    role = personal_role(name)
+    return [
+        change_access(ops.AccessRoleGrant(role, prefix, end_of_prefix(prefix), is_write))
+        for prefixes, is_write in ((read, False), (write, True))
+        for prefix in map(as_bytes, list_prefixes(prefixes))
+    ]
+
+
+def remove_prefixes(name: str, prefixes: Prefixes | None) -> list[CallSpec[bool]]:
+    """Build the calls that remove prefixes from a personal role, or with None, the whole role."""
+    role = personal_role(name)
+    if prefixes is None:
+        return [change_access(ops.AccessUnassign(name, role))]
+    return [
+        change_access(ops.AccessRoleRemove(role, prefix, end_of_prefix(prefix)))
+        for prefix in map(as_bytes, list_prefixes(prefixes))
+    ]
 
 
 def list_prefixes(prefixes: Prefixes) -> list[Key]:

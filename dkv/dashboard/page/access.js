@@ -1,33 +1,26 @@
-// The Access view: grants, revocations, users and roles. Also shows the banner for non-admin certificates.
+// The Access view: users, roles and revocations. Also shows the banner for non-admin certificates.
 
 import { $ } from './elements.js'
 import { isCertificateRejected, isNonAdmin, store } from './store.js'
 import { updateTable } from './tables.js'
-import { escapeBytes, formatDateTime, formatNumber } from './format.js'
+import { formatDateTime, formatNumber } from './format.js'
 
 export function renderAccess () {
-  const { grants = [], revoked = [], required, problem: errorMessage, grant_count: grantCount, revoked_count: revokedCount } = store.access
+  const { revoked = [], problem: errorMessage, revoked_count: revokedCount } = store.access
   const { users = [], user_count: userCount, roles = [], role_count: roleCount } = store.access
   updateTable($('users'), users.map(userCells), 2)
   updateTable($('roles'), roles.map(roleCells), 3)
-  updateTable($('grants'), grants.map(grantCells), 3)
   updateTable($('revoked'), revoked.map(revokedCells), 2)
-  const unavailableMessage = errorMessage || (store.access.grants ? '' : 'No data available.')
-  const rule = required
-    ? 'Grants are required: non-admin users without a grant have no access.'
-    : 'Grants are not required: users not listed here have the full permissions of their role.'
-  $('grants-status').textContent = unavailableMessage || (isNonAdmin()
-    ? `Showing only the dashboard user's grants. Grants are ${required ? '' : 'not '}required.`
-    : `${rule} ${truncationNote(grants, grantCount)}`.trim())
+  const unavailableMessage = errorMessage || (store.access.users ? '' : 'No data available.')
   $('revoked-status').textContent = unavailableMessage || truncationNote(revoked, revokedCount) || (isNonAdmin()
     ? "Showing only the dashboard user's revocations."
     : `${formatNumber(revoked.length)} total`)
   $('users-status').textContent = unavailableMessage || truncationNote(users, userCount) || (isNonAdmin()
     ? "Showing only the dashboard user."
-    : `${formatNumber(users.length)} total`)
+    : `${formatNumber(users.length)} total. A certificate may carry one more role.`)
   $('roles-status').textContent = unavailableMessage || truncationNote(roles, roleCount) || (isNonAdmin()
-    ? 'Only admins can see roles.'
-    : `${formatNumber(new Set(roles.map((row) => row.name)).size)} total`)
+    ? "Showing only the dashboard user's roles."
+    : `${formatNumber(new Set(roles.map((row) => row.name)).size)} total, besides the built-in reader, writer, backup and admin`)
   $('limited').hidden = !isNonAdmin() || isCertificateRejected()
 }
 
@@ -35,18 +28,13 @@ const truncationNote = (rows, total) => (
   rows.length < total ? `Showing ${formatNumber(rows.length)} of ${formatNumber(total)}. Run "dkvctl access list" to see all.` : ''
 )
 
-function grantCells ({ name, prefix, write, author, timestamp_ms: changedAt }) {
-  if (prefix === undefined) return [[name], ['no access'], [], []]
-  return [[name], [write ? 'write' : 'read'], [`${escapeBytes(prefix)}*`], [`${author}, ${formatDateTime(changedAt)}`]]
-}
-
 function roleCells ({ name, range, write, author, timestamp_ms: changedAt }) {
-  if (range === undefined) return [[name], [name === 'root' ? 'admin' : 'no access'], [], []]
+  if (range === undefined) return [[name], ['none'], [], []]
   return [[name], [write ? 'write' : 'read'], [range], [`${author}, ${formatDateTime(changedAt)}`]]
 }
 
-function userCells ({ name, role, roles, has_password: hasPassword, author, timestamp_ms: changedAt }) {
-  const access = roles ? `${role}, limited to roles: ${roles.join(', ') || 'none'}` : role
+function userCells ({ name, roles, has_password: hasPassword, author, timestamp_ms: changedAt }) {
+  const access = roles.join(', ') || 'none'
   return [[name], [hasPassword ? `${access} (password set)` : access], [`${author}, ${formatDateTime(changedAt)}`]]
 }
 

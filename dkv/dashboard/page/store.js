@@ -43,7 +43,7 @@ export function applyUpdate (update) {
 }
 
 export const isCertificateRejected = () => store.nodes.some(n => n.denied)
-// Only admins may read the log, so a denial reveals the certificate's role.
+// Only admins may read the log, so a denial shows that the dashboard's user is not one.
 export const isNonAdmin = () => store.nodes.some(n => n.up && n.is_log_denied)
 
 export function parseLogRow ([index, term, position, op, key, author, revision, size, proposedAt, latencyMs, errorCode, detail]) {

@@ -131,7 +131,7 @@ def create_sample_data(cluster: Cluster) -> None:
             author.put("config/web/server.json", json.dumps(settings | change))
         kv.access.grant("search", read=["config/search/"], write=["services/search/"])
         kv.access.grant("reports", read=["jobs/"])
-        kv.access.user("patroni", "writer", "$argon2id$")
+        kv.access.user_add("patroni", "$argon2id$")
         kv.access.role_add("postgres")
         kv.access.role_grant("postgres", "/service/", "/service0", write=True)
         kv.access.assign("patroni", "postgres")

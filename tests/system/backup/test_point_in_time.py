@@ -77,7 +77,7 @@ class FaultyRun:
     def change_access(self) -> None:
         name = f"client-{self._rng.getrandbits(32)}"
         self._kv.access.grant(name, read=[b"random/"])
-        self._kv.access.user(f"user-of-{name}", "reader")
+        self._kv.access.assign(name, "reader")
         self._kv.access.revoke(name, serial=1, until=int(datetime.now(UTC).timestamp()) + 86_400)
 
     def interrupt_storage(self, server: S3Server) -> None:

@@ -216,23 +216,22 @@ def test_election_shows_escaped_and_truncated_values(page: Page, cluster: Cluste
         expect(contenders.last).to_have_text("admin host-4")
 
 
-def test_grants_and_revocations_update_live_and_are_escaped(page: Page, cluster: Cluster) -> None:
+def test_roles_and_revocations_update_live_and_are_escaped(page: Page, cluster: Cluster) -> None:
     malicious_prefix = "<img src=x onerror=alert(1)>\u202e\n"
     escaped_prefix = "<img src=x onerror=alert(1)>\\u{202e}\\n*"
-    grant_cells = page.locator("#grants td")
-    status = page.locator("#grants-status")
+    role_cells = page.locator("#roles td")
     show_view(page, "#cluster?all=1")
     with cluster.client() as kv:
         kv.access.grant("app", read=[malicious_prefix], write=["k" * 1_000, b"\xff"])
         kv.access.revoke("attacker", serial=1_700_000_000_000, until=2**40, key=b"k" * 32)
-        expect(grant_cells).to_contain_text(["app", "read", escaped_prefix, "admin, "])
-        expect(page.locator("#grants tr", has_text="\\xff*").locator("td")).to_contain_text(
-            ["app", "write", "\\xff*", "admin, "]
+        expect(role_cells).to_contain_text(["app", "read", escaped_prefix, "admin, "])
+        expect(page.locator("#roles tr", has_text="\\xff").locator("td")).to_contain_text(
+            ["app", "write", "\\xff", "admin, "]
         )
         expect(page.locator("#revoked td")).to_contain_text(
             ["attacker", re.compile("certificates .* 2023.*, and one public key"), "admin, "]
         )
-        expect(status).to_contain_text("Grants are not required")
+        expect(page.locator("#users td")).to_contain_text(["app", "@app", "admin, "])
         expect(log_row(page, f"grant app read {escaped_prefix}")).to_be_visible()
         log_row(page, "revoke attacker").click()
         expect(page.locator("#entry dt:text-is('Change') + dd")).to_have_text("revoke attacker")
@@ -240,12 +239,7 @@ def test_grants_and_revocations_update_live_and_are_escaped(page: Page, cluster:
         page.keyboard.press("Escape")
         expect(page.locator("main img")).to_have_count(0)
         kv.access.remove("app")
-        kv.access.require(True)
-        try:
-            expect(grant_cells).to_contain_text(["app", "no access"])
-            expect(status).to_contain_text("Grants are required")
-        finally:
-            kv.access.require(False)
+        expect(page.locator("#users td")).to_contain_text(["app", "none"])
 
 
 def read_store(page: Page) -> dict:
@@ -270,7 +264,7 @@ def fetch_status(page: Page, url: str, **body: object) -> int:
 def test_restricted_dashboard_exposes_only_what_its_grants_allow(
     browser: Browser, cluster: Cluster
 ) -> None:
-    issue(cluster.authority, cluster.directory / "certs", "team", "writer")
+    issue(cluster.authority, cluster.directory / "certs", "team", "client")
     with (
         cluster.client() as kv,
         Dashboard(cluster, "--allow-writes", principal="team") as dashboard,
@@ -283,8 +277,8 @@ def test_restricted_dashboard_exposes_only_what_its_grants_allow(
             kv.put("hidden/k", "theirs")
             log_in(page, dashboard.link)
             expect(page.locator("#limited")).to_be_visible()
-            expect(page.locator("#grants td")).to_have_text(
-                ["team", "read", "team/*", re.compile("^admin, ")]
+            expect(page.locator("#roles td")).to_have_text(
+                ["@team", "read", 'the prefix "team/"', re.compile("^admin, ")]
             )
             wait_until(lambda: "rows" in read_store(page)["leases"], "the leases to load")
             store_json = json.dumps(read_store(page))
@@ -304,17 +298,17 @@ def test_restricted_dashboard_exposes_only_what_its_grants_allow(
         assert fetch_status(page, "api/delete", key=hidden_key, expected=1) == 403
 
 
-def test_reader_dashboard_shows_leases_without_keys(browser: Browser, cluster: Cluster) -> None:
+def test_reader_dashboard_shows_locks_of_other_users(browser: Browser, cluster: Cluster) -> None:
     with (
         cluster.client() as kv,
-        kv.lock("not/shown", ttl=600),
+        kv.lock("shown/to/readers", ttl=600),
         Dashboard(cluster, principal="reader") as dashboard,
         new_page(browser) as page,
         assert_no_console_errors(page),
     ):
         page.goto(dashboard.link)
         expect(page.locator("#limited")).to_be_visible()
-        expect(page.locator("#leases td")).to_contain_text(["1 hidden"])
+        expect(page.locator("#locks")).to_contain_text("shown/to/readers")
         expect(page.locator("#locks-status")).to_contain_text("Showing only locks")
 
 
@@ -331,12 +325,12 @@ def test_revoked_dashboard_reports_revocation_and_discards_data(
         kv.access.grant("known", read=["read/"])
         page.goto(dashboard.link)
         expect(log_row(page, "read/before")).to_be_visible()
-        expect(page.locator("#grants")).to_contain_text("known")
+        expect(page.locator("#roles")).to_contain_text("known")
         kv.access.revoke("stolen", serial=certificate.serial, until=certificate.not_after)
         for _ in range(2):  # Before and after a reload.
             expect(page.locator("#health")).to_contain_text(re.compile("rejected .* revoked"))
             expect(page.locator(LOG_ROWS)).to_have_count(0)
-            expect(page.locator("#grants tr")).to_have_count(0)
+            expect(page.locator("#roles tr")).to_have_count(0)
             expect(page.locator(".node .health")).to_have_text(["Access denied"] * 3)
             expect(page.locator("#terms")).to_be_hidden()
             expect(page.locator("#limited")).to_be_hidden()

@@ -344,7 +344,7 @@ def test_create_delete_and_restore_key(page: Page, kv: Client) -> None:
 def test_restricted_certificate_is_limited_to_own_grants_and_leases(
     browser: Browser, cluster: Cluster, kv: Client
 ) -> None:
-    issue(cluster.authority, cluster.directory / "certs", "team", "writer")
+    issue(cluster.authority, cluster.directory / "certs", "team", "client")
     kv.access.grant("team", read=["shared/team/"], write=["team/"])
     for key in ("shared/team/k", "shared/rival/k", "hidden"):
         kv.put(key, "v")
@@ -380,7 +380,7 @@ def test_every_view_is_accessible_in_both_themes_and_fits_a_phone(
     kv.put(long_key, '{"a": 2, "b": "x"}', ignore_lease=True)
     kv.put("seen/folder/k", bytes(100))
     kv.access.grant("app", write=[long_key])
-    kv.access.user("app", "writer")
+    kv.access.assign("app", "writer")
     kv.access.revoke("attacker", serial=1_700_000_000_000, until=2**40)
     with (
         kv.lock(long_key + "lock", ttl=600),

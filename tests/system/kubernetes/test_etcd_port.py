@@ -28,7 +28,7 @@ def test_a_user_writes_through_the_service_and_through_each_member(dkv: Namespac
     make_secrets = ("certs", "kubernetes", "--etcd", "--namespace", dkv.name)
     dkv.apply(dkv.ctl_outside(*make_secrets))
     dkv.install("etcd.enabled=true")
-    dkv.ctl("access", "user", "app", "--role", "writer")
+    dkv.ctl("access", "user", "add", "app", "--role", "writer")
     dkv.apply(dkv.ctl_outside(*make_secrets, "--client", "app"))
     for file, content in dkv.get("secret", "dkv-etcd-client-app")["data"].items():
         write = ("sh", "-c", f"base64 -d >/tmp/{file}")

@@ -90,7 +90,7 @@ def test_expiry_of_every_server_side_certificate_is_exported(node: Cluster) -> N
 @pytest.mark.nightly
 def test_client_expiry_is_reported_before_and_after_renewal(node: Cluster) -> None:
     node.issue("billing", "admin", days=2)
-    node.ctl("access user shipping --role admin")
+    node.ctl("access user add shipping --role admin")
     old_files = CertFiles(*node.etcd.other.issue("shipping", valid_s=3 * DAY_S))
     with node.client(principal="billing") as kv, node.etcd.tls_grpc(old_files) as etcd:
         kv.get("k")
@@ -112,7 +112,7 @@ def test_client_expiry_is_reported_before_and_after_renewal(node: Cluster) -> No
 
 @pytest.mark.nightly
 def test_short_lived_etcd_client_is_reported(node: Cluster) -> None:
-    node.ctl("access user cron --role admin")
+    node.ctl("access user add cron --role admin")
     with node.etcd.tls_grpc(CertFiles(*node.etcd.other.issue("cron", valid_s=20 * DAY_S))) as etcd:
         etcd("KV.Range", key=b"k")
     node.wait_for_log("n1", 'etcd client certificate "cron"')

@@ -163,9 +163,9 @@ def test_no_parameter_of_any_command_reveals_a_secret(
 @pytest.mark.parametrize(
     "line",
     [
-        "access user bob --password {}",
-        "access user bob --password={}",
-        "access user bob:{} --role reader",
+        "access user add bob --password {}",
+        "access user add bob --password={}",
+        "access user add bob:{} --role reader",
         "certs client app --lock {}",
         "--endpoint root:{} get k",
         "--user root:{} get k",

@@ -20,7 +20,8 @@ module Dkv
     KINDS = Hash.new(:once).merge!(
       %w[put delete delete_range compact txn add copy].to_h { |it| [it, :write] },
       %w[lease_grant lease_revoke].to_h { |it| [it, :write] },
-      %w[grant remove forget require revoke].to_h { |it| ["access_#{it}", :write] },
+      %w[user_add user_delete password assign unassign role_add role_delete role_grant role_remove
+         auth revoke unrevoke reset].to_h { |it| ["access_#{it}", :write] },
       %w[get list hash snapshot space members status tail member_list].to_h { |it| [it, :read] },
       %w[read_txn watch history leases lease_renew access].to_h { |it| [it, :read] }
     ).freeze

@@ -30,7 +30,8 @@ fn a_bundle_is_enough_to_connect() {
 fn a_missing_grant_and_a_revoked_key_are_denied() {
     let (_guard, admin) = exclusive_cluster();
     let kv = writer();
-    admin.call("access_grant").with("app").with("app/".as_bytes()).with(true).wait().unwrap();
+    let grant = admin.call("access_role_grant").with("@app");
+    grant.with("app/".as_bytes()).with("app0".as_bytes()).with(true).wait().unwrap();
     kv.put("app/k", "v").wait().unwrap();
     assert_denied(&kv, "k");
     assert_eq!(kv.lock("other").acquire().unwrap_err().code(), "denied");

@@ -1,13 +1,20 @@
-"""`dkvctl access role` and `dkvctl access auth`: etcd's named roles and its `auth enable`."""
+"""`dkvctl access role` and `dkvctl access auth`: roles, and etcd's `auth enable`."""
 
 import click
 
+from dkv.admin.access_rules import find_user, role_permissions
 from dkv.client.config.caller_identity import load_caller_identity
+from dkv.ids import check_user_name
 from dkv.kv.access import format_range
 from dkv.protocol.ranges import end_of_prefix
+from dkv_cli.ctl.commands.access_shared import (
+    print_remaining_certificate_role,
+    read_all_rules,
+    require_roles,
+)
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import print_result
+from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import BYTES
 
 _role_argument = click.argument("role")
@@ -18,10 +25,10 @@ _prefix_option = click.option("--prefix", is_flag=True, help="Treat KEY as a pre
 
 @click.group(name="role", cls=CtlGroup)
 def role_group() -> None:
-    """Manage named roles for users of the etcd API.
+    """Manage roles, and assign them to users.
 
-    A named role is a set of permissions on keys. These are the roles that `etcdctl role` manages.
-    To see them, run `dkvctl access list`.
+    A role is a set of permissions on keys. The roles reader, writer, backup and admin are built in.
+    `etcdctl role` manages the same roles. To see them, run `dkvctl access list`.
     """
 
 
@@ -63,13 +70,17 @@ def grant(
     """Permit a role to access a key, a prefix or a range.
 
     With END, the permission covers the keys from KEY up to, but excluding, END. An empty END means
-    no upper bound. The permission replaces an earlier one for the same keys.
+    no upper bound. To turn write permission into read permission, remove it first.
     """
     end = _range_end(key, end, prefix)
     with global_options.client() as client:
         changed = client.access.role_grant(role, key, end, write=write)
-    mode = "write" if write else "read"
+        permissions = role_permissions(client.access.rules(consistency="linearizable"), role)
+    may_write = any(row.write and (row.start, row.end) == (key, end) for row in permissions)
+    mode = "write" if may_write else "read"
     _print_change(global_options, role, changed, f"may {mode} {format_range(key, end)}")
+    if may_write and not write:
+        print_note("warning: the write permission stays until you run `dkvctl access role remove`")
 
 
 @role_group.command()
@@ -98,12 +109,14 @@ def remove(
 @click.argument("user")
 @click.pass_obj
 def assign(global_options: GlobalOptions, role: str, user: str) -> None:
-    """Assign a role to a user.
-
-    From then on, USER can access only what its roles and grants permit. The role root makes USER an
-    admin.
-    """
+    """Assign a role to a user, who is created if necessary."""
+    check_user_name(user, "USER")
     with global_options.client() as client:
+        rules = read_all_rules(client, "assigning a role")
+        require_roles(rules, [role])
+        if find_user(rules, user) is None:
+            client.access.user_add(user)
+            print_note(f"Created user {user}.")
         changed = client.access.assign(user, role)
     _print_change(global_options, role, changed, f"assigned to {user}")
 
@@ -116,7 +129,9 @@ def unassign(global_options: GlobalOptions, role: str, user: str) -> None:
     """Take a role from a user."""
     with global_options.client() as client:
         changed = client.access.unassign(user, role)
+        rules = client.access.rules(consistency="linearizable")
     _print_change(global_options, role, changed, f"taken from {user}")
+    print_remaining_certificate_role(global_options, rules, user)
 
 
 @click.command()

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dkv.client.config.caller_identity import load_caller_identity
 from dkv.host.extras import missing_extra
 from dkv.host.output_files import open_output
 from dkv.host.variables import read_utf8_variable
@@ -84,10 +83,6 @@ def dashboard(
         message = f"DKVCTL_DASHBOARD_SECRET must be at least {_MIN_SECRET_LENGTH} characters long"
         raise click.UsageError(message)
     client_options = global_options.client_options()
-    caller = load_caller_identity(client_options)
-    if caller is not None and caller.certificate.role == "backup":
-        message = "the backup role cannot use the dashboard; use a certificate with the reader role"
-        raise CommandError(message, Exit.DENIED)
     try:
         from dkv.dashboard.server import DashboardOptions, serve
     except ModuleNotFoundError as error:

@@ -291,7 +291,7 @@ def set_members(
     with global_options.client() as client:
         # A member whose disk hangs still responds to heartbeats. Send a test write, so that such a
         # member falls behind and the plan does not count it as healthy.
-        send_probe_write(client, global_options.client_options())
+        send_probe_write(client)
         reconciler = MembershipReconciler(
             client.execute, desired_names, timeout_s, wait_for_voters=not no_wait, log=print_note
         )

@@ -51,7 +51,7 @@ def save(
     recipients_file: tuple[Path, ...],
     no_encryption: bool,
 ) -> None:
-    """Save a backup of all keys, history, grants and revocations to FILE.
+    """Save a backup of all keys, history and access rules to FILE.
 
     Requires the admin or backup role. FILE is a path, - for standard output, or an s3://, gs:// or
     az:// URL. The backup is a consistent point-in-time snapshot. It appears only once it is

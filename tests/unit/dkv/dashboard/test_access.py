@@ -1,7 +1,6 @@
 """The dashboard shows access control rules, and only data that its certificate may read.
 
-`access_forget` lifts all restrictions of a principal, and `access_require` denies all keys to
-principals without grants. A `Feed` produces the updates for one browser.
+A `Feed` produces the updates for one browser.
 """
 
 import asyncio
@@ -52,33 +51,30 @@ def load_log(cluster: MemoryCluster) -> ClusterModel:
 
 def test_only_admin_sees_rules_of_other_principals(cluster: MemoryCluster) -> None:
     cluster.client(name="web", write=[b"\xff"])
-    cluster.client(name="idle", read=[])
+    cluster.client(name="idle", read=["idle/"])
     cluster.revoke("idle")
     admin_tables = read_tables(cluster)
     web_tables = read_tables(cluster, name="web")
-    assert [(row["name"], row.get("prefix")) for row in admin_tables["grants"]] == [
-        ("idle", None),
-        ("web", {"base64": "/w=="}),
-    ]
+    assert [row["name"] for row in admin_tables["roles"]] == ["@idle", "@web"]
     assert [row["name"] for row in admin_tables["revoked"]] == ["idle"]
-    assert (web_tables["grants"], web_tables["revoked"]) == (admin_tables["grants"][1:], [])
+    assert (web_tables["roles"], web_tables["revoked"]) == (admin_tables["roles"][1:], [])
 
 
 def test_users_are_shown_without_password_hashes(cluster: MemoryCluster) -> None:
     admin = cluster.client(timeout=30)
-    admin.access.user("web", "writer", "$argon2id$secret")
-    admin.access.user("anna", "admin")
+    admin.access.user_add("web", "$argon2id$secret")
+    admin.access.user_add("anna")
     tables = read_tables(cluster)
-    users = [(row["name"], row["role"], row["has_password"]) for row in tables["users"]]
-    assert users == [("anna", "admin", False), ("web", "writer", True)]
+    users = [(row["name"], row["has_password"]) for row in tables["users"]]
+    assert users == [("anna", False), ("web", True)]
     log = str(Feed(load_log(cluster), EntryFilter(), "").next_update(1)["rows"])
-    assert "web writer" in log
+    assert "user_add web" in log
     assert "secret" not in f"{tables} {log}"
 
 
 def test_roles_are_shown_with_their_users(cluster: MemoryCluster) -> None:
     admin = cluster.client(timeout=30)
-    admin.access.user("web", "writer")
+    admin.access.user_add("web")
     admin.access.role_add("app")
     admin.access.role_grant("app", "", "", write=True)
     admin.access.assign("web", "app")
@@ -94,7 +90,7 @@ def test_tables_are_truncated(cluster: MemoryCluster) -> None:
     for i in range(MAX_ROWS_PER_TABLE + 1):
         admin.access.revoke(f"n{i}", serial=1, until=2**40)
     tables = read_tables(cluster)
-    assert (len(tables["grants"]), tables["grant_count"]) == (
+    assert (len(tables["roles"]), tables["role_count"]) == (
         MAX_ROWS_PER_TABLE,
         MAX_ROWS_PER_TABLE + 1,
     )
@@ -107,11 +103,8 @@ def test_tables_are_truncated(cluster: MemoryCluster) -> None:
 def test_access_changes_are_log_rows_without_keys(cluster: MemoryCluster) -> None:
     admin = cluster.client(timeout=30)
     admin.access.grant("web", read=[""], write=["web/"])
-    admin.access.remove("web", write=["web/"])
+    admin.access.remove("web", ["web/"])
     admin.access.remove("web")
-    admin.access.forget("web")
-    admin.access.require(True)
-    admin.access.require(False)
     admin.access.revoke("web", serial=1, until=2**40)
     rows = Feed(load_log(cluster), EntryFilter(), "").next_update(1)["rows"]
     assert [(row.key, row.detail) for row in rows if row.op == "access"] == [

@@ -110,6 +110,21 @@ def test_restricted_principal_sees_folders_leading_to_its_grants(cluster: Memory
     asyncio.run(test())
 
 
+def test_tree_shows_single_keys_and_overlapping_ranges(cluster: MemoryCluster) -> None:
+    put_keys(cluster, ("a", "t/a", "t/b", "t/bb", "t/c", "t/d", "t/e", "t/f", "t/z", "u"))
+    access = cluster.client().access
+    for start, end in ("a", "t/aa"), ("t/b", "t/b\0"), ("t/c", "t/e"), ("t/d", "t/f"), ("t/y", ""):
+        access.role_grant("@web", start, end)
+
+    async def read() -> list[bytes]:
+        async with cluster.async_client(name="web", read=[], timeout=60) as kv:
+            tree = Tree(kv, b"t/", b"")
+            await tree.refresh()
+            return row_names(tree)
+
+    assert asyncio.run(read()) == [b"t/a", b"t/b", b"t/c", b"t/d", b"t/e", b"t/z"]
+
+
 @pytest.mark.parametrize("permissions", [{}, {"name": "web", "read": ["a/", "b"]}])
 def test_tree_follows_puts_and_deletes(cluster: MemoryCluster, permissions: dict[str, Any]) -> None:
     async def wait_for_rows(tree: Tree, *expected: bytes) -> None:

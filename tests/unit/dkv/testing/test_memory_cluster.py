@@ -95,22 +95,27 @@ def test_membership_operations_are_rejected(memory: MemoryCluster) -> None:
 # Access control
 
 
-def test_principal_has_its_role_until_grants_are_required(memory: MemoryCluster) -> None:
-    admin = memory.client()
+def test_grants_add_to_the_role_of_a_certificate(memory: MemoryCluster) -> None:
     web = memory.client(name="web")
+    viewer = memory.client(name="team:viewer", role="reader")
     web.put("k", "v")
-    assert memory.client(name="viewer", role="reader").get("k").author == "web"
-    with pytest.raises(Denied, match="viewer has the reader role"):
-        memory.client(name="viewer", role="reader").put("k", "w")
-    with pytest.raises(Denied, match="web has the writer role"):
+    with pytest.raises(Denied):
+        viewer.put("own/k", "w")
+    with pytest.raises(Denied, match="admin"):
         web.compact()
-    # From now on, a principal without grants may use no key.
-    admin.access.require(True)
-    with pytest.raises(Denied, match="no read access"):
-        web.get("k")
-    memory.client(name="boss", role="admin").access.grant("web", read=["k"])
-    assert web.get("k").value == b"v"
+    memory.client(name="boss", role="admin").access.grant("team:viewer", write="own/")
+    viewer.put("own/k", "w")
+    assert viewer.get("k").author == "web"
     memory.compact()
+
+
+def test_remove_skips_prefixes_that_were_not_granted(memory: MemoryCluster) -> None:
+    access = memory.client().access
+    access.grant("web", read=["a/", "b/"])
+    assert not access.remove("web", [])
+    assert access.remove("web", ["missing/", "a/"])
+    assert [row.start for row in access.rules().roles["@web"]] == [b"b/"]
+    assert (access.remove("web"), access.remove("web")) == (True, False)
 
 
 def test_read_and_write_options_restrict_a_principal_to_prefixes(memory: MemoryCluster) -> None:
@@ -120,18 +125,16 @@ def test_read_and_write_options_restrict_a_principal_to_prefixes(memory: MemoryC
         web.put("config/x", "v")
     with pytest.raises(Denied, match="no read access"):
         web.get("c")  # A string is a single prefix, not a sequence of one-character prefixes.
-    with pytest.raises(Denied, match="grants: none"):
+    with pytest.raises(Denied, match="no read access"):
         memory.client(name="none", read=[]).get("k")
 
 
-def test_lease_belongs_to_its_principal_and_expires_when_access_is_removed(
+def test_lease_expires_when_access_is_removed(
     memory: MemoryCluster,
 ) -> None:
     holder, other = (memory.client(name=name, write=["l/"]) for name in ("one", "other"))
     lock = holder.lock("l", ttl=60)
     assert lock.acquire()
-    with pytest.raises(Denied, match="another user"):
-        other.lease_revoke(next(other.list("l/")).lease)
     memory.advance(3_600)
     assert not other.lock("l").acquire(0)
     memory.client().access.remove("one")
@@ -167,7 +170,7 @@ def test_client_whose_certificate_is_revoked_in_advance_is_denied(memory: Memory
     [
         ({"role": "reader"}, "requires `name`"),
         ({"read": ["a"]}, "cannot restrict"),
-        ({"name": "a", "role": "admin", "write": []}, "cannot restrict"),
+        ({"name": "a", "role": "reader", "write": []}, "cannot restrict"),
         ({"name": "a", "role": "node"}, "one of"),
         ({"name": "a b"}, "is invalid"),
         ({"name": "insecure"}, "is reserved"),

@@ -52,7 +52,7 @@ from conftest import kv
 def test_starts_clean(dkv_cluster, dkv_client, name):
     assert kv.add("n") == 1
     assert dkv_client.add("n") == 2
-    assert not list(kv.leases()) and not kv.access.rules().names
+    assert not list(kv.leases()) and not kv.access.rules().users
     other = dkv_cluster.client(name=name, write=["job/"])
     assert other.lock("job").acquire(0)
     assert kv.lock("job").holder().author == name
