@@ -65,6 +65,11 @@ def check_name(text: str, label: str = "name") -> str:
     return text
 
 
+def personal_role(user: str) -> str:
+    """Return the name of the role that holds what was granted to one user."""
+    return f"@{user}"
+
+
 def check_user_name(text: str, label: str = "name") -> str:
     """Like `check_name`, but for the name of a user, a role or a client certificate."""
     if not is_valid_user_name(text):
