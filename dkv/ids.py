@@ -259,13 +259,14 @@ class ClusterSeed(NamedTuple):
     """The immutable values from which a cluster's id and first log entry are derived.
 
     Attributes:
-        authority: The public key of the CA. Empty in a cluster without certificates.
+        trust_domain: The id in the trust file, which outlives CA rotations. Empty in a cluster
+            without certificates.
         token: The initial cluster token.
         names: The names of the initial members.
         restore_id: Unique to the restore that created the cluster. Empty if it began without data.
     """
 
-    authority: bytes
+    trust_domain: bytes
     token: str
     names: tuple[str, ...]
     restore_id: bytes = b""
@@ -276,5 +277,5 @@ class ClusterSeed(NamedTuple):
         from hashlib import blake2b
 
         names = tuple(sorted(self.names))
-        packed = pack(("dkv cluster", self.authority, self.token, names, self.restore_id))
+        packed = pack(("dkv cluster", self.trust_domain, self.token, names, self.restore_id))
         return blake2b(packed, digest_size=CLUSTER_ID_BYTES).digest()

@@ -19,11 +19,11 @@ from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.kv.store import Stores
 from dkv.limits import INT_MAX, READ_CACHE_BYTES, StateLimits
 from dkv.messages.entries import CONFIGURATION_KINDS, genesis, is_intact
-from dkv.messages.messages import PeerList
+from dkv.messages.messages import CertificatesLoaded, PeerList
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.status import NodeStatus, ProcessStatus
 from dkv_actors.cluster.identity import ClusterIdentity
-from dkv_actors.cluster.key_rotation import SerialReader, no_serial
+from dkv_actors.cluster.key_rotation import CertificateChecks
 from dkv_actors.consensus.consensus import Consensus
 from dkv_actors.gateway.admission import Admission, Verifier
 from dkv_actors.gateway.gateway import Gateway
@@ -57,12 +57,13 @@ class NodeSpec(NamedTuple):
     Attributes:
         settings: The node's settings.
         seed: The identity of the cluster that a new data directory will belong to.
-        peer_list: The members' addresses and keys, as known at startup.
+        peer_list: The members' addresses, as known at startup.
         join_config: The cluster's configuration, if this node has just joined it.
         process_status: Returns the process's part of the response to `status`.
         verify: Verifies a client's certificate. None in insecure mode.
         verify_member: Verifies a member's certificate and returns its key.
-        read_serial: Returns the serial number of a member's certificate.
+        certificates: The contents of the certificate files at startup.
+        certificate_checks: Reads the members' certificates.
         sizes: How much work the state machine does in one step of a long job.
         cache_bytes: The capacity of the state machine's read cache.
         state_limits: The state machine's constants, which must be equal on all members.
@@ -75,7 +76,8 @@ class NodeSpec(NamedTuple):
     process_status: Callable[[], ProcessStatus] = ProcessStatus
     verify: Verifier | None = None
     verify_member: MemberVerifier = no_certificates
-    read_serial: SerialReader = no_serial
+    certificates: CertificatesLoaded = CertificatesLoaded()
+    certificate_checks: CertificateChecks = CertificateChecks()
     sizes: StepSizes = STEP_SIZES
     cache_bytes: int = READ_CACHE_BYTES
     state_limits: StateLimits = StateLimits()
@@ -154,7 +156,14 @@ def _assemble(
     identity = ClusterIdentity(recovered.seed, cluster_id, hard_state.genesis_checksum, directory)
     # `recovered.start` is the persisted state from which Raft resumes.
     raft = Raft(recovered.start, boot_id, settings.raft._replace(quota=settings.policy.quota), rng)
-    consensus = Consensus(raft, identity, peer_list, spec.read_serial, spec.join_config)
+    consensus = Consensus(
+        raft,
+        identity,
+        peer_list,
+        spec.certificates.nodes,
+        spec.certificate_checks,
+        spec.join_config,
+    )
     log = Log(
         log_store,
         watermark_store,
@@ -201,6 +210,7 @@ def _assemble(
         spec.verify_member,
         settings.slow_request_us,
     )
+    gateway.load_certificates(spec.certificates)
     return Actors(consensus, log, machine, gateway, boot_id, hard_state.disk_id, recovered.seed)
 
 
@@ -294,10 +304,10 @@ def _check_settings_match(spec: NodeSpec, recovered: start_checks.Recovered) -> 
     directory = spec.settings.data_dir
     configured_seed = spec.seed
     stored_seed = recovered.seed
-    if configured_seed.authority != stored_seed.authority:
+    if configured_seed.trust_domain != stored_seed.trust_domain:
         raise FatalError(
             ExitCode.WRONG_DIRECTORY,
-            f"data directory {directory} was created with a different CA or a different "
+            f"data directory {directory} was created with a different CA directory or "
             "--insecure setting; check that --certs points to this cluster's certificates and "
             "that --data-dir is correct",
         )

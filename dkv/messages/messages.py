@@ -84,25 +84,26 @@ class ReplicatedEntry(Struct, frozen=True, array_like=True, gc=False, forbid_unk
 
 
 class MemberAddress(NamedTuple):
-    """How to reach a member. `key` is the public CURVE key of its peer port."""
+    """How to reach a member."""
 
     name: str
     peer_address: str
-    key: bytes
     client_address: str
 
 
-class MemberWithDiskId(NamedTuple):
-    """A member together with its disk id."""
+class IntroducedMember(NamedTuple):
+    """A member as another one describes it. `key` is the public CURVE key of its peer port."""
 
     disk_id: Uint
-    member: MemberAddress
+    address: MemberAddress
+    key: bytes
 
 
 class MemberCertificate(NamedTuple):
-    """A member's name and the text of its peer certificate."""
+    """A node's verified certificate: its name, its public CURVE key and its text."""
 
     name: str
+    key: bytes
     certificate: bytes
 
 
@@ -719,13 +720,30 @@ class PeerList(LocalMessage, frozen=True):
         removed: The names of former members, which are notified of their removal if they connect.
         unconfirmed: Whether part of the list rests on the report of a single member. Such a list
             may be used to connect, but must not be stored or forwarded.
-        certificates: The certificates in this node's settings. Only set when sent to consensus.
+        keys: The public keys that each member may use, by name. A member has two while its key is
+            being rotated.
     """
 
     members: tuple[MemberAddress, ...]
     removed: tuple[str, ...] = ()
     unconfirmed: bool = False
-    certificates: tuple[MemberCertificate, ...] = ()
+    keys: dict[str, tuple[bytes, ...]] = {}
+
+
+class CertificatesLoaded(LocalMessage, frozen=True):
+    """The public contents of the certificate files. Consensus forwards them to the gateway.
+
+    All fields are empty without security.
+
+    Attributes:
+        nodes: The nodes' current certificates, followed by those that the trust file announces.
+        server: The text of the certificate that the node presents to clients.
+        client_authorities: The public keys of the CAs that may certify clients.
+    """
+
+    nodes: tuple[MemberCertificate, ...] = ()
+    server: bytes = b""
+    client_authorities: tuple[bytes, ...] = ()
 
 
 class Probe(LocalMessage, frozen=True):
@@ -753,7 +771,7 @@ Reason = Literal[
     "archived",  # data from an earlier membership was moved to the directory `former`
     "bootstrap",  # this node would bootstrap a second cluster if it lost its data directory
     "bootstrapping",  # bootstrap is waiting for the listed members
-    "certificate",  # a certificate is renewed, expiring or unusable, or the clock is behind
+    "certificate",  # a certificate is expiring or unusable, or the clock is behind
     "client_certificate",  # the certificate of a connected client expires within 30 days
     "cluster_mismatch",  # a peer's initial members, token, CA or restore differ
     "connections_full",  # the connection limit is reached, so new clients are rejected
@@ -862,7 +880,7 @@ class Hello(PeerMessage, frozen=True, tag=90):
     """
 
     index: Uint = 0
-    members: Array[MemberWithDiskId] = ()
+    members: Array[IntroducedMember] = ()
     peer_address: str = ""
     client_address: str = ""
 
@@ -873,12 +891,12 @@ class ClusterMismatched(PeerMessage, frozen=True, tag=91):
     Attributes:
         names: The initial members.
         token_check: A hash of the initial cluster token.
-        authority_check: A hash of the certificate authority's key.
+        domain_check: The first bytes of the trust domain.
     """
 
     names: Array[str]
     token_check: bytes
-    authority_check: bytes
+    domain_check: bytes
 
 
 class DiskReplaced(PeerMessage, frozen=True, tag=92):

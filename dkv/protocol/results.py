@@ -446,7 +446,7 @@ class JoinInfoResult(MapResult):
         node: The name of the node that answers.
         stage: "empty" if the node has no data, "restored" if it has only the state from a backup,
             "member" if it has a member list, and "bootstrapped" if its cluster has begun to serve.
-        ca_public_key: The public key of the cluster's CA.
+        trust_domain: The id in the cluster's trust file.
         cluster_token: The initial cluster token.
         initial_members: The names of the initial members.
         restore_id: Identifies the restore, if the cluster was restored from a backup.
@@ -455,7 +455,7 @@ class JoinInfoResult(MapResult):
 
     node: str
     stage: str
-    ca_public_key: bytes
+    trust_domain: bytes
     cluster_token: str
     initial_members: tuple[str, ...]
     restore_id: bytes
@@ -463,8 +463,16 @@ class JoinInfoResult(MapResult):
 
 
 class AuthenticateResult(MapResult):
-    """The name and role in the accepted certificate, and its expiry in Unix seconds."""
+    """The client's accepted certificate, and the node's own.
+
+    Attributes:
+        name: The name in the client's certificate.
+        role: Its role.
+        not_after: Its expiry, in Unix seconds.
+        server_certificate: The node's current server certificate, in PEM. Empty without security.
+    """
 
     name: str
     role: str
     not_after: int
+    server_certificate: bytes

@@ -49,7 +49,7 @@ def verify(text: bytes, user: str, wall_s: int) -> Principal:
     return (
         ETCD_PORT_PRINCIPAL  # The identity of the node's own etcd API server.
         if name == ETCD_PORT_PRINCIPAL.name
-        else Principal(name, ROLES[role], 2**40)
+        else Principal(name, ROLES[role], 2**40, issuer=f"CA of {name}".encode())
     )
 
 

@@ -1,12 +1,16 @@
 """The addresses and keys of the members, including members that the local log does not list yet.
 
-Keys are the public keys that authenticate peer connections. There are four sources:
+Addresses have four sources:
 
-1. The local settings (options, saved addresses and certificate files), at startup and on reload.
-   They override the existing log, because every address may have changed since it was written.
+1. The local settings (options and saved addresses), at startup. They override the existing log,
+   because every address may have changed since it was written.
 2. Configuration changes in the log. A changed record overrides everything that was known before.
 3. A member's own announcement of a new address. It holds until the member's record changes.
 4. Introductions: what one member reports about the other members.
+
+Keys are the public keys that authenticate peer connections. A member may use the key in its record,
+or a newer one from this node's certificate files. Members therefore stay connected in whichever
+order they switch keys. A key counts only while this node trusts the CA that has certified it.
 
 Introductions are needed because a node that was offline does not know who has joined since, and one
 of those members may be the leader by now. The new member cannot vouch for itself, because anyone
@@ -31,9 +35,17 @@ from dkv.ids import is_valid_address, is_valid_name
 from dkv.kv.access import NO_RULES, Access
 from dkv.limits import MAX_MEMBERS
 from dkv.messages.entries import Caller
-from dkv.messages.messages import Hello, MemberAddress, MemberWithDiskId, PeerList
-from dkv_actors.cluster.key_rotation import SerialReader, is_key_superseded
+from dkv.messages.messages import (
+    Hello,
+    IntroducedMember,
+    MemberAddress,
+    MemberCertificate,
+    PeerList,
+)
+from dkv_actors.cluster.key_rotation import CertificateChecks, is_key_superseded
 from dkv_actors.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
+
+_KEY_BYTES = 32
 
 
 class Introduction(NamedTuple):
@@ -52,7 +64,9 @@ class AddressBook:
     """Resolves member names to addresses and keys.
 
     Attributes:
-        own_address: This node's addresses and key according to its settings, if they list it.
+        checks: Reads the members' certificates.
+        certificates: The node certificates in this node's files. Empty without security.
+        own_address: This node's addresses according to its settings, if they list it.
         access: The access rules. Only their certificate revocations are kept up to date.
         introductions: At most one introduction per member, the most recent first.
         version: Increases whenever an address or key changes, other than by an introduction.
@@ -64,7 +78,8 @@ class AddressBook:
         disk_id: int,
         config: Configuration,
         peer_list: PeerList,
-        read_serial: SerialReader,
+        certificates: tuple[MemberCertificate, ...],
+        checks: CertificateChecks,
         join_config: Configuration | None = None,
     ) -> None:
         """Create the address book of a starting node.
@@ -73,26 +88,30 @@ class AddressBook:
             name: This node's name.
             disk_id: The id of this node's data directory.
             config: The latest configuration in the log.
-            peer_list: The addresses, keys and certificates from this node's settings.
-            read_serial: Reads a certificate's serial number.
+            peer_list: The addresses from this node's settings.
+            certificates: The node certificates in this node's files, current ones first.
+            checks: Reads the members' certificates.
             join_config: The configuration that the leader returned when this node joined, if any.
         """
-        self.read_serial = read_serial
-        self.own_address: MemberAddress | None = None
+        self.checks = checks
+        self.certificates = certificates
+        self.own_address = next(
+            (member for member in peer_list.members if member.name == name), None
+        )
         self.access: Access = NO_RULES
         self.introductions: tuple[Introduction, ...] = ()
         self.version = 0
         self._name = name
         self._disk_id = disk_id
         self._join_config = join_config
-        self._certificates: dict[str, bytes] = {}
         self._configured_addresses: dict[str, MemberAddress] = {}
         self._announced_addresses: dict[str, MemberAddress] = {}
 
         effective_config = self.effective_config(config)
         for record in (*effective_config.removed, *effective_config.records):
             self._store(_to_address(record))
-        self.load_settings(peer_list, config)
+        for address in peer_list.members:
+            self._store(address)
 
     # -- Queries ---------------------------------------------------------------------------------
     def effective_config(self, config: Configuration) -> Configuration:
@@ -117,12 +136,12 @@ class AddressBook:
         return not (config.has_initial_config and is_listed)
 
     def lookup_trusted(self, name: str) -> MemberAddress:
-        """Return a member's addresses and key, ignoring introductions. Unknown fields are empty."""
-        address = self._configured_addresses.get(name, MemberAddress(name, "", b"", ""))
+        """Return a member's addresses, ignoring introductions. Unknown fields are empty."""
+        address = self._configured_addresses.get(name, MemberAddress(name, "", ""))
         return self._with_announcement(address)
 
     def lookup(self, name: str) -> MemberAddress:
-        """Return the addresses to connect to and the key to accept, including introductions."""
+        """Return the addresses to connect to, including introductions."""
         for introduction in self.introductions:
             record = introduction.config.record(name)
             if record is not None:
@@ -130,39 +149,90 @@ class AddressBook:
                 return self._with_announcement(address)
         return self.lookup_trusted(name)
 
-    def lookup_key(self, name: str) -> bytes:
-        """Return the key to accept for a member, including introductions."""
-        return self.lookup(name).key
-
     def lookup_initial_member(self, name: str) -> MemberRecord:
         """Return a member's record for the cluster's first configuration, without a disk id."""
         address = self.lookup_trusted(name)
+        current = self.certificate(name)
         return MemberRecord(
             name,
             peer_address=address.peer_address,
             client_address=address.client_address,
-            key=address.key,
-            certificate=self.certificate(name),
+            key=current.key,
+            certificate=current.certificate,
         )
 
     def _with_announcement(self, address: MemberAddress) -> MemberAddress:
         announcement = self._announced_addresses.get(address.name)
         return address if announcement is None else _merge(address, announcement)
 
-    def certificate(self, name: str) -> bytes:
-        """Return a member's certificate from this node's settings, or b"" if there is none."""
-        return self._certificates.get(name, b"")
+    def certificate(self, name: str) -> MemberCertificate:
+        """Return a member's current certificate in this node's files, or one with empty fields."""
+        matches = (certificate for certificate in self.certificates if certificate.name == name)
+        return next(matches, MemberCertificate(name, b"", b""))
 
     def is_revoked(self, name: str, key: bytes, certificate: bytes) -> bool:
         """Return whether a node's key or certificate is revoked. Always False without security."""
-        caller = Caller(name, serial=self.read_serial(certificate), key=key)
+        caller = Caller(name, serial=self.checks.read_serial(certificate), key=key)
         return bool(key) and self.access.is_revoked(caller)
 
     def is_trusted_key(self, name: str, key: bytes, config: Configuration) -> bool:
-        """Return whether the log or the settings list this key, and not just an introduction."""
+        """Return whether the log or the files list this key, and not just an introduction."""
+        return key in self._trusted_keys(name, config)
+
+    def keys(self, name: str, config: Configuration) -> tuple[bytes, ...]:
+        """Return the keys that a member may use, including introduced ones."""
+        records = (introduction.config.record(name) for introduction in self.introductions)
+        introduced = [
+            record.key
+            for record in records
+            if record and not self._has_retired_issuer(record.key, config)
+        ]
+        return tuple(dict.fromkeys((*self._trusted_keys(name, config), *introduced)))
+
+    def _trusted_keys(self, name: str, config: Configuration) -> list[bytes]:
+        """Return the key in a member's record, followed by the usable keys in this node's files.
+
+        A recorded key counts even if it is revoked. Otherwise, revoking the keys of a majority
+        would destroy the quorum that is needed to undo the revocation.
+        """
+        if not self.certificates:
+            return [b""]  # Without security, this is the key of every connection.
+        keys = [
+            certificate.key
+            for certificate in self.certificates
+            if certificate.name == name and self._is_usable(certificate, config)
+        ]
         record = self.effective_config(config).record(name)
-        key_in_log = record.key if record else b""
-        return key in (key_in_log, self.lookup_trusted(name).key)
+        if record and record.key and self.checks.is_trusted(record.certificate):
+            keys.insert(0, record.key)
+        return keys
+
+    def _is_usable(self, file: MemberCertificate, config: Configuration) -> bool:
+        """Return False for the leftover file of a removed, superseded or revoked key."""
+        effective_config = self.effective_config(config)
+        claim = MemberRecord(file.name, key=file.key, certificate=file.certificate)
+        if file.key in effective_config.retired_keys:
+            return False
+        if is_key_superseded(effective_config, claim, self.checks.read_serial):
+            return False
+        # A restored cluster must bootstrap even if its backup revokes a member.
+        return self.is_bootstrapping(config) or not self.is_revoked(*file)
+
+    def _has_retired_issuer(self, key: bytes, config: Configuration) -> bool:
+        config = self.effective_config(config)
+        return any(
+            record.key == key and not self.checks.is_trusted(record.certificate)
+            for record in (*config.records, *config.removed)
+        )
+
+    def _connection_keys(self, name: str, config: Configuration) -> tuple[bytes, ...]:
+        """Return a node's `keys`, and the key with which it was removed, unless it has rejoined."""
+        keys = self.keys(name, config)
+        removed = [record for record in config.removed if record.name == name]
+        is_removed = removed and not config.get_disk_id(name)
+        if is_removed and self.checks.is_trusted(removed[-1].certificate):
+            keys = (*keys, removed[-1].key)
+        return tuple(dict.fromkeys(filter(None, keys)))
 
     def names(self, config: Configuration) -> tuple[str, ...]:
         """Return the names of all nodes that may be members, without duplicates."""
@@ -185,33 +255,20 @@ class AddressBook:
             members=tuple(address for address in addresses if address.peer_address),
             removed=removed_names,
             unconfirmed=bool(self.introductions),
+            keys={name: self._connection_keys(name, config) for name in (*names, *removed_names)},
         )
 
     # -- Updates from the settings and the log ---------------------------------------------------
-    def load_settings(self, peer_list: PeerList, config: Configuration) -> None:
-        """Take addresses and keys from this node's settings. Empty fields change nothing."""
-        self._certificates.update(peer_list.certificates)
-        self.own_address = next(
-            (address for address in peer_list.members if address.name == self._name),
-            self.own_address,
-        )
-        for address in peer_list.members:
-            # The certificate of a rotated key or a removed member may still be among the files.
-            if self._is_outdated_key(address.name, address.key, config):
-                self._store(address._replace(key=b""))
-            else:
-                self._store(address)
-
-    def _is_outdated_key(self, name: str, key: bytes, config: Configuration) -> bool:
-        effective_config = self.effective_config(config)
-        if key in effective_config.retired_keys:
-            return True
-        claim = MemberRecord(name, key=key, certificate=self.certificate(name))
-        return is_key_superseded(effective_config, claim, self.read_serial)
+    def load_certificates(self, certificates: tuple[MemberCertificate, ...]) -> None:
+        """Take the certificates from reloaded files. The trusted CAs may have changed with them."""
+        self.certificates = certificates
+        self.introductions = ()  # They may come from a key that is no longer trusted.
+        self.version += 1
 
     def update_revocations(self, access: Access) -> None:
         """Take the certificate revocations from new access rules."""
         self.access = access
+        self.version += 1
 
     def apply_config_change(self, old_config: Configuration, new_config: Configuration) -> None:
         """Take the records that have changed, and drop the introductions that are obsolete."""
@@ -222,6 +279,7 @@ class AddressBook:
             if (
                 old_record is None
                 or record.disk_id != old_record.disk_id
+                or record.key != old_record.key
                 or _to_address(record) != _to_address(old_record)
             ):
                 self._announced_addresses.pop(record.name, None)
@@ -266,17 +324,17 @@ class AddressBook:
         """Return a Hello with the member list, for a node that has an older configuration."""
         members = []
         for record in committed_config.records:
-            if record.disk_id:
+            keys = self._trusted_keys(record.name, committed_config)
+            if record.disk_id and keys:
                 address = self.lookup_trusted(record.name)
-                address = address._replace(key=record.key or address.key)
-                members.append(MemberWithDiskId(record.disk_id, address))
+                members.append(IntroducedMember(record.disk_id, address, keys[0]))
         return Hello(index=committed_config.index, members=tuple(members))
 
     def handle_announcement(self, sender: MemberRecord, msg: Hello, config: Configuration) -> None:
         """Record the sender's own addresses, unless it is known only from an introduction."""
         has_address = msg.peer_address or msg.client_address
         if has_address and self._find_introducer(sender, config) is None:
-            address = MemberAddress(sender.name, msg.peer_address, b"", msg.client_address)
+            address = MemberAddress(sender.name, msg.peer_address, msg.client_address)
             self._store(address, is_announcement=True)
 
     def handle_introduction(
@@ -339,10 +397,11 @@ def _to_configuration(msg: Hello) -> Configuration:
             disk_id,
             peer_address=address.peer_address,
             client_address=address.client_address,
-            key=address.key,
+            key=key,
         )
-        for disk_id, address in msg.members[:MAX_MEMBERS]
+        for disk_id, address, key in msg.members[:MAX_MEMBERS]
         if is_valid_name(address.name)
+        and len(key) in (0, _KEY_BYTES)
         and is_valid_address(address.peer_address)
         and (not address.client_address or is_valid_address(address.client_address))
     )
@@ -350,7 +409,7 @@ def _to_configuration(msg: Hello) -> Configuration:
 
 
 def _to_address(record: MemberRecord) -> MemberAddress:
-    return MemberAddress(record.name, record.peer_address, record.key, record.client_address)
+    return MemberAddress(record.name, record.peer_address, record.client_address)
 
 
 def _merge(old: MemberAddress | None, new: MemberAddress) -> MemberAddress:
@@ -360,6 +419,5 @@ def _merge(old: MemberAddress | None, new: MemberAddress) -> MemberAddress:
     return MemberAddress(
         name=new.name,
         peer_address=new.peer_address or old.peer_address,
-        key=new.key or old.key,
         client_address=new.client_address or old.client_address,
     )

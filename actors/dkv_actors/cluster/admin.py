@@ -339,14 +339,21 @@ class Admin:
             raise MembershipError(Code.SINGLE_NODE_MODE, problem)
 
     def _validate_certificate(self, record: MemberRecord) -> MemberRecord:
-        """Reject a revoked or superseded key, which may have been stolen.
+        """Reject an untrusted, revoked or superseded key, which may have been stolen.
 
         Returns:
             The record. Its certificate is cleared if the configuration already has a newer
             certificate for the same key, so that the newer one is kept.
         """
         config = self._raft.config
-        read_serial = self._address_book.read_serial
+        read_serial = self._address_book.checks.read_serial
+        # The node that has verified the certificate may still trust a retired CA.
+        if record.key and not self._address_book.checks.is_trusted(record.certificate):
+            message = (
+                f"the certificate of {record.name} is not signed by a CA that leader "
+                f"{self._raft.name} trusts; copy the current certificates and trust file"
+            )
+            raise MembershipError(Code.CERTIFICATE_REFUSED, message)
         if self._address_book.is_revoked(record.name, record.key, record.certificate):
             message = (
                 f"the certificate of {record.name} is revoked; issue a new key and certificate "

@@ -61,19 +61,20 @@ class Announcer:
 
     def _is_outdated(self, record: MemberRecord, address: MemberAddress) -> bool:
         """Return whether the settings have a different address or key, or a newer certificate."""
-        read_serial = self._address_book.read_serial
-        certificate = self._address_book.certificate(record.name)
+        read_serial = self._address_book.checks.read_serial
+        current = self._address_book.certificate(record.name)
         return (
-            read_serial(certificate) > read_serial(record.certificate)
+            read_serial(current.certificate) > read_serial(record.certificate)
             or address.peer_address not in ("", record.peer_address)
             or address.client_address not in ("", record.client_address)
-            or address.key not in (b"", record.key)
+            or current.key not in (b"", record.key)
         )
 
     def _request_update(self, leader: Peer, address: MemberAddress) -> None:
         """Send a join request, which updates the record of a node that is already a member."""
         raft = self._raft
         raft.counters.add("announcements")
+        current = self._address_book.certificate(raft.name)
         request = AdminRequest(
             op="join",
             fields={
@@ -85,8 +86,8 @@ class Announcer:
                 "feature_level": raft.settings.release.level,
             },
             principal=raft.name,
-            key=address.key,
-            certificate=self._address_book.certificate(raft.name),
+            key=current.key,
+            certificate=current.certificate,
         )
         msg = AdminCall(
             batch=INTERNAL_BATCH_ID,  # No client waits for the response.

@@ -40,7 +40,7 @@ class NodeInfo(NamedTuple):
     def from_result(cls, info: JoinInfoResult) -> "NodeInfo":
         """Convert from the client protocol."""
         names = tuple(info.initial_members)
-        seed = ClusterSeed(info.ca_public_key, info.cluster_token, names, info.restore_id)
+        seed = ClusterSeed(info.trust_domain, info.cluster_token, names, info.restore_id)
         return cls(info.node, Stage(info.stage), seed, tuple(info.invited))
 
     def to_result(self) -> JoinInfoResult:
@@ -127,7 +127,7 @@ def decide(me: NodeInfo, peers: Sequence[NodeInfo], *, is_joining: bool) -> Join
 
 def _must_yield(me: NodeInfo, peer: NodeInfo) -> bool:
     """Return whether a bootstrapping node has lost its place in the peer's running cluster."""
-    if (peer.seed.authority, peer.seed.token) != (me.seed.authority, me.seed.token):
+    if (peer.seed.trust_domain, peer.seed.token) != (me.seed.trust_domain, me.seed.token):
         return False
     # Only the operator can choose between a restored state and a surviving cluster.
     return me.stage is Stage.EMPTY or peer.seed == me.seed or me.name in peer.invited
@@ -149,8 +149,8 @@ def _describe_member(me: NodeInfo, peer: NodeInfo) -> str:
 
 
 def _find_differing_option(own: ClusterSeed, offered: ClusterSeed) -> str:
-    if own.authority != offered.authority:
-        return "CA (--certs)"
+    if own.trust_domain != offered.trust_domain:
+        return "CA directory (--certs)"
     if own.token != offered.token:
         return "--initial-cluster-token"
     return "--initial-cluster" if set(own.names) != set(offered.names) else ""

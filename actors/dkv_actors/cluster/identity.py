@@ -13,7 +13,7 @@ class ClusterIdentity(NamedTuple):
     """The cluster that a node's data directory belongs to.
 
     Attributes:
-        seed: The bootstrap settings: initial members, cluster token and certificate authority.
+        seed: The bootstrap settings: initial members, cluster token and trust domain.
         cluster_id: The id that is derived from `seed`.
         genesis_checksum: The checksum of the first log entry, which contains `seed`.
         directory: The path of the data directory, for error messages.
@@ -30,11 +30,11 @@ class ClusterIdentity(NamedTuple):
         token_hash = blake2b(
             self.seed.token.encode(), digest_size=_FINGERPRINT_BYTES, person=b"dkv token"
         )
-        # The `_check` fields are fingerprints of the token and of the CA's public key.
+        # The `_check` fields are fingerprints of the token and of the trust domain.
         return ClusterMismatched(
             names=tuple(sorted(self.seed.names)),
             token_check=token_hash.digest(),
-            authority_check=self.seed.authority[:_FINGERPRINT_BYTES],
+            domain_check=self.seed.trust_domain[:_FINGERPRINT_BYTES],
         )
 
     def describe_mismatch(self, remote: ClusterMismatched) -> str:
@@ -48,8 +48,8 @@ class ClusterIdentity(NamedTuple):
             )
         if remote.token_check != local.token_check:
             differences.append("--initial-cluster-token differs")
-        if remote.authority_check != local.authority_check:
-            differences.append("the peer's certificates were issued by a different CA")
+        if remote.domain_check != local.domain_check:
+            differences.append("the peer's certificates come from a different CA directory")
         if not differences:
             return "the two nodes do not come from the same run of `dkv restore`"
         return "; ".join(differences)

@@ -1,4 +1,4 @@
-"""Keeps a member's old key from being accepted again after the key was rotated.
+"""Keeps a member's old key from being accepted again after the key or the CA was rotated.
 
 An attacker who has stolen an old key also has its certificate, which stays valid until it expires.
 However, each certificate for a name has a higher serial number than the previous one. So a member
@@ -6,20 +6,26 @@ may switch to a different key only if that key has a newer certificate.
 """
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from dkv_actors.raft.configuration import Configuration, MemberRecord
 
-# Returns the serial number of an already verified certificate, or 0 if there is no certificate.
-SerialReader = Callable[[bytes], int]
 
+class CertificateChecks(NamedTuple):
+    """Reads members' certificates. The defaults suit a cluster without certificates.
 
-def no_serial(_certificate: bytes) -> int:
-    """Return 0. This is the `SerialReader` of clusters without certificates."""
-    return 0
+    Attributes:
+        read_serial: Returns a certificate's serial number, or 0 if there is no certificate.
+        is_trusted: Returns whether a CA that this node trusts now has signed a certificate.
+            Expiry is ignored.
+    """
+
+    read_serial: Callable[[bytes], int] = lambda _certificate: 0
+    is_trusted: Callable[[bytes], bool] = lambda _certificate: True
 
 
 def is_key_superseded(
-    config: Configuration, claim: MemberRecord, read_serial: SerialReader
+    config: Configuration, claim: MemberRecord, read_serial: Callable[[bytes], int]
 ) -> bool:
     """Return whether a different key for the same name has an equally new or newer certificate.
 

@@ -90,7 +90,8 @@ class SenderClassifier:
     when its disk is replaced, so whoever has the old disk may have that key too. The disk id alone
     is not enough, because it is just a number that the sender claims.
 
-    An instance is a snapshot, and must be recreated when `is_stale` returns True.
+    An instance is a snapshot, and must be recreated when `is_stale` returns True, or the
+    certificates or revocations have changed.
 
     Attributes:
         retired_keys: The keys of removed members that no member uses, mapped to their last owner.
@@ -102,8 +103,6 @@ class SenderClassifier:
         self._latest_config = raft.config
         self._committed_config = raft.config_history.committed
         self._introductions = address_book.introductions
-        # The access rules include the certificate revocations.
-        self._access = address_book.access
 
         # A new member replays configurations from before it joined. While it `is_replaying`, the
         # effective configuration is the newer one that it received when joining.
@@ -115,20 +114,19 @@ class SenderClassifier:
         for introduction in self._introductions:
             if introduction.config.index > committed_config.index:
                 self._configs.append(introduction.config)
-        self._member_keys = {record.key for config in self._configs for record in config.records}
+        member_keys = {record.key for config in self._configs for record in config.records}
         self.retired_keys = {
             key: owner
             for key, owner in committed_config.retired_keys.items()
-            if key not in self._member_keys
+            if key not in member_keys
         }
 
     def is_stale(self) -> bool:
-        """Return whether a member list or the revocations have changed. Runs for every frame."""
+        """Return whether a member list has changed. Runs for every frame."""
         return (
             self._raft.config is not self._latest_config
             or self._raft.config_history.committed is not self._committed_config
             or self._address_book.introductions is not self._introductions
-            or self._address_book.access is not self._access
         )
 
     def classify(self, key: bytes, envelope: Envelope) -> SenderStatus:
@@ -138,36 +136,31 @@ class SenderClassifier:
         name = envelope.name
         if address_book.effective_config(self._committed_config).has_removed(envelope.disk_id):
             return SenderStatus.REMOVED
-        if self._is_revoked(name, key):
-            return SenderStatus.UNKNOWN
-
-        expected_key = address_book.lookup_key(name)
-        records = [config.record(name) for config in self._configs]
-        disk_ids = {
-            record.disk_id for record in records if record and key in (record.key, expected_key)
-        }
-        if envelope.disk_id in disk_ids:
+        # The committed key stays in use until the change that replaces or removes it is committed.
+        committed = address_book.effective_config(self._committed_config).record(name)
+        is_current_key = key in address_book.keys(name, raft.config)
+        if is_current_key:
+            records = [config.record(name) for config in self._configs]
+        elif (
+            committed
+            and committed.key == key
+            and address_book.checks.is_trusted(committed.certificate)
+        ):
+            records = [committed]
+        else:
+            records = []
+        disk_ids = {record.disk_id for record in records if record}
+        if envelope.disk_id in disk_ids and envelope.disk_id != UNKNOWN:
             return SenderStatus.MEMBER
         if address_book.is_bootstrapping(raft.config):
             # No disk ids are known yet, so the name and key must do.
-            is_member = name in address_book.names(raft.config) and key == expected_key
+            is_member = name in address_book.names(raft.config) and is_current_key
             return SenderStatus.MEMBER if is_member else SenderStatus.UNKNOWN
         if not disk_ids:
             return SenderStatus.UNKNOWN
         if not address_book.is_trusted_key(name, key, raft.config):
             return SenderStatus.UNKNOWN  # The key was only introduced, with a different disk id.
         return SenderStatus.INVITED if disk_ids == {UNKNOWN} else SenderStatus.OTHER_DISK
-
-    def _is_revoked(self, name: str, key: bytes) -> bool:
-        """Return whether this key is revoked and belongs to no member.
-
-        A member with a revoked key is accepted until it is removed. Otherwise, revoking the keys of
-        a majority would destroy the quorum that is needed to undo the revocation. Restoring a
-        backup would not help either if the backup contained the revocation.
-        """
-        if key in self._member_keys or self._address_book.is_bootstrapping(self._raft.config):
-            return False
-        return self._address_book.is_revoked(name, key, self._address_book.certificate(name))
 
 
 class _VerifiedSender(NamedTuple):
@@ -208,6 +201,11 @@ class PeerFilter:
     def _committed_config(self) -> Configuration:
         return self._address_book.effective_config(self._raft.config_history.committed)
 
+    def invalidate(self) -> None:
+        """Authenticate every sender again, even on open connections."""
+        self._classifier = SenderClassifier(self._raft, self._address_book)
+        self._verified_senders.clear()
+
     def make_envelope(self, recipient: Peer) -> Envelope:
         """Return the envelope for a frame from this node to `recipient`."""
         me = self._raft.me
@@ -241,8 +239,7 @@ class PeerFilter:
         """
         raft = self._raft
         if self._classifier.is_stale():
-            self._classifier = SenderClassifier(raft, self._address_book)
-            self._verified_senders.clear()
+            self.invalidate()
         # A removed member's key may be compromised, so its frames are not even decoded.
         if key in self._classifier.retired_keys:
             self._notify_removed(self._classifier.retired_keys[key])

@@ -18,10 +18,12 @@ from dkv.messages.messages import (
     AdminCall,
     AdminResponse,
     AppendEntries,
+    CertificatesLoaded,
     Chunk,
     Envelope,
     FromPeer,
     LogLine,
+    MemberCertificate,
     Message,
     OutgoingFrame,
     PeerDisconnected,
@@ -42,7 +44,7 @@ from dkv_actors.cluster.announcer import Announcer
 from dkv_actors.cluster.catch_up import CatchUp
 from dkv_actors.cluster.discovery import NodeInfo, describe_node
 from dkv_actors.cluster.identity import ClusterIdentity
-from dkv_actors.cluster.key_rotation import SerialReader, no_serial
+from dkv_actors.cluster.key_rotation import CertificateChecks
 from dkv_actors.cluster.leader_monitor import LeaderMonitor
 from dkv_actors.cluster.leader_notifier import LeaderNotifier
 from dkv_actors.cluster.peer_filter import PeerFilter
@@ -63,7 +65,7 @@ NON_RAFT_MESSAGES = frozenset(
         WatchHint,
         PeerDisconnected,
         PeerDown,
-        PeerList,
+        CertificatesLoaded,
         Stop,
     }
 )
@@ -82,7 +84,8 @@ class Consensus:
         raft: Raft,
         identity: ClusterIdentity,
         peer_list: PeerList,
-        read_serial: SerialReader = no_serial,
+        certificates: tuple[MemberCertificate, ...],
+        checks: CertificateChecks,
         join_config: Configuration | None = None,
     ) -> None:
         """Create the actor. Raft starts with the first call to `handle`.
@@ -90,8 +93,9 @@ class Consensus:
         Args:
             raft: The Raft state that was recovered from disk.
             identity: The cluster that this node belongs to.
-            peer_list: The addresses, keys and certificates from this node's settings.
-            read_serial: Reads a certificate's serial number.
+            peer_list: The addresses from this node's settings.
+            certificates: The node certificates in this node's files, current ones first.
+            checks: Reads the members' certificates.
             join_config: The configuration that the leader returned when this node joined, if any.
         """
         self.deadline = 0
@@ -101,7 +105,7 @@ class Consensus:
 
         self._raft = raft
         self._address_book = AddressBook(
-            raft.name, raft.disk_id, raft.config, peer_list, read_serial, join_config
+            raft.name, raft.disk_id, raft.config, peer_list, certificates, checks, join_config
         )
         self._peer_filter = PeerFilter(raft, self._address_book, identity)
         self._hash_checker = StateHashChecker(raft)
@@ -201,6 +205,7 @@ class Consensus:
                 self._admin.handle_response(msg)
             case AccessChanged():
                 self._address_book.update_revocations(unpack_access(msg.access))
+                self._peer_filter.invalidate()
             case StateHashed():
                 self._hash_checker.handle_report(sender, msg)
             case WatchHint():
@@ -209,8 +214,8 @@ class Consensus:
                 self._leader_monitor.handle_disconnected(msg)
             case PeerDown():
                 self._leader_monitor.handle_down(msg)
-            case PeerList():
-                self._reload_peer_list(msg)
+            case CertificatesLoaded():
+                self._load_certificates(msg)
 
     def _process_raft_events(self) -> None:
         """Bring the cluster components up to date with Raft, before the next message uses them."""
@@ -267,13 +272,14 @@ class Consensus:
             outbox.append((Local.NODE, Stopped(self.name.value)))
 
     # -- The peer list ---------------------------------------------------------------------------
-    def _reload_peer_list(self, peer_list: PeerList) -> None:
-        """Take the members' addresses and keys from reloaded settings and certificate files."""
-        self._address_book.load_settings(peer_list, self._raft.config)
+    def _load_certificates(self, msg: CertificatesLoaded) -> None:
+        self._address_book.load_certificates(msg.nodes)
+        self._peer_filter.invalidate()
         # Publish the list even if it is unchanged, because that makes the event loop check whether
         # its listening sockets must switch to new keys.
-        self._peer_list_cache_key = None
         self._published_peer_list = PeerList(())
+        # The gateway thus presents a new server certificate from the moment the port has its key.
+        self._raft.send(Local.GATEWAY, msg)
 
     def _publish_peer_list(self, outbox: Outbox) -> None:
         """Send the peer list if it has changed.

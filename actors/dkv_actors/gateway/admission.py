@@ -144,6 +144,17 @@ class Admission:
             if access.is_revoked(principal.caller) and not previous.is_revoked(principal.caller)
         )
 
+    def evict_untrusted(self, authorities: tuple[bytes, ...]) -> frozenset[str]:
+        """Forget the certificates that none of these CAs has signed, and return their User-Ids."""
+        user_ids = frozenset(
+            user_id
+            for user_id, principal in self._principals.items()
+            if principal.issuer and principal.issuer not in authorities
+        )
+        for user_id in user_ids:
+            del self._principals[user_id]
+        return user_ids
+
     def set_access_current(self, is_current: bool) -> None:
         """Record whether `access` is up to date. Without security, it always counts as such."""
         self.is_access_current = is_current or self._verify is None

@@ -41,6 +41,7 @@ from dkv.messages.messages import (
     AdminResponse,
     Applied,
     AppliedUpTo,
+    CertificatesLoaded,
     CloseConnections,
     ClusterIdAssigned,
     FromClient,
@@ -201,6 +202,7 @@ class Gateway:
             LeaderChanged: self._handle_leader_changed,
             LeaderAlive: self._handle_leader_alive,
             AccessChanged: self._handle_access_changed,
+            CertificatesLoaded: self.load_certificates,
             Installed: self._handle_snapshot_installed,
             Probe: self._handle_probe,
             Stop: self._handle_stop,
@@ -222,6 +224,12 @@ class Gateway:
         # Admins have no limit of their own.
         name = "" if self._admission.is_admin(principal) else principal.name
         return KeyHolder(name, principal.is_node)
+
+    def load_certificates(self, msg: CertificatesLoaded) -> None:
+        """Present the new server certificate, and disconnect the clients of retired CAs."""
+        self._local_requests.set_server_certificate(msg.server)
+        if user_ids := self._admission.evict_untrusted(msg.client_authorities):
+            self._context.outbox.append((Local.EVENT_LOOP, CloseConnections(user_ids)))
 
     def notify_connection_closed(self, client: bytes) -> None:
         """Schedule the requests of a closed connection to be dropped. Thread-safe."""

@@ -75,6 +75,7 @@ class LocalRequests:
         self._limits = limits
         self._get_join_info = get_join_info
         self._get_status = get_status
+        self._server_certificate = b""
         self.cluster_id = b""  # Empty until the state machine reports the id.
         # Responses that are the same for every client, by operation name. `flush` clears them.
         self._response_cache: dict[str, bytes] = {}
@@ -98,7 +99,9 @@ class LocalRequests:
                 self._add_tail(request, request.op)
             case ops.Authenticate():
                 role = principal.role.label
-                result = AuthenticateResult(principal.name, role, principal.not_after)
+                result = AuthenticateResult(
+                    principal.name, role, principal.not_after, self._server_certificate
+                )
                 self._replies.reply(request, pack_response(0, (result,)))
             case ops.JoinInfo() if principal.name in self.peer_list.removed:
                 name = principal.name
@@ -135,6 +138,10 @@ class LocalRequests:
     def handle_identified(self, msg: ClusterIdAssigned) -> None:
         """Store the cluster id."""
         self.cluster_id = msg.cluster_id
+
+    def set_server_certificate(self, text: bytes) -> None:
+        """Store the certificate that replies to `authenticate` present."""
+        self._server_certificate = text
 
     def handle_peer_list(self, msg: PeerList) -> None:
         """Store the list of members."""

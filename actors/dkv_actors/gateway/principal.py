@@ -27,6 +27,7 @@ class Principal:
         serial: The certificate's serial number, or when a user's credentials were created.
             Both are issue times. Revoking a name rejects its credentials up to a given serial.
         credential: How the principal has proved its name.
+        issuer: The public key of the CA that has signed the certificate, if any.
     """
 
     name: str
@@ -37,6 +38,7 @@ class Principal:
     certificate: bytes = b""
     serial: int = 0
     credential: Credential = Credential.CERTIFICATE
+    issuer: bytes = b""
 
     @cached_property
     def caller(self) -> Caller:

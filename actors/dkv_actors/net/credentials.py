@@ -11,6 +11,7 @@ the same reason, a node with an expired certificate still starts, and logs a war
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
@@ -19,10 +20,10 @@ import zmq
 from zmq.utils import z85
 
 from dkv.errors import Code
-from dkv.messages.messages import MemberCertificate, PeerList
+from dkv.messages.messages import CertificatesLoaded, MemberCertificate, PeerList
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.schema import Role
-from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate
+from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
 from dkv.security.dates import describe_expiry
 from dkv.security.errors import CertificateError
 from dkv.security.identity import Identity, load_identity, load_node_certificates, renewal_hint
@@ -36,42 +37,43 @@ _CA_LABEL = "cluster-ca"
 
 
 class LoadedCredentials(NamedTuple):
-    """The contents of the certificate files.
+    """The contents of the certificate files. All fields are None or empty in insecure mode.
 
     Attributes:
         peer: This node's keys for the peer port.
         server: This node's keys for the client port.
+        node_certificate: The certificate of `peer`.
+        server_certificate: The certificate of `server`.
+        peer_trust: Verifies the members' certificates.
+        client_trust: Verifies client certificates.
         peers: The names of nodes with a valid certificate, by public key, for the ZAP handler.
-        by_name: Public keys by node name, including expired ones, for connecting to members.
-        authority: The public key of the certificate authority.
-        client_trust: Verifies client certificates. None in insecure mode.
+        public: What the actors need to know. It includes expired node certificates.
         expiries: When each certificate expires, in Unix seconds, by its description in warnings.
-        certificates: The certificate of each node.
         newest_issued_s: When the newest certificate was issued, in Unix seconds.
         ignored_files: An explanation for each file that could not be used.
-        trust_expiries: When each trust file expires, in Unix seconds, by path.
     """
 
-    peer: KeyPair | None
-    server: KeyPair | None
-    peers: dict[bytes, str]
-    by_name: dict[str, bytes]
-    authority: bytes
-    client_trust: Trust | None
-    expiries: dict[str, int]
-    certificates: tuple[MemberCertificate, ...] = ()
+    peer: KeyPair | None = None
+    server: KeyPair | None = None
+    node_certificate: Certificate | None = None
+    server_certificate: Certificate | None = None
+    peer_trust: Trust | None = None
+    client_trust: Trust | None = None
+    peers: Mapping[bytes, str] = MappingProxyType({})
+    public: CertificatesLoaded = CertificatesLoaded()
+    expiries: Mapping[str, int] = MappingProxyType({})
     newest_issued_s: int = 0
     ignored_files: tuple[str, ...] = ()
-    trust_expiries: Mapping[str, int] = MappingProxyType({})
+
+    @property
+    def trust_domain(self) -> bytes:
+        """The id of the members' CA directory, which is part of the cluster's identity."""
+        return self.peer_trust.domain if self.peer_trust else b""
 
     def allowed_peer_keys(self, peer_list: PeerList) -> dict[bytes, str]:
         """Return the names, by key, of all members and all other nodes with a valid certificate."""
-        return {member.key: member.name for member in peer_list.members if member.key} | self.peers
-
-
-_NO_KEYS = LoadedCredentials(
-    peer=None, server=None, peers={}, by_name={}, authority=b"", client_trust=None, expiries={}
-)
+        members = {key: name for name, keys in peer_list.keys.items() for key in keys}
+        return {**members, **self.peers}
 
 
 class _FileVersion(NamedTuple):
@@ -105,9 +107,27 @@ class NodeCredentials:
         """Read the files again.
 
         Raises:
-            CertificateError: The files are unusable. The previous keys remain in effect.
+            CertificateError: The files are unusable, or do not succeed the loaded ones. The
+                previous keys remain in effect.
         """
-        self.keys = self._load()
+        files = self._settings.files
+        if files is None:
+            return
+        old = self.keys
+        new = self._load()
+        _check_next_trust(old.peer_trust, new.peer_trust, files.peer_trust)
+        _check_next_trust(old.client_trust, new.client_trust, files.trust)
+        _check_next_key(old.node_certificate, new.node_certificate, files.peer_cert)
+        _check_next_key(old.server_certificate, new.server_certificate, files.server_cert)
+        assert new.server_certificate is not None
+        assert new.client_trust is not None
+        is_pinned = new.server_certificate.curve_key in new.client_trust.server_keys
+        if new.server != old.server and not is_pinned:
+            raise CertificateError(
+                f"clients would reject the new key of {files.server_cert}, because {files.trust} "
+                "does not list it; copy the current trust file"
+            )
+        self.keys = new
 
     def have_files_changed(self) -> bool:
         """Return whether the files have changed since loading, but not since the previous call.
@@ -132,24 +152,6 @@ class NodeCredentials:
                             status.st_ino, status.st_size, status.st_ctime_ns
                         )
         return versions
-
-    def use_renewed(self) -> None:
-        """Load renewed certificates and those of new nodes, provided that no key has changed.
-
-        Raises:
-            CertificateError: The files are unusable, or a key has changed. Switching keys closes
-                connections, so only an explicit `reload` does that.
-        """
-        old = self.keys
-        new = self._load()
-        is_rekeyed = any(old.by_name.get(name, key) != key for name, key in new.by_name.items())
-        if is_rekeyed or (new.peer, new.server) != (old.peer, old.server):
-            raise CertificateError(
-                "a node key or the server key has changed on disk; send SIGHUP to load the new keys"
-            )
-        # A node's certificate file may be missing or half-written right now. Keep that node's old
-        # key, so that the check above notices if the file comes back with a different key.
-        self.keys = new._replace(by_name=old.by_name | new.by_name)
 
     def warnings(self, now_s: int) -> str:
         """Return a log message about expiry, clock skew and ignored files, or "" if all is well."""
@@ -220,7 +222,14 @@ class NodeCredentials:
             name = certificate.name
             key = certificate.curve_key
             return Principal(
-                name, Role.NONE, certificate.not_after, True, key, text, certificate.serial
+                name,
+                Role.NONE,
+                certificate.not_after,
+                True,
+                key,
+                text,
+                certificate.serial,
+                issuer=certificate.issuer,
             )
         if certificate.role not in CLIENT_ROLES:
             message = (
@@ -231,7 +240,14 @@ class NodeCredentials:
         role = Role[certificate.role.upper()]
         key = certificate.curve_key
         serial = certificate.serial
-        return Principal(certificate.name, role, certificate.not_after, key=key, serial=serial)
+        return Principal(
+            certificate.name,
+            role,
+            certificate.not_after,
+            key=key,
+            serial=serial,
+            issuer=certificate.issuer,
+        )
 
     def verify_member(self, text: bytes, name: str, wall_s: int) -> bytes:
         """Verify the certificate `text` of member `name` at Unix time `wall_s`, and return its key.
@@ -245,6 +261,11 @@ class NodeCredentials:
             raise InvalidRequestError(Code.CERTIFICATE_REFUSED, message)
         return certificate.curve_key
 
+    def is_trusted_peer(self, text: bytes) -> bool:
+        """Return whether a currently trusted CA has signed a member's certificate."""
+        assert self.keys.peer_trust is not None
+        return _is_signed(text, tuple(self.keys.peer_trust.authority_keys))
+
     def _read_certificate(
         self, text: bytes, description: str, wall_s: int, roles: tuple[str, ...]
     ) -> Certificate:
@@ -257,7 +278,7 @@ class NodeCredentials:
     def _load(self) -> LoadedCredentials:
         files = self._settings.files
         if files is None:
-            return _NO_KEYS
+            return LoadedCredentials()
         self._loaded_versions = self._stat_files()  # Before reading, so that no change is missed.
         # Load the certificate with its key pair, and verify it against the CA in the trust file.
         node = load_identity(
@@ -277,31 +298,64 @@ class NodeCredentials:
         expiries[str(files.server_cert)] = server.certificate.not_after
         expiries |= {f"peer:{name}": cert.not_after for name, cert in node_certs.items()}
         del expiries[f"peer:{node.certificate.name}"]
-        expiries[_CA_LABEL] = server.trust.authorities[0].not_after
+        expiries[_CA_LABEL] = min(ca.not_after for ca in server.trust.authorities)
         now_s = int(time.time())
         # A certificate's serial number is its time of issue in Unix milliseconds.
         newest_serial = max(cert.serial for cert in (server.certificate, *node_certs.values()))
+        certificates = (*node_certs.values(), *node.trust.node_certificates)
         return LoadedCredentials(
             peer=_encode_key_pair(node),
             server=_encode_key_pair(server),
-            peers={
-                cert.curve_key: name for name, cert in node_certs.items() if cert.is_valid(now_s)
-            },
-            by_name={name: cert.curve_key for name, cert in node_certs.items()},
-            authority=node.trust.domain,
+            node_certificate=node.certificate,
+            server_certificate=server.certificate,
+            peer_trust=node.trust,
             client_trust=server.trust,
-            expiries=expiries,
-            certificates=tuple(
-                MemberCertificate(name, cert.text) for name, cert in node_certs.items()
+            peers={cert.curve_key: cert.name for cert in certificates if cert.is_valid(now_s)},
+            public=CertificatesLoaded(
+                tuple(
+                    MemberCertificate(cert.name, cert.curve_key, cert.text) for cert in certificates
+                ),
+                server.text,
+                tuple(server.trust.authority_keys),
             ),
+            expiries=expiries,
             newest_issued_s=newest_serial // 1_000,
             ignored_files=tuple(ignored_files),
-            trust_expiries={
-                # Peers use only the CA. If both paths are the same, the second entry applies.
-                str(files.peer_trust): node.trust.authorities[0].not_after,
-                str(files.trust): server.trust.authorities[0].not_after,
-            },
         )
+
+
+def _check_next_trust(old: Trust | None, new: Trust | None, path: Path) -> None:
+    """Refuse a trust file that would cut this node off, or bring a retired CA back."""
+    assert old is not None
+    assert new is not None
+    if new.domain != old.domain:
+        raise CertificateError(f"{path} comes from a different CA directory; copy this cluster's")
+    if new.generation < old.generation:
+        raise CertificateError(f"{path} is older than the loaded trust file; copy the current one")
+    if set(new.authority_keys).isdisjoint(old.authority_keys):
+        raise CertificateError(
+            f"{path} has no CA in common with the loaded trust file; if this node has missed a CA "
+            "rotation, restart it"
+        )
+
+
+def _check_next_key(old: Certificate | None, new: Certificate | None, path: Path) -> None:
+    """Refuse to return to an earlier key, which the other side may no longer accept."""
+    assert old is not None
+    assert new is not None
+    if new.curve_key != old.curve_key and new.serial < old.serial:
+        raise CertificateError(
+            f"{path} is for an older key than the loaded one; copy the current certificate and key"
+        )
+
+
+@lru_cache(maxsize=256)
+def _is_signed(text: bytes, authorities: tuple[bytes, ...]) -> bool:
+    try:
+        read_certificate(text, authorities)
+    except CertificateError:
+        return False
+    return True
 
 
 def _describe_certificate(label: str) -> str:

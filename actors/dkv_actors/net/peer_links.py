@@ -1,6 +1,6 @@
 """Manages the outgoing connections to other members, and logs which members are unreachable.
 
-Each member has one `Link`, which is replaced when the member's key or address changes.
+Each member has one `Link`, which is replaced when its address or this node's key changes.
 
 ZeroMQ backs off to one connection attempt every two seconds. When a member connects to this node,
 its link reconnects immediately, so that a restarted node gets the leader's messages without delay.
@@ -14,8 +14,6 @@ be delivered.
 import time
 from collections.abc import Callable
 from typing import NamedTuple
-
-from zmq.utils import z85
 
 from dkv.counters import Counters
 from dkv.host.resolver import Resolver
@@ -94,9 +92,9 @@ class PeerLinks:
         own_keys = self._keys()
         self._removed = peer_list.removed
         targets = {
-            member.name: LinkTarget(member.peer_address, z85.encode(member.key), own_keys)
+            member.name: LinkTarget(member.peer_address, own_keys)
             for member in peer_list.members
-            if member.name != self._node and (member.key or own_keys is None)
+            if member.name != self._node and (peer_list.keys.get(member.name) or own_keys is None)
         }
         names = {member.name for member in peer_list.members}
         self._without_key = names - {self._node, *targets, *self._removed}
@@ -104,9 +102,12 @@ class PeerLinks:
             self._links.pop(name).close()
         for name, target in targets.items():
             link = self._links.get(name)
+            server_keys = peer_list.keys[name] if own_keys else (b"",)
             has_rejoined = link is not None and link.is_distrusted and name not in self._removed
             if link is None or link.target != target or has_rejoined:
-                self._connect(name, target)
+                self._connect(name, target, server_keys)
+            else:
+                link.set_server_keys(server_keys)
         now_us = self._clock()
         self._trust_until_us = {
             name: self._trust_until_us.get(name, now_us + _REMOVAL_GRACE_US)
@@ -115,7 +116,7 @@ class PeerLinks:
         }
         self.due_us = now_us
 
-    def _connect(self, name: str, target: LinkTarget) -> None:
+    def _connect(self, name: str, target: LinkTarget, server_keys: tuple[bytes, ...]) -> None:
         if name in self._links:
             self._links[name].close()
         self._links[name] = Link(
@@ -123,7 +124,7 @@ class PeerLinks:
             self._resolver,
             target.address,
             target.keys,
-            target.server_key,
+            server_keys,
             self._max_frame_bytes,
             is_distrusted=name in self._removed,
         )
@@ -137,8 +138,7 @@ class PeerLinks:
                 self._without_key.remove(member)  # Warn only once per peer list.
                 message = (
                     f"cannot reach peer {member}: this node has no certificate for that peer "
-                    f"issued by the cluster's CA; copy {member}.cert to the certificate directory "
-                    "and send SIGHUP"
+                    f"issued by the cluster's CA; copy {member}.cert to the certificate directory"
                 )
                 self._log(LogLine(severity="warning", reason="unreachable", message=message))
         elif not link.send(frame):
@@ -196,7 +196,7 @@ class PeerLinks:
         for name, until_us in list(self._trust_until_us.items()):
             if now_us >= until_us:
                 del self._trust_until_us[name]
-                self._connect(name, self._links[name].target)
+                self._connect(name, self._links[name].target, self._links[name].server_keys)
         is_due = now_us >= self._next_check_us
         if is_due:
             self._next_check_us = now_us + _CHECK_US

@@ -443,7 +443,6 @@ class LinkTarget(NamedTuple):
     """The settings of a `Link` that can only be changed by replacing the link."""
 
     address: str
-    server_key: bytes
     keys: KeyPair | None
 
 
@@ -455,12 +454,15 @@ class Link:
     moves. So if the member has connected to this node and the link is still down a second later,
     the link tries that connection's source IP. This is safe because CURVE authenticates the server.
 
+    While a member's key is being rotated, it is unknown which key its port uses. A link that is
+    down therefore dials each key on a socket of its own, and keeps the one that connects.
+
     Args:
         context: The ZeroMQ context.
         resolver: Performs DNS lookups in the background.
         address: The member's `host:port`.
         keys: This node's peer keys, or None in insecure mode.
-        server_key: The member's public key, Z85-encoded.
+        server_keys: The public keys that the member may use. One empty key in insecure mode.
         max_frame_bytes: The size limit of incoming frames.
         is_distrusted: Whether the member was removed, and may be hostile. Nothing reads from this
             socket, so the member could exhaust memory by sending frames back. To prevent that,
@@ -476,11 +478,12 @@ class Link:
         resolver: Resolver,
         address: str,
         keys: KeyPair | None,
-        server_key: bytes,
+        server_keys: tuple[bytes, ...],
         max_frame_bytes: int,
         is_distrusted: bool = False,
     ) -> None:
-        self.target = LinkTarget(address, server_key, keys)
+        self.target = LinkTarget(address, keys)
+        self.server_keys = server_keys
         self.is_distrusted = is_distrusted
         self.down_since_us = 0  # When sends started failing, or 0 while the link works.
         self._last_failure_us = 0
@@ -489,7 +492,7 @@ class Link:
         self._keys = keys
         self._max_frame_bytes = max_frame_bytes
         self._route = Route(resolver, address)  # Tracks the IP address that the host resolves to.
-        self._socket: zmq.Socket[bytes] | None = None
+        self._sockets: dict[bytes, zmq.Socket[bytes]] = {}  # By server key.
         self._next_lookup_us = 0
         self._eager_until_us = 0
         self._is_probing = False  # Whether the latest lookup also tries a TCP connection.
@@ -499,19 +502,33 @@ class Link:
         self._connect(self._route.ip)
 
     def _connect(self, ip: str) -> None:
-        """Replace the socket. If `ip` is empty or opening fails, `poll` tries again later."""
+        """Replace the sockets. If `ip` is empty or opening fails, `poll` tries again later."""
         self.close()
-        self._socket_error = ""
         self.ip = ip
-        if ip:
-            try:
-                self._socket = self._context.socket(zmq.DEALER)
-                self._dial(self._socket, ip)
-            except zmq.ZMQError as error:
-                self.close()
-                self._socket_error = f"cannot open a socket: {error.strerror or error}"
+        self._update_sockets()
 
-    def _dial(self, socket: "zmq.Socket[bytes]", ip: str) -> None:
+    def set_server_keys(self, server_keys: tuple[bytes, ...]) -> None:
+        """Change the keys that the member may use. A connection with one of them stays open."""
+        self.server_keys = server_keys
+        self._update_sockets()
+
+    def _update_sockets(self) -> None:
+        """Keep only the socket that is up, or else have one for each server key."""
+        sockets = self._sockets
+        working = [key for key in self.server_keys if key in sockets and _is_up(sockets[key])]
+        wanted = set(working or self.server_keys) if self.ip else set()
+        for key in sockets.keys() - wanted:
+            sockets.pop(key).close()
+        self._socket_error = ""
+        try:
+            for key in wanted - sockets.keys():
+                sockets[key] = self._context.socket(zmq.DEALER)
+                self._dial(sockets[key], self.ip, key)
+        except zmq.ZMQError as error:
+            self.close()
+            self._socket_error = f"cannot open a socket: {error.strerror or error}"
+
+    def _dial(self, socket: "zmq.Socket[bytes]", ip: str, server_key: bytes) -> None:
         _set_tcp_options(socket, self._max_frame_bytes)
         socket.set(zmq.AFFINITY, AFFINITIES[PEER_DOMAIN])
         socket.set(zmq.IMMEDIATE, 1)
@@ -524,23 +541,23 @@ class Link:
         if self._keys is not None:
             socket.set(zmq.CURVE_PUBLICKEY, self._keys.public)
             socket.set(zmq.CURVE_SECRETKEY, self._keys.secret)
-            socket.set(zmq.CURVE_SERVERKEY, self.target.server_key)
+            socket.set(zmq.CURVE_SERVERKEY, z85.encode(server_key))
         socket.connect(f"tcp://{ip}")
 
     def send(self, frame: bytes) -> bool:
         """Send a frame, and return whether ZeroMQ accepted it. Raft tolerates lost frames."""
-        if self._socket is None:
-            return False
-        try:
-            send(self._socket, frame, NOBLOCK)
-        except zmq.Again:
-            return False
-        return True
+        for socket in self._sockets.values():
+            try:
+                send(socket, frame, NOBLOCK)
+            except zmq.Again:
+                continue
+            return True
+        return False
 
     @property
     def is_up(self) -> bool:
         """Whether ZeroMQ would accept a frame."""
-        return self._socket is not None and bool(int(self._socket.get(zmq.EVENTS)) & zmq.POLLOUT)
+        return any(map(_is_up, self._sockets.values()))
 
     # -- Reconnecting ----------------------------------------------------------------------------
     def note_incoming_connection(self, host: str, now_us: int) -> None:
@@ -604,7 +621,9 @@ class Link:
         return self._route.is_resolving
 
     def poll(self, now_us: int) -> None:
-        """If a DNS lookup has finished, switch to the best IP address and record any failure."""
+        """Follow the member's key and, once a DNS lookup has finished, its IP address."""
+        if len(self.server_keys) > 1:
+            self._update_sockets()
         route = self._route
         if not route.poll():
             return
@@ -618,7 +637,7 @@ class Link:
             and _LOOKUP_INTERVAL_US <= now_us - self._incoming_us < _EAGER_LOOKUP_US
         ):
             ip = self._incoming_ip
-        if ip != self.ip or self._socket is None:
+        if ip != self.ip or not self._sockets:
             self._connect(ip)
         if self._is_probing:
             reason = self._socket_error or route.error or _NO_HANDSHAKE_REASON
@@ -639,7 +658,11 @@ class Link:
         return ""
 
     def close(self) -> None:
-        """Close the socket, discarding any queued frames."""
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None
+        """Close the sockets, discarding any queued frames."""
+        for socket in self._sockets.values():
+            socket.close()
+        self._sockets.clear()
+
+
+def _is_up(socket: "zmq.Socket[bytes]") -> bool:
+    return bool(int(socket.get(zmq.EVENTS)) & zmq.POLLOUT)

@@ -33,7 +33,7 @@ _RATE_LIMIT_INTERVAL_S = 1.0
 # second "leader" line were dropped, the log would name the wrong leader. Audit lines ("denied" and
 # "admin"), slow requests and lines from the etcd API's process are already limited by the code that
 # emits them. A change in a peer's reachability is logged only once, so that line must not be
-# dropped either. The same goes for the cause of an election, and the outcome of a SIGHUP.
+# dropped either. The same goes for the cause of an election, and the outcome of a reload.
 _UNLIMITED_REASONS = (
     "leader",
     "election",

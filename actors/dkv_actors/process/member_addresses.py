@@ -1,8 +1,8 @@
-"""The members' addresses and keys, as far as they are known from outside the Raft log.
+"""The members' addresses, as far as they are known from outside the Raft log.
 
-The sources are the command-line options, the certificate files, the response to a join request, and
-what earlier runs saved in local_settings.db. The consensus actor receives this information as a
-`PeerList`, and sends back an updated list when it learns more.
+The sources are the command-line options, the response to a join request, and what earlier runs
+saved in local_settings.db. The consensus actor starts with this information as a `PeerList`, and
+sends back an updated list when it learns more.
 """
 
 from typing import Any
@@ -11,7 +11,6 @@ from dkv.errors import FatalError
 from dkv.host.resolver import Resolver, Route
 from dkv.ids import WILDCARD_HOSTS, Address
 from dkv.messages.messages import MemberAddress, PeerList
-from dkv_actors.net.credentials import LoadedCredentials
 from dkv_actors.process.logger import log_event
 from dkv_actors.raft.configuration import Configuration, pack_configuration, unpack_configuration
 from dkv_actors.settings import Settings
@@ -81,18 +80,13 @@ class MemberAddresses:
         }
         self._client_addresses = {record.name: record.client_address for record in config.records}
 
-    def peer_list(self, credentials: LoadedCredentials) -> PeerList:
-        """Build the peer list for the consensus actor, with the keys from `credentials`."""
+    def peer_list(self) -> PeerList:
+        """Build the peer list with which the consensus actor starts."""
         members = tuple(
-            MemberAddress(
-                name,
-                address,
-                credentials.by_name.get(name, b""),  # The member's public key.
-                self._client_addresses.get(name, ""),
-            )
+            MemberAddress(name, address, self._client_addresses.get(name, ""))
             for name, address in self.addresses.items()
         )
-        return PeerList(members, certificates=credentials.certificates)
+        return PeerList(members)
 
     def update(self, peer_list: PeerList) -> None:
         """Save the addresses from the consensus actor's peer list, once they are confirmed."""

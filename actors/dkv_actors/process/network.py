@@ -57,7 +57,7 @@ class Network:
         self._context = context
         self.zap_handler = ZapHandler(
             context,
-            credentials.keys.allowed_peer_keys(members.peer_list(credentials.keys)),
+            credentials.keys.peers,  # Until consensus has published the members' keys.
             insecure=not credentials.is_secure,
             max_open_files=raise_open_file_limit(),
             # The gateway knows who owns a public key, and thus whose connection limit applies.

@@ -10,8 +10,9 @@ If the cluster evicts this node, meaning that it no longer accepts the node's da
 process re-executes itself to join with an empty directory.
 
 Shutdown order: etcd port, gateway, consensus, state machine, log, files. The first two reject new
-requests and finish those in flight. A second signal exits immediately. SIGHUP reloads the
-certificates and keys.
+requests and finish those in flight. A second signal exits immediately.
+
+The certificates and keys are reloaded when their files have changed, or at once on SIGHUP.
 """
 
 import os
@@ -332,7 +333,7 @@ class Node:
     def _certificate_expiries(self) -> dict[str, int]:
         keys = self._credentials.keys
         etcd_expiries = self._child.expiry_report.certificates if self._child else {}
-        return {**keys.expiries, **keys.trust_expiries, **etcd_expiries}
+        return {**keys.expiries, **etcd_expiries}
 
     def _check_client_certificates(self) -> None:
         certificates = self._network.client_certificates
@@ -375,14 +376,14 @@ class Node:
                 next_file_check_s = time.monotonic() + _CHECK_FILES_S
                 self._log_stall()
                 if self._credentials.have_files_changed():
-                    self._load_renewed_certificates("warning")
+                    self._reload("warning")  # The files may be only partly copied.
             if time.monotonic() >= next_client_check_s:
                 next_client_check_s = time.monotonic() + REPORT_INTERVAL_S
                 self._check_client_certificates()
             if time.monotonic() >= next_certificate_check_s:
                 # If the certificate files are unusable, the node keeps running with the ones in
                 # memory, but it could not restart. So report the problem at every check.
-                self._load_renewed_certificates("error")
+                self._reload("error")
                 self._log_certificate_warnings()
                 next_certificate_check_s = time.monotonic() + _CHECK_CERTIFICATES_S
             self._busy_since_us = 0
@@ -392,7 +393,7 @@ class Node:
                 continue
             self._busy_since_us = time.monotonic_ns() // 1_000
             if event == signal.SIGHUP:
-                self._reload()
+                self._reload("error", is_requested=True)
             elif isinstance(event, int):
                 self._busy_since_us = 0
                 return
@@ -442,39 +443,29 @@ class Node:
                 os._exit(0)
         self._events.put(signum)
 
-    def _reload(self) -> None:
-        """Reload the certificates and keys. If any is unreadable, keep all of the old ones."""
+    def _reload(self, severity: str, *, is_requested: bool = False) -> None:
+        """Reload the certificates and keys, or keep all of the old ones and log why.
+
+        Args:
+            severity: The level at which to log a failure.
+            is_requested: Whether to log a success even if nothing has changed.
+        """
+        old_keys = self._credentials.keys
         try:
             self._credentials.reload()
         except DkvError as error:
-            log_event(
-                "error",
-                "reload",
-                f"certificates not reloaded, still using the previous ones: {error}",
-            )
+            message = f"certificates not reloaded, still using the previous ones: {error}"
+            log_event(severity, "reload", message)
             return
         keys = self._credentials.keys
-        zap_handler = self._network.zap_handler
-        zap_handler.peers = {**zap_handler.peers, **keys.peers}
-        self._network.loop.send(Local.CONSENSUS, self._member_addresses.peer_list(keys))
+        if keys == old_keys and not is_requested:
+            return
+        # Consensus responds with a `PeerList`, which updates the sockets and the ZAP handler.
+        self._network.loop.send(Local.CONSENSUS, keys.public)
         if self._etcd is not None and self._child is not None:  # The child needs the new keys too.
             self._child.configure(self._etcd.encode_config(self._credentials))
         log_event("info", "reload", "reloaded certificates and keys")
         self._log_certificate_warnings()
-
-    def _load_renewed_certificates(self, severity: str) -> None:
-        """Switch to renewed certificate files, or log why they cannot be used."""
-        old_expiries = self._credentials.keys.expiries
-        try:
-            self._credentials.use_renewed()
-        except DkvError as error:
-            message = f"certificates not reloaded, still using the previous ones: {error}"
-            log_event(severity, "certificate", message)
-        if any(
-            expiry_s != old_expiries.get(name, expiry_s)
-            for name, expiry_s in self._credentials.keys.expiries.items()
-        ):
-            log_event("info", "certificate", "loaded renewed certificates")
 
     def _log_certificate_warnings(self) -> None:
         message = self._credentials.warnings(int(time.time()))

@@ -39,6 +39,7 @@ from dkv_actors.cluster.discovery import (
     Wait,
     decide,
 )
+from dkv_actors.cluster.key_rotation import CertificateChecks
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.joining import JoinClient, JoinPendingError
 from dkv_actors.process.logger import log_event
@@ -108,7 +109,7 @@ def start(
         settings = settings._replace(joining=True)
     members = MemberAddresses(settings, is_member=is_member)
     # The cluster's id and its first log entry, the genesis entry, are derived from this seed.
-    seed = ClusterSeed(credentials.keys.authority, settings.token, tuple(members.addresses))
+    seed = ClusterSeed(credentials.keys.trust_domain, settings.token, tuple(members.addresses))
     # A node that has just joined has not yet received its own entry, the log entry that made it a
     # member. Until then it relies on `join_config`, a saved copy of the configuration that the
     # leader returned when the node joined.
@@ -144,14 +145,13 @@ def start(
             message = f"{settings.name} joined the cluster as a learner and is catching up"
         log_event("info", "joining", message)
 
-    spec = NodeSpec(
-        settings, seed, members.peer_list(credentials.keys), members.join_config, process_status
-    )
+    spec = NodeSpec(settings, seed, members.peer_list(), members.join_config, process_status)
     if credentials.is_secure:
         spec = spec._replace(
             verify=credentials.verify,
             verify_member=credentials.verify_member,
-            read_serial=read_serial,
+            certificates=credentials.keys.public,
+            certificate_checks=CertificateChecks(read_serial, credentials.is_trusted_peer),
         )
     actors = assemble(spec, log_store, watermark_store, disk_space, directory, SystemRandom())
     log_store.preallocate_wal(disk_space.limit_preallocation(WAL_BYTES))
@@ -181,10 +181,10 @@ def _join(
     if isinstance(decision, Wait):
         raise JoinPendingError(decision.obstacle or "; ".join((_NO_CLUSTER, *errors)))
     seed = decision.seed
-    if seed.authority != me.seed.authority:
+    if seed.trust_domain != me.seed.trust_domain:
         raise FatalError(
             ExitCode.JOIN_REJECTED,
-            "cannot join the cluster: it uses a different CA than this node; check --certs",
+            "cannot join the cluster: it uses a different CA directory; check --certs",
         )
     joining = isinstance(decision, Join)
     spec = NodeSpec(settings._replace(joining=joining), seed, PeerList(()))

@@ -134,7 +134,7 @@ def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> JsonOb
         "cluster_id": incarnation.cluster_id.hex(),
         "cluster_token": recovered.seed.token,
         "restore_id": recovered.seed.restore_id.hex() or None,
-        "secured": bool(recovered.seed.authority),  # Whether the cluster has a CA.
+        "secured": bool(recovered.seed.trust_domain),  # Whether the cluster has a CA.
         "members": [
             {"name": name, "disk_id": f"{disk_id:016x}" if disk_id else None}
             for name, disk_id in recovered.start.config_history[-1].members

@@ -56,7 +56,7 @@ def print_result(
     else:
         advice = "; reapply any revocations made since the backup"
     click.echo(f"access      {grants}, {revocations}{advice}")
-    _print_users(unpack_access(summary.header.access), is_secured=bool(seed.authority))
+    _print_users(unpack_access(summary.header.access), is_secured=bool(seed.trust_domain))
     if summary.largest_value_bytes > DEFAULT_VALUE_BYTES:
         print_note(
             f"warning: the backup contains a value of {summary.largest_value_bytes} bytes, which "

@@ -1,4 +1,4 @@
-"""Mutants that affect new members and cluster growth.
+"""Mutants that affect new members, new keys and cluster growth.
 
 Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
 edits of the form (owner, function, old source, new source).
@@ -7,11 +7,17 @@ edits of the form (owner, function, old source, new source).
 from dkv_actors.cluster import bootstrap_guard
 from dkv_actors.cluster.address_book import AddressBook
 from dkv_actors.cluster.catch_up import CatchUp
+from dkv_actors.cluster.peer_filter import SenderClassifier
+from dkv_actors.consensus.consensus import Consensus
 from dkv_actors.gateway.admission import Admission
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.test_catching_up import (
     new_member_ignores_former_members,
     new_member_waits_for_permissions,
+)
+from tests.simulation.scenarios.test_key_rotation import (
+    check_recorded_key_ends_old_one,
+    check_retired_key_is_cut_off,
 )
 from tests.simulation.scenarios.test_single_node_growth import growth_needs_safe_options
 
@@ -43,5 +49,39 @@ JOINING = (
         growth_needs_safe_options,
         # `bootstraps_alone` is set if the options would create a new single-node cluster.
         (Edit(bootstrap_guard, "growth_problem", "raft.settings.bootstraps_alone", "False"),),
+    ),
+    Mutant(
+        "superseded_key_file_trusted",
+        "A leftover certificate file keeps a member's old key valid.",
+        check_recorded_key_ends_old_one,
+        (
+            Edit(
+                AddressBook, "_is_usable", "if is_key_superseded", "if False and is_key_superseded"
+            ),
+        ),
+    ),
+    Mutant(
+        "recorded_key_outlives_its_ca",
+        "The key in a member's record stays valid after its CA has retired.",
+        check_retired_key_is_cut_off,
+        (Edit(AddressBook, "_trusted_keys", "self.checks.is_trusted", "bool"),),
+    ),
+    Mutant(
+        "committed_key_outlives_its_ca",
+        "A key in the committed configuration is accepted whichever CA has certified it.",
+        check_retired_key_is_cut_off,
+        (Edit(SenderClassifier, "classify", "address_book.checks.is_trusted", "bool"),),
+    ),
+    Mutant(
+        "peer_connection_outlives_its_ca",
+        "A peer that was authenticated before its CA retired stays authenticated.",
+        check_retired_key_is_cut_off,
+        (Edit(Consensus, "_load_certificates", "self._peer_filter.invalidate()", "pass"),),
+    ),
+    Mutant(
+        "introduction_revives_retired_key",
+        "A member can introduce another member's key from a retired CA.",
+        check_retired_key_is_cut_off,
+        (Edit(AddressBook, "_has_retired_issuer", "record.key == key", "False"),),
     ),
 )

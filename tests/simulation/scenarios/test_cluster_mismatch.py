@@ -121,7 +121,7 @@ BOOTSTRAP_MISMATCHES: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "authority": (
         {"seed": ClusterSeed(b"another", "", ("n1", "n2", "n3"))},
-        "certificates were issued by a different CA",
+        "certificates come from a different CA directory",
     ),
 }
 

@@ -27,10 +27,8 @@ from dkv.messages.messages import (
     FromPeer,
     Heartbeat,
     Hello,
+    IntroducedMember,
     MemberAddress,
-    MemberCertificate,
-    MemberWithDiskId,
-    PeerList,
     ReadIndex,
     Removed,
 )
@@ -147,19 +145,8 @@ ATTACKER_FIELDS = {
 
 def rotate_key(world: World, leader: str, name: str) -> None:
     """Give a member a new key, and make all nodes reload their certificates."""
-    for node in world.nodes.values():
-        members = tuple(
-            member._replace(key=fake_key(name, 1)) if member.name == name else member
-            for member in node.spec.peer_list.members
-        )
-        certificate_by_name = {
-            **dict(node.spec.peer_list.certificates),
-            name: fake_certificate(name, 1),
-        }
-        certificates = tuple(MemberCertificate(*pair) for pair in certificate_by_name.items())
-        peer_list = PeerList(members, certificates=certificates)
-        node.spec = node.spec._replace(peer_list=peer_list)
-        world.deliver(node.name, Local.CONSENSUS, peer_list)
+    for node in world.names:
+        world.load_certificates(node, **{name: (1,)})
     world.run_until(lambda: get_record(world, leader, name).key == fake_key(name, 1))
 
 
@@ -206,7 +193,8 @@ def test_outdated_certificate_file_does_not_restore_rotated_key() -> None:
     world.run(SECOND)
     world.crash(other)
     world.start_node(other, old)
-    assert world.nodes[other].address_book.lookup_key(name) == fake_key(name, 1)
+    node = world.nodes[other]
+    assert node.address_book.keys(name, node.raft.config) == (fake_key(name, 1),)
     world.run_until(world.is_serving)
 
 
@@ -244,7 +232,7 @@ def test_returning_node_follows_leader_that_joined_meanwhile(seed: int) -> None:
 
 
 def forge_introduction(
-    world: World, source: str, receiver: str, *members: MemberWithDiskId
+    world: World, source: str, receiver: str, *members: IntroducedMember
 ) -> FromPeer:
     """Forge a `Hello` that introduces `members`, using the key and current state of `source`."""
     compromised_node = world.nodes[source]
@@ -268,7 +256,7 @@ def test_introductions_are_dropped_when_introducer_is_removed() -> None:
     victim = next(name for name in world.names if name != leader)
     for name in world.names:
         if name != victim:
-            fake_member = MemberWithDiskId(7, MemberAddress("n0", "n0:2380", fake_key("n0"), ""))
+            fake_member = IntroducedMember(7, MemberAddress("n0", "n0:2380", ""), fake_key("n0"))
             deliver_introduction(world, name, forge_introduction(world, victim, name, fake_member))
     assert not isinstance(world.call_admin(leader, "member_remove", name=victim), Code)
     world.run(SECOND)
@@ -317,11 +305,12 @@ def forge_records(world: World, source: str) -> tuple[MemberRecord, ...]:
     )
 
 
-def to_introduced_members(records: tuple[MemberRecord, ...]) -> list[MemberWithDiskId]:
+def to_introduced_members(records: tuple[MemberRecord, ...]) -> list[IntroducedMember]:
     return [
-        MemberWithDiskId(
+        IntroducedMember(
             record.disk_id,
-            MemberAddress(record.name, record.peer_address, record.key, record.client_address),
+            MemberAddress(record.name, record.peer_address, record.client_address),
+            record.key,
         )
         for record in records
     ]

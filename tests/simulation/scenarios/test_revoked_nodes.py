@@ -9,11 +9,8 @@ ROOT is an admin's certificate.
 
 from dkv.errors import Code
 from dkv.limits import INT_MAX, MS, SECOND
-from dkv.messages.address import Local
-from dkv.messages.messages import MemberAddress, MemberCertificate, PeerList
 from tests.simulation.scenarios.secured_world import ROOT, SecuredWorld, is_revoked
 from tests.support.requests import pick_follower
-from tests.support.simulator.admin import fake_certificate, fake_key
 from tests.support.simulator.intruder import verify
 from tests.support.simulator.world import World
 
@@ -64,14 +61,9 @@ def test_peer_port_ignores_revoked_key_from_certificate_directory() -> None:
     leader = world.serve()
     name = pick_follower(world)
     revoke(world, leader, name, serial=2)
-    member = MemberAddress(name, f"{name}:2380", fake_key(name, 1), f"{name}:3000")
-    peer_list = PeerList(
-        (member,), certificates=(MemberCertificate(name, fake_certificate(name, 1)),)
-    )
-    world.deliver(leader, Local.CONSENSUS, peer_list)
-    node = world.nodes[name]
+    world.load_certificates(leader, **{name: (1,)})
     # From now on, the node sends its messages with the revoked key.
-    node.spec = node.spec._replace(peer_list=peer_list)
+    world.load_certificates(name, **{name: (1,)})
     world.run(2 * SECOND)
     members = world.call_admin(leader, "member_list").members
     assert [info.name for info in members if not info.alive] == [name]

@@ -16,6 +16,7 @@ from dkv.messages.address import Local
 from dkv.messages.messages import (
     AdminCall,
     AdminResponse,
+    CertificatesLoaded,
     MemberAddress,
     MemberCertificate,
     PeerList,
@@ -51,6 +52,10 @@ def fake_certificate(name: str, certificate: int = 0) -> bytes:
     return f"{name} {certificate + 1}".encode()
 
 
+def fake_member_certificate(name: str, certificate: int = 0) -> MemberCertificate:
+    return MemberCertificate(name, fake_key(name, certificate), fake_certificate(name, certificate))
+
+
 def parse_serial(certificate: bytes) -> int:
     return int(certificate.split()[1]) if certificate else 0
 
@@ -74,24 +79,19 @@ class AdminMixin:
 
         A nonzero `certificate` selects a later certificate, and thus a new key, for this name.
         """
-        keys = {peer: self.nodes[peer].key for peer in self.names} | {
-            name: fake_key(name, certificate)
-        }
-        certificates = {peer: self.nodes[peer].certificate for peer in self.names}
-        certificates[name] = fake_certificate(name, certificate)
-        members = tuple(
-            MemberAddress(peer, f"{peer}:2380", key, f"{peer}:3000") for peer, key in keys.items()
+        certificates = {peer: self.nodes[peer].own_certificate for peer in self.names}
+        certificates[name] = fake_member_certificate(name, certificate)
+        peer_list = PeerList(
+            tuple(MemberAddress(peer, f"{peer}:2380", f"{peer}:3000") for peer in certificates)
         )
-        member_certificates = tuple(
-            MemberCertificate(peer, text) for peer, text in certificates.items()
-        )
-        peer_list = PeerList(members, certificates=member_certificates)
         spec = next(iter(self.nodes.values())).spec
         spec = update_spec(
             spec, name=name, peer_list=peer_list, data_dir=Path("/data", name), joining=True
         )
         # `join_config` is the membership that a node receives on joining. This node has none yet.
-        spec = spec._replace(join_config=None)
+        spec = spec._replace(
+            join_config=None, certificates=CertificatesLoaded(tuple(certificates.values()))
+        )
         old_node = self.nodes.get(name)
         self.nodes[name] = type(next(iter(self.nodes.values())))(spec)
         self.install(name, spec.settings.raft.release)
@@ -100,6 +100,14 @@ class AdminMixin:
             self.nodes[name].incarnation = old_node.incarnation
         if name not in self.names:
             self.names = (*self.names, name)
+
+    def load_certificates(self, name: str, **numbers: tuple[int, ...]) -> None:
+        """Change a node's files, as in `n1=(0, 1)` for n1's current and announced certificate."""
+        node = self.nodes[name]
+        files = [file for file in node.spec.certificates.nodes if file.name not in numbers]
+        files += [fake_member_certificate(peer, n) for peer in numbers for n in numbers[peer]]
+        node.spec = node.spec._replace(certificates=CertificatesLoaded(tuple(files)))
+        self.deliver(name, Local.CONSENSUS, node.spec.certificates)
 
     def submit_admin(
         self, node: str, op: str, certificate_number: int | None = None, **fields: Any

@@ -34,8 +34,8 @@ from dkv.messages.messages import (
     HeartbeatResponse,
     Hello,
     InstallSnapshot,
+    IntroducedMember,
     MemberAddress,
-    MemberWithDiskId,
     PreVote,
     PreVoteResponse,
     Propose,
@@ -78,8 +78,8 @@ def forge_messages(raft: Any, stolen_identity: MemberRecord, rng: Random) -> lis
     removal = pack_request(AdminRequest("member_remove", {"name": victim, "force": True}, ATTACKER))
     # Claim that the target has acknowledged entries that it lacks, as if it had lost data.
     acks = (DiskAck(raft.disk_id, _HUGE),)
-    member = MemberWithDiskId(
-        7, MemberAddress(stolen_identity.name, "elsewhere:1", stolen_identity.key, "")
+    member = IntroducedMember(
+        7, MemberAddress(stolen_identity.name, "elsewhere:1", ""), stolen_identity.key
     )
     return [
         AppendEntries(
@@ -148,9 +148,8 @@ def _can_impersonate_member(node: Any, stolen_identity: MemberRecord) -> bool:
         return False
     book = node.address_book
     config = node.raft.config
-    is_in_use = (
-        stolen_identity.name in book.names(config)
-        and book.lookup_key(stolen_identity.name) == stolen_identity.key
+    is_in_use = stolen_identity.name in book.names(config) and stolen_identity.key in book.keys(
+        stolen_identity.name, config
     )
     # Do not use `book.is_bootstrapping` here: the attack is meant to expose bugs in that method.
     disk_id = node.actors.disk_id

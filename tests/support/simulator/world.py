@@ -47,6 +47,7 @@ from dkv.messages.messages import (
     MAX_APPEND_BYTES,
     AdminResponse,
     Apply,
+    CertificatesLoaded,
     FromClient,
     FromPeer,
     LogLine,
@@ -66,6 +67,7 @@ from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from dkv_actors.assembly import Actors, NodeSpec, assemble
+from dkv_actors.cluster.key_rotation import CertificateChecks
 from dkv_actors.raft.roles import Leader
 from dkv_actors.raft.settings import RaftSettings
 from dkv_actors.settings import Settings
@@ -73,8 +75,7 @@ from tests.support.outcome import Outcome, parse_outcomes
 from tests.support.simulator.admin import (
     FIRST_ADMIN_BATCH,
     AdminMixin,
-    fake_certificate,
-    fake_key,
+    fake_member_certificate,
     parse_serial,
 )
 from tests.support.simulator.invariants import Invariants
@@ -152,14 +153,15 @@ class Node:
     @property
     def key(self) -> bytes:
         """The public key in the node's certificate."""
-        for name, _peer, key, _client in self.spec.peer_list.members:
-            if name == self.name:
-                return key
-        raise KeyError(self.name)
+        return self.own_certificate.key
+
+    @property
+    def own_certificate(self) -> MemberCertificate:
+        return next(file for file in self.spec.certificates.nodes if file.name == self.name)
 
     @property
     def certificate(self) -> bytes:
-        return dict(self.spec.peer_list.certificates).get(self.name, b"")
+        return self.own_certificate.certificate
 
     @property
     def raft(self) -> Any:
@@ -204,11 +206,9 @@ class World(AdminMixin, Network):
         super().__init__(seed, names)
         self.limits = limits or StateLimits()
         self.timing = timing or Timing()
-        peer_list = PeerList(
-            tuple(MemberAddress(n, f"{n}:2380", fake_key(n), f"{n}:3000") for n in self.names),
-            certificates=tuple(MemberCertificate(n, fake_certificate(n)) for n in self.names),
-        )
-        # A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
+        peer_list = PeerList(tuple(MemberAddress(n, f"{n}:2380", f"{n}:3000") for n in self.names))
+        certificates = CertificatesLoaded(tuple(map(fake_member_certificate, self.names)))
+        # A `ClusterSeed` determines the cluster id: the trust domain, token and initial members.
         cluster_seed = ClusterSeed(b"", token, self.names)
         raft = RaftSettings(self.timing, retention, max_append_bytes=append_bytes)
         self.nodes = {
@@ -222,7 +222,8 @@ class World(AdminMixin, Network):
                     ),
                     cluster_seed,
                     peer_list,
-                    read_serial=parse_serial,
+                    certificates=certificates,
+                    certificate_checks=CertificateChecks(parse_serial),
                     sizes=sizes,
                     cache_bytes=cache_bytes,
                     state_limits=self.limits,
@@ -378,8 +379,8 @@ class World(AdminMixin, Network):
         addresses[name] = f"{name}-moved:2380"
         self.new_addresses[name] = addresses[name]
         members = tuple(
-            MemberAddress(n, addresses.get(n, peer), key, client)
-            for n, peer, key, client in node.spec.peer_list.members
+            MemberAddress(n, addresses.get(n, peer), client)
+            for n, peer, client in node.spec.peer_list.members
         )
         self.start_node(name, node.spec._replace(peer_list=PeerList(members)))
 
@@ -451,7 +452,14 @@ class World(AdminMixin, Network):
                 spec = node.spec._replace(join_config=config)
                 old = node.actors.consensus
                 identity = old._peer_filter.identity
-                consensus = type(old)(node.raft, identity, spec.peer_list, spec.read_serial, config)
+                consensus = type(old)(
+                    node.raft,
+                    identity,
+                    spec.peer_list,
+                    spec.certificates.nodes,
+                    spec.certificate_checks,
+                    config,
+                )
                 node.spec = spec
                 node.actors = node.actors._replace(consensus=consensus)
                 node.runners[_CONSENSUS].actor = consensus

@@ -82,7 +82,7 @@ _HANG_TIMEOUT_S = 150
 
 def build_spec(directory: Path) -> NodeSpec:
     peer_list = PeerList(
-        tuple(MemberAddress(name, f"{name}:2380", b"", f"{name}:3000") for name in NAMES)
+        tuple(MemberAddress(name, f"{name}:2380", f"{name}:3000") for name in NAMES)
     )
     # A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
     seed = ClusterSeed(b"", "crash", NAMES)

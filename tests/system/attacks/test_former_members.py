@@ -27,8 +27,8 @@ from dkv.messages.messages import (
     Envelope,
     Heartbeat,
     Hello,
+    IntroducedMember,
     MemberAddress,
-    MemberWithDiskId,
     Propose,
     Removed,
     RequestVote,
@@ -95,7 +95,7 @@ def forge_messages(term: int) -> Iterator[Any]:
     )
     # `Hello` advertises member addresses. The last two messages make their receiver exit.
     yield Hello(
-        FAR_FUTURE, (MemberWithDiskId(7, MemberAddress("n9", "127.0.0.1:1", b"k" * 32, "")),)
+        FAR_FUTURE, (IntroducedMember(7, MemberAddress("n9", "127.0.0.1:1", ""), b"k" * 32),)
     )
     yield DiskReplaced(is_bootstrapped=True)
     yield Removed(index=FAR_FUTURE)
@@ -189,7 +189,7 @@ def test_address_reported_by_one_peer_is_not_persisted(cluster: Cluster) -> None
         attacker.send(
             Hello(
                 FAR_FUTURE,
-                (MemberWithDiskId(disk_id, MemberAddress("n3", forged_address, b"k" * 32, "")),),
+                (IntroducedMember(disk_id, MemberAddress("n3", forged_address, ""), b"k" * 32),),
             )
         )
         wait_until(

@@ -1,6 +1,5 @@
 """After a member's key has been rotated, the old key can no longer act for that member."""
 
-import signal
 from typing import Any
 
 from zmq.utils import z85
@@ -36,8 +35,6 @@ def test_old_key_cannot_change_member_address(cluster: Cluster) -> None:
         path.rename(cluster.directory / path.name)
     issue(cluster.authority, certs, name, "node")
     member = list_members(cluster)[name]
-    for node in (name, *(n for n in cluster.names if n != name)):
-        cluster.signal(node, signal.SIGHUP)
 
     forged_addresses = {"peer_address": "127.0.0.1:1", "client_address": "127.0.0.1:2"}
     with ProtocolClient(cluster, cluster.leader(), pair=stolen_pair) as attacker:

@@ -110,11 +110,10 @@ def test_reload_restarts_child_only_for_new_server_key(tmp_path: Path) -> None:
         replace_file(
             file, load_trust(file)._replace(server_certificates=(certificate,)).text, 0o644
         )
-        install_staged_certificate(cluster, "server")
         with cluster.etcd.grpc() as etcd:
             etcd("KV.Put", key=b"k")
         assert cluster.etcd.pid() == first_pid
-        cluster.signal("n1", signal.SIGHUP)
+        install_staged_certificate(cluster, "server")
         wait_until(lambda: not is_running(first_pid), "the first child exits")
         cluster.etcd.wait_healthy()
         with cluster.etcd.grpc() as etcd:

@@ -29,6 +29,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 N1_KEYS = KeyPair(*zmq.curve_keypair())
 N2_KEYS = KeyPair(*zmq.curve_keypair())
+MEMBER_KEYS: dict[str, tuple[bytes, ...]] = {"n2": (z85.decode(N2_KEYS.public),)}
 
 
 @pytest.fixture
@@ -44,7 +45,7 @@ def connect_to_n2(context: Context, port: int, incoming_peers: dict[str, str]) -
         context, "n1", lambda: N1_KEYS, 1_000, Counters(), incoming_peers, Resolver(), print
     )
     links.update_members(
-        PeerList((MemberAddress("n2", f"127.0.0.1:{port}", z85.decode(N2_KEYS.public), ""),))
+        PeerList((MemberAddress("n2", f"127.0.0.1:{port}", ""),), keys=MEMBER_KEYS)
     )
     return links
 
@@ -72,12 +73,12 @@ def test_link_to_removed_member_sends_but_does_not_buffer_input(context: Context
         removed_peer.set(zmq.CURVE_SECRETKEY, N2_KEYS.secret)
         removed_peer.set(zmq.LINGER, 0)
         port = removed_peer.bind_to_random_port("tcp://127.0.0.1")
-        n2 = MemberAddress("n2", f"127.0.0.1:{port}", z85.decode(N2_KEYS.public), "")
+        n2 = MemberAddress("n2", f"127.0.0.1:{port}", "")
         with closing(
             PeerLinks(context, "n1", lambda: N1_KEYS, MIB, Counters(), {}, Resolver(), print)
         ) as links:
-            links.update_members(PeerList((n2,)))
-            links.update_members(PeerList((n2,), removed=("n2",)))
+            links.update_members(PeerList((n2,), keys=MEMBER_KEYS))
+            links.update_members(PeerList((n2,), keys=MEMBER_KEYS, removed=("n2",)))
 
             def try_deliver() -> bool:
                 links.poll()
@@ -97,6 +98,30 @@ def test_link_to_removed_member_sends_but_does_not_buffer_input(context: Context
             assert _resident_mib() - before < 64
 
 
+def test_link_follows_whichever_of_its_keys_the_member_uses(context: Context) -> None:
+    pairs = (N2_KEYS, KeyPair(*zmq.curve_keypair()))
+    keys = tuple(z85.decode(pair.public) for pair in pairs)
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with closing(Link(context, Resolver(), address, N1_KEYS, keys, 1_000)) as link:
+
+        def try_deliver() -> bool:
+            link.poll(0)
+            link.send(b"frame")
+            return bool(member.poll(0))
+
+        for pair in pairs:
+            with zmq.Context() as member_context, member_context.socket(zmq.ROUTER) as member:
+                member.set(zmq.CURVE_SERVER, 1)
+                member.set(zmq.CURVE_SECRETKEY, pair.secret)
+                member.bind(f"tcp://{address}")
+                wait_until(try_deliver, "a frame arrives")
+                if pair is pairs[1]:
+                    link.set_server_keys(keys[1:])
+                    assert link.is_up
+                    link.set_server_keys(keys[:1])
+                    assert not link.is_up
+
+
 def _resident_mib() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize() // MIB
 
@@ -111,13 +136,13 @@ def test_link_reconnects_immediately_when_peer_connects(context: Context) -> Non
         listener.settimeout(WAIT_TIMEOUT_S)
         # The listener sends nothing, so the link stays in its handshake.
         with listener.accept()[0]:
-            old_socket = links._links["n2"]._socket
+            [old_socket] = links._links["n2"]._sockets.values()
             links.send("n2", b"undeliverable")
             links.poll()
-            assert links._links["n2"]._socket is old_socket
+            assert not old_socket.closed
             incoming_peers["n2"] = "127.0.0.1"
             links.poll()
-            assert links._links["n2"]._socket is not old_socket
+            assert old_socket.closed
             with listener.accept()[0]:
                 assert incoming_peers == {}
 
@@ -149,8 +174,8 @@ class LinkHarness:
             print,
             lambda: self.now_us,
         )
-        n2 = MemberAddress("n2", f"n2.test:{self.port}", z85.decode(N2_KEYS.public), "")
-        self.links.update_members(PeerList((n2,)))
+        n2 = MemberAddress("n2", f"n2.test:{self.port}", "")
+        self.links.update_members(PeerList((n2,), keys=MEMBER_KEYS))
         self.link = self.links._links["n2"]
         self.advance(SECOND)
 
@@ -249,7 +274,7 @@ def test_intermittent_send_failures_cause_few_lookups(context: Context) -> None:
 
     resolver = Resolver(look_up=look_up, start=lambda work: work())
     with closing(
-        Link(context, resolver, f"n2.test:{port}", N1_KEYS, N2_KEYS.public, 1_000)
+        Link(context, resolver, f"n2.test:{port}", N1_KEYS, MEMBER_KEYS["n2"], 1_000)
     ) as link:
         for now_us in range(10 * MS, SECOND, 10 * MS):
             link.note_send_failure(now_us)

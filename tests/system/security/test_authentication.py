@@ -388,8 +388,8 @@ def test_member_key_is_rotated_without_downtime(cluster: Cluster) -> None:
     stage_certificate(cluster, rotated_node, "node")
     install_staged_certificate(cluster, rotated_node)
     reload_certificates(cluster)
+    wait_until(lambda: not peer_port_accepts(cluster, peer, old_pair), "the old key is refused")
     assert peer_port_accepts(cluster, peer, read_key_pair(cluster, rotated_node))
-    assert not peer_port_accepts(cluster, peer, old_pair)
     with cluster.client(peer) as kv, cluster.client(rotated_node) as rotated_client:
         for i in range(5):
             kv.put("renewed", str(i))
@@ -404,7 +404,6 @@ def test_failed_reload_keeps_previous_certificates(cluster: Cluster) -> None:
     path.write_bytes(b"junk")
     try:
         cluster.signal("n1", signal.SIGHUP)
-        # "reload:" distinguishes the response to SIGHUP from the node's periodic check.
         pattern = r"error +reload: .*server\.cert"
         wait_until(lambda: re.search(pattern, cluster.read_log("n1")), pattern)
     finally:

@@ -14,7 +14,7 @@ SURVIVOR = NodeInfo("n3", Stage.BOOTSTRAPPED, CONFIGURED)
 @pytest.mark.parametrize(
     ("name", "seed", "reason"),
     [
-        ("n2", CONFIGURED._replace(authority=b"other"), "different CA"),
+        ("n2", CONFIGURED._replace(trust_domain=b"other"), "different CA"),
         ("n2", CONFIGURED._replace(token="other"), "different --initial-cluster-token"),
         ("n2", CONFIGURED._replace(names=("n1", "n2")), "different --initial-cluster than"),
         ("n4", CONFIGURED, "not serving yet"),

@@ -39,6 +39,7 @@ from dkv.protocol.ops import OPERATIONS
 from dkv_actors.cluster import admin_requests
 from dkv_actors.cluster.admin_requests import AdminRequest
 from dkv_actors.cluster.identity import ClusterIdentity
+from dkv_actors.cluster.key_rotation import CertificateChecks
 from dkv_actors.consensus.consensus import Consensus
 from dkv_actors.process.logger import configure_logging, log_event
 from dkv_actors.raft.core import Raft
@@ -51,7 +52,7 @@ from tests.support.raft_harness import (
     build_log,
     build_recovered_state,
 )
-from tests.support.simulator.admin import fake_key
+from tests.support.simulator.admin import fake_key, fake_member_certificate
 
 GET = ("get", b"k")
 # An error is compared as (code, whether the operation was applied).
@@ -147,14 +148,16 @@ class ConsensusHarness:
     """Delivers frames from other nodes to the consensus actor of n1."""
 
     def __init__(self) -> None:
-        peer_list = PeerList(
-            tuple(MemberAddress(n, f"{n}:1", fake_key(n), f"{n}:2") for n in SEED.names)
-        )
+        peer_list = PeerList(tuple(MemberAddress(n, f"{n}:1", f"{n}:2") for n in SEED.names))
         recovered_state = build_recovered_state(1, 1, term=3)
         timing = Timing()
         rng = Random(1)
         self.actor = Consensus(
-            Raft(recovered_state, 101, RaftSettings(timing), rng), IDENTITY, peer_list
+            Raft(recovered_state, 101, RaftSettings(timing), rng),
+            IDENTITY,
+            peer_list,
+            tuple(map(fake_member_certificate, SEED.names)),
+            CertificateChecks(),
         )
         self.counters = self.actor.counters
         self.handle([])

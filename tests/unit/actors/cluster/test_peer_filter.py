@@ -27,7 +27,7 @@ from dkv.messages.messages import (
 )
 from dkv_actors.cluster.address_book import AddressBook
 from dkv_actors.cluster.identity import ClusterIdentity
-from dkv_actors.cluster.key_rotation import no_serial
+from dkv_actors.cluster.key_rotation import CertificateChecks
 from dkv_actors.cluster.peer_filter import PeerFilter
 from dkv_actors.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
 from tests.support.raft_harness import BOOTSTRAP_CHECKSUM, CONFIG, N2, RaftHarness
@@ -40,8 +40,7 @@ MESSAGE = PreVoteResponse(term=1, requested_term=2, granted=True)
 
 
 def create_filter(harness: RaftHarness) -> PeerFilter:
-    # The cluster has no certificates, so `no_serial` stands in for reading their serial numbers.
-    address_book = AddressBook("n1", 11, harness.raft.config, PeerList(()), no_serial)
+    address_book = AddressBook("n1", 11, harness.raft.config, PeerList(()), (), CertificateChecks())
     return PeerFilter(
         harness.raft,
         address_book,

@@ -143,7 +143,7 @@ def test_only_nodes_and_admins_can_fetch_join_information(role: str, is_allowed:
         return
     (response,) = harness.responses
     result = response.outcome.result
-    assert result["ca_public_key"] == b"authority"
+    assert result["trust_domain"] == b"authority"
     assert result["initial_members"] == ("n1", "n2", "n3")
 
 

@@ -1,21 +1,26 @@
-"""Reloading a running node's certificates, automatically or on SIGHUP, and related warnings.
+"""Reloading a running node's certificates, and related warnings.
 
 The trust file holds the CA's public key and the server certificates that clients accept. All nodes
 share the "server" certificate, with which they serve clients.
-
-`use_renewed` is the automatic reload, which refuses changed keys. `reload` is what SIGHUP calls.
 """
 
+import shutil
 import time
 from pathlib import Path
 
 import pytest
+from zmq.utils import z85
 
+from dkv.protocol.errors import InvalidRequestError
 from dkv.security.errors import CertificateError
+from dkv.security.identity import load_certificate
 from dkv.security.issuing.authority import DAY_S
 from dkv.security.issuing.directory import CertificateDirectory, ensure_cluster_certificates
+from dkv.security.issuing.rotation import rotate
+from dkv.security.trust_file import load_trust
 from dkv_actors.net.credentials import LoadedCredentials, NodeCredentials
 from dkv_actors.settings import CertificateFiles, Settings
+from tests.support.processes.cluster import issue
 
 NOW_S = int(time.time())
 
@@ -36,6 +41,17 @@ class NodeCertificates:
     def open(self, now_s: int = NOW_S) -> CertificateDirectory:
         return CertificateDirectory(self.path, now_s * 1_000, lambda _path: None, create=True)
 
+    def rotate(self, *steps: str) -> None:
+        with self.open() as directory:
+            for step in steps:
+                list(rotate(directory, step, {}, lambda _path: None))
+
+    def check_reload_fails(self, message: str) -> None:
+        before = self.credentials.keys
+        with pytest.raises(CertificateError, match=message):
+            self.credentials.reload()
+        assert self.credentials.keys is before
+
     @property
     def expiries(self) -> dict[str, int]:
         return {
@@ -50,15 +66,15 @@ def certs(tmp_path: Path) -> NodeCertificates:
 
 def key_material(keys: LoadedCredentials) -> object:
     """Return the node's key pairs for its peer and client ports, and all nodes' public keys."""
-    return keys.peer, keys.server, keys.by_name
+    return keys.peer, keys.server, keys.peers
 
 
-def test_renewed_certificates_load_without_sighup(certs: NodeCertificates) -> None:
+def test_renewed_certificates_load(certs: NodeCertificates) -> None:
     before = certs.credentials.keys
     with certs.open(NOW_S + 9 * DAY_S) as directory:
         directory.certify("n1", "node", renew=True)
         directory.certify("n2", "node", renew=True)
-    certs.credentials.use_renewed()
+    certs.credentials.reload()
     assert certs.expiries["n1.cert"] == certs.expiries["peer:n2"] == NOW_S + 374 * DAY_S
     assert key_material(certs.credentials.keys) == key_material(before)
 
@@ -72,54 +88,85 @@ def test_change_is_reported_once_after_files_are_stable(certs: NodeCertificates)
     (certs.path / "n1.key").write_bytes(b"")
     assert poll_twice(certs) == [False, True]
     with pytest.raises(CertificateError):
-        certs.credentials.use_renewed()
+        certs.credentials.reload()
     assert poll_twice(certs) == [False, False]
 
 
-def test_files_loaded_by_sighup_are_not_reported_as_changed(certs: NodeCertificates) -> None:
+def test_files_just_loaded_are_not_reported_as_changed(certs: NodeCertificates) -> None:
     with certs.open() as directory:
         directory.rekey("n1")
     certs.credentials.reload()
     assert poll_twice(certs) == [False, False]
 
 
-def test_new_node_certificate_loads_without_sighup(certs: NodeCertificates) -> None:
+def test_new_node_certificate_loads(certs: NodeCertificates) -> None:
     with certs.open() as directory:
         directory.certify("n3", "node")
     assert poll_twice(certs) == [False, True]
-    certs.credentials.use_renewed()
+    certs.credentials.reload()
     assert "peer:n3" in certs.expiries
 
 
-def test_new_key_requires_sighup_even_after_partial_copy(certs: NodeCertificates) -> None:
-    with certs.open() as directory:
-        directory.rekey("n2")
-    text = (certs.path / "n2.cert").read_bytes()
-    for file in certs.path.glob("n2*.cert"):
-        file.write_bytes(text[: len(text) // 2])
-    certs.credentials.use_renewed()
-    (certs.path / "n2.cert").write_bytes(text)
-    with pytest.raises(CertificateError, match="SIGHUP"):
-        certs.credentials.use_renewed()
+def test_old_certificates_are_trusted_until_rotation_finishes(certs: NodeCertificates) -> None:
+    credentials = certs.credentials
+    trust = load_trust(certs.path / "trust")
+    old = [
+        load_certificate(certs.path / f"{name}.cert", trust, None, ("node", "admin"))
+        for name in ("n2", "admin")
+    ]
+    for step in ("start", "clients", "nodes"):
+        certs.rotate(step)
+        credentials.reload()
+        assert credentials.is_trusted_peer(old[0].text)
+        assert credentials.keys.public.server == (certs.path / "server.cert").read_bytes()
+        for cert in old:
+            principal = credentials.verify(cert.text, z85.encode(cert.curve_key).decode(), NOW_S)
+            assert principal.issuer == trust.authority_keys[0]
+    certs.rotate("finish")
+    credentials.reload()
+    assert not credentials.is_trusted_peer(old[0].text)
+    for cert in old:
+        with pytest.raises(InvalidRequestError):
+            credentials.verify(cert.text, z85.encode(cert.curve_key).decode(), NOW_S)
 
 
-@pytest.mark.parametrize("name", ["n1", "n2", "server"])
-def test_new_keys_require_sighup(certs: NodeCertificates, name: str) -> None:
-    """Changing a key closes connections, so the operator must choose the moment."""
-    before = certs.credentials.keys
-    with certs.open() as directory:
-        directory.rekey(name)
-    with pytest.raises(CertificateError, match="send SIGHUP to load the new keys"):
-        certs.credentials.use_renewed()
-    assert certs.credentials.keys is before
+@pytest.mark.parametrize(("step", "message"), [("nodes", "older key"), ("finish", "older than")])
+def test_stale_copy_does_not_undo_step(
+    certs: NodeCertificates, tmp_path: Path, step: str, message: str
+) -> None:
+    certs.rotate("start", "clients")
     certs.credentials.reload()
-    assert key_material(certs.credentials.keys) != key_material(before)
+    stale = shutil.copytree(certs.path, tmp_path / "stale")
+    certs.rotate("nodes", step)
+    certs.credentials.reload()
+    shutil.rmtree(certs.path)
+    stale.rename(certs.path)
+    certs.check_reload_fails(message)
+
+
+def test_files_of_other_cluster_are_not_loaded(certs: NodeCertificates) -> None:
+    shutil.rmtree(certs.path)
+    NodeCertificates(certs.path)
+    certs.check_reload_fails("different CA directory")
+
+
+def test_missed_rotation_needs_restart(certs: NodeCertificates) -> None:
+    certs.rotate("start", "clients", "nodes", "finish")
+    certs.check_reload_fails("restart it")
+
+
+def test_server_key_that_clients_do_not_pin_is_not_loaded(certs: NodeCertificates) -> None:
+    with certs.open() as directory:
+        for path in certs.path.glob("server.*"):
+            path.unlink()
+        issue(directory.authority(), certs.path, "server", "server")
+    certs.check_reload_fails("clients would reject")
 
 
 def test_corrupt_file_is_reported_while_running(certs: NodeCertificates) -> None:
     (certs.path / "n1.key").write_bytes(b"")
     with pytest.raises(CertificateError, match=r"n1\.key"):
-        certs.credentials.use_renewed()
+        certs.credentials.reload()
 
 
 def test_warnings_cover_expiry_clock_skew_and_ignored_files(certs: NodeCertificates) -> None:
@@ -142,6 +189,6 @@ def test_an_expired_certificate_admits_no_new_member_but_its_key_stays_known(
         directory.certify("n3", "node", days=9)
     certs.credentials.reload()
     keys = certs.credentials.keys
-    # `peers` has only the nodes with a valid certificate, and `by_name` also the expired ones.
+    # `peers` has only the nodes with a valid certificate, and `public` also the expired ones.
     assert sorted(keys.peers.values()) == ["n1", "n2"]
-    assert sorted(keys.by_name) == ["n1", "n2", "n3"]
+    assert sorted(file.name for file in keys.public.nodes) == ["n1", "n2", "n3"]

@@ -20,7 +20,7 @@ def test_missing_peer_certificate_is_logged_once() -> None:
     lines = list[LogLine]()
     keys = KeyPair(*zmq.curve_keypair())
     links = PeerLinks(Mock(), "n1", lambda: keys, 1_024, Counters(), {}, Mock(), lines.append)
-    links.update_members(PeerList((MemberAddress("n2", "127.0.0.1:1", b"", ""),)))
+    links.update_members(PeerList((MemberAddress("n2", "127.0.0.1:1", ""),)))
     for name in ("n2", "n2", "n9"):
         links.send(name, b"frame")
     (line,) = lines
@@ -39,7 +39,7 @@ def test_refusal_counts_only_while_another_member_is_reachable(
         leader = Mock(is_up=False, ip=f"127.0.0.1:{port}")
         follower = Mock(is_up=True)
         monkeypatch.setattr(peer_links, "Link", Mock(side_effect=[leader, follower]))
-        members = tuple(MemberAddress(name, "", b"", "") for name in ("leader", "follower"))
+        members = tuple(MemberAddress(name, "", "") for name in ("leader", "follower"))
         links.update_members(PeerList(members))
         links.start_probe(ProbePeer(member="leader", connection=b"closed"))
         assert links.poll() is None  # This starts a connection, which is refused.

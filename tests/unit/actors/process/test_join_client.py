@@ -6,13 +6,18 @@
 from pathlib import Path
 
 from dkv.limits import SECOND
-from dkv.messages.messages import MemberAddress, MemberCertificate, PeerList
+from dkv.messages.messages import MemberAddress, PeerList
 from dkv_actors.assembly import lacks_own_entry
 from dkv_actors.cluster.address_book import AddressBook
+from dkv_actors.cluster.key_rotation import CertificateChecks
 from dkv_actors.process.member_addresses import MemberAddresses
 from dkv_actors.raft.configuration import initial_configuration, unpack_configuration
 from dkv_actors.settings import Settings
-from tests.support.simulator.admin import fake_certificate, fake_key, parse_serial
+from tests.support.simulator.admin import (
+    fake_key,
+    fake_member_certificate,
+    parse_serial,
+)
 from tests.support.simulator.world import World
 from tests.support.stores import MemoryLogStore
 
@@ -30,17 +35,13 @@ def test_join_response_overrides_stale_certificates_after_restart(tmp_path: Path
     restarted.close()
 
     # Outdated startup settings: an older certificate for n1 (number -1), and a non-member n9.
-    stale_peers = PeerList(
-        members=(
-            MemberAddress("n1", "n1:2380", fake_key("n1", -1), ""),
-            MemberAddress("n9", "n9:2380", fake_key("n9"), ""),
-        ),
-        certificates=(MemberCertificate("n1", fake_certificate("n1", -1)),),
-    )
+    stale_peers = PeerList((MemberAddress("n1", "n1:2380", ""), MemberAddress("n9", "n9:2380", "")))
+    files = (fake_member_certificate("n1", -1), fake_member_certificate("n9"))
+    checks = CertificateChecks(parse_serial)
     initial_config = initial_configuration(("n1", "n9"))
     disk_id = world.nodes["n2"].raft.disk_id  # The random id of its data directory.
     address_book = AddressBook(
-        "n2", disk_id, initial_config, stale_peers, parse_serial, restarted.join_config
+        "n2", disk_id, initial_config, stale_peers, files, checks, restarted.join_config
     )
     assert not address_book.is_bootstrapping(initial_config)
     assert (
@@ -48,7 +49,7 @@ def test_join_response_overrides_stale_certificates_after_restart(tmp_path: Path
         == world.nodes["n1"].raft.config.members
     )
     assert address_book.names(initial_config) == ("n1", "n2")
-    assert address_book.lookup_key("n1") == fake_key("n1")
+    assert address_book.keys("n1", initial_config) == (fake_key("n1"),)
 
 
 def test_lacks_own_entry_until_membership_change_is_replicated() -> None:

@@ -56,6 +56,7 @@ OTHER_MESSAGE_NAMES = {
     "CatchUpTo",
     "AwaitChanges",
     "CloseConnections",
+    "PeerList",
     "FromClient",
     "LeaderChanged",
     "LeaderAlive",
