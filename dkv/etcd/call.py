@@ -32,7 +32,7 @@ class Call:
 
     Attributes:
         node: The port's view of its node.
-        kv: A client with the user's permissions; the port's admin client if `user` is empty.
+        kv: A client with the caller's permissions; the port's admin client for a public method.
         user: The authenticated user, or "" for an anonymous call.
         authority: The HOST:PORT that the caller connected to, from the request headers.
         is_tls: Whether the connection uses TLS.

@@ -1,12 +1,9 @@
 """The etcd port's HTTP endpoints other than the JSON gateway: /version, /metrics and the probes."""
 
 import json
-from collections.abc import Mapping
-from typing import Any
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 
-from dkv.etcd.auth.authenticator import Authenticator
 from dkv.etcd.health import PROBE_PATHS, HealthEndpoints, SharedCheck
 from dkv.etcd.metrics import EtcdCollector, Measurements
 from dkv.etcd.node_view import NodeView
@@ -24,17 +21,10 @@ class HttpEndpoints:
     def __init__(self, node: NodeView) -> None:
         self._node = node
         self._health = node.singleton(HealthEndpoints)
-        self._authenticator = node.singleton(Authenticator)
         self._metrics = SharedCheck(self._render_metrics)
 
     async def respond(
-        self,
-        method: str,
-        path: str,
-        query: str,
-        certificate: Mapping[str, Any] | None,
-        *,
-        is_browser: bool,
+        self, method: str, path: str, query: str, *, is_browser: bool
     ) -> HttpResponse:
         """Respond to a request.
 
@@ -42,7 +32,6 @@ class HttpEndpoints:
             method: The HTTP method.
             path: The URL's path.
             query: The URL's query string, still percent-encoded.
-            certificate: The client certificate, if TLS has verified one.
             is_browser: Whether the headers show that a browser sent the request.
         """
         if path not in _PATHS:
@@ -54,7 +43,7 @@ class HttpEndpoints:
         if path == "/metrics":
             if is_browser:
                 return HttpResponse(403, b"browser requests are not allowed; use curl\n")
-            return await self._metrics_response(certificate)
+            return await self._metrics_response()
         return await self._health.respond(path, ProbeQuery.parse(query))
 
     def _version_response(self) -> HttpResponse:
@@ -63,10 +52,7 @@ class HttpEndpoints:
         body = json.dumps(document, separators=(",", ":")).encode()
         return HttpResponse(200, body, "application/json")
 
-    async def _metrics_response(self, certificate: Mapping[str, Any] | None) -> HttpResponse:
-        if not (self._node.settings.is_open or await self._authenticator.trusts(certificate)):
-            text = b"no trusted client certificate; present one, or scrape --metrics-address\n"
-            return HttpResponse(403, text)
+    async def _metrics_response(self) -> HttpResponse:
         body = await self._metrics.result()
         if body is None:
             return HttpResponse(503, b"the node is not responding; check its log\n")

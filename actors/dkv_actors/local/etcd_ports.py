@@ -19,6 +19,7 @@ from dkv.errors import DkvError
 from dkv.host.extras import require_etcd_extra
 from dkv.host.tcp_port import listen
 from dkv.ids import Address
+from dkv.kv.access import ADMIN
 from dkv.security.issuing.provisioning import provision_cluster
 from dkv_actors.backoff_timer import BackoffTimer
 from dkv_actors.local.console import Console
@@ -109,7 +110,8 @@ class LocalEtcd:
                 for address in addresses:
                     self._check_ready(address)
                 if all(user.name != _USER for user in kv.access.rules().users):
-                    kv.access.user(_USER, "admin")  # Create the user with the admin role.
+                    kv.access.user_add(_USER)
+                kv.access.assign(_USER, ADMIN)
         except ssl.SSLCertVerificationError as error:
             # Another local cluster started at the same time and took the port.
             message = f"{address} is in use by another server ({error.verify_message})"

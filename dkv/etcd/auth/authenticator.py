@@ -33,10 +33,9 @@ from dkv.etcd.errors import (
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.scheduler import create_shared_task
-from dkv.ids import ETCD_PORT_NAME, is_valid_user_name
-from dkv.kv.access import ANONYMOUS_KEY, UNRESTRICTED, User, access_from_dict
+from dkv.ids import ETCD_PORT_NAME, NOBODY, is_valid_user_name
+from dkv.kv.access import ADMIN, NO_RULES, SHARED_PASSWORD_ID, User, access_from_dict
 from dkv.limits import ETCD_MAX_CONNECTIONS, MAX_NAME_BYTES
-from dkv.messages.entries import Caller
 from dkv.protocol import ops
 from dkv.protocol.results import UNKNOWN_ACCESS_VERSION, WatchResult
 
@@ -46,6 +45,8 @@ logger = logging.getLogger(__name__)
 PUBLIC_METHODS = frozenset(
     ("Auth.Authenticate", "Auth.AuthStatus", "Cluster.MemberList", "Health.Check", "Health.Watch")
 )
+# Anyone may list alarms, which /health also reports. The method's other actions need an admin.
+ALARM_METHOD = "Maintenance.Alarm"
 # These calls can last indefinitely, so they are aborted when their credential becomes invalid.
 # That includes every stream, because a client can keep one open by not reading it.
 # Other calls may finish, because an auth error would wrongly imply that a write was not applied.
@@ -78,6 +79,9 @@ class _Credential(NamedTuple):
 
 # The node treats this name as an admin, but only until authentication is enabled.
 _ANONYMOUS = _Credential(ETCD_PORT_NAME, 0)
+# All valid certificates without a user share this name, which has no roles. That suffices for a
+# health check, and keeps them to one budget and one client however many there are.
+_NOBODY = _Credential(NOBODY, 0)
 
 
 class Authenticator:
@@ -92,7 +96,7 @@ class Authenticator:
         self._node = node
         self._clock = clock
         self._is_secured = node.settings.keys is not None
-        self._access = UNRESTRICTED  # The copy of the users and permissions; initially empty.
+        self._access = NO_RULES  # The copy of the users and permissions; initially empty.
         self._version = 0  # The version of `_access`; 0 before the first read.
         self._refresh_lock = asyncio.Lock()
         # A refresh that has not contacted the node yet, so new callers can still share it.
@@ -105,15 +109,15 @@ class Authenticator:
     async def is_enabled(self) -> bool:
         """Return whether clients can log in.
 
-        The port behaves like etcd with authentication disabled if the node is insecure, or if it
-        allows anonymous calls (--etcd-open) and has no users other than those with named roles.
+        The port behaves like etcd with authentication disabled if the node is insecure. So do
+        an open port and one with a shared user, until `auth enable`.
 
         Raises:
             RequestError: The users could not be read from the node.
         """
         if self._is_secured and self._node.settings.is_open:
             await self._refresh()
-            return not self._ignores_credentials()
+            return not self.allows_anonymous
         if self._node.settings.shared_user:
             await self._refresh()
         return self._is_secured and not self._shared_user()
@@ -122,10 +126,6 @@ class Authenticator:
     def allows_anonymous(self) -> bool:
         """Whether the port is open, and `auth enable` has not closed it."""
         return self._node.settings.is_open and not self._access.auth_enabled
-
-    def _ignores_credentials(self) -> bool:
-        # As in etcd, users with named roles take effect with `auth enable`. Others do so at once.
-        return self.allows_anonymous and len(self._access.users) == len(self._access.user_roles)
 
     async def catch_up(self) -> None:
         """Load a change that a call has just made, so that the client's next call sees it."""
@@ -143,23 +143,6 @@ class Authenticator:
         This does not depend on which users exist, so deleting a user never widens anyone's access.
         """
         return "" if self._access.auth_enabled else self._node.settings.shared_user
-
-    async def trusts(self, certificate: Mapping[str, Any] | None) -> bool:
-        """Return whether a certificate that TLS has verified is neither expired nor revoked.
-
-        The certificate need not belong to a user, and the check needs no leader.
-        """
-        if not certificate:
-            return False
-        if not self._version:
-            try:
-                await self._refresh()
-            except RequestError:
-                return False
-        serial = max(ssl.cert_time_to_seconds(certificate["notBefore"]), 0) * 1_000
-        caller = Caller(common_name(certificate), False, serial)
-        expiry_s = ssl.cert_time_to_seconds(certificate["notAfter"])
-        return self._clock() < expiry_s and not self._access.is_revoked(caller)
 
     async def log_in(self, name: str, password: str, host: str, attempts: int = 0) -> str:
         """Check a password, and return a token.
@@ -218,8 +201,8 @@ class Authenticator:
             certificate: The client certificate, if TLS has verified one.
 
         Yields:
-            The user's name and a client that impersonates the user. For an anonymous call, the
-            name is empty and the client is an admin.
+            The user's name and a client that impersonates the user. The name is empty for an
+            anonymous call.
 
         Raises:
             EtcdError: Authentication failed, or a long-lived call's credential became invalid.
@@ -228,21 +211,22 @@ class Authenticator:
         token = token.removeprefix("Bearer ")
         if self._is_secured and method not in PUBLIC_METHODS:
             try:
-                credential = await self._identify(token, certificate)
+                credential = await self._identify(method, token, certificate)
             except RequestError as error:
                 raise to_etcd_error(error) from error
         if credential is None:
             yield "", self._node.kv
             return
-        user = "" if credential is _ANONYMOUS else credential.name
-        is_admin = not user or self._access.user_role(credential.name) == "admin"
+        user = credential.name if (token or certificate) and credential is not _ANONYMOUS else ""
+        record = self._access.users.get(credential.name)
+        is_admin = ADMIN in record.roles if record else credential is _ANONYMOUS
         serial = credential.serial
         password_id = credential.password_id
         if credential.subject is not None:
             # The pool has one client per serial, and thousands of certificates may share this
             # user. The lowest valid serial stands for them all.
             serial = self._access.lowest_valid_serial(credential.name)
-            password_id = ANONYMOUS_KEY  # Makes the node deny the call after `auth enable`.
+            password_id = SHARED_PASSWORD_ID  # Makes the node deny the call after `auth enable`.
         with self._clients.acquire(credential.name, serial, password_id, is_admin) as kv:
             if method not in _LONG_LIVED_METHODS:
                 yield user, kv
@@ -265,51 +249,64 @@ class Authenticator:
                 if credential.password_id:
                     self._tokens.record_use(token, self._clock())
 
-    async def _identify(self, token: str, certificate: Mapping[str, Any] | None) -> _Credential:
+    async def _identify(
+        self, method: str, token: str, certificate: Mapping[str, Any] | None
+    ) -> _Credential:
         if not token and not certificate:
             if self._node.settings.is_open and (self._access.auth_enabled or not self._version):
                 await self._refresh()  # The port's copy may be outdated, or not loaded yet.
             if self.allows_anonymous:
                 return _ANONYMOUS
+            if method == ALARM_METHOD:
+                return _NOBODY
             raise EtcdError(INVALID_ARGUMENT, "etcdserver: user name is empty")
         if credential := self._verify_credential(token, certificate):
             return credential
         await self._refresh()  # The user or password may be newer than the port's copy.
         if credential := self._verify_credential(token, certificate):
             return credential
-        if self._ignores_credentials():
+        if self.allows_anonymous:
             return _ANONYMOUS
         if token and not self._shared_user():
             raise _invalid_token()
         assert certificate is not None
-        logger.warning(
-            "rejected the client certificate for %r: %s",
-            common_name(certificate)[:MAX_NAME_BYTES],
-            self._explain_rejection(certificate),
-        )
-        raise permission_denied()
+        return self._identify_without_user(method, certificate)
 
-    def _explain_rejection(self, certificate: Mapping[str, Any]) -> str:
-        """Return why `_verify_credential` has rejected a certificate, and the remedy."""
-        shared_user = self._shared_user()
-        if shared_user and not self._access.user_role(shared_user):
-            command = f"dkvctl access user {shared_user} --role ROLE"
-            return f"the --etcd-shared-user does not exist; create it with `{command}`"
-        if shared_user:
-            return "it has expired or been revoked; issue a new one"
+    def _identify_without_user(self, method: str, certificate: Mapping[str, Any]) -> _Credential:
+        """Log why a certificate proves no user. Deny the call, unless it can run as `_NOBODY`."""
         name = common_name(certificate)
+        defect = self._find_defect(certificate)
+        logger.warning(
+            "the client certificate for %r has no permissions: %s",
+            name[:MAX_NAME_BYTES],
+            defect or self._explain_missing_user(name),
+        )
+        # A long-lived call would outlast the certificate, because `_NOBODY` is never revoked.
+        if defect or method in _LONG_LIVED_METHODS:
+            raise permission_denied()
+        return _NOBODY
+
+    def _find_defect(self, certificate: Mapping[str, Any]) -> str:
+        """Return an explanation if a certificate has expired or been revoked, and otherwise ""."""
+        credential = _certificate_credential(certificate, common_name(certificate))
+        remedy = "issue a new one with `dkvctl certs renew NAME` or your external CA"
+        if self._clock() >= credential.expiry_s:
+            return f"it has expired; {remedy}"
+        names = credential.name, self._shared_user()
+        if credential.serial < max(map(self._access.lowest_valid_serial, names)):
+            return f"it has been revoked; {remedy}"
+        return ""
+
+    def _explain_missing_user(self, name: str) -> str:
+        if shared_user := self._shared_user():
+            command = f"dkvctl access user add {shared_user} --role ROLE"
+            return f"the --etcd-shared-user does not exist; create it with `{command}`"
         if self._is_member(name):
             return "the name belongs to a cluster member; use a user's certificate"
         if not is_valid_user_name(name):  # An external CA may put any text into a name.
             return "its common name (CN) is not a valid user name"
-        if not self._access.user_role(name):
-            command = f"dkvctl access user {name} --role ROLE"
-            return f"the user does not exist; create it with `{command}`"
-        is_expired = self._clock() >= _parse_certificate_time(certificate["notAfter"])
-        return (
-            f"it has {'expired' if is_expired else 'been revoked'}; issue a new one with "
-            f"`dkvctl certs renew {name}` or your external CA"
-        )
+        command = f"dkvctl access grant {name} --write PREFIX"
+        return f"the user does not exist; create it with `{command}`"
 
     def _is_member(self, name: str) -> bool:
         return any(name == member.name for member in self._node.cluster_info.members)
@@ -318,7 +315,7 @@ class Authenticator:
         self, token: str, certificate: Mapping[str, Any] | None
     ) -> _Credential | None:
         """Return the credential if valid. As in etcd, a token overrides a certificate."""
-        if self._ignores_credentials():
+        if self.allows_anonymous:
             return None
         credential = None
         if certificate and (shared_user := self._shared_user()):
@@ -343,11 +340,11 @@ class Authenticator:
             is_revoked = credential.serial < self._access.lowest_valid_serial(credential.subject)
             if is_revoked or not self._shared_user():
                 return False
-        role = self._access.user_role(credential.name)
-        caller = Caller(credential.name, False, credential.serial, credential.password_id, role)
+        user = self._access.users.get(credential.name)
         return (
-            bool(role)
-            and not self._access.is_revoked(caller)
+            user is not None
+            and (not credential.password_id or credential.password_id == user.password_id)
+            and credential.serial >= self._access.lowest_valid_serial(user.name)
             and self._clock() < credential.expiry_s
         )
 

@@ -1,14 +1,23 @@
 """etcd's Auth service: logging in, and reading users and roles. See also `auth_changes`."""
 
+from typing import NamedTuple
+
 from dkv.etcd.auth.authenticator import Authenticator
-from dkv.etcd.auth.role_view import RoleView, to_etcd_permission, view_roles
+from dkv.etcd.auth.role_view import list_roles, to_etcd_names, to_etcd_permissions
 from dkv.etcd.budgets import Budgets
 from dkv.etcd.call import Call
 from dkv.etcd.errors import FAILED_PRECONDITION, EtcdError, permission_denied
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.kv.access import Access, access_from_dict
-from dkv.kv.roles import ROOT
+from dkv.kv.access import ADMIN, BUILT_IN_ROLES, ROOT, Access, access_from_dict
 from dkv.protocol import ops
+
+
+class VisibleRules(NamedTuple):
+    """The rules that the node shows to a caller. Only an admin sees those of other users."""
+
+    header: pb.ResponseHeader
+    access: Access
+    caller_roles: frozenset[str]
 
 
 async def authenticate(call: Call, request: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
@@ -40,69 +49,53 @@ async def status(call: Call, _request: pb.AuthStatusRequest) -> pb.AuthStatusRes
 
 async def user_list(call: Call, _request: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
     """List all users. Requires an admin."""
-    header, access = await _read_access(call)
-    _check_admin(call, access)
-    return pb.AuthUserListResponse(header=header, users=sorted(access.users))
+    rules = await require_admin(call)
+    return pb.AuthUserListResponse(header=rules.header, users=sorted(rules.access.users))
 
 
 async def user_get(call: Call, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
     """Return a user's roles. Only an admin may query other users."""
-    header, access = await _read_access(call)
-    if request.name != call.user:
-        _check_admin(call, access)
-    if request.name not in access.users:
+    rules = await (read_rules(call) if request.name == call.user else require_admin(call))
+    user = rules.access.users.get(request.name)
+    if user is None:
         raise EtcdError(FAILED_PRECONDITION, "etcdserver: user name not found")
-    return pb.AuthUserGetResponse(header=header, roles=view_roles(access).user_roles[request.name])
+    return pb.AuthUserGetResponse(header=rules.header, roles=to_etcd_names(user.roles))
 
 
 async def role_list(call: Call, _request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
     """List all roles. Requires an admin."""
-    header, access = await _read_access(call)
-    _check_admin(call, access)
-    return pb.AuthRoleListResponse(header=header, roles=_list_roles(access, view_roles(access)))
+    rules = await require_admin(call)
+    names = to_etcd_names(list_roles(rules.access))
+    return pb.AuthRoleListResponse(header=rules.header, roles=names)
 
 
 async def role_get(call: Call, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
     """Return a role's permissions. Only an admin may query a role other than their own."""
-    header, access = await _read_access(call)
-    view = view_roles(access)
-    if request.role not in view.user_roles.get(call.user, ()):
-        _check_admin(call, access)
-    if request.role not in _list_roles(access, view):
+    header, access, caller_roles = await read_rules(call)
+    role = ADMIN if request.role == ROOT else request.role
+    if caller_roles.isdisjoint((role, ADMIN)):
+        raise permission_denied()
+    if request.role == ADMIN or not (role in access.roles or role in BUILT_IN_ROLES):
         raise EtcdError(FAILED_PRECONDITION, "etcdserver: role name not found")
-    if request.role == ROOT:
-        all_keys = to_etcd_permission(b"", b"", write=True)
-        return pb.AuthRoleGetResponse(header=header, perm=[all_keys])
-    return pb.AuthRoleGetResponse(header=header, perm=view.roles[request.role])
+    return pb.AuthRoleGetResponse(header=header, perm=to_etcd_permissions(access, role))
 
 
-async def require_admin(call: Call) -> None:
-    """Deny a non-admin early, before its request is validated or a password is hashed for it."""
-    _header, access = await _read_access(call)
-    _check_admin(call, access)
+async def read_rules(call: Call) -> VisibleRules:
+    """Read the rules as the caller."""
+    result, revision = await call.execute(ops.Access())
+    caller_roles = frozenset(result["caller_roles"])
+    return VisibleRules(call.header(revision), access_from_dict(result), caller_roles)
+
+
+async def require_admin(call: Call) -> VisibleRules:
+    """Return all rules, or deny the call if the caller is not an admin."""
+    rules = await read_rules(call)
+    if ADMIN not in rules.caller_roles:
+        raise permission_denied()
+    return rules
 
 
 async def _read_header(call: Call) -> pb.ResponseHeader:
     # The key is arbitrary: the read only serves to learn the store's revision.
     reply = await call.execute(ops.Get(key=b"\0", serializable=True))
     return call.header(reply.revision)
-
-
-async def _read_access(call: Call) -> tuple[pb.ResponseHeader, Access]:
-    """Read the users and permissions. The node shows non-admins only their own."""
-    reply = await call.execute(ops.Access())
-    return call.header(reply.revision), access_from_dict(reply.result)
-
-
-def _check_admin(call: Call, access: Access) -> None:
-    # `call.user` is empty if this server allows anonymous access, which is unrestricted.
-    if call.user and access.user_role(call.user) != "admin":
-        raise permission_denied()
-
-
-def _list_roles(access: Access, view: RoleView) -> list[str]:
-    names = set(view.roles)
-    # As in etcd, `root` is listed once it is created. For `dkvctl`'s admins, it is implicit.
-    if any(ROOT in view.user_roles[user] for user in access.users.keys() - access.user_roles):
-        names.add(ROOT)
-    return sorted(names)

@@ -1,6 +1,7 @@
 """The methods of etcd's Auth service that change users and roles.
 
-Each sends one operation, which the state machine authorizes and applies (`dkv.kv.role_changes`).
+Each sends one operation, which the state machine authorizes and applies. A handler that validates
+its request or hashes a password denies non-admins first.
 """
 
 from base64 import b64decode
@@ -8,17 +9,22 @@ from base64 import b64decode
 from dkv.client import ConditionFailed
 from dkv.etcd.auth.authenticator import Authenticator
 from dkv.etcd.auth.passwords import is_bcrypt_hash
-from dkv.etcd.auth.role_view import from_etcd_range
+from dkv.etcd.auth.role_view import from_etcd_range, list_roles
 from dkv.etcd.call import Call
 from dkv.etcd.errors import FAILED_PRECONDITION, EtcdError, invalid_argument
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.auth import require_admin
 from dkv.ids import is_valid_user_name
-from dkv.kv.roles import Conflict, is_valid_range
+from dkv.kv.access import ADMIN, ROOT, Conflict, is_valid_range, is_valid_role_name
 from dkv.limits import MAX_BCRYPT_COST, MAX_NAME_BYTES, MAX_PASSWORD_BYTES
 from dkv.protocol import ops
 
 _INVALID_MANAGEMENT = "invalid auth management"
+# This must not be "already exists", which scripts ignore before they assign the role.
+_RESERVED_ROLE = (
+    "dkv: reserved role name; choose another (reader, writer, backup and root are built in, admin "
+    "is called root, and @NAME belongs to the user NAME)"
+)
 _CONFLICT_MESSAGES: dict[int, str] = {
     Conflict.USER_EXISTS: "user name already exists",
     Conflict.USER_NOT_FOUND: "user name not found",
@@ -76,7 +82,7 @@ async def user_grant_role(
     call: Call, request: pb.AuthUserGrantRoleRequest
 ) -> pb.AuthUserGrantRoleResponse:
     """Assign a role to a user."""
-    op = ops.AccessAssign(_lookup_name(request.user), _lookup_name(request.role))
+    op = ops.AccessAssign(_lookup_name(request.user), await _lookup_role(call, request.role))
     return pb.AuthUserGrantRoleResponse(header=await _change(call, op))
 
 
@@ -84,20 +90,27 @@ async def user_revoke_role(
     call: Call, request: pb.AuthUserRevokeRoleRequest
 ) -> pb.AuthUserRevokeRoleResponse:
     """Take a role from a user."""
-    op = ops.AccessUnassign(_lookup_name(request.name), _lookup_name(request.role))
+    op = ops.AccessUnassign(_lookup_name(request.name), await _lookup_role(call, request.role))
     return pb.AuthUserRevokeRoleResponse(header=await _change(call, op))
 
 
 async def role_add(call: Call, request: pb.AuthRoleAddRequest) -> pb.AuthRoleAddResponse:
     """Create a role without permissions."""
-    await require_admin(call)
+    rules = await require_admin(call)
+    if request.name == ROOT:  # It is built in, but etcd's setup scripts create it.
+        return pb.AuthRoleAddResponse(header=rules.header)
     _check_new_name(request.name, "role")
     return pb.AuthRoleAddResponse(header=await _change(call, ops.AccessRoleAdd(request.name)))
 
 
 async def role_delete(call: Call, request: pb.AuthRoleDeleteRequest) -> pb.AuthRoleDeleteResponse:
     """Delete a role, and take it from its users."""
-    op = ops.AccessRoleDelete(_lookup_name(request.role))
+    if request.role == ROOT:  # It cannot be deleted, but it is not listed once nobody has it.
+        rules = await require_admin(call)
+        if ADMIN in list_roles(rules.access):
+            raise invalid_argument(_INVALID_MANAGEMENT)
+        return pb.AuthRoleDeleteResponse(header=rules.header)
+    op = ops.AccessRoleDelete(await _lookup_role(call, request.role))
     return pb.AuthRoleDeleteResponse(header=await _change(call, op))
 
 
@@ -105,17 +118,20 @@ async def role_grant_permission(
     call: Call, request: pb.AuthRoleGrantPermissionRequest
 ) -> pb.AuthRoleGrantPermissionResponse:
     """Add a permission to a role, or replace its permission for the same range."""
-    await require_admin(call)
+    rules = await require_admin(call)
     if not request.HasField("perm"):
         raise invalid_argument("permission not given")
     permission = request.perm
     start, end = from_etcd_range(permission.key, permission.range_end)
     if not is_valid_range(start, end):
         raise invalid_argument(_INVALID_MANAGEMENT)
+    if request.name == ROOT:  # It already permits everything.
+        return pb.AuthRoleGrantPermissionResponse(header=rules.header)
     if permission.permType not in (pb.Permission.READ, pb.Permission.READWRITE):
         raise invalid_argument("dkv: write-only permissions are not supported; use readwrite")
     write = permission.permType == pb.Permission.READWRITE
-    op = ops.AccessRoleGrant(_lookup_name(request.name), start, end, write)
+    role = await _lookup_role(call, request.name)
+    op = ops.AccessRoleGrant(role, start, end, write, replace=True)
     return pb.AuthRoleGrantPermissionResponse(header=await _change(call, op))
 
 
@@ -124,7 +140,7 @@ async def role_revoke_permission(
 ) -> pb.AuthRoleRevokePermissionResponse:
     """Remove a role's permission for exactly the given range."""
     start, end = from_etcd_range(request.key, request.range_end)
-    op = ops.AccessRoleRemove(_lookup_name(request.role), start, end)
+    op = ops.AccessRoleRemove(await _lookup_role(call, request.role), start, end)
     return pb.AuthRoleRevokePermissionResponse(header=await _change(call, op))
 
 
@@ -134,6 +150,8 @@ async def _change(call: Call, op: ops.Operation) -> pb.ResponseHeader:
     except ConditionFailed as error:
         if error.mod_revision == Conflict.ROOT_REQUIRED:
             raise invalid_argument(_INVALID_MANAGEMENT) from None
+        if error.mod_revision == Conflict.RESERVED_ROLE:
+            raise invalid_argument(_RESERVED_ROLE) from None
         if message := _CONFLICT_MESSAGES.get(error.mod_revision):
             raise _failed_precondition(message) from None
         raise
@@ -166,6 +184,16 @@ def _check_new_name(name: str, kind: str) -> None:
 def _lookup_name(name: str) -> str:
     """Replace an impossible name with one that the node accepts, and reports as not found."""
     return name if is_valid_user_name(name) else "?"
+
+
+async def _lookup_role(call: Call, name: str) -> str:
+    """Return dkv's name for a role. An impossible name is replaced as in `_lookup_name`."""
+    if name == ADMIN:  # An etcd client means a role of its own, which must not make an admin.
+        await require_admin(call)
+        raise invalid_argument(_RESERVED_ROLE)
+    if name == ROOT:
+        return ADMIN
+    return name if is_valid_role_name(name) else "?"
 
 
 async def _hash_password(

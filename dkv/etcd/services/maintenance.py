@@ -3,6 +3,7 @@
 from dkv.etcd.call import Call
 from dkv.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED, EtcdError, no_leader
 from dkv.etcd.proto import etcd_pb2 as pb
+from dkv.etcd.services.auth import require_admin
 from dkv.etcd.services.cluster import fetch_members_from_leader
 from dkv.health import lacks_space, read_problem
 from dkv.protocol import ops
@@ -44,6 +45,8 @@ async def alarm(call: Call, request: pb.AlarmRequest) -> pb.AlarmResponse:
 
     An alarm clears automatically with its cause, so DEACTIVATE does nothing.
     """
+    if request.action != pb.AlarmRequest.GET:
+        await require_admin(call)
     if request.action not in (pb.AlarmRequest.GET, pb.AlarmRequest.DEACTIVATE):
         raise _unsupported("activating an alarm; use `dkv --quota` to limit the live data")
     node_status = await _fetch_status(call)

@@ -19,15 +19,14 @@ from typing import IO
 from dkv.backup.file_format import BackupError, BackupHeader, parse_header
 from dkv.client import RequestError
 from dkv.errors import DkvError
-from dkv.etcd.auth.passwords import is_bcrypt_hash
 from dkv.etcd.call import Call
-from dkv.etcd.errors import INTERNAL, RESOURCE_EXHAUSTED, EtcdError, permission_denied
+from dkv.etcd.errors import INTERNAL, RESOURCE_EXHAUSTED, EtcdError
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.snapshot.access_rules import export_access
 from dkv.etcd.snapshot.writer import SnapshotWriter
 from dkv.host.clock import now_ms
-from dkv.kv.access import Access, unpack_access
+from dkv.kv.access import unpack_access
 from dkv.kv.version import Version
 from dkv.limits import INT_MAX, KIB, LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
 from dkv.protocol import ops
@@ -67,7 +66,7 @@ class _Spool:
 
 
 async def snapshot(call: Call, _request: pb.SnapshotRequest) -> AsyncIterator[pb.SnapshotResponse]:
-    """Stream the database and then its hash. The node permits this only to admins."""
+    """Stream the database and then its hash. This needs the role `backup` or `admin`."""
     # Have the node check the caller's permission before the call may wait for its turn. This
     # request continues a backup beyond its end, so it reads nothing.
     await call.execute(ops.Snapshot(revision=1, after=INT_MAX - 1))
@@ -132,10 +131,6 @@ def _create_writer(call: Call, header: BackupHeader, metadata: BackupMetadata) -
     """Convert everything but the keys, and log what etcd would not restore."""
     settings = call.node.settings
     access = unpack_access(header.access)
-    # With --etcd-open, anonymous callers manage the users that etcdctl has created, as in etcd.
-    # They must log in as an admin to get the password hashes of other users.
-    if settings.keys and not call.user and _has_native_password(access):
-        raise permission_denied()
     warnings: list[str] = []
     auth = export_access(access, not (settings.is_open or settings.shared_user), warnings)
     for warning in warnings:
@@ -143,14 +138,6 @@ def _create_writer(call: Call, header: BackupHeader, metadata: BackupMetadata) -
     writer = SnapshotWriter(header, auth)
     writer.add_leases(sorted([*header.leases, *metadata.unused_leases]))
     return writer
-
-
-def _has_native_password(access: Access) -> bool:
-    # A user from dkvctl can be assigned named roles too, so the kind of hash also matters.
-    return any(
-        user.password and not (name in access.user_roles and is_bcrypt_hash(user.password))
-        for name, user in access.users.items()
-    )
 
 
 def _storage_error(problem: str) -> EtcdError:

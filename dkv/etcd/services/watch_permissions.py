@@ -9,11 +9,11 @@ from contextlib import suppress
 
 from dkv.client import Denied, Invalid
 from dkv.etcd.call import Call
+from dkv.etcd.services.auth import read_rules
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.etcd.services.watch_history import read_current_position
-from dkv.kv.access import access_from_dict
+from dkv.kv.access import ADMIN
 from dkv.messages.entries import Caller
-from dkv.protocol import ops
 
 
 async def authorize_ranges(call: Call, ranges: Iterable[KeyRange]) -> dict[KeyRange, int]:
@@ -29,15 +29,12 @@ async def authorize_ranges(call: Call, ranges: Iterable[KeyRange]) -> dict[KeyRa
     access_versions: dict[KeyRange, int] = {}
     # A permission may start at a longer key than a watch can, which makes the watch invalid.
     with suppress(Denied, Invalid):
-        access = access_from_dict((await call.execute(ops.Access())).result)
-        role = access.user_role(call.user)
-        caller = Caller(call.user, is_admin=not call.user or role == "admin", user_role=role)
-        permissions = access.permissions_for(caller)
+        rules = await read_rules(call)
+        caller = Caller(call.user, ADMIN if ADMIN in rules.caller_roles else "")
+        permissions = rules.access.permissions_for(caller)
         groups: dict[KeyRange, list[KeyRange]] = {}
         for keys in ranges:
-            if permissions is None:
-                groups.setdefault(KeyRange(b"", b""), []).append(keys)
-            elif permissions.covers(keys.start, keys.end, write=False):
+            if permissions.covers(keys.start, keys.end, write=False):
                 readable = KeyRange(*permissions.readable_range(keys.start))
                 groups.setdefault(readable, []).append(keys)
         for readable, covered_ranges in groups.items():

@@ -4,22 +4,39 @@ A rule that the other store cannot express is replaced by a stricter one, never 
 one. Each such change is described in a list of warnings.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple, TypeVar
 
 import msgspec
 
 from dkv.backup.file_format import BackupError
 from dkv.etcd.auth.passwords import is_bcrypt_hash
-from dkv.etcd.auth.role_view import from_etcd_range, view_roles
+from dkv.etcd.auth.role_view import from_etcd_range, list_roles, to_etcd_names, to_etcd_permissions
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.snapshot import layout
 from dkv.etcd.snapshot.bolt import BoltReader, BoltWriter, CorruptFileError
 from dkv.etcd.snapshot.history import AUTHOR
 from dkv.host.text import quote_key
 from dkv.ids import is_valid_user_name
-from dkv.kv.access import Access, Grant, Permissions, Revocation, User, unpack_access
-from dkv.kv.roles import ROOT, RangePermission, is_valid_range, is_within_limits
+from dkv.kv.access import (
+    ADMIN,
+    BACKUP,
+    BUILT_IN_ROLES,
+    NO_RULES,
+    READER,
+    ROOT,
+    WRITER,
+    Access,
+    RangePermission,
+    Revocation,
+    User,
+    is_valid_range,
+    is_valid_role_name,
+    personal_role,
+    personal_role_owner,
+    rename_reserved,
+    unpack_access,
+)
 from dkv.limits import MAX_USERS, MIB
 
 _ENABLED_KEY = b"authEnabled"
@@ -84,8 +101,8 @@ def import_access(auth: EtcdAuth, saved: bytes, warnings: list[str]) -> bytes:
 
     Args:
         auth: etcd's users and roles.
-        saved: The rules that dkv had before the store moved to etcd, or empty. Their revocations,
-            and their grants for dkv certificates, remain in force.
+        saved: The rules that dkv had before the store moved to etcd, or empty. Their revocations
+            remain in force.
         warnings: Receives a description of each rule that is not converted exactly.
 
     Raises:
@@ -101,39 +118,56 @@ def import_access(auth: EtcdAuth, saved: bytes, warnings: list[str]) -> bytes:
 
 
 def _replace_users_and_roles(access: Access, auth: EtcdAuth, warnings: list[str]) -> Access:
-    stored_users = _by_valid_name(auth.users, "user", warnings)
+    stored_users = _by_valid_name(auth.users, "user", is_valid_user_name, warnings)
+    stored_roles = _by_valid_name(auth.roles, "role", is_valid_role_name, warnings)
     if len(stored_users) > MAX_USERS:
         raise _limit_error()
-    roles = {
-        name: _import_permissions(name, role, warnings)
-        for name, role in _by_valid_name(auth.roles, "role", warnings).items()
-    }
-    user_roles = {
-        name: tuple(sorted({role for role in user.roles if role in roles and role != ROOT}))
-        for name, user in stored_users.items()
-    }
-    if not is_within_limits(roles, user_roles):
+    if deleted := sorted(access.users.keys() - stored_users):
+        warnings.append(f"these earlier dkv users no longer exist in etcd: {', '.join(deleted)}")
+    new_names = {ROOT: ADMIN}  # etcd lets users have this role even if it was never created.
+    roles = {}
+    for name, role in stored_roles.items():
+        new_name = _import_role_name(name, stored_roles, warnings)
+        if new_name not in BUILT_IN_ROLES:
+            permissions = _import_permissions(new_name, role, warnings)
+            if personal_role_owner(name) and not (
+                permissions and _is_held_by_owner(name, stored_users)
+            ):
+                warnings.append(f"the personal role {name} is empty or unused, and is not restored")
+                continue
+            roles[new_name] = permissions
+        new_names[name] = new_name
+    users = [_import_user(access, user, new_names, warnings) for user in stored_users.values()]
+    access = access.replace(users=users, roles=roles)
+    if not access.is_within_limits():
         raise _limit_error()
-    # In etcd, a user's grants were a role, which may have been taken away since. Keep an empty
-    # entry for each restricted name, because a dkv certificate without one is unrestricted.
-    principals = access.principals.copy()
-    for name in sorted({*access.users, *stored_users}):
-        if access.grants_of(name):
-            warnings.append(f"the earlier dkv grants of {name} are replaced by its roles in etcd")
-            principals[name] = Permissions(())
-    return access.replace(
-        users=[_import_user(access, name, user, warnings) for name, user in stored_users.items()],
-        roles=roles,
-        user_roles=user_roles,
-        principals=principals,
-    )
+    return access
 
 
-def _by_valid_name(records: list[_Record], label: str, warnings: list[str]) -> dict[str, _Record]:
+def _import_role_name(name: str, roles: Mapping[str, pb.StoredRole], warnings: list[str]) -> str:
+    """Return dkv's name for a role. It becomes a built-in role only if that permits the same."""
+    if name == ROOT:
+        return ADMIN
+    is_equivalent = name in (READER, WRITER) and roles[name] == _export_role(NO_RULES, name)
+    if is_equivalent or name not in BUILT_IN_ROLES:
+        return name
+    new_name = rename_reserved(name, roles)
+    warnings.append(f"role {name} becomes {new_name}, because dkv has a built-in role of that name")
+    return new_name
+
+
+def _is_held_by_owner(role: str, users: Mapping[str, pb.StoredUser]) -> bool:
+    owner = users.get(personal_role_owner(role))
+    return owner is not None and role in owner.roles
+
+
+def _by_valid_name(
+    records: list[_Record], label: str, is_valid: Callable[[str], bool], warnings: list[str]
+) -> dict[str, _Record]:
     valid = {}
     for record in records:
         name = record.name.decode(errors="replace")
-        if is_valid_user_name(name):
+        if is_valid(name):
             valid[name] = record
         else:
             warnings.append(
@@ -165,7 +199,13 @@ def _import_permissions(
     return tuple(sorted(permissions))
 
 
-def _import_user(access: Access, name: str, user: pb.StoredUser, warnings: list[str]) -> User:
+def _import_user(
+    access: Access, user: pb.StoredUser, role_names: Mapping[str, str], warnings: list[str]
+) -> User:
+    name = user.name.decode()
+    roles = {role_names[role] for role in user.roles if role in role_names}
+    if foreign := set(filter(personal_role_owner, roles)) - {personal_role(name)}:
+        warnings.append(f"user {name} loses others' personal roles: {', '.join(sorted(foreign))}")
     password = "" if user.options.no_password else user.password.decode(errors="replace")
     if password and not is_bcrypt_hash(password):
         warnings.append(
@@ -174,19 +214,17 @@ def _import_user(access: Access, name: str, user: pb.StoredUser, warnings: list[
         password = ""
     # Revoked passwords are never exported, so earlier revocations do not apply to this one.
     serial = max(access.lowest_valid_serial(name), 1)
-    return User(name, "admin" if ROOT in user.roles else "writer", password, serial, AUTHOR, 0)
+    return User(name, tuple(sorted(roles - foreign)), password, serial, AUTHOR, 0)
 
 
 def check_saved_access(packed: bytes) -> None:
     """Raise `ValueError` if serialized access rules have a field of the wrong type."""
     access = unpack_access(packed)
     for value, kind in (
-        ([access.required, access.auth_enabled], list[bool]),
-        ({name: access.grants_of(name) for name in access.principals}, dict[str, list[Grant]]),
+        (access.auth_enabled, bool),
         (access.revoked, list[Revocation]),
         (access.users, dict[str, User]),
         (access.roles, dict[str, list[RangePermission]]),
-        (access.user_roles, dict[str, list[str]]),
     ):
         msgspec.convert(value, kind, builtin_types=[bytes])
 
@@ -208,7 +246,6 @@ def export_access(access: Access, requires_user: bool, warnings: list[str]) -> E
             etcd does so only with authentication enabled.
         warnings: Receives a description of each rule that is not converted exactly.
     """
-    view = view_roles(access)
     # etcd would accept a revoked certificate or password, so such a user must get no access.
     revoked = {revocation.name for revocation in access.revoked}
     users = []
@@ -220,7 +257,7 @@ def export_access(access: Access, requires_user: bool, warnings: list[str]) -> E
         stored = pb.StoredUser(
             name=name.encode(),
             password=user.password.encode() if has_password else b"",
-            roles=[] if name in revoked else view.user_roles[name],
+            roles=[] if name in revoked else to_etcd_names(set(user.roles) - {BACKUP}),
             options=pb.UserAddOptions(no_password=not has_password),
         )
         users.append(stored)
@@ -229,20 +266,21 @@ def export_access(access: Access, requires_user: bool, warnings: list[str]) -> E
         ("these users lose their roles, because of a revocation", revoked & set(access.users)),
         ("the revocations of these names are not enforced", revoked),
         (
-            "these names are not users, and lose their grants",
-            access.principals.keys() - access.users,
+            "these users lose the role backup",
+            {name for name, user in access.users.items() if BACKUP in user.roles},
         ),
     ):
         if names:
             warnings.append(f"{problem}: {', '.join(sorted(names))}")
-    roles = [_export_role(name, view.roles[name]) for name in sorted(view.roles)]
+    roles = [_export_role(access, name) for name in to_etcd_names(list_roles(access) - {BACKUP})]
     auth = EtcdAuth(access.auth_enabled or requires_user, users, roles)
     if auth.is_enabled and not any(ROOT in user.roles for user in users):
         warnings.append("no user has the role root; add an admin, and save a new snapshot")
     return auth
 
 
-def _export_role(name: str, permissions: list[pb.Permission]) -> pb.StoredRole:
+def _export_role(access: Access, name: str) -> pb.StoredRole:
+    permissions = [] if name == ROOT else to_etcd_permissions(access, name)
     # In etcd, a range of all keys starts at a zero byte, not at the empty key.
     for permission in permissions:
         permission.key = permission.key or b"\0"

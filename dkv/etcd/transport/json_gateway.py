@@ -63,7 +63,7 @@ class JsonGateway:
             method = METHODS_BY_PATH.get(request.path)
             response: web.StreamResponse
             if method is None:
-                response = await self._serve_endpoint(request, connection)
+                response = await self._serve_endpoint(request)
             elif request.method != "POST":
                 response = web.Response(status=405, text="Method Not Allowed\n")
             else:
@@ -73,14 +73,11 @@ class JsonGateway:
         finally:
             connection.account.charge(-CALL_BYTES)
 
-    async def _serve_endpoint(
-        self, request: web.BaseRequest, connection: Connection
-    ) -> web.Response:
+    async def _serve_endpoint(self, request: web.BaseRequest) -> web.Response:
         response = await self._dispatcher.node.singleton(HttpEndpoints).respond(
             request.method,
             request.path,
             request.rel_url.raw_query_string,
-            connection.certificate,
             is_browser=is_browser_request(request.headers),
         )
         headers = {"Content-Type": response.content_type}

@@ -46,9 +46,7 @@ async def _serve_endpoint(dispatcher: Dispatcher, stream: Stream, path: str, que
     query_bytes = _PARSED_QUERY_FACTOR * len(query)
     connection.account.charge(query_bytes)
     try:
-        response = await endpoints.respond(
-            http_method, path, query, connection.certificate, is_browser=is_browser
-        )
+        response = await endpoints.respond(http_method, path, query, is_browser=is_browser)
     finally:
         connection.account.charge(-query_bytes)
     headers = _headers(response.status, response.content_type)
