@@ -55,6 +55,7 @@ class GlobalOptions:
     def __init__(self) -> None:
         self.sources: dict[str, ParameterSource | None] = {}
         self._make_rereadable = cache(_make_rereadable)  # A pipe can be read only once.
+        self._get_passphrase = cache(_get_passphrase)  # A command prompts only once.
 
     def command_line_target(self) -> "TargetOptions":
         """Return the connection options from the command line, ignoring environment variables."""
@@ -115,10 +116,10 @@ class GlobalOptions:
         if target.insecure:
             return {"insecure": True}
         if not isinstance(target.bundle, str):
-            return {"bundle": target.bundle, "passphrase": _get_passphrase(target.bundle)}
+            return {"bundle": target.bundle, "passphrase": self._get_passphrase(target.bundle)}
         if target.bundle:
             bundle = self._make_rereadable(target.bundle)
-            return {"bundle": bundle, "passphrase": _get_passphrase(Path(bundle))}
+            return {"bundle": bundle, "passphrase": self._get_passphrase(Path(bundle))}
         files = {"--cert": target.cert, "--key": target.key, "--cacert": target.cacert}
         missing = [option for option, path in files.items() if not path]
         if missing:
@@ -128,7 +129,7 @@ class GlobalOptions:
                 "certificates, use --insecure"
             )
         paths = {option.strip("-"): self._make_rereadable(path) for option, path in files.items()}
-        return {**paths, "passphrase": _get_passphrase(Path(paths["key"]))}
+        return {**paths, "passphrase": self._get_passphrase(Path(paths["key"]))}
 
 
 def _make_rereadable(path: str) -> str:

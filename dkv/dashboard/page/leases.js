@@ -11,8 +11,8 @@ export function renderLeases () {
   updateTable($('leases'), rows.map(leaseCells))
   const total = Math.max(rows.length, store.nodes.find(n => n.up && n.role === 'leader')?.leases ?? 0)
   const unavailableMessage = store.leases.rows ? '' : 'No data available.'
-  $('locks-status').textContent = unavailableMessage || (isNonAdmin()
-    ? "Showing only locks that the dashboard user holds or is waiting for."
+  $('locks-status').textContent = unavailableMessage || (isNonAdmin() && !moreLocks
+    ? "Showing only locks that are visible to the dashboard user."
     : moreLocks
       ? `Showing ${formatNumber(locks.length)}. The list may be incomplete.`
       : `${formatNumber(locks.length)} held`)

@@ -22,6 +22,7 @@ from dkv.messages.messages import EntryTimes, TailQuery
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import UNKNOWN_OPERATION, operation_name
+from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.results import CommandSummary, EntrySummary
 from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.txn import READS, decode_txn
@@ -189,8 +190,11 @@ class AppliedEntries:
                 return b"on" if op.on else b"off"
             case ops.AccessAssign() | ops.AccessUnassign():
                 return f"{op.name} {op.role}".encode()
-            case ops.AccessRoleGrant() | ops.AccessRoleRemove():
-                return b"%b [%b, %b)" % (op.name.encode(), op.start, op.end)
+            case ops.AccessRoleGrant():
+                mode = "write" if op.write else "read"
+                return f"{op.name} {mode} ".encode() + _describe_range(op.start, op.end)
+            case ops.AccessRoleRemove():
+                return f"{op.name} ".encode() + _describe_range(op.start, op.end)
             case (
                 ops.AccessRevoke()
                 | ops.AccessUnrevoke()
@@ -203,6 +207,10 @@ class AppliedEntries:
             ):
                 return op.name.encode()
         return b""
+
+
+def _describe_range(start: bytes, end: bytes) -> bytes:
+    return start + b"*" if end == end_of_prefix(start) else b"[%b, %b)" % (start, end)
 
 
 def _summarize_entry(item: _BufferedEntry, now: Instant) -> EntrySummary:

@@ -224,7 +224,7 @@ def test_roles_and_revocations_update_live_and_are_escaped(page: Page, cluster: 
     with cluster.client() as kv:
         kv.access.grant("app", read=[malicious_prefix], write=["k" * 1_000, b"\xff"])
         kv.access.revoke("attacker", serial=1_700_000_000_000, until=2**40, key=b"k" * 32)
-        expect(role_cells).to_contain_text(["app", "read", escaped_prefix, "admin, "])
+        expect(role_cells).to_contain_text(["app", "read", "onerror=alert(1)>\\u202e\\n", "admin, "])
         expect(page.locator("#roles tr", has_text="\\xff").locator("td")).to_contain_text(
             ["app", "write", "\\xff", "admin, "]
         )
@@ -232,7 +232,7 @@ def test_roles_and_revocations_update_live_and_are_escaped(page: Page, cluster: 
             ["attacker", re.compile("certificates .* 2023.*, and one public key"), "admin, "]
         )
         expect(page.locator("#users td")).to_contain_text(["app", "@app", "admin, "])
-        expect(log_row(page, f"grant app read {escaped_prefix}")).to_be_visible()
+        expect(log_row(page, f"role_grant @app read {escaped_prefix}")).to_be_visible()
         log_row(page, "revoke attacker").click()
         expect(page.locator("#entry dt:text-is('Change') + dd")).to_have_text("revoke attacker")
         expect(page.locator("#entry a")).to_have_count(0)

@@ -26,6 +26,7 @@ ARGUMENTS = {
     "change": lambda value: value,
     "ttl": 60,
     "on": False,
+    "password_hash": "",
     "role": "reader",
     "op": ops.Members(),
 }

@@ -18,6 +18,7 @@ from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.dashboard.recent_log import EntryFilter
 from dkv.protocol import ops
 from dkv.testing import MemoryCluster
+from tests.support.waiting import async_wait_until
 
 
 @pytest.fixture
@@ -108,17 +109,33 @@ def test_access_changes_are_log_rows_without_keys(cluster: MemoryCluster) -> Non
     admin.access.revoke("web", serial=1, until=2**40)
     rows = Feed(load_log(cluster), EntryFilter(), "").next_update(1)["rows"]
     assert [(row.key, row.detail) for row in rows if row.op == "access"] == [
-        (None, "grant web read *"),
-        (None, "grant web write web/*"),
-        (None, "remove web write web/*"),
-        (None, "remove web all grants"),
-        (None, "forget web"),
-        (None, "require on"),
-        (None, "require off"),
+        (None, "role_grant @web read *"),
+        (None, "role_grant @web write web/*"),
+        (None, "role_remove @web web/*"),
+        (None, "unassign web @web"),
         (None, "revoke web"),
     ]
     # `tail` lists recent log entries. No access change matches a filter on the key prefix.
     assert admin.execute(ops.Tail(after=1, prefix=b"web")).result["items"] == ()
+
+
+@pytest.mark.parametrize("role", ["admin", "writer"])
+def test_assigned_role_decides_whether_the_log_is_read(cluster: MemoryCluster, role: str) -> None:
+    admin = cluster.client()
+    admin.access.user_add("anna")
+    admin.access.assign("anna", role)
+    model = ClusterModel()
+    node = NodeView("n1", "n1", is_up=True)
+    model.nodes["n1"] = node
+
+    async def poll() -> None:
+        async with cluster.async_client(name="anna", role="client", timeout=30) as kv:
+            task = asyncio.create_task(LogPoller(model, node).run(kv))
+            await async_wait_until(lambda: model.is_log_loaded or node.is_log_denied, "a result")
+            task.cancel()
+
+    asyncio.run(poll())
+    assert node.is_log_denied == (role != "admin")
 
 
 def test_cached_log_is_cleared_when_access_is_denied(cluster: MemoryCluster) -> None:
