@@ -112,10 +112,13 @@ class Trust(NamedTuple):
             f"trust domain {fingerprint(self.domain)}, generation {self.generation}",
         )
         blocks = [encode_pem(DOMAIN_PEM_LABEL, pack([self.domain, self.generation]), comments)]
-        for authority in self.authorities:
-            blocks.append(encode_pem(AUTHORITY_PEM_LABEL, authority.blob, [authority.describe()]))
-        for cert in (*self.server_certificates, *self.node_certificates):
-            blocks.append(encode_pem(CERTIFICATE_PEM_LABEL, cert.blob, [describe_key(cert)]))
+        blocks += [
+            encode_pem(AUTHORITY_PEM_LABEL, ca.blob, [ca.describe()]) for ca in self.authorities
+        ]
+        blocks += [
+            encode_pem(CERTIFICATE_PEM_LABEL, cert.blob, [describe_key(cert)])
+            for cert in (*self.server_certificates, *self.node_certificates)
+        ]
         return b"\n".join(blocks)
 
     def verify_certificate(

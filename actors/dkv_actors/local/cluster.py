@@ -23,7 +23,6 @@ from dkv.host.parent_death import ParentWatchdog
 from dkv.host.tcp_port import listen
 from dkv.ids import Address, ClusterSeed
 from dkv.security.errors import CertificateError
-from dkv.security.identity import AUTHORITY_KEY_FILE
 from dkv.security.issuing.provisioning import provision_cluster
 from dkv.security.trust_file import load_trust
 from dkv_actors.backoff_timer import BackoffTimer
@@ -88,11 +87,7 @@ def _ensure_certificates(directory: Path, console: Console) -> None:
     # In this directory, the file `trust` holds the certificate authority's public key.
     certs = directory / "certs"
     nodes_with_data = [name for name in _NODE_NAMES if (directory / name / "log.db").exists()]
-    if (
-        nodes_with_data
-        and not (certs / "trust").exists()
-        and not (certs / AUTHORITY_KEY_FILE).exists()
-    ):
+    if nodes_with_data and not (certs / "trust").exists():
         raise CertificateError(
             f"{directory / nodes_with_data[0]} contains data, but the cluster's certificates are "
             f"missing. Restore {certs}, or start a new cluster with a different --dir. If the "

@@ -68,7 +68,7 @@ _PERMITS = {
     "backup": "backs up all data",
     "admin": "permits everything",
 }
-_dir_option = click.option(
+dir_option = click.option(
     "--dir",
     "directory",
     type=DIRECTORY,
@@ -124,7 +124,7 @@ def certs() -> None:
 
 @certs.command()
 @click.argument("nodes", nargs=-1, required=True)
-@_dir_option
+@dir_option
 @_days_option
 @_lock_ca_option
 @_etcd_option
@@ -144,7 +144,7 @@ def cluster(
     """
     if hosts and not etcd:
         raise click.UsageError("--host requires --etcd")
-    with _open_ca(directory, create=True) as ca:
+    with open_ca(directory, create=True) as ca:
         _print_authority(
             ca, ca.ensure_authority(new_passphrase=lambda: _prompt_new_passphrase(lock))
         )
@@ -170,7 +170,7 @@ def cluster(
     "NAME-client-CLIENT and contains the client's certificate, private key and trust file.",
 )
 @_role_option
-@_dir_option
+@dir_option
 @_days_option
 @_lock_ca_option
 @_etcd_option
@@ -215,7 +215,7 @@ def kubernetes(
             "--etcd requires --namespace, because the namespace is part of the host names in the "
             "TLS certificate"
         )
-    with redirect_stdout(sys.stderr), _open_ca(directory, create=not client) as ca:
+    with redirect_stdout(sys.stderr), open_ca(directory, create=not client) as ca:
         if client and etcd:
             click.echo(create_x509_issuer(ca).ensure_all([client], (), (), days))
             secrets = render_etcd_secret(
@@ -243,7 +243,7 @@ def kubernetes(
 
 
 @certs.command()
-@_dir_option
+@dir_option
 @click.option(
     "--days",
     type=click.IntRange(1, 36_500),
@@ -257,12 +257,12 @@ def init(directory: Path, days: int, lock: bool) -> None:
 
     Writes the CA's private key (authority.key) and the public trust file (trust).
     """
-    with _open_ca(directory, create=True) as ca:
+    with open_ca(directory, create=True) as ca:
         _print_authority(ca, ca.ensure_authority(days, lambda: _prompt_new_passphrase(lock)))
 
 
 @certs.command()
-@_dir_option
+@dir_option
 @_days_option
 def server(directory: Path, days: int | None) -> None:
     """Create the server certificate that nodes present to clients.
@@ -270,27 +270,27 @@ def server(directory: Path, days: int | None) -> None:
     All nodes share this certificate and its key. Clients learn the key from the trust file.
     To replace the key later, use `dkvctl certs rotate`.
     """
-    with _open_ca(directory) as ca:
+    with open_ca(directory) as ca:
         _print_issued(ca, ca.certify(SERVER, SERVER, days))  # Both its name and its role.
 
 
 @certs.command()
 @click.argument("names", nargs=-1, required=True)
-@_dir_option
+@dir_option
 @_days_option
 def node(names: tuple[str, ...], directory: Path, days: int | None) -> None:
     """Create a certificate and key for each given node.
 
     The names must match those in --initial-cluster.
     """
-    with _open_ca(directory) as ca:
+    with open_ca(directory) as ca:
         for name in names:
             _print_issued(ca, ca.certify(name, "node", days))
 
 
 @certs.command()
 @click.argument("name")
-@_dir_option
+@dir_option
 @_days_option
 @_role_option
 @_lock_option
@@ -325,7 +325,7 @@ def client(
     if endpoints and not bundle:
         raise click.UsageError("--endpoint requires --bundle FILE")
     is_piped = bundle is not None and is_stdout(bundle)
-    with _open_ca(directory) as ca:
+    with open_ca(directory) as ca:
         result = ca.certify(
             name, role or ca.client_role(name), days, lambda: _prompt_new_passphrase(lock)
         )
@@ -349,7 +349,7 @@ def client(
     help="Create a TLS server certificate and key for this node. Can be repeated.",
 )
 @_host_option
-@_dir_option
+@dir_option
 @_days_option
 def etcd_files(
     users: tuple[str, ...],
@@ -372,7 +372,7 @@ def etcd_files(
         raise click.UsageError("specify a user name or --node NAME")
     if hosts and not nodes:
         raise click.UsageError("--host requires --node NAME")
-    with _open_ca(directory) as ca:
+    with open_ca(directory) as ca:
         click.echo(create_x509_issuer(ca).ensure_all(users, nodes, hosts, days))
     for user in users:
         _print_user_reminder(user)
@@ -380,7 +380,7 @@ def etcd_files(
 
 @certs.command()
 @click.argument("names", nargs=-1)
-@_dir_option
+@dir_option
 @_days_option
 @click.option(
     "--new-key",
@@ -404,7 +404,7 @@ def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bo
     """
     if new_key and not names:
         raise click.UsageError("--new-key requires at least one certificate name")
-    with _open_ca(directory) as ca:
+    with open_ca(directory) as ca:
         ca.trust()  # Fails if there is no CA, which this command must not create.
         if not names:
             _print_authority(ca, ca.ensure_authority())
@@ -413,7 +413,7 @@ def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bo
             names,
             days,
             new_key=new_key,
-            get_new_passphrase=_prompt_replacement_passphrase,
+            get_new_passphrase=prompt_replacement_passphrase,
             report_note=lambda note: click.echo(note, err=True),
         ):
             click.echo(line)
@@ -424,6 +424,13 @@ certs.add_command(
         "status",
         "Show the certificates that members and clients use.",
         "dkv_cli.ctl.commands.certs_status",
+    )
+)
+certs.add_command(
+    LazyCommand(
+        "rotate",
+        "Replace the CA and all keys without downtime.",
+        "dkv_cli.ctl.commands.certs_rotate",
     )
 )
 certs.add_command(
@@ -483,7 +490,8 @@ def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
             click.echo(f"To check the cluster's revocation list, run `{command}`.", err=True)
 
 
-def _open_ca(path: Path, *, create: bool = False) -> CertificateDirectory:
+def open_ca(path: Path, *, create: bool = False) -> CertificateDirectory:
+    """Return a CA directory that prompts for passphrases."""
     return CertificateDirectory(path, now_ms(), prompt_passphrase, create=create)
 
 
@@ -496,7 +504,8 @@ def _prompt_new_passphrase(lock: bool) -> str | None:
     return passphrase
 
 
-def _prompt_replacement_passphrase(key_file: Path) -> str | None:
+def prompt_replacement_passphrase(key_file: Path) -> str | None:
+    """Ask for the passphrase of a key that replaces `key_file`. None means no encryption."""
     passphrase: str = click.prompt(
         f"New passphrase for {key_file} (leave empty for no encryption)",
         default="",
@@ -519,7 +528,7 @@ def _print_authority(directory: CertificateDirectory, action: str) -> None:
 
 
 def _print_user_reminder(name: str) -> None:
-    command = f"user add {name} --role admin" if name == ADMIN else f"grant {name} --write PREFIX"
+    command = f"role assign admin {name}" if name == ADMIN else f"grant {name} --write PREFIX"
     click.echo(
         f"The etcd certificate has only what user {name} is given. Once the cluster is running, "
         f"run `dkvctl access {command}`.",

@@ -44,7 +44,7 @@ def test_issued_certificates_can_be_loaded(
         files = (path / f"{name}.cert", path / f"{name}.key", path / "trust")
         identity = load_identity(*files, now_s, roles=(role,))
         assert identity.certificate.name == name
-        assert len(identity.trust.servers(now_s)) == 1
+        assert len(identity.trust.server_keys) == 1
 
 
 def test_keys_are_private_and_certificates_are_world_readable(
@@ -93,21 +93,41 @@ def test_cluster_command_issues_all_certificates(tmp_path: Path) -> None:
     assert len(certs.servers()) == 1
 
 
-def test_server_key_rotation_keeps_previous_key_trusted(
-    certs: CertsCli,
-) -> None:
+def test_renewing_the_server_changes_no_file_of_a_client(certs: CertsCli) -> None:
     certs.run_ok("server")
-    (first,) = certs.servers()
-    certs.run_ok("renew", "--new-key", "server")
-    second, old = certs.servers()
-    assert old == first
-    assert second.serial > first.serial
-    archived = load_trust(certs.path / "trust").verify_certificate(
-        read_file(certs.path / f"server-{first.serial}.cert"), "", int(time.time()), ("server",)
-    )
-    assert archived == first
-    certs.run_ok("renew", "--new-key", "server")
-    assert [c.serial for c in certs.servers()][1:] == [second.serial], "only two keys are trusted"
+    before = certs.read_files()
+    assert "certs rotate" in certs.run("renew", "--new-key", "server").stderr
+    assert certs.read_files() == before
+    certs.run_ok("renew", "server")
+    assert dict(certs.read_files().items() - before.items()).keys() == {"server.cert"}
+
+
+def test_client_has_no_role_by_default_and_keeps_one_until_revoked(certs: CertsCli) -> None:
+    assert "only what user api is given" in certs.run("client", "api").stdout
+    certs.run_ok("client", "web", "--role=writer")
+    assert "reads and writes every key" in certs.run("client", "web").stdout
+    assert "certs revoke web" in certs.run("client", "web", "--role=client").stderr
+    (certs.path / "revoked").write_text(f"web {2**41} -\n")
+    assert "only what user web is given" in certs.run("client", "web", "--role=client").stdout
+
+
+def test_only_clients_may_have_any_user_name(certs: CertsCli) -> None:
+    assert certs.run("node", "system:a@b").code == Exit.USAGE
+    certs.run_ok("client", "system:a@b")
+    certs.run_ok("renew", "--new-key", "system:a@b")
+    assert "private key matches" in certs.run("verify", certs.file("system%3Aa@b.cert")).stdout
+    assert not any(":" in file for file in certs.read_files())
+
+
+@pytest.mark.parametrize(
+    "command", ["cluster n1", "client web", "etcd web", "renew", "rotate start"]
+)
+def test_directory_of_0_5_is_refused_untouched(certs: CertsCli, command: str) -> None:
+    trust = certs.path / "trust"
+    trust.write_text(trust.read_text().partition("-----END DKV TRUST DOMAIN-----")[2])
+    before = certs.read_files()
+    assert "Move from 0.5" in certs.run(*command.split()).stderr
+    assert certs.read_files() == before
 
 
 def test_renew_skips_fresh_certificates_unless_named(
@@ -170,7 +190,7 @@ def test_show_describes_certificates_and_trust_files(certs: CertsCli) -> None:
     assert result.code == Exit.OK
     assert "name anna, role reader" in result.stdout
     assert "trust file" in result.stdout
-    assert "name server, role server" in result.stdout
+    assert "server key, signed by CA" in result.stdout
 
 
 def test_verify_accepts_valid_certificate_and_key(
@@ -250,7 +270,7 @@ def test_new_key_replaces_corrupt_key_with_requested_lifetime(certs: CertsCli) -
     certs.run_ok("client", "anna")
     (certs.path / "anna.key").write_text("corrupt")
     certs.run_ok("renew", "--new-key", "--days=7", "anna")
-    authority = load_trust(certs.path / "trust").authority
+    authority = load_trust(certs.path / "trust").authority_keys
     certificate = read_certificate(read_file(certs.path / "anna.cert"), authority)
     assert round((certificate.not_after - time.time()) / 86_400) == 7
 
@@ -278,7 +298,7 @@ def test_verify_explains_where_revocations_are_recorded(certs: CertsCli) -> None
 def test_revoke_rejects_the_certificate_of_another_name(certs: CertsCli) -> None:
     certs.run_ok("client", "web")
     certificate = read_certificate(
-        read_file(certs.path / "web.cert"), load_trust(certs.path / "trust").authority
+        read_file(certs.path / "web.cert"), load_trust(certs.path / "trust").authority_keys
     )
     with pytest.raises(NotRevocableError, match="was issued to web, not to api"):
         _check_revocable("api", [certificate])

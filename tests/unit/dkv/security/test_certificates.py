@@ -76,7 +76,7 @@ def one_bit_flips(data: bytes) -> list[bytes]:
 @pytest.mark.parametrize("role", ROLES)
 def test_certificate_round_trip(role: str) -> None:
     certificate = AUTHORITY.certify("n1", KEY_PAIR.public, role, NOW_S * 1_000 + 5, 365)
-    parsed = read_certificate(certificate.text, AUTHORITY.public)
+    parsed = read_certificate(certificate.text, TRUST.authority_keys)
     assert parsed == certificate
     assert (parsed.name, parsed.curve_key, parsed.role) == ("n1", KEY_PAIR.public, role)
     assert parsed.not_before <= NOW_S < parsed.not_after == NOW_S + 365 * DAY_S
@@ -85,14 +85,14 @@ def test_certificate_round_trip(role: str) -> None:
 
 def test_any_bit_flip_in_signed_data_is_rejected() -> None:
     for blob in one_bit_flips(CERTIFICATE.blob):
-        assert_rejected(decode_certificate, blob, AUTHORITY.public, "test")
+        assert_rejected(decode_certificate, blob, TRUST.authority_keys, "test")
 
 
 def test_bit_flip_in_pem_text_is_rejected_or_harmless() -> None:
     accepted_count = 0
     for text in one_bit_flips(CERTIFICATE.text):
         try:
-            assert read_certificate(text, AUTHORITY.public) == CERTIFICATE
+            assert read_certificate(text, TRUST.authority_keys) == CERTIFICATE
             accepted_count += 1
         except CertificateError:
             pass
@@ -104,11 +104,11 @@ def test_bit_flip_in_pem_text_is_rejected_or_harmless() -> None:
 
 def test_truncated_certificate_is_rejected() -> None:
     for size in range(len(CERTIFICATE.blob)):
-        assert_rejected(decode_certificate, CERTIFICATE.blob[:size], AUTHORITY.public, "test")
+        assert_rejected(decode_certificate, CERTIFICATE.blob[:size], TRUST.authority_keys, "test")
 
 
 def test_trailing_bytes_are_rejected() -> None:
-    assert_rejected(decode_certificate, CERTIFICATE.blob + b"\0", AUTHORITY.public, "test")
+    assert_rejected(decode_certificate, CERTIFICATE.blob + b"\0", TRUST.authority_keys, "test")
 
 
 def test_certificate_of_another_ca_is_rejected() -> None:
@@ -119,27 +119,28 @@ def test_certificate_of_another_ca_is_rejected() -> None:
 
 
 def test_trust_file_signature_is_invalid_for_certificates() -> None:
-    body = [1, "anna", KEY_PAIR.public, "admin", 0, INT_MAX, 1]
-    assert decode_certificate(sign(body), AUTHORITY.public, "test").role == "admin"
+    body = [2, "anna", KEY_PAIR.public, "admin", 0, INT_MAX, 1]
+    assert decode_certificate(sign(body), TRUST.authority_keys, "test").role == "admin"
     assert_rejected(
-        decode_certificate, sign(body, AUTHORITY_SIGNATURE_PREFIX), AUTHORITY.public, "test"
+        decode_certificate, sign(body, AUTHORITY_SIGNATURE_PREFIX), TRUST.authority_keys, "test"
     )
 
 
 @pytest.mark.parametrize(
     "body",
     [
-        [1, "anna", KEY_PAIR.public, "root", 0, 1, 1],
-        [1, "../anna", KEY_PAIR.public, "admin", 0, 1, 1],
-        [1, "anna", KEY_PAIR.public[:31], "admin", 0, 1, 1],
-        [1, "anna", "k" * 32, "admin", 0, 1, 1],
-        [1, "anna", KEY_PAIR.public, ["admin"], 0, 1, 1],
-        [1, "anna", KEY_PAIR.public, "admin", -1, 1, 1],
-        [1, "anna", KEY_PAIR.public, "admin", 0, 2**63, 1],
-        [1, "anna", KEY_PAIR.public, "admin", 0, 1, True],
-        [1, "anna", KEY_PAIR.public, "admin", 0, 1],
-        [1, "anna", KEY_PAIR.public, "admin", 0, 1, 1, 1],
-        [2, "anna", KEY_PAIR.public, "admin", 0, 1, 1],
+        [2, "anna", KEY_PAIR.public, "root", 0, 1, 1],
+        [2, "../anna", KEY_PAIR.public, "admin", 0, 1, 1],
+        [2, "anna", KEY_PAIR.public[:31], "admin", 0, 1, 1],
+        [2, "anna", "k" * 32, "admin", 0, 1, 1],
+        [2, "anna", KEY_PAIR.public, ["admin"], 0, 1, 1],
+        [2, "anna", KEY_PAIR.public, "admin", -1, 1, 1],
+        [2, "anna", KEY_PAIR.public, "admin", 0, 2**63, 1],
+        [2, "anna", KEY_PAIR.public, "admin", 0, 1, True],
+        [2, "anna", KEY_PAIR.public, "admin", 0, 1],
+        [2, "anna", KEY_PAIR.public, "admin", 0, 1, 1, 1],
+        [3, "anna", KEY_PAIR.public, "admin", 0, 1, 1],
+        [2, "a:b", KEY_PAIR.public, "node", 0, 1, 1],
         {"version": 1},
         [],
         7,
@@ -148,7 +149,7 @@ def test_trust_file_signature_is_invalid_for_certificates() -> None:
     ids=repr,
 )
 def test_signed_certificate_with_invalid_fields_is_rejected(body: object) -> None:
-    assert_rejected(decode_certificate, sign(body), AUTHORITY.public, "test")
+    assert_rejected(decode_certificate, sign(body), TRUST.authority_keys, "test")
 
 
 @pytest.mark.parametrize("name", ["", "../x", "a b", "a\x1b[2J", "x" * 64])
@@ -163,15 +164,17 @@ def test_ca_rejects_unknown_role() -> None:
 
 def test_text_must_contain_exactly_one_certificate() -> None:
     text = CERTIFICATE.text + CERTIFICATE.text
-    assert "2 dkv certificates" in str(assert_rejected(read_certificate, text, AUTHORITY.public))
-    assert_rejected(read_certificate, b"", AUTHORITY.public)
-    assert_rejected(read_certificate, TRUST.text, AUTHORITY.public)
+    assert "2 dkv certificates" in str(
+        assert_rejected(read_certificate, text, TRUST.authority_keys)
+    )
+    assert_rejected(read_certificate, b"", TRUST.authority_keys)
+    assert_rejected(read_certificate, TRUST.text, TRUST.authority_keys)
 
 
 def test_oversized_text_is_rejected() -> None:
     text = b"# " + b"x" * 4_096 + b"\n" + CERTIFICATE.text
     assert "exceeds the size limit" in str(
-        assert_rejected(read_certificate, text, AUTHORITY.public)
+        assert_rejected(read_certificate, text, TRUST.authority_keys)
     )
 
 
@@ -194,12 +197,12 @@ def test_slow_clock_does_not_invalidate_certificate() -> None:
     trust = TRUST._replace(server_certificates=(server_cert,))
     for clock_s in (0, NOW_S - 9 * 365 * DAY_S, NOW_S - DAY_S):
         assert trust.verify_certificate(CERTIFICATE.text, "test", clock_s, ROLES) == CERTIFICATE
-        assert trust.servers(clock_s) == (server_cert,)
+        assert trust.verify_server(server_cert.text, server_cert.curve_key, clock_s) == server_cert
 
 
 def test_postdated_certificate_is_rejected_until_valid() -> None:
-    body = [1, "anna", KEY_PAIR.public, "admin", NOW_S + DAY_S, NOW_S + 9 * DAY_S, NOW_S * 1_000]
-    certificate = decode_certificate(sign(body), AUTHORITY.public, "test")
+    body = [2, "anna", KEY_PAIR.public, "admin", NOW_S + DAY_S, NOW_S + 9 * DAY_S, NOW_S * 1_000]
+    certificate = decode_certificate(sign(body), TRUST.authority_keys, "test")
     error = assert_rejected(TRUST.verify_certificate, certificate.text, "test", NOW_S, ROLES)
     assert "is not valid before" in str(error)
     assert error.code is Code.CERTIFICATE_EXPIRED
@@ -265,18 +268,62 @@ def test_trust_file_round_trip() -> None:
     assert read_trust(trust.text, "test") == trust
 
 
-def test_servers_are_sorted_newest_first_without_expired_ones() -> None:
+def test_servers_are_pinned_newest_first() -> None:
     old = issue_server_certificate(at_s=NOW_S - DAY_S, days=30)
     new = issue_server_certificate(at_s=NOW_S)
     trust = read_trust(TRUST._replace(server_certificates=(old, new)).text, "test")
-    assert trust.servers(NOW_S) == (new, old)
-    assert trust.servers(NOW_S + 30 * DAY_S) == (new,)
-    assert trust.servers(NOW_S + 365 * DAY_S + 1) == ()
+    assert trust.server_keys == (new.curve_key, old.curve_key)
 
 
-def test_node_certificate_in_trust_file_is_ignored() -> None:
+def test_presented_server_certificate_counts_instead_of_the_pin() -> None:
+    pin = issue_server_certificate(days=1)
+    key = pin.curve_key
+    trust = TRUST._replace(server_certificates=(pin,))
+    later_s = NOW_S + 2 * DAY_S
+    renewed = AUTHORITY.certify("server", key, "server", later_s * 1_000, 1)
+    assert trust.verify_server(renewed.text, key, later_s) == renewed
+    error = assert_rejected(trust.verify_server, pin.text, key, later_s)
+    assert error.code is Code.CERTIFICATE_EXPIRED
+    assert_rejected(trust.verify_server, renewed.text, KEY_PAIR.public, later_s)
+    assert_rejected(trust.verify_server, CERTIFICATE.text, KEY_PAIR.public, later_s)
+    assert_rejected(trust.verify_server, b"", key, later_s)
+
+
+def test_each_certificate_depends_on_the_dates_of_its_own_ca() -> None:
+    authorities = (OTHER_AUTHORITY.self_sign(NOW_S, 9), AUTHORITY.self_sign(NOW_S, 1))
+    trust = read_trust(TRUST._replace(authorities=authorities).text, "test")
+    new = OTHER_AUTHORITY.certify("anna", KEY_PAIR.public, "client", NOW_S * 1_000, 9)
+    later_s = NOW_S + 2 * DAY_S
+    assert trust.verify_certificate(CERTIFICATE.text, "", NOW_S, ROLES).issuer == AUTHORITY.public
+    assert trust.verify_certificate(new.text, "", later_s, ROLES).issuer == OTHER_AUTHORITY.public
+    assert_rejected(trust.verify_certificate, CERTIFICATE.text, "", later_s, ROLES)
+
+
+@pytest.mark.parametrize(
+    ("role", "option"),
+    [("reader", ""), ("writer", ""), ("admin", " --role admin"), ("backup", " --role backup")],
+)
+def test_certificate_of_0_5_is_refused_with_a_command_that_widens_nothing(
+    tmp_path: Path, role: str, option: str
+) -> None:
+    blob = sign([1, "anna", KEY_PAIR.public, role, 0, INT_MAX, 1], b"dkv certificate 1\0")
+    old_certificate = encode_pem(CERTIFICATE_PEM_LABEL, blob, ())
+    old_trust = encode_pem(AUTHORITY_PEM_LABEL, TRUST.authorities[0].blob, ())
+    cert, key, trust = write_identity_files(tmp_path, role)
+    cert.write_bytes(old_certificate)
+    trust.write_bytes(old_trust)
+    for error in (
+        assert_rejected(TRUST.verify_certificate, old_certificate, "test", NOW_S, ROLES),
+        assert_rejected(read_trust, old_certificate + old_trust, "a bundle"),
+        assert_rejected(load_identity, cert, key, trust, NOW_S),
+    ):
+        assert f"`dkvctl certs client anna{option}`" in str(error)
+        assert error.code is Code.CERTIFICATE_REFUSED
+
+
+def test_node_certificate_in_trust_file_pins_no_server_key() -> None:
     node = AUTHORITY.certify("n1", KEY_PAIR.public, "node", NOW_S * 1_000, 365)
-    assert read_trust(TRUST.text + node.text, "test").servers(NOW_S) == ()
+    assert read_trust(TRUST.text + node.text, "test").server_keys == ()
 
 
 def test_trust_file_with_server_of_another_ca_is_rejected() -> None:
@@ -284,13 +331,17 @@ def test_trust_file_with_server_of_another_ca_is_rejected() -> None:
     assert_rejected(read_trust, TRUST.text + foreign.text, "test")
 
 
+def trust_text(authority_blob: bytes) -> bytes:
+    return TRUST._replace(authorities=(TRUST.authorities[0]._replace(blob=authority_blob),)).text
+
+
 def test_any_bit_flip_in_ca_block_is_rejected() -> None:
-    for blob in one_bit_flips(TRUST.blob):
-        text = encode_pem(AUTHORITY_PEM_LABEL, blob, ())
+    for blob in one_bit_flips(TRUST.authorities[0].blob):
+        text = trust_text(blob)
         assert_rejected(read_trust, text, "test")
 
 
-def test_trust_file_with_two_cas_is_rejected() -> None:
+def test_concatenation_of_trust_files_is_rejected() -> None:
     foreign = OTHER_AUTHORITY.create_trust(NOW_S, 3_650)
     assert_rejected(read_trust, TRUST.text + foreign.text, "test")
 
@@ -299,7 +350,7 @@ def test_trust_file_with_two_cas_is_rejected() -> None:
 def test_ca_with_out_of_range_times_is_rejected(times: tuple[int, int]) -> None:
     """A trust file is self-signed, so a valid signature does not make its fields trustworthy."""
     blob = sign([1, AUTHORITY.public, *times], AUTHORITY_SIGNATURE_PREFIX)
-    assert_rejected(read_trust, encode_pem(AUTHORITY_PEM_LABEL, blob, ()), "test")
+    assert_rejected(read_trust, trust_text(blob), "test")
 
 
 def test_load_node_certificates_returns_newest_per_node(
@@ -355,13 +406,13 @@ TEXTS = st.one_of(st.binary(max_size=300), MALFORMED_BLOCKS, BLOCKS, MUTATED_FIL
 @given(TEXTS)
 def test_fuzzed_certificate_raises_only_certificate_error(text: bytes) -> None:
     with suppress(CertificateError):
-        assert read_certificate(text, AUTHORITY.public) == CERTIFICATE
+        assert read_certificate(text, TRUST.authority_keys) == CERTIFICATE
 
 
 @given(TEXTS)
 def test_fuzzed_trust_file_raises_only_certificate_error(text: bytes) -> None:
     with suppress(CertificateError):
-        assert read_trust(text, "test").authority == TRUST.authority
+        assert read_trust(text, "test").authorities == TRUST.authorities
 
 
 NUMBERS = st.integers(-(2**63), 2**64 - 1)
@@ -373,7 +424,7 @@ MSGPACK = st.recursive(
     | st.text(max_size=9)
     | st.binary(max_size=40)
     | st.just(KEY_PAIR.public)
-    | st.sampled_from((1, "anna", "admin")),
+    | st.sampled_from((2, "anna", "admin")),
     lambda inner: st.lists(inner, max_size=8),
     max_leaves=12,
 )
@@ -383,8 +434,8 @@ MSGPACK = st.recursive(
 @given(MSGPACK)
 def test_fuzzed_signed_certificate_raises_only_certificate_error(body: object) -> None:
     try:
-        certificate = decode_certificate(sign(body), AUTHORITY.public, "test")
-        assert read_certificate(certificate.text, AUTHORITY.public) == certificate
+        certificate = decode_certificate(sign(body), TRUST.authority_keys, "test")
+        assert read_certificate(certificate.text, TRUST.authority_keys) == certificate
     except CertificateError:
         pass
 
@@ -396,8 +447,8 @@ def test_fuzzed_signed_ca_block_raises_only_certificate_error(
 ) -> None:
     blob = sign([1, AUTHORITY.public, *times], AUTHORITY_SIGNATURE_PREFIX)
     try:
-        trust = read_trust(encode_pem(AUTHORITY_PEM_LABEL, blob, ()), "test")
-        trust.check_time(NOW_S, "test")
+        trust = read_trust(trust_text(blob), "test")
+        trust.authorities[0].check_time(NOW_S, "test")
         assert isinstance(read_trust(trust.text, "test"), Trust)
     except CertificateError:
         pass

@@ -5,105 +5,12 @@ certificate's `curve_key` is its CurveZMQ public key, and its serial number is t
 milliseconds. The action "" means that a certificate was left unchanged.
 """
 
-import os
-import shutil
-import sys
-from collections.abc import Callable, Iterator
-from pathlib import Path
-from tempfile import TemporaryDirectory
-
 import pytest
 
-from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
-from dkv.security.identity import load_identity
 from dkv.security.issuing.authority import DAY_S, load_authority
-from dkv.security.issuing.directory import CertificateDirectory, ensure_cluster_certificates
 from dkv.security.issuing.revocation_file import RevocationRecord
-from dkv.security.trust_file import Trust, load_trust
-
-NOW_S = 1_800_000_000
-NODES = ("n1", "n2")
-ROLES = {"server": "server", "admin": "admin"} | dict.fromkeys(NODES, "node")
-
-
-class CaFixture:
-    """A CA's directory with a clock that the test controls."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-
-    def provision(self, now_s: int = NOW_S) -> dict[str, str]:
-        """Create or renew all of a cluster's certificates. Return the action taken, by name."""
-        with self.open(now_s) as directory:
-            return {
-                result.certificate.name: result.action
-                for result in ensure_cluster_certificates(directory, NODES)
-            }
-
-    def open(self, now_s: int = NOW_S) -> CertificateDirectory:
-        return CertificateDirectory(self.path, now_s * 1_000, lambda _path: None, create=True)
-
-    def files(self, pattern: str = "*") -> dict[str, bytes]:
-        return {p.name: p.read_bytes() for p in self.path.glob(pattern)}
-
-    def trust(self) -> Trust:
-        return load_trust(self.path / "trust")
-
-    def load(self, name: str, now_s: int = NOW_S) -> Certificate:
-        """Load a certificate as a node or a client does."""
-        files = (self.path / f"{name}.cert", self.path / f"{name}.key", self.path / "trust")
-        return load_identity(*files, now_s, roles=(ROLES[name],)).certificate
-
-    def assert_usable(self, now_s: int = NOW_S) -> None:
-        """Raise an error if a node or a client could not start with these files."""
-        certificates = {name: self.load(name, now_s) for name in ROLES}
-        assert certificates["server"].curve_key in {
-            c.curve_key for c in self.trust().servers(now_s)
-        }
-
-
-@pytest.fixture
-def certs(tmp_path: Path) -> Iterator[CaFixture]:
-    """Use tmpfs if possible, because these tests call fsync hundreds of times."""
-    tmpfs = Path("/dev/shm")
-    with TemporaryDirectory(dir=tmpfs if tmpfs.is_dir() else tmp_path) as directory:
-        yield CaFixture(Path(directory) / "certs")
-
-
-def run_until_crash(crash_point: int, work: Callable[[], object]) -> bool:
-    """Run `work` in a child that dies at file operation `crash_point`. Return True if it died."""
-    child = os.fork()
-    if not child:
-        operation_count = 0
-
-        def count(name: str, _arguments: object) -> None:
-            nonlocal operation_count
-            operation_count += name in ("open", "os.rename", "os.remove", "os.mkdir")
-            if operation_count == crash_point:
-                os._exit(9)
-
-        sys.addaudithook(count)
-        work()
-        os._exit(0)
-    _pid, status = os.waitpid(child, 0)
-    code = os.waitstatus_to_exitcode(status)
-    assert code in (0, 9)
-    return code == 9
-
-
-def iter_crash_states(directory: Path, work: Callable[[CaFixture], object]) -> Iterator[CaFixture]:
-    """Yield a copy of the directory for each point at which `work` can crash."""
-    crash_point = 1
-    while True:
-        certs = CaFixture(directory.with_name(f"interrupted-{crash_point}"))
-        if directory.exists():
-            shutil.copytree(directory, certs.path)
-        if not run_until_crash(crash_point, lambda certs=certs: work(certs)):  # type: ignore[misc]
-            assert crash_point > 10
-            return
-        yield certs
-        crash_point += 1
+from tests.support.ca_directory import NODES, NOW_S, CaFixture, iter_crash_states
 
 
 @pytest.mark.ci
@@ -134,19 +41,18 @@ def test_renewal_recovers_from_crash_at_any_point(certs: CaFixture) -> None:
 def test_interrupted_rekey_never_reuses_old_key(certs: CaFixture) -> None:
     def rekey(certs: CaFixture) -> None:
         with certs.open() as directory:
-            directory.rekey("server")
+            directory.rekey("n1")
 
     certs.provision()
-    old = certs.load("server")
+    old = certs.load("n1")
     for interrupted in iter_crash_states(certs.path, rekey):
-        has_certificate = (interrupted.path / "server.cert").exists()
-        if not has_certificate or interrupted.load("server") == old:
+        has_certificate = (interrupted.path / "n1.cert").exists()
+        if not has_certificate or interrupted.load("n1") == old:
             rekey(interrupted)
         interrupted.assert_usable()
-        assert interrupted.load("server").curve_key != old.curve_key
-        assert old in interrupted.trust().server_certificates, "the old key must stay trusted"
-        archived_key = interrupted.path / f"server-{old.serial}.key"
-        assert archived_key.read_bytes() == certs.files()["server.key"]
+        assert interrupted.load("n1").curve_key != old.curve_key
+        archived_key = interrupted.path / f"n1-{old.serial}.key"
+        assert archived_key.read_bytes() == certs.files()["n1.key"]
 
 
 def revoke_admin(certs: CaFixture, *, knows_key: bool = True) -> RevocationRecord:
@@ -215,11 +121,31 @@ def test_corrupt_revocation_file_blocks_renewal(certs: CaFixture) -> None:
         certs.provision()
 
 
-def test_trust_file_keeps_only_last_two_server_keys(certs: CaFixture) -> None:
+def test_lost_server_key_is_not_replaced_by_one_that_clients_do_not_know(certs: CaFixture) -> None:
     certs.provision()
+    for name in ("server.cert", "server.key"):
+        (certs.path / name).unlink()
+    before = certs.files()
+    with pytest.raises(CertificateError, match="from a node"):
+        certs.provision()
+    assert certs.files() == before
+
+
+def test_revoked_certificate_is_not_due_for_renewal(certs: CaFixture) -> None:
+    certs.provision()
+    revoke_admin(certs)
+    with certs.open(NOW_S + 360 * DAY_S) as directory:
+        assert {cert.name for cert in directory.expiring()} == {"server", *NODES}
+
+
+def test_name_authority_leaves_the_ca_key_alone(certs: CaFixture) -> None:
+    certs.provision()
+    keys = certs.files("*.key")
     with certs.open() as directory:
-        certificates = [directory.rekey("server").certificate for _ in range(2)]
-    assert set(certs.trust().server_certificates) == set(certificates)
+        directory.revoke([RevocationRecord("authority", 1, None)])
+        with pytest.raises(CertificateError, match="reserved"):
+            directory.certify("authority", "client")
+    assert certs.files("*.key") == keys
 
 
 def test_complete_directory_is_unchanged(certs: CaFixture) -> None:
@@ -239,7 +165,7 @@ def test_missing_server_certificate_is_added_to_trust_file(certs: CaFixture) -> 
     certs.assert_usable()
 
 
-@pytest.mark.parametrize("file_name", ["trust", "n1.cert", "server.cert"])
+@pytest.mark.parametrize("file_name", ["n1.cert", "server.cert"])
 @pytest.mark.parametrize("content", [None, b"", b"-----BEGIN DKV CERTIFICATE-----\nAAAA"])
 def test_missing_or_corrupt_public_file_is_recreated(
     certs: CaFixture, file_name: str, content: bytes | None
@@ -282,12 +208,15 @@ def test_mismatched_key_is_an_error(certs: CaFixture) -> None:
     certs.assert_usable()
 
 
-def test_new_ca_is_not_created_next_to_existing_certificates(certs: CaFixture) -> None:
+@pytest.mark.parametrize("lost", [["trust"], ["trust", "authority.key"]])
+def test_trust_file_is_not_created_next_to_existing_certificates(
+    certs: CaFixture, lost: list[str]
+) -> None:
     certs.provision()
-    for name in ("trust", "authority.key"):
+    for name in lost:
         (certs.path / name).unlink()
     before = certs.files()
-    with pytest.raises(CertificateError, match="Restore at least one of them"):
+    with pytest.raises(CertificateError, match="copy it from a node"):
         certs.provision()
     assert certs.files() == before
 
@@ -339,7 +268,7 @@ def test_expiring_ca_is_renewed(certs: CaFixture) -> None:
     later_s = NOW_S + 3_640 * DAY_S
     certs.provision(later_s)
     certs.assert_usable(later_s + 100 * DAY_S)
-    assert certs.trust().authority == before.authority
+    assert certs.trust().authority_keys == before.authority_keys
 
 
 def test_serial_increases_when_clock_goes_backwards(certs: CaFixture) -> None:
@@ -367,4 +296,4 @@ def test_missing_ca_key_is_an_error_only_after_expiry(
 def test_ca_key_matches_trust_file(certs: CaFixture) -> None:
     certs.provision()
     authority = load_authority(certs.path / "authority.key", None)
-    assert authority.public == certs.trust().authority
+    assert authority.public == certs.trust().authority_keys[0]
