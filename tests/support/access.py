@@ -21,6 +21,11 @@ def remove_op(name: str, prefix: bytes | None = None) -> RawOp:
     return "access_role_remove", personal_role(name), prefix, end_of_prefix(prefix)
 
 
+def toggle_op(is_present: bool) -> ops.Operation:
+    """Return the operation that adds or deletes an empty role. The rules keep no trace of it."""
+    return ops.AccessRoleAdd("marker") if is_present else ops.AccessRoleDelete("marker")
+
+
 def build_access(*changes: RawOp, access: Access = NO_RULES, timestamp_ms: int = 1) -> Access:
     """Return the rules that result from applying the changes to `access`."""
     for change in changes:

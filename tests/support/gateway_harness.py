@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.access import UNRESTRICTED
+from dkv.kv.access import NO_RULES
 from dkv.kv.response import pack_rejection, pack_response
 from dkv.limits import MS, RequestLimits
 from dkv.messages.address import ClientConnection, Instant, Local
@@ -24,6 +24,8 @@ from dkv.messages.messages import (
     Propose,
     Read,
     ReadIndex,
+    ReadIndexResponse,
+    ReadResponse,
 )
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.frames import pack_message
@@ -105,8 +107,7 @@ class GatewayHarness:
         self.frames: list[tuple[bytes, bytes]] = []  # The raw replies, as (client, frame).
         self._last_request_id = 0
         self.set_leader("n1")
-        # Load access rules that restrict no one.
-        self.handle(AccessChanged(UNRESTRICTED.pack()))
+        self.handle(AccessChanged(NO_RULES.pack()))
 
     def handle(self, *messages: Any) -> None:
         for destination, msg in self.gateway.handle(
@@ -155,6 +156,15 @@ class GatewayHarness:
         """Authenticate a connection by presenting a certificate."""
         self.send(("authenticate", f"{name}:{role}:{user}".encode()), user=user)
         assert self.responses.pop().outcome.ok
+
+    def pass_barrier(self) -> None:
+        """Complete the read with which the gateway brings its access rules up to date."""
+        batch = self.take_actor_message().batch
+        self.handle(ReadIndexResponse(batch=batch, index=1))
+        self.take_actor_message()
+        self.handle(
+            ReadResponse(batch=batch, applied_index=1, indexes=(0,), responses=(OK_RESPONSE,))
+        )
 
     # -- assertions --------------------------------------------------------------------------------
     def error(self) -> tuple[str, str]:

@@ -188,7 +188,7 @@ class ReplySender:
         """Reject all operations of a request. See `build_error` for the arguments."""
         self._stats.record(request, self._context, code)
         if code is Code.DENIED:
-            raw_op = request.raw_op or (request.op_names[0],)
+            raw_op = request.raw_op or request.unpack_writes()[0]
             self._audit.record_denial(request.principal.name, request.reply_to, raw_op, message)
         error = build_error(code, message, applied, self._context.cluster.leader)
         self._buffer_rejection(request.reply_to, len(request.op_names), error, revision, **details)

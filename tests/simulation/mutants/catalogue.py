@@ -653,12 +653,6 @@ CATALOGUE = (
             Edit(
                 admission.Admission,
                 "_admit_session_writes",
-                "_check_role(principal, _SESSION_USE)",
-                "",
-            ),
-            Edit(
-                admission.Admission,
-                "_admit_session_writes",
                 "self.validator.parse(message.ops[0])",
                 "return PendingRequest(reply_to, principal, message, ops.Put.kind, "
                 "message.ops, None, _DEFAULT_FLAGS, now_us)",

@@ -1,43 +1,98 @@
-"""Mutants of access control: grants, certificate revocation and lease ownership.
+"""Mutants of access control: roles, certificate revocation and lease ownership.
 
 Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
 edits of the form (class or module, function, old source, new source).
 
-A grant gives a principal access to a key prefix. A move renames all keys under a prefix.
+A move renames all keys under a prefix.
 """
 
-from dkv.kv import access, role_changes
+from collections.abc import Callable
+
+from dkv.kv import access
+from dkv.kv.access import changes, permissions
 from dkv.kv.reads import list_leases, txn
 from dkv.kv.state import State
 from dkv.protocol.txn import TxnBody
 from dkv_actors.cluster.address_book import AddressBook
+from dkv_actors.gateway import gateway
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
+from tests.simulation.permissions import test_bypass_attempts as bypasses
+from tests.simulation.permissions.authenticated_world import AuthenticatedWorld
 from tests.simulation.permissions.test_move_leased_key import check_move_of_leased_key
 from tests.simulation.permissions.test_no_leak import check_no_leak
 from tests.simulation.permissions.workload import run_workload
+from tests.simulation.scenarios import test_revocation
 from tests.simulation.scenarios.test_revoked_nodes import check_revoked_key_cannot_join
 from tests.simulation.scenarios.test_roles import check_auth_enable_on_lagging_node, check_roles
 
+
+def _attempt(test: Callable[[AuthenticatedWorld], None]) -> Callable[[int], None]:
+    return lambda seed: test(bypasses.populate(AuthenticatedWorld(seed, ("n1",))))
+
+
 PERMISSIONS = (
     Mutant(
-        "role_applies_to_certificate",
-        "A user's roles apply to a dkv certificate with the same name.",
-        check_roles,
-        (Edit(access.Access, "permissions_for", "caller.user_role and ", ""),),
-    ),
-    Mutant(
-        "user_without_roles_unrestricted",
-        "A user without roles can access all keys.",
-        check_roles,
+        "unknown_user_unrestricted",
+        "A certificate without a role or a user can access all keys.",
+        run_workload,
         (
             Edit(
                 access.Access,
                 "permissions_for",
-                "caller.name in self.user_roles",
-                "self.user_roles.get(caller.name)",
+                "_NO_PERMISSIONS",
+                '_CARRIED_PERMISSIONS["writer"]',
             ),
         ),
+    ),
+    Mutant(
+        "grant_narrows_access",
+        "Granting read access to a writable range makes it read-only.",
+        run_workload,
+        (Edit(changes, "_grant_permission", "not replace", "False"),),
+    ),
+    Mutant(
+        "sequential_put_needs_one_key",
+        "A permission for one key allows sequential keys that start with it.",
+        _attempt(bypasses.test_sequential_put_needs_its_whole_prefix),
+        (Edit(permissions, "_key_range", "op.sequential", "False"),),
+    ),
+    Mutant(
+        "only_the_gateway_checks_roles",
+        "A former admin can compact through a node whose rules are stale.",
+        _attempt(bypasses.test_request_that_passed_the_gateway_is_checked_again),
+        (Edit(access.Permissions, "check", "kind.name in self.denied_operations", "False"),),
+    ),
+    Mutant(
+        "creator_always_uses_its_lease",
+        "The creator of a lease can delete keys that it may not write.",
+        _attempt(bypasses.test_creator_cannot_delete_a_forbidden_key_through_its_lease),
+        (Edit(State, "may_use_lease", "record is None", "record is None or record.owner == name"),),
+    ),
+    Mutant(
+        "assigned_admin_unrevokes",
+        "Any recent certificate can undo a revocation once its user is made an admin.",
+        _attempt(bypasses.test_assigned_admin_cannot_reset_or_unrevoke),
+        (Edit(changes, "_has_credential_for", " and caller.role == ADMIN", ""),),
+    ),
+    Mutant(
+        "assigned_admin_skips_barrier",
+        "A former admin can change the members through a lagging node.",
+        lambda _seed: test_revocation.test_lagging_follower_does_not_serve_former_admin(),
+        (
+            Edit(
+                gateway,
+                "_needs_barrier",
+                "request.principal is not ANONYMOUS_ADMIN",
+                "request.principal.role",
+            ),
+        ),
+    ),
+    Mutant(
+        "stale_denial",
+        "A lagging node denies a write that a new role permits.",
+        lambda _seed: test_revocation.test_lagging_follower_does_not_deny_new_writer(),
+        (Edit(gateway, "_needs_barrier", "request.was_denied", "False"),),
     ),
     Mutant(
         "read_role_writes",
@@ -46,10 +101,10 @@ PERMISSIONS = (
         (Edit(access.Permissions, "__init__", "row.write", "True"),),
     ),
     Mutant(
-        "former_root_stays_admin",
-        "Taking the role root from a user has no effect.",
-        check_roles,
-        (Edit(role_changes, "_demote", 'role="writer"', 'role="admin"'),),
+        "unassigned_role_stays",
+        "Taking a role from a user has no effect.",
+        run_workload,
+        (Edit(changes, "_change_user", "_without_role(user, op.role)", "user"),),
     ),
     Mutant(
         "anonymous_after_auth_enable",
@@ -74,7 +129,7 @@ PERMISSIONS = (
         "move_only_reads_its_source",
         "A principal with read-only access to a prefix can move its keys away.",
         run_workload,
-        (Edit(access, "_check_operation", "op.move", "False"),),
+        (Edit(access.Permissions, "check", "op.move", "False"),),
     ),
     Mutant(
         "move_takes_a_foreign_lease",
@@ -125,6 +180,6 @@ PERMISSIONS = (
         "lease_shows_hidden_keys",
         "The owner of a lease sees the names of attached keys that it may not read.",
         check_no_leak,
-        (Edit(list_leases, "_visible_keys", "permissions is None", "True"),),
+        (Edit(list_leases, "_visible_keys", "permissions.reads_all", "True"),),
     ),
 )

@@ -75,9 +75,9 @@ class PermissionChecker:
         """Send a message to a running node. If it responds, check the outcomes and call back."""
         world = self._world
         identity, ops, session, first = message
-        self._identities[
-            Caller(identity.name, identity.role == "admin", identity.serial, identity.key)
-        ] = identity
+        self._identities[Caller(identity.name, identity.role, identity.serial, identity.key)] = (
+            identity
+        )
         # "lowest_sequence" is the lowest sequence number that may be retried. It never advances
         # here.
         header = {
@@ -125,7 +125,7 @@ class PermissionChecker:
         if self.model.rules.is_revoked(identity):
             return [RejectedError("denied")] * len(ops)
         if ops == (("open_session",),):
-            return [None]
+            return [None if self.model.rules.may_write(identity) else RejectedError("denied")]
         if session and self.session_owners[session] != identity.name:
             return [RejectedError("denied")] * len(ops)
         if (session, first) in self._cached_results:
@@ -154,8 +154,8 @@ class PermissionChecker:
                 # Lease renewals bypass the node's request queue, so they may overtake the earlier
                 # request in which the client presents its certificate.
                 continue
-            if not all(map(identity.has_role_for, message.ops)):
-                is_valid = outcome.code == "denied"
+            if outcome.code == "denied" and self._lacked_role(message, state_at_send):
+                is_valid = True  # The gateway denies this without a log entry.
             elif outcome.code == "denied" and self.model.rules.is_revoked(identity):
                 # Any node may deny this at once, and the workload never undoes a revocation.
                 is_valid = True
@@ -174,6 +174,13 @@ class PermissionChecker:
             if outcome.code in ("ok", "denied", "result_unavailable"):
                 self.counts[f"{op[0]} {outcome.code}"] += 1
         callback(outcomes)
+
+    def _lacked_role(self, message: Message, state_at_send: ModelState) -> bool:
+        return not all(
+            state.rules.has_role_for(message.identity, op)
+            for state in self._states_since(state_at_send.entry_index)
+            for op in message.ops
+        )
 
     def _states_since(self, entry_index: int) -> list[ModelState]:
         return [state for state in self._states if state.entry_index >= entry_index]

@@ -32,7 +32,7 @@ _MAX_LISTED_KEYS = 4  # When all leases are listed, each shows at most this many
 class ModelState(NamedTuple):
     """The model's state after a log entry. `ttls` maps each lease id to its TTL.
 
-    `compacted` is the compacted revision. `rules` has the grants, revocations and lease owners.
+    `compacted` is the compacted revision. `rules` has the roles, revocations and lease owners.
     """
 
     entry_index: int
@@ -139,12 +139,9 @@ class ReadModel:
         identity = self._identity
         rows = []
         for lease_id, owner in sorted(rules.owners.items()):
-            is_own = rules.owns(identity, lease_id)
-            if lease_id == lease or (not lease and (is_own or not rules.is_restricted(identity))):
+            if lease_id == lease or (not lease and rules.lists_lease(identity, lease_id)):
                 keys = sorted(key for key, item in self._keys.items() if item.lease == lease_id)
-                visible_keys = tuple(
-                    key for key in keys if is_own and rules.can_access_key(identity, key)
-                )
+                visible_keys = tuple(key for key in keys if rules.can_access_key(identity, key))
                 visible_keys = visible_keys if lease else visible_keys[:_MAX_LISTED_KEYS]
                 ttl_ms = self._state.ttls[lease_id]
                 rows.append(LeaseStatus(lease_id, ttl_ms, 0, owner, len(keys), visible_keys))
@@ -160,22 +157,22 @@ class ReadModel:
             return False
         rules = self._rules
         identity = self._identity
-        visible_names = {name for name, *_ in (*rules.grants.items(), *rules.revoked)}
-        visible_names = (
-            visible_names if identity.role == "admin" else visible_names & {identity.name}
-        )
-        grants = {
-            name: {(prefix, write) for prefix, write, *_ in rows} for name, rows in actual["names"]
-        }
+        visible_names = {identity.name}
+        visible_roles = rules.roles_of(identity)
+        if rules.is_admin(identity):
+            visible_names = {*rules.users, *(name for name, *_ in rules.revoked)}
+            visible_roles = {*rules.roles}
+        users = {name: set(roles) for name, roles, *_ in actual["users"]}
+        roles = {name: {row[:3] for row in rows} for name, rows in actual["roles"]}
         expected_revocations = [
             (name, serial, key) for name, serial, key in rules.revoked if name in visible_names
         ]
         revocations = [(name, serial, key) for name, serial, _until, key, *_ in actual["revoked"]]
         return (
-            # "required" is whether principals without grants are denied all keys.
-            actual["required"] == rules.required
-            and grants
-            == {name: rows for name, rows in rules.grants.items() if name in visible_names}
+            actual["auth_enabled"] == rules.auth_enabled
+            and set(actual["caller_roles"]) == rules.roles_of(identity)
+            and users == {name: rules.users[name] for name in visible_names & rules.users.keys()}
+            and roles == {name: rules.roles[name] for name in visible_roles & rules.roles.keys()}
             and _summarize_revocations(revocations) == _summarize_revocations(expected_revocations)
         )
 

@@ -21,6 +21,7 @@ from dkv.protocol.cursor import read_cursor
 from dkv.protocol.ops import named_arguments, operation
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import RawOp
+from tests.support.access import grant_op
 from tests.support.model.generator import KEYS, PREFIXES, ROOT, TxnGenerator
 from tests.support.model.interpreter import Item
 from tests.support.model.permissions import AccessControlledStore, Identity
@@ -35,7 +36,8 @@ _RANGE_BOUNDS = [b"", ROOT, *_STEMS, *PREFIXES, *map(end_of_prefix, PREFIXES), *
 _READS = (*["get", "list", "read_txn", "watch"] * 3, *["history", "leases"] * 2, "space", "access")
 _BATCHABLE_WRITES = ("add", "add", "delete", "delete_range", "lease_grant", "lease_revoke")
 _SINGLE_WRITES = (*["put"] * 6, "copy", "copy", "copy", "lease_renew")
-_PRIVILEGED_OPS = (("hash",), ("snapshot",), ("compact", None, 0), ("access_require", False))
+_PRIVILEGED_OPS = (("hash",), ("snapshot",), ("compact", None, 0), ("access_role_add", "x"))
+SHARED_ROLES = ("team", "app")
 
 
 class RequestGenerator(TxnGenerator):
@@ -61,7 +63,7 @@ class RequestGenerator(TxnGenerator):
         """Return the reads of one message or, rarely, a privileged operation."""
         self._identity = identity
         rng = self._rng
-        if rng.random() < 0.05 and identity.role != "admin":
+        if rng.random() < 0.05 and not self._store.rules.is_admin(identity):
             return (rng.choice(_PRIVILEGED_OPS),)
         name = rng.choice(_READS)
         consistency = {} if name == "watch" else {"serializable": self._maybe(True, 0.3)}
@@ -74,21 +76,32 @@ class RequestGenerator(TxnGenerator):
         """Return an admin operation that changes a client's permissions or the data they cover."""
         rng = self._rng
         name = identity.name
-        grants = sorted(self._store.rules.grants.get(name, ()))
-        new_grant = rng.choice(_GRANT_PREFIXES), rng.random() < 0.7
+        rules = self._store.rules
+        own_role = rng.choice(sorted(rules.users.get(name, ())) or SHARED_ROLES)
+        start, end, _write = rng.choice(
+            sorted(rules.roles.get(own_role, ())) or [(b"", b"", False)]
+        )
+        shared_role = rng.choice(SHARED_ROLES)
+        key = rng.choice(KEYS)
+        key_range = rng.choice((self._any_range(), (key, key + b"\0")))
+        write = rng.random() < 0.7
         # A revocation covers certificates up to a serial number, and optionally a public key.
-        serial_offset, key = rng.choice(
+        serial_offset, public_key = rng.choice(
             ((0, None), (0, identity.key), (-1, None), (-1, identity.key))
         )
-        # "access_forget" deletes a principal's entry with all its grants. "access_require" sets
-        # whether principals without an entry are denied.
         weights = {
-            ("access_grant", name, *new_grant): 10,
-            ("access_remove", name, *rng.choice([*grants, *grants, new_grant])): 5,
-            ("access_remove", name): 1,
-            ("access_forget", name): 1,
-            ("access_require", rng.random() < 0.5): 1,
-            ("access_revoke", name, identity.serial + serial_offset, FAR_FUTURE_S, key): 2,
+            grant_op(name, rng.choice(_GRANT_PREFIXES), write): 8,
+            ("access_role_grant", shared_role, *key_range, write): 3,
+            ("access_role_grant", own_role, start, end, False, rng.random() < 0.5): 2,
+            ("access_role_remove", own_role, start, end): 4,
+            ("access_role_add", shared_role): 1,
+            ("access_role_delete", own_role): 1,
+            ("access_assign", name, shared_role): 2,
+            ("access_assign", name, rng.choice(("reader", "writer", "backup", "admin", "@web"))): 2,
+            ("access_unassign", name, own_role): 2,
+            (rng.choice(("access_user_add", "access_user_delete")), name): 1,
+            ("access_reset",): 0.2,
+            ("access_revoke", name, identity.serial + serial_offset, FAR_FUTURE_S, public_key): 2,
             ("compact", None, 4): 1,
             ("put", rng.choice(KEYS), b"1", None, rng.choice([0, *self._store.ttls])): 3,
         }

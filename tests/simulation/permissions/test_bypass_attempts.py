@@ -1,7 +1,7 @@
 """Tests permission bypasses that are known from other stores, and similar ones specific to dkv.
 
 `web` may write `web/` and read `config/`. `bank` may write `secret/` and `web/shared/`. `anybody`
-has no grants, and is therefore not restricted to any prefix.
+has the built-in writer role.
 
 The operation "space" reports disk usage by key prefix, and
 "access" lists the access rules. `world` is a simulated cluster that runs in virtual time. Its
@@ -21,6 +21,7 @@ from dkv.protocol.results import LeaseStatus
 from dkv.protocol.schema import RawOp
 from tests.simulation.permissions.authenticated_world import ROOT, AuthenticatedWorld
 from tests.simulation.permissions.request_generator import FAR_FUTURE_S
+from tests.support.access import grant_op, remove_op
 from tests.support.model.permissions import Identity
 from tests.support.outcome import Outcome
 from tests.support.requests import event_keys, leased_put, session_header, txn
@@ -28,7 +29,7 @@ from tests.support.results import parse_list, parse_watch
 
 WEB = Identity("web")
 BANK = Identity("bank")
-ANYBODY = Identity("anybody")
+ANYBODY = Identity("anybody", "writer")
 SECRET_KEY = b"secret/password"
 SECRET_VALUE = b"hunter2"
 WEB_LEASE = 11
@@ -45,10 +46,8 @@ def world() -> AuthenticatedWorld:
 def populate(world: AuthenticatedWorld) -> AuthenticatedWorld:
     """Start the cluster, and write the leased secret (revisions 1, 2) and web's keys (3 to 5)."""
     world.serve()
-    world.execute_all(("access_grant", "web", b"web/", True), ("access_grant", "web", b"config/"))
-    world.execute_all(
-        *[("access_grant", "bank", prefix, True) for prefix in (b"secret/", b"web/shared/")]
-    )
+    world.execute_all(grant_op("web", b"web/", True), grant_op("web", b"config/"))
+    world.execute_all(*[grant_op("bank", prefix, True) for prefix in (b"secret/", b"web/shared/")])
     world.execute_all(
         ("lease_grant", BANK_LEASE, 600_000), ("put", SECRET_KEY, b"old"), identity=BANK
     )
@@ -89,13 +88,10 @@ def start_watch(world: AuthenticatedWorld, node: str = "n1") -> int:
 
 
 # -- Bypasses known from other stores --------------------------------------------------------------
-@pytest.mark.parametrize("identity", [WEB, ANYBODY], ids=["restricted", "unrestricted"])
-def test_lease_info_hides_keys_from_non_owners(
-    world: AuthenticatedWorld, identity: Identity
-) -> None:
+def test_lease_info_hides_unreadable_keys(world: AuthenticatedWorld) -> None:
     keys = SECRET_KEY, b"web/shared/k"
     world.execute_all(leased_put(keys[1], BANK_LEASE), identity=BANK)
-    assert list_lease_keys(world, identity, BANK_LEASE) == {BANK_LEASE: ()}
+    assert list_lease_keys(world, WEB, BANK_LEASE) == {BANK_LEASE: keys[1:]}
     assert (
         list_lease_keys(world, BANK, BANK_LEASE)
         == list_lease_keys(world, ROOT, BANK_LEASE)
@@ -103,24 +99,28 @@ def test_lease_info_hides_keys_from_non_owners(
     )
 
 
-@pytest.mark.parametrize("identity", [WEB, ANYBODY], ids=["restricted", "unrestricted"])
-def test_only_owner_can_revoke_or_renew_lease(
-    world: AuthenticatedWorld, identity: Identity
+def test_revoking_or_renewing_needs_write_permission_for_the_keys(
+    world: AuthenticatedWorld,
 ) -> None:
     for op in (
         ("lease_revoke", BANK_LEASE),
         txn(("lease_revoke", BANK_LEASE)),
         ("lease_renew", BANK_LEASE),
     ):
-        assert_rejected(world, op, identity)
+        assert_rejected(world, op)
     assert world.call_as(BANK, ("lease_revoke", BANK_LEASE)).result == 1
 
 
-def test_inaccessible_attached_key_does_not_block_lease_owner(world: AuthenticatedWorld) -> None:
-    assert_rejected(world, leased_put(b"web/a", BANK_LEASE))
-    world.execute_all(leased_put(b"web/a", BANK_LEASE))
-    assert world.call_as(BANK, ("lease_renew", BANK_LEASE)).result == 600_000
-    assert world.call_as(BANK, ("lease_revoke", BANK_LEASE)).result == 2
+def test_empty_lease_belongs_to_its_creator(world: AuthenticatedWorld) -> None:
+    for op in ("lease_renew", WEB_LEASE), ("lease_revoke", WEB_LEASE), leased_put(b"k", WEB_LEASE):
+        assert_rejected(world, op, ANYBODY)
+    world.execute_all(leased_put(b"web/a", WEB_LEASE), identity=WEB)
+    world.execute_all(("lease_renew", WEB_LEASE), identity=ANYBODY)
+
+
+def test_creator_cannot_delete_a_forbidden_key_through_its_lease(world: AuthenticatedWorld) -> None:
+    world.execute_all(leased_put(SECRET_KEY, WEB_LEASE))
+    assert_rejected(world, ("lease_revoke", WEB_LEASE))
 
 
 @pytest.mark.parametrize(
@@ -178,12 +178,12 @@ def test_revoked_key_is_denied_with_new_certificate(world: AuthenticatedWorld) -
 
 def test_pending_watch_is_denied_when_grant_is_removed(world: AuthenticatedWorld) -> None:
     poll = start_watch(world)
-    world.execute_all(("access_remove", "web", b"web/", True))
+    world.execute_all(remove_op("web", b"web/"))
     assert world.wait_for_outcome(poll, 100 * MS).code == "denied"
 
 
 def test_principal_stays_restricted_after_last_grant_is_removed(world: AuthenticatedWorld) -> None:
-    world.execute_all(("access_remove", "web", b"web/", True), ("access_remove", "web", b"config/"))
+    world.execute_all(remove_op("web", b"web/"), remove_op("web", b"config/"))
     assert_rejected(world, ("get", SECRET_KEY))
 
 
@@ -200,7 +200,7 @@ def test_lock_queue_requires_read_permission_on_its_keys(world: AuthenticatedWor
 
 def test_historical_reads_use_current_grants(world: AuthenticatedWorld) -> None:
     """`dkvctl diff` consists of such reads."""
-    world.execute_all(("access_remove", "web", b"web/", True))
+    world.execute_all(remove_op("web", b"web/"))
     for op in (
         operation("get", key=b"web/a", revision=3),
         operation("list", **WEB_RANGE, revision=3),
@@ -226,7 +226,7 @@ def test_list_of_leases_has_only_own_leases_and_readable_keys(world: Authenticat
         leased_put(b"web/a", WEB_LEASE),
     )
     assert list_lease_keys(world, WEB) == {WEB_LEASE: (b"web/a",)}
-    assert list_lease_keys(world, ANYBODY) == {WEB_LEASE: (), BANK_LEASE: ()}
+    assert list_lease_keys(world, ANYBODY) == list_lease_keys(world, ROOT)
 
 
 # With the real page size, only a restored lease can have more than one page of keys.
@@ -236,7 +236,7 @@ def test_lease_page_token_does_not_leak_hidden_key(world: AuthenticatedWorld) ->
     world.execute_all(txn(*[leased_put(key, WEB_LEASE) for key in keys]))
     _rows, token = world.call_as(WEB, ("leases", WEB_LEASE)).result
     assert token.startswith(b"config/")
-    world.execute_all(("access_remove", "web", b"config/"))
+    world.execute_all(remove_op("web", b"config/"))
     _rows, token = world.call_as(WEB, ("leases", WEB_LEASE)).result
     assert token == b""
 
@@ -291,9 +291,10 @@ def test_move_of_key_with_another_principals_lease_is_denied(world: Authenticate
     assert world.call_as(WEB, ("get", b"web/mine/k")).item.lease == 0
 
 
-def test_stamped_put_is_authorized_by_key_without_suffix(world: AuthenticatedWorld) -> None:
+def test_sequential_put_needs_its_whole_prefix(world: AuthenticatedWorld) -> None:
     """The suffix of a sequential key is the zero-padded revision."""
-    world.execute_all(("access_grant", "web", b"queue/0", True))  # The suffix begins with 0.
+    world.execute_all(grant_op("web", b"queue/0", True))  # The suffix begins with 0.
+    world.execute_all(("access_role_grant", "@web", b"queue/", b"queue/\0", True))
     assert_rejected(world, operation("put", key=b"queue/", value=b"v", sequential=True))
     world.execute_all(operation("put", key=b"web/", value=b"v", sequential=True), identity=WEB)
     assert parse_list(world.call_as(WEB, operation("list", **WEB_RANGE))).key_count == 3
@@ -331,7 +332,7 @@ def execute_in_session(world: AuthenticatedWorld, op: RawOp) -> dict[str, Any]:
 def test_retry_does_not_read_what_its_sender_may_no_longer_read(world: AuthenticatedWorld) -> None:
     op = txn(("put", b"web/c", b"v"), ("get", b"web/a"))
     header = execute_in_session(world, op)
-    world.execute_all(("access_remove", "web"))
+    world.execute_all(grant_op("web", b"other/", True), remove_op("web", b"web/"))
     outcome = world.call_as(WEB, op, **header)
     assert (outcome.code, outcome.applied, outcome.result) == ("result_unavailable", "yes", None)
 
@@ -340,7 +341,7 @@ def test_cached_response_is_denied_to_another_principal(world: AuthenticatedWorl
     op = ("add", b"web/n", 7)
     header = execute_in_session(world, op)
     assert world.call_as(ANYBODY, op, **header).code == "denied"
-    world.execute_all(("access_remove", "web"))
+    world.execute_all(grant_op("web", b"other/", True), remove_op("web", b"web/"))
     # The original sender still gets the result, because the write was applied.
     assert world.call_as(WEB, op, **header).result == 7
 
@@ -353,3 +354,27 @@ def test_cached_response_is_denied_to_revoked_key(world: AuthenticatedWorld) -> 
     retry = world.send_as(WEB, "n1", op, **header)
     assert world.wait_for_outcome(revocation).ok
     assert world.wait_for_outcome(retry).code == "denied"
+
+
+def test_request_that_passed_the_gateway_is_checked_again(world: AuthenticatedWorld) -> None:
+    for op in ("compact",), ("access_role_add", "x"), ("open_session",), txn():
+        world.execute_all(("access_user_add", "eve"), ("access_assign", "eve", "admin"))
+        world.execute_all(("access",), identity=Identity("eve"))
+        world.send_as(ROOT, "n1", ("access_user_delete", "eve"))
+        assert_rejected(world, op, Identity("eve"))
+
+
+def test_assigned_admin_cannot_reset_or_unrevoke(world: AuthenticatedWorld) -> None:
+    world.execute_all(REVOKE_WEB, ("access_assign", BANK.name, "admin"))
+    recent = BANK._replace(serial=2**62)
+    for op in ("access_unrevoke", WEB.name, WEB.serial, ROOT.name), ("access_reset",):
+        assert_rejected(world, op, recent)
+        assert world.call_as(recent._replace(role="admin"), op).result is True
+
+
+def test_node_certificate_does_not_get_the_roles_of_its_name(world: AuthenticatedWorld) -> None:
+    world.execute_all(("access_assign", WEB.name, "admin"))
+    node = WEB._replace(role="node")
+    assert_rejected(world, ("get", SECRET_KEY), node)
+    session, _ttl_ms = world.call_as(WEB, ("open_session",)).result
+    assert world.call_as(node, ("put", b"k", b""), **session_header(session)).code == "denied"

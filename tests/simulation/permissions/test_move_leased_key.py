@@ -1,13 +1,14 @@
-"""A move keeps the key's lease, so only the lease's owner may move a leased key.
+"""A move keeps the key's lease, so only those who may use the lease may move a leased key.
 
-A move renames all keys under a prefix. A lease's owner is the user (`author`) who granted it.
+A move renames all keys under a prefix.
 """
 
 from dkv.errors import Code
-from dkv.messages.entries import EntryKind, pack_bootstrapped
+from dkv.messages.entries import TRUSTED_CALLER, Caller, EntryKind, pack_bootstrapped
 from dkv.protocol import ops
 from dkv.release import CURRENT_RELEASE
-from tests.support.replica import Replica
+from tests.support.access import grant_op
+from tests.support.replica import Replica, write_as
 
 
 def check_move_of_leased_key(seed: int) -> None:
@@ -18,15 +19,19 @@ def check_move_of_leased_key(seed: int) -> None:
     replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
     replica.request(ops.LeaseGrant(lease, ttl_ms=60_000).to_wire(), author="owner")
     replica.request(ops.Put(b"old/key", b"value", lease=lease).to_wire(), author="owner")
+    replica.request(ops.Put(b"private", b"value", lease=lease).to_wire(), author="owner")
+    write_as(
+        replica, TRUSTED_CALLER, grant_op("other", b"old/", True), grant_op("other", b"new/", True)
+    )
     move = ops.Copy(prefix=b"old/", to=b"new/", move=True).to_wire()
 
-    (response,) = replica.request(move, author="other")
+    (response,) = write_as(replica, Caller("other"), move)
     assert response.code is Code.DENIED
 
     (response,) = replica.request(move, author="owner")
     assert response.code is Code.OK
-    assert replica.state.leased_keys.keys(lease) == (b"new/key",)
+    assert replica.state.leased_keys.keys(lease) == (b"new/key", b"private")
 
 
-def test_only_the_lease_owner_can_move_a_leased_key() -> None:
+def test_move_needs_permission_for_the_lease() -> None:
     check_move_of_leased_key(seed=1)

@@ -20,6 +20,7 @@ from dkv.protocol.schema import RawOp
 from tests.simulation.permissions.authenticated_world import ROOT, AuthenticatedWorld
 from tests.simulation.permissions.checker import Message, PermissionChecker
 from tests.simulation.permissions.request_generator import RequestGenerator
+from tests.support.access import grant_op
 from tests.support.model.generator import KEYS, PREFIXES
 from tests.support.model.generator import ROOT as KEY_ROOT
 from tests.support.model.permissions import Identity
@@ -88,10 +89,8 @@ def check_no_leak(seed: int) -> None:
         ]
         assert first.frames == second.frames, f"seed {seed}: {ops} returned {outcomes}"
 
-    # ROOT is the administrator. "access_grant" gives access to a prefix, with a flag for write
-    # access, whereas "lease_grant" creates a lease.
-    execute(ROOT, ("access_grant", SPY.name, PREFIXES[0], True))
-    execute(ROOT, ("access_grant", SPY.name, PREFIXES[1], rng.random() < 0.5))
+    execute(ROOT, grant_op(SPY.name, PREFIXES[0], True))
+    execute(ROOT, grant_op(SPY.name, PREFIXES[1], rng.random() < 0.5))
     execute(ROOT, ("lease_grant", _HIDDEN_LEASE, 2_000))
     for _ in range(_STEPS):
         roll = rng.random()

@@ -12,14 +12,15 @@ from dkv.limits import MS, SECOND, LogRetention
 from dkv.protocol.ops import operation
 from tests.simulation.permissions.authenticated_world import ROOT, AuthenticatedWorld
 from tests.simulation.permissions.checker import Message, PermissionChecker
-from tests.simulation.permissions.request_generator import RequestGenerator
+from tests.simulation.permissions.request_generator import SHARED_ROLES, RequestGenerator
+from tests.support.access import grant_op
 from tests.support.model.generator import KEYS, PREFIXES
 from tests.support.model.permissions import Identity
 from tests.support.outcome import Outcome
 
 # Two clients share the name "web", which is also a prefix of "web2".
 _NAMES = ("web", "web", "web2", "jobs", "ops")
-_ROLES = (*["writer"] * 6, "reader", "admin")
+_ROLES = (*[""] * 8, "writer", "reader", "backup", "admin")  # What the certificates carry.
 _MESSAGE_COUNT = 180
 _PAUSE_US = 45 * MS  # The mean of the random pause between two messages.
 
@@ -52,10 +53,11 @@ class Workload:
             for key in rng.sample(KEYS, 8)
         ]
         grants = [
-            ("access_grant", name, prefix, write)
-            for name in rng.sample(_NAMES, 3)
+            grant_op(name, prefix, write)
+            for name in _NAMES
             for prefix, write in zip(rng.sample(PREFIXES, 2), (True, False), strict=True)
         ]
+        grants += [("access_role_add", role) for role in SHARED_ROLES]
         # "lease_grant" creates lease 6, whereas `grants` give permissions. ROOT is an admin.
         self._send(Message(ROOT, (("lease_grant", 6, 60_000), *puts, *grants)))
         fault_steps = rng.sample(range(_MESSAGE_COUNT), 2)
@@ -118,7 +120,7 @@ class Workload:
             self._send(Message(ROOT, (generator.generate_admin_op(identity),)))
         elif roll < 0.5:
             self._send(Message(identity, generator.generate_reads(identity)))
-        elif identity.name not in self._sessions and identity.role != "reader":
+        elif identity.name not in self._sessions and self._checker.model.rules.may_write(identity):
             self._send(Message(identity, (("open_session",),)))
         elif roll < 0.6 and self._session_messages:  # A retry, perhaps with another certificate.
             original = rng.choice(self._session_messages[-12:])

@@ -340,6 +340,6 @@ def test_changes_include_only_used_leases_and_changed_access_rules() -> None:
     changes = fetch_changes(kv, 0, cluster=head.cluster_id, access_tag=head.access_tag)
     assert [(record.lease, record.ttl_ms) for record in changes.leases] == [(2, 8_000)]
     assert changes.head.access is None
-    world.call("n1", "access_require", on=True)
+    world.call("n1", "access_role_add", name="app")
     changes = fetch_changes(kv, 1, cluster=head.cluster_id, access_tag=head.access_tag)
     assert changes.head.access == SnapshotDownload(kv).header.access != b""

@@ -108,12 +108,12 @@ def test_backup_keeps_large_lease_with_63_bit_id_and_roles() -> None:
         for start in range(0, len(keys), 500):
             original.call_many("n1", *[leased_put(key, lease) for key in keys[start : start + 500]])
     access = original.nodes["n1"].state.access
-    assert "app" in access.user_roles["bob"]
+    assert "app" in access.users["bob"].roles
 
     world = World(2, ["n1"])
     restore_node(world, "n1", take_backup(original, lambda _: "n1"))
     state = world.nodes[world.serve()].state
-    assert (state.access.roles, state.access.user_roles) == (access.roles, access.user_roles)
+    assert (state.access.roles, state.access.users) == (access.roles, access.users)
     assert state.leased_keys.keys(lease) == keys
     assert world.call("n1", "lease_renew", lease=lease).result == 60_000
     assert world.call("n1", "lease_revoke", lease=lease).result == len(keys)

@@ -133,7 +133,7 @@ def test_backup_without_a_log_position_reaches_all_members() -> None:
 
 def test_access_rules_are_restored() -> None:
     world = start_with_data(3, keys=1)
-    assert world.call("n1", "access_require", on=True).ok
+    assert world.call("n1", "access_role_add", name="app").ok
     expected = world.call("n1", "access").result
     data = take_backup(world, lambda _: "n1")
     restore_world(world, data)

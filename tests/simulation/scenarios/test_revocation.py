@@ -1,4 +1,4 @@
-"""Tests that grants and certificate revocations are enforced, even on a lagging node.
+"""Tests that roles and certificate revocations are enforced, even on a lagging node.
 
 ROOT and EVE are the certificates of two admins, and WEB is that of a writer. `tail` lists recent
 log entries.
@@ -20,6 +20,7 @@ from dkv.limits import INT_MAX, MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import AdminCall, FromClient, Refused
 from dkv.protocol.frames import pack_message
+from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.status import NodeStatus
 from dkv_actors.gateway.gateway import REVOKED_GRACE_US
 from dkv_actors.gateway.pending import BARRIER_TIMEOUT_US
@@ -27,6 +28,7 @@ from tests.simulation.scenarios.secured_world import EVE, ROOT, WEB, SecuredWorl
 from tests.support.requests import event_keys, session_header
 from tests.support.simulator.world import accept_all
 
+APP = "app:none:1"  # A certificate without a role.
 ADMIN_REQUESTS = {
     "member_add": {"name": "n4"},
     "member_remove": {"name": "n1"},
@@ -155,18 +157,63 @@ def test_node_disconnects_revoked_client_after_catching_up() -> None:
     )
 
 
+# -- Roles -----------------------------------------------------------------------------------------
+def connect_app(*roles: str) -> SecuredWorld:
+    """Return a cluster to which APP is connected. Its user has the given roles."""
+    world = SecuredWorld()
+    for node in world.names:
+        assert world.authenticate(APP, node).ok
+    if roles:
+        world.change_access("access_user_add", name="app")
+    for role in roles:
+        world.change_access("access_assign", name="app", role=role)
+    world.wait(200 * MS)
+    return world
+
+
+def grant(world: SecuredWorld, prefix: bytes, write: bool = False) -> None:
+    end = end_of_prefix(prefix)
+    world.change_access("access_role_grant", name="@app", start=prefix, end=end, write=write)
+
+
+def test_lagging_follower_does_not_serve_former_admin() -> None:
+    world = connect_app("admin")
+    pending_tail = world.submit_as(APP, world.follower, "tail", wait_ms=4_000)
+    world.wait(50 * MS)
+    world.pause_apply()
+    world.change_access("access_unassign", name="app", role="admin")
+    requests: dict[str, Any] = {**ADMIN_REQUESTS, "tail": {}, "snapshot": {}, "compact": {}}
+    del requests["join"]  # Its weight would exhaust the connection's limit.
+    ids = [world.submit_as(APP, world.follower, op, **fields) for op, fields in requests.items()]
+    world.wait(100 * MS)
+    world.resume_apply()
+    assert {world.wait_for_outcome(request).code for request in (pending_tail, *ids)} == {"denied"}
+
+
+def test_lagging_follower_does_not_deny_new_writer() -> None:
+    world = connect_app()
+    world.pause_apply()
+    grant(world, b"a", write=True)
+    request_id = world.submit_as(APP, world.follower, "put", key=b"a", value=b"")
+    world.wait(100 * MS)
+    world.resume_apply()
+    outcome = world.wait_for_outcome(request_id)
+    assert (outcome.code, outcome.applied) == ("not_ready", "no")
+    assert world.call_as(APP, world.follower, "put", key=b"a", value=b"").ok
+
+
 # -- Watches ---------------------------------------------------------------------------------------
 def watch(world: SecuredWorld, start: bytes) -> int:
     fields = {"start": start, "end": start + b"~", "revision": 1, "wait_ms": 4_000}
-    return world.submit_as(WEB, world.follower, "watch", **fields)
+    return world.submit_as(APP, world.follower, "watch", **fields)
 
 
 def test_watch_works_right_after_its_grant_at_follower_that_lags() -> None:
-    world = SecuredWorld()
-    world.change_access("access_grant", name="web", prefix=b"a")
+    world = connect_app()
+    grant(world, b"a")
     world.wait(200 * MS)
     world.pause_apply()
-    world.change_access("access_grant", name="web", prefix=b"b")
+    grant(world, b"b")
     permitted_watch = watch(world, b"b")
     forbidden_watch = watch(world, b"c")
     world.wait(100 * MS)
@@ -177,11 +224,11 @@ def test_watch_works_right_after_its_grant_at_follower_that_lags() -> None:
 
 
 def test_watch_is_denied_soon_after_grant_is_removed() -> None:
-    world = SecuredWorld()
-    world.change_access("access_grant", name="web", prefix=b"a")
+    world = connect_app()
+    grant(world, b"a")
     poll = watch(world, b"a")
     world.wait(200 * MS)
-    world.change_access("access_remove", name="web")
+    world.change_access("access_role_delete", name="@app")
     assert world.wait_for_outcome(poll, 200 * MS).code == "denied"
     assert world.nodes[world.follower].actors.gateway.status().in_flight == 0
     assert len(world.get_log_messages(world.follower, "denied")) == 1
@@ -189,13 +236,13 @@ def test_watch_is_denied_soon_after_grant_is_removed() -> None:
 
 # -- Status and the log ----------------------------------------------------------------------------
 def test_status_hides_key_statistics_from_restricted_principal() -> None:
-    world = SecuredWorld()
+    world = connect_app()
     assert NodeStatus.from_wire(
         world.call_as(WEB, world.initial_leader, "status").result
     ).state_machine.state_hash
-    world.change_access("access_grant", name="web", prefix=b"a")
+    grant(world, b"a")
     request_ids = [
-        world.submit_as(certificate, world.initial_leader, "status") for certificate in (WEB, ROOT)
+        world.submit_as(certificate, world.initial_leader, "status") for certificate in (APP, ROOT)
     ]
     restricted_status, full_status = (
         NodeStatus.from_wire(world.wait_for_outcome(request_id).result)
@@ -204,24 +251,24 @@ def test_status_hides_key_statistics_from_restricted_principal() -> None:
     assert restricted_status.state_machine.state_hash is None
     assert restricted_status.state_machine.keys is None
     assert full_status.state_machine.state_hash
-    assert (full_status.gateway.grants, full_status.gateway.revocations) == (1, 0)
+    assert (full_status.gateway.permissions, full_status.gateway.revocations) == (1, 0)
 
 
 def test_denials_and_admin_actions_are_logged_without_values() -> None:
-    world = SecuredWorld()
+    world = connect_app()
     value = b"the-secret"
     node = world.initial_leader
-    world.change_access("access_grant", name="web", prefix=b"a/", write=True)
-    assert world.call_as(WEB, node, "put", key=b"a/1", value=value).ok
-    world.call_as(WEB, node, "put", key=b"b\n\x1b\xff", value=value)
-    world.call_as(WEB, node, "get", key=b"c")
-    world.call_as(WEB, node, "list", start=b"d", end=b"e")
-    world.call_as(WEB, node, "compact", keep=1)
-    world.revoke("web")
-    world.call_as(WEB, node, "put", key=b"a/2", value=value)
+    grant(world, b"a/", write=True)
+    assert world.call_as(APP, node, "put", key=b"a/1", value=value).ok
+    world.call_as(APP, node, "put", key=b"b\n\x1b\xff", value=value)
+    world.call_as(APP, node, "get", key=b"c")
+    world.call_as(APP, node, "list", start=b"d", end=b"e")
+    world.call_as(APP, node, "compact", keep=1)
+    world.revoke("app")
+    world.call_as(APP, node, "put", key=b"a/2", value=value)
     world.call_as(EVE, node, "member_add", name="n4")
     assert [line.split(": ")[:2] for line in world.get_log_messages(node, "denied")] == [
-        ["web at 10.0.0.7", description]
+        ["app at 10.0.0.7", description]
         for description in (
             r"put key='b\n\x1b\xff'",
             "get",
@@ -232,8 +279,8 @@ def test_denials_and_admin_actions_are_logged_without_values() -> None:
     ]
     assert 'no read access to "c"' in world.get_log_messages(node, "denied")[1]
     assert world.get_log_messages(node, "admin") == [
-        "root at 10.0.0.7: access_grant name='web' prefix='a/' write=True",
-        f"root at 10.0.0.7: access_revoke name='web' serial=1 until={INT_MAX}",
+        "root at 10.0.0.7: access_role_grant name='@app' start='a/' end='a0' write=True",
+        f"root at 10.0.0.7: access_revoke name='app' serial=1 until={INT_MAX}",
         "eve at 10.0.0.7: member_add name='n4'",
     ]
     assert not [line for line in world.nodes[node].log_lines if "secret" in line.message]

@@ -3,8 +3,7 @@
 `generate_records` builds the log for the current release. `replay` applies a recorded log with the
 current code, so that the results can be compared.
 
-A session deduplicates retried writes by their sequence numbers and a digest of their operations. A
-grant gives a principal access to a key prefix.
+A session deduplicates retried writes by their sequence numbers and a digest of their operations.
 """
 
 from collections.abc import Iterator
@@ -13,7 +12,6 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from dkv.ids import ClusterSeed
-from dkv.kv.access import ANONYMOUS_KEY
 from dkv.kv.apply import Applier, EntryResults
 from dkv.kv.response import OperationFailure, unpack_response
 from dkv.kv.state import State
@@ -21,6 +19,7 @@ from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS
 from dkv.messages.entries import (
     TRUSTED_CALLER,
     Caller,
+    Credential,
     Entry,
     EntryKind,
     genesis,
@@ -35,14 +34,15 @@ from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.raft.configuration import MemberRecord, pack_change, pack_members
 from tests.storage.golden import txns_and_leases
+from tests.support.access import grant_op, remove_op
 from tests.support.golden_limits import LIMITS
 from tests.support.replica import Replica
 
 MEMBERS = (MemberRecord("n1", 1), MemberRecord("n2", 2))
-# The fields are the name, whether it is an admin, and the certificate's serial number and key.
-ADMIN = Caller("admin", True, 1, b"a" * 32)
-WEB = Caller("web", False, 5, b"w" * 32)
-OTHER = Caller("other", False, 5, b"o" * 32)
+# The fields are the name, and the certificate's role, serial number and key.
+ADMIN = Caller("admin", "admin", 1, b"a" * 32)
+WEB = Caller("web", "writer", 5, b"w" * 32)
+OTHER = Caller("other", "writer", 5, b"o" * 32)
 
 
 class Outcome(NamedTuple):
@@ -157,15 +157,13 @@ def _request(
     sequence: int = 0,
     lowest_pending: int | None = None,
 ) -> bytes:
-    return pack_request(
-        author, session, sequence, sequence if lowest_pending is None else lowest_pending, ops
-    )
+    lowest = sequence if lowest_pending is None else lowest_pending
+    return pack_request(author, session, sequence, lowest, ops, Caller(author, "writer"))
 
 
 def _request_from(caller: Caller, *ops: RawOp, session: int = 0, sequence: int = 0) -> bytes:
     """Encode a request with the caller's credentials."""
-    request = _request(*ops, author=caller.name, session=session, sequence=sequence)
-    return pack((*unpack(request)[:6], caller.credentials))
+    return pack_request(caller.name, session, sequence, sequence, ops, caller)
 
 
 def _put(key: bytes, value: bytes = b"v", expected: int | None = None) -> RawOp:
@@ -238,18 +236,21 @@ def _delete_ranges(log: _LogBuilder) -> None:
 
 
 def _compact(log: _LogBuilder) -> None:
-    log.write("compaction", _request(_put(b"a", b"5"), ("compact", 10)))
-    log.write("a compacted key is created again", _request(_put(b"r1"), _put(b"b")))
+    log.write("compaction", _request_from(ADMIN, _put(b"a", b"5"), ("compact", 10)))
+    log.write("a compacted key is created again", _request_from(ADMIN, _put(b"r1"), _put(b"b")))
     log.write(
         "compaction is refused or has nothing to do",
-        _request(("compact", 3), ("compact", 1, 1), ("compact", 1_000)),
+        _request_from(ADMIN, ("compact", 3), ("compact", 1, 1), ("compact", 1_000)),
     )
-    log.write("the newest revisions are kept", _request(("compact", None, 2), ("compact",)))
+    log.write(
+        "the newest revisions are kept", _request_from(ADMIN, ("compact", None, 2), ("compact",))
+    )
+    log.write("only admins compact", _request(("compact",)))
 
 
 def _exceed_quota(log: _LogBuilder) -> None:
     def write(description: str, *ops: RawOp) -> None:
-        log.write(description, _request_from(Caller("operator", is_admin=True), *ops))
+        log.write(description, _request_from(Caller("operator", "admin"), *ops))
 
     write("a key and a lease", _put(b"q"), ("lease_grant", 0xABC, 9_000))
     log.replica.quota = 1
@@ -361,30 +362,24 @@ def _apply_internal_entries(log: _LogBuilder) -> None:
 def _check_lease_ownership(log: _LogBuilder) -> None:
     leased_put = operation("put", key=b"w/l", value=b"1", lease=70)
     lease_ops = leased_put, ("lease_renew", 70), ("copy", b"w/", b"o/", True), ("lease_revoke", 70)
-    log.write(
-        "a lease has an owner",
-        _request_from(WEB, ("lease_grant", 70, 9_000), leased_put, ("lease_renew", 70)),
-    )
-    log.write("another principal cannot use the lease", _request_from(OTHER, *lease_ops))
-    ignore_lease_put = operation("put", key=b"w/l", value=b"2", ignore_lease=True)
-    log.write(
-        "another principal can keep the lease on a key",
-        _request_from(OTHER, ignore_lease_put, ("add", b"w/l")),
-    )
-    log.write("an admin can use the lease", _request_from(ADMIN, *lease_ops))
+    log.write("a lease has an owner", _request_from(WEB, ("lease_grant", 70, 9_000)))
+    log.write("another writer cannot use the empty lease", _request_from(OTHER, *lease_ops))
+    log.write("an admin can use the lease", _request_from(ADMIN, leased_put))
+    log.write("so can whoever may write its keys", _request_from(OTHER, *lease_ops))
 
 
 def _use_grants(log: _LogBuilder) -> None:
-    write = ("access_grant", "web", b"w/", True)
-    read = ("access_grant", "web", b"c/")
+    web = replace(WEB, role="")
+    write = grant_op("web", b"w/", True)
+    read = grant_op("web", b"c/")
     log.write(
         "valid, duplicate and invalid grants",
-        _request_from(ADMIN, write, read, read, (read[0], "a b")),
+        _request_from(ADMIN, write, read, read, grant_op("a b")),
     )
     log.write(
         "writes inside and outside of the grants",
         _request_from(
-            WEB,
+            web,
             *[_put(key) for key in (b"w/a", b"c/a", b"x")],
             *[("delete_range", b"w/b", end) for end in (b"w0", b"w1", b"")],
             *[("copy", b"c/", b"w/c/", move) for move in (False, True)],
@@ -393,9 +388,9 @@ def _use_grants(log: _LogBuilder) -> None:
             ("txn", pack(((), (), (("txn", pack(((), (("get", b"x"),), ()))),)))),
         ),
     )
-    [[session, _ttl_ms]] = log.write("a restricted session", _request_from(WEB, ("open_session",)))
-    request = _request_from(WEB, _put(b"w/a"), _put(b"x"), session=session, sequence=1)
-    remove = ("access_remove", *write[1:])
+    [[session, _ttl_ms]] = log.write("a restricted session", _request_from(web, ("open_session",)))
+    request = _request_from(web, _put(b"w/a"), _put(b"x"), session=session, sequence=1)
+    remove = remove_op("web", b"w/")
     log.write(
         "a retry after its grant was removed",
         request,
@@ -403,47 +398,51 @@ def _use_grants(log: _LogBuilder) -> None:
         request,
     )
     attempts = (
-        _request_from(WEB, _put(b"w/a"), ("lease_grant", 71, 9_000)),
+        _request_from(web, _put(b"w/a"), ("lease_grant", 71, 9_000)),
         _request_from(OTHER, _put(b"w/a")),
     )
     for description, change in {
-        "a principal whose last grant is removed has no access": ("access_remove", "web"),
-        "a forgotten principal falls back to its role": ("access_forget", "web"),
-        "grants are required": ("access_require", True),
-        "grants are no longer required": ("access_require", False),
+        "a user without roles has no access": remove_op("web"),
+        "a built-in role is assigned": ("access_assign", "web", "writer"),
+        "a deleted user has no access": ("access_user_delete", "web"),
     }.items():
         log.write(description, _request_from(ADMIN, change, change), *attempts)
 
 
 def _use_roles(log: _LogBuilder) -> None:
     attempts = (
-        _request_from(Caller("a@b", False, 1, b"", "writer"), _put(b"role/a"), _put(b"other")),
-        _request_from(replace(TRUSTED_CALLER, key=ANONYMOUS_KEY), _put(b"anonymous")),
+        _request_from(Caller("a@b", "", 1, b"", Credential.X509), _put(b"role/a"), _put(b"other")),
+        _request_from(replace(TRUSTED_CALLER, credential=Credential.ANONYMOUS), _put(b"anonymous")),
     )
     for change in (
-        ("access_user", "c:d", "reader"),
+        ("access_role_add", "reader"),
         ("access_user_add", "a@b"),
         ("access_password", "a@b", "hash"),
         ("access_role_add", "app"),
         ("access_role_grant", "app", b"role/", b"role0", True),
         ("access_assign", "a@b", "app"),
+        ("access_role_grant", "app", b"role/", b"role0"),
+        ("access_role_grant", "app", b"role/", b"role0", False, True),
         ("access_role_remove", "app", b"role/", b"role0"),
         ("access_unassign", "a@b", "app"),
         ("access_role_delete", "app"),
         ("access_user_delete", "a@b"),
-        ("access_user", "root", "admin"),
+        ("access_user_add", "root"),
+        ("access_assign", "root", "admin"),
         ("access_auth", True),
     ):
         log.write(
             f"roles: {change[0]} {change[1]}", _request_from(ADMIN, change, change), *attempts
         )
+    log.write("a reset", _request_from(ADMIN, ("access_reset",), ("access_reset",)))
 
 
 def _add_users(log: _LogBuilder) -> None:
-    add = ("access_user", "pg", "writer", "hash")
-    user = Caller("pg", False, 1, b"", "writer")
+    add = ("access_user_add", "pg", "hash")
+    assign = ("access_assign", "pg", "writer")
+    user = Caller("pg", "", 1, b"", Credential.X509)
     put = _request_from(user, _put(b"pg"))
-    log.write("a user writes once it exists", put, _request_from(ADMIN, add, add), put)
+    log.write("a user writes once it exists", put, _request_from(ADMIN, add, add, assign), put)
     password_id = log.replica.state.access.users["pg"].password_id
     # Only the etcd port, which has no certificate, may store a key for auth tokens.
     store = ("access_token_key", "pg", password_id, b"k" * 32)
@@ -454,16 +453,11 @@ def _add_users(log: _LogBuilder) -> None:
         _request_from(TRUSTED_CALLER, store, stale),
     )
     logins = [
-        _request_from(replace(user, key=key), _put(b"pg")) for key in (password_id, bytes(32))
+        _request_from(replace(user, key=key, credential=Credential.PASSWORD), _put(b"pg"))
+        for key in (password_id, bytes(32))
     ]
     log.write("only the current password writes", *logins)
-    log.write(
-        "a role change invalidates the login",
-        _request_from(ADMIN, (*add[:2], "reader"), (*add[:2], "x")),
-        put,
-    )
-    log.write("a user cannot have the backup role", _request_from(ADMIN, (*add[:2], "backup")))
-    log.write("a user is removed", _request_from(ADMIN, add[:2], add[:2]))
+    log.write("a user is deleted", _request_from(ADMIN, ("access_user_delete", "pg")), *logins)
 
 
 def _queue_for_lock(log: _LogBuilder) -> None:

@@ -19,6 +19,7 @@ from dkv.protocol.ops import operation
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from tests.storage.golden.peer_messages import from_json, to_json
+from tests.support.access import grant_op, remove_op
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
 from tests.support.raw_client import RawClient, RawConnection, expect_ok, open_session
@@ -113,19 +114,18 @@ def _write_leases_and_txns(cluster: Cluster) -> list[dict[str, Any]]:
 
 
 def _write_access_rules(cluster: Cluster) -> dict[str, Any]:
-    """Create and return grants, a principal without grants, a revocation and a user."""
+    """Create and return users with and without roles, and a revocation."""
     changes = (
-        ("access_grant", "web", b"web/", True),
-        ("access_grant", "web", b"\xff"),
-        ("access_grant", "former", b"f/"),
-        ("access_remove", "former"),
+        grant_op("web", b"web/", True),
+        grant_op("web", b"\xff"),
+        grant_op("former", b"f/"),
+        remove_op("former"),
         ("access_revoke", "thief", 7, 2**45, b"t" * 32),
-        ("access_user", "pg", "writer", "hash"),
+        ("access_user_add", "pg", "hash"),
         ("access_role_add", "app"),
         ("access_role_grant", "app", b"app/", b"app0", True),
         ("access_assign", "pg", "app"),
-        # Deny all keys to principals that have no grants.
-        ("access_require", True),
+        ("access_assign", "pg", "reader"),
     )
     with connect(cluster) as connection:
         for change in changes:
@@ -134,7 +134,7 @@ def _write_access_rules(cluster: Cluster) -> dict[str, Any]:
 
 
 def read_access(cluster: Cluster) -> dict[str, Any]:
-    """Return the grants, revocations and users."""
+    """Return the roles, revocations and users."""
     with connect(cluster) as connection:
         return {
             name: to_json(part) for name, part in expect_ok(connection.request("access")).items()

@@ -67,4 +67,4 @@ def _write_lease_and_rules(kv: Client) -> None:
     kv.execute(ops.LeaseGrant(lease=_LEASE, ttl_ms=sample_node.LEASE_TTL_MS))
     kv.execute(ops.Put(key=b"leased", value=b"1", lease=_LEASE))
     kv.put("b", "2")
-    kv.execute(ops.AccessGrant(name="web", prefix=b"a"))
+    kv.execute(ops.AccessRoleGrant(name="@web", start=b"a", end=b"b"))

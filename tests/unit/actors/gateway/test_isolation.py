@@ -12,7 +12,7 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-from dkv.kv.access import UNRESTRICTED
+from dkv.kv.access import NO_RULES
 from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_WAITING_BYTES, MIB, MS
 from dkv.messages.messages import AccessChanged, FromClient
 from dkv.packing import pack
@@ -20,6 +20,7 @@ from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.schema import RawOp
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
 from dkv_actors.gateway.writes import MAX_WINDOW
+from tests.support.access import build_access
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.pipes import Pipe
 from tests.unit.actors.gateway.helpers import (
@@ -42,10 +43,12 @@ def harness() -> GatewayHarness:
     """Return a gateway with three writers, who are also users of the etcd API."""
     harness = GatewayHarness(secure=True)
     harness.authenticate(ETCD_PORT_PRINCIPAL.name, "admin", "port")
-    access = UNRESTRICTED
+    access = NO_RULES
     for name in ("anna", "bert", "cleo"):
         harness.authenticate(name, "writer", name)
-        access = access.set_user(name, "writer", None, "admin", 1)
+        access = build_access(
+            ("access_user_add", name), ("access_assign", name, "writer"), access=access
+        )
     harness.handle(AccessChanged(access.pack()))
     return harness
 

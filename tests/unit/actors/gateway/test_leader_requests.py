@@ -139,6 +139,7 @@ def test_only_nodes_and_admins_can_fetch_join_information(role: str, is_allowed:
     harness = create_gateway(role)
     harness.send(("join_info",), user="k")
     if not is_allowed:
+        harness.pass_barrier()
         assert harness.error() == ("denied", "no")
         return
     (response,) = harness.responses

@@ -194,7 +194,9 @@ class WatchHarness:
     def add_poll(self, batch: int, principal: str, revision: int, end: bytes = b"") -> None:
         """Add a poll of the keys before `end`. By default, each poll has a distinct range."""
         poll = operation("watch", end=end or b"z%d" % batch, revision=revision)
-        self.watches.add(AwaitChanges(batch, 1_000, pack([poll]), Caller(principal), 60_000))
+        self.watches.add(
+            AwaitChanges(batch, 1_000, pack([poll]), Caller(principal, "reader"), 60_000)
+        )
 
     def run_turn(self) -> dict[int, bytes]:
         """Run one turn, and return its responses by batch number."""

@@ -41,8 +41,6 @@ PREFIX = b"app/"
 NOW = Instant(1, 1)
 # These operations change what the examples of other operations create.
 PREREQUISITES = {
-    "access_remove": ["access_grant"],
-    "access_forget": ["access_grant"],
     "access_unrevoke": ["access_revoke"],
     "access_user_delete": ["access_user_add"],
     "access_password": ["access_user_add"],

@@ -13,7 +13,7 @@ import pytest
 
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.access import Access, Permissions
+from dkv.kv.access import Access
 from dkv.kv.reads.dispatch import execute_read
 from dkv.kv.reads.get import get
 from dkv.kv.response import unpack_response
@@ -33,6 +33,7 @@ from dkv.packing import pack
 from dkv.protocol.ops import Get, Leases, operation
 from dkv.protocol.schema import RawOp
 from dkv_actors.state_machine.state_machine import StateMachine
+from tests.support.access import grant_op, remove_op
 from tests.support.replica import (
     Replica,
     create_bootstrapped_replica,
@@ -41,14 +42,14 @@ from tests.support.replica import (
 )
 from tests.support.stores import MemoryStores
 
-WEB = Caller("web", is_admin=False, serial=1, key=b"w" * 32)
+WEB = Caller("web", serial=1, key=b"w" * 32)
 
 
 def create_restricted_replica() -> Replica:
     """Return a replica on which the principal "web" can access only the prefix "web/"."""
     replica = create_bootstrapped_replica()
     # TRUSTED_CALLER is the caller in a cluster without security, and has admin permissions.
-    write_as(replica, TRUSTED_CALLER, ("access_grant", "web", b"web/", True))
+    write_as(replica, TRUSTED_CALLER, grant_op("web", b"web/", True))
     return replica
 
 
@@ -79,7 +80,7 @@ def test_denial_of_thousands_of_watches_is_spread_over_short_turns(concurrent_ev
         for batch in range(1, count + 1)
     ]
     assert not run_turn(machine, polls)
-    write_as(replica, TRUSTED_CALLER, ("access_remove", "web"))
+    write_as(replica, TRUSTED_CALLER, remove_op("web"))
     codes_per_turn = [run_turn(machine, [])]
     state = replica.state
     if concurrent_event == "a put":
@@ -102,7 +103,7 @@ def test_denial_of_thousands_of_watches_is_spread_over_short_turns(concurrent_ev
 
 def test_turn_scans_large_access_table_only_few_times() -> None:
     replica = create_bootstrapped_replica()
-    replica.state.access = Access(False, {f"n{n}": Permissions(()) for n in range(20_000)}, ())
+    replica.state.access = Access(roles={f"n{n}": () for n in range(20_000)})
     reads = Read(1, 0, (ClientRead(b"c", 2, pack([("access",)]), WEB),) * 100)
     assert 0 < len(run_turn(create_state_machine(replica), [reads])) < 10
 
@@ -114,7 +115,7 @@ def test_page_token_does_not_leak_lease_id_of_other_principal() -> None:
     # The keys of lease 1 fill the first page.
     keys = [b"web/%d" % number for number in range(MAX_IMPLICIT_KEYS)]
     write_as(replica, WEB, *[operation("put", key=key, value=b"", lease=1) for key in keys])
-    write_as(replica, Caller("other"), ("lease_grant", 2, 60_000))
+    write_as(replica, Caller("other", "writer"), ("lease_grant", 2, 60_000))
     (page,) = unpack_op_responses(run_to_completion(execute_read(replica.state, Leases(), WEB)))
     _leases, token = page.result
     next_lease_id = int.from_bytes(token[:8])
@@ -125,8 +126,12 @@ def test_writer_cannot_change_access_through_older_gateway() -> None:
     """An older gateway forwards unknown operations unchecked."""
     replica = create_restricted_replica()
     original_access = replica.state.access
-    # `access_forget` would lift the restriction, and `access_revoke` would lock out the admin.
-    ops = ("put", b"web/a", b""), ("access_forget", "web"), ("access_revoke", "admin", 2**62, 2**62)
+    # `access_assign` would lift the restriction, and `access_revoke` would lock out the admin.
+    ops = (
+        ("put", b"web/a", b""),
+        ("access_assign", "web", "admin"),
+        ("access_revoke", "admin", 2**62, 2**62),
+    )
     responses = replica.request(
         *ops, author="web", session=replica.session("web"), first_sequence=1
     )
@@ -143,7 +148,9 @@ def test_many_connections_do_not_increase_share_of_reads(op: RawOp) -> None:
     reads = tuple(ClientRead(client, SECOND, pack([op]), WEB, "web") for client in clients)
     run_turn(machine, [Read(1, 0, reads)])
 
-    other_read = Read(2, 0, (ClientRead(b"other", SECOND, pack([op]), Caller("other"), "other"),))
+    other_read = Read(
+        2, 0, (ClientRead(b"other", SECOND, pack([op]), Caller("other", "writer"), "other"),)
+    )
     outbox = []
     for messages in ([other_read], [], []):
         outbox += machine.handle(messages, Instant(1, 1))

@@ -106,7 +106,9 @@ def test_each_poll_receives_exactly_the_changes_in_its_range(seed: int) -> None:
             op = operation("watch", start=start, end=end, cursor=cursor, limit=limit)
             wait_ms = rng.choice((0, 50, 1_000))
             # The poll comes from one of two users, "a" and "b".
-            watches.add(AwaitChanges(batch, wait_ms, pack([op]), Caller(rng.choice("ab")), 60_000))
+            watches.add(
+                AwaitChanges(batch, wait_ms, pack([op]), Caller(rng.choice("ab"), "reader"), 60_000)
+            )
         if polls and rng.random() < 0.5:
             cancelled_batch = rng.choice(list(polls))
             watches.remove(cancelled_batch)

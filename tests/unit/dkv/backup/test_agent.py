@@ -20,6 +20,7 @@ from dkv.errors import Denied
 from dkv.limits import MIB
 from dkv.protocol import ops
 from dkv.testing import MemoryCluster
+from tests.support.access import toggle_op
 from tests.support.backup.agent_harness import AgentHarness, SteppedAgent, agent_harness
 
 DAY_S = 86_400
@@ -114,11 +115,11 @@ def test_reverted_rules_replace_an_upload_that_seemed_to_fail(harness: AgentHarn
         if operation == "written":
             raise StorageUnreachableError("timed out")
 
-    harness.kv.access.require(True)
+    harness.kv.execute(toggle_op(True))
     agent = harness.start_agent()
     harness.store.on_operation = lose_response
-    for is_required in (False, True):
-        harness.kv.access.require(is_required)
+    for is_present in (False, True):
+        harness.kv.execute(toggle_op(is_present))
         agent.settle()
         assert_rules_are_current(harness)
 
@@ -252,7 +253,7 @@ def test_missing_identity_names_the_newest_readable_point(harness: AgentHarness)
     with pytest.raises(IdentityError, match="--to-revision 3 "):
         harness.restore(identities[0])
     assert harness.restore(identities[0], revision=3)
-    harness.kv.access.require(True)
+    harness.kv.execute(toggle_op(True))
     harness.start_agent(recipients=[identities[-1].recipient])
     with pytest.raises(IdentityError, match="revision 3 with older rules"):
         harness.restore(identities[0])
@@ -352,8 +353,8 @@ def test_rules_are_saved_after_a_rollback_that_lost_no_revision(harness: AgentHa
     before_rollback = harness.timeline.access_objects[0]._replace(log_index=1_000)
     harness.store.objects[before_rollback.name] = b""
     agent = harness.start_agent()
-    for is_required in (True, False, True):
-        harness.kv.access.require(is_required)
+    for is_present in (True, False, True):
+        harness.kv.execute(toggle_op(is_present))
         agent.settle()
         assert_rules_are_current(harness)
 

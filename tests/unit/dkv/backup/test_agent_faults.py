@@ -11,6 +11,7 @@ from dkv.backup.coverage import Status, find_spans
 from dkv.backup.download import fetch_head
 from dkv.backup.object_store import StorageUnreachableError
 from dkv.backup.repository import Repository
+from tests.support.access import toggle_op
 from tests.support.backup.agent_harness import AgentHarness, SteppedAgent, agent_harness
 from tests.support.seeds import seeds
 
@@ -106,7 +107,7 @@ def test_two_failing_agents_keep_the_history_restorable(seed: int) -> None:
             if rng.random() < 0.05:
                 harness.kv.compact()
             if rng.random() < 0.2:
-                harness.kv.access.require(rng.random() < 0.5)
+                harness.kv.execute(toggle_op(not harness.kv.access.rules().roles))
             run.step(rng.randrange(2), runs_jobs=rng.random() < 0.5)
         run.check_recovery()
         assert foreign.items() <= harness.store.objects.items()
@@ -130,7 +131,7 @@ def run_with_fault(call_number: int, fault: BaseException) -> list[str]:
             run.put(b"b")
             if turn == 1:
                 harness.kv.compact()
-                harness.kv.access.require(True)
+                harness.kv.execute(toggle_op(True))
             run.step(0)
             assert all(span.status is not Status.MISSING for span in find_spans(harness.timeline))
         run.check_recovery()

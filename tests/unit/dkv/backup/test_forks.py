@@ -33,6 +33,7 @@ from dkv.release import CURRENT_RELEASE
 from dkv_cli.ctl.commands import backup, backup_inspect
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
+from tests.support.access import toggle_op
 from tests.support.backup.agent_harness import ManualExecutor
 from tests.support.backup.memory_store import MemoryStore
 from tests.support.replica import Replica, unpack_op_responses, write_as
@@ -79,7 +80,7 @@ class Cluster(Replica):
         self._run(ops.Put(b"%d" % next(_ticks_ms), b""))
 
     def change_rules(self) -> None:
-        self._run(ops.AccessRequire(not self.state.access.required))
+        self._run(toggle_op(not self.state.access.roles))
 
     def compact(self) -> None:
         self._run(ops.Compact())

@@ -33,7 +33,9 @@ def _poll_watch(replica: Replica, op: RawOp) -> bytes:
     # Discard the changes that the state has collected for the watches of an earlier call.
     replica.state.stop_recording()
     runner = JobRunner(replica.state)
-    request = AwaitChanges(batch=1, wait_ms=0, read=pack((op,)), caller=Caller(""), ttl_ms=60_000)
+    request = AwaitChanges(
+        batch=1, wait_ms=0, read=pack((op,)), caller=Caller("", "reader"), ttl_ms=60_000
+    )
     Watches(runner).add(request)
     while GATEWAY not in dict(runner.outbox):
         runner.run()

@@ -1,11 +1,9 @@
-"""Access control rules: prefix grants, certificate revocations, users, and their limits.
+"""Access control rules: roles, certificate revocations, users, and their limits.
 
 A revocation applies to a principal's certificates up to a serial number, which is the time of issue
 in milliseconds, and optionally to a public key. It expires at `until`, in Unix seconds.
 
-If `Access.required` is set, a principal without grants is denied all keys. `TRUSTED_CALLER` is the
-admin caller in a cluster without security. For a user who logged in with a password, `Caller.key`
-holds an id of that password.
+`TRUSTED_CALLER` is the admin caller in a cluster without security.
 """
 
 import pytest
@@ -13,21 +11,36 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dkv.errors import Code
-from dkv.kv.access import UNRESTRICTED, Access, Grant, Permissions, Revocation, User, unpack_access
+from dkv.ids import NOBODY
+from dkv.kv.access import (
+    BUILT_IN_ROLES,
+    NO_RULES,
+    Access,
+    Conflict,
+    Permissions,
+    RangePermission,
+    Revocation,
+    User,
+    apply_change,
+    rename_reserved,
+    unpack_access,
+)
 from dkv.kv.response import OperationRejectedError
-from dkv.kv.role_changes import apply_role_change
-from dkv.kv.roles import RangePermission
 from dkv.limits import (
     INT_MAX,
     KIB,
-    MAX_GRANT_BYTES,
+    MAX_ACCESS_BYTES,
     MAX_RESERVED_REVOCATIONS,
     MAX_REVOCATIONS,
     MAX_USERS,
 )
-from dkv.messages.entries import TRUSTED_CALLER, Caller
+from dkv.messages.entries import TRUSTED_CALLER, Caller, Credential
 from dkv.protocol import ops
 from dkv.protocol.ops import Put
+from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.schema import RawOp
+from tests.support.access import build_access, grant_op, remove_op
+from tests.support.model.permissions import Identity, Rules
 
 _BYTES = (b"\0", b"\1", b"\2", b"\xfe", b"\xff")
 _SHORT_KEYS = st.lists(st.sampled_from((b"\0", b"\1", b"\xff")), max_size=2).map(b"".join)
@@ -43,10 +56,15 @@ _KEYS = [b"", *(a + b + c for a in _BYTES for b in (b"", *_BYTES) for c in (b"",
 def test_range_is_covered_only_if_each_of_its_keys_has_a_granted_prefix(
     grants: list[tuple[bytes, bool]], start: bytes, end: bytes, write: bool
 ) -> None:
-    keys = [key for key in _KEYS if start <= key and (not end or key < end)]
+    keys = [key for key in _KEYS if key and start <= key and (not end or key < end)]
     prefixes = tuple(prefix for prefix, may_write in grants if may_write or not write)
     permissions = Permissions(
-        Grant(prefix, may_write, "admin", timestamp_ms=0) for prefix, may_write in grants
+        {
+            "app": tuple(
+                RangePermission(prefix, end_of_prefix(prefix), may_write, "admin", 0)
+                for prefix, may_write in grants
+            )
+        }
     )
     if keys:
         assert permissions.covers(start, end, write) == all(
@@ -54,19 +72,17 @@ def test_range_is_covered_only_if_each_of_its_keys_has_a_granted_prefix(
         )
 
 
-def test_grant_size_limit_does_not_block_revocations() -> None:
-    access = UNRESTRICTED
-    grant_count = MAX_GRANT_BYTES // (4 * KIB)
-    grants = [
-        Grant(b"%4071d" % n, write=True, author="admin", timestamp_ms=0) for n in range(grant_count)
-    ]
-    for grant in grants[1:]:
-        access = access.grant("web", grant)
+def _rejection(access: Access, op: RawOp) -> tuple[int, int]:
+    """Return the code and the conflict with which a change fails."""
     with pytest.raises(OperationRejectedError) as raised:
-        access.grant("web", grants[0])
-    assert raised.value.code is Code.TOO_LARGE
-    assert access.revoke(_revocation("web", now_s=1, until=9)).is_revoked(Caller("web"))
-    assert access.remove("web", grants[1].prefix, True).grant("web", grants[0])
+        build_access(op, access=access)
+    failure = raised.value.to_failure(0)
+    return failure.code, failure.mod_revision
+
+
+def _revoke(access: Access, row: Revocation, caller: Caller = TRUSTED_CALLER) -> Access:
+    op = ops.AccessRevoke(row.name, row.serial, row.until, row.key)
+    return apply_change(access, op, caller, row.timestamp_ms)
 
 
 def _revocation(name: str, now_s: int, until: int, wall_s: int | None = None) -> Revocation:
@@ -76,51 +92,53 @@ def _revocation(name: str, now_s: int, until: int, wall_s: int | None = None) ->
 
 def test_revocation_expires_only_when_admin_and_leader_clocks_agree() -> None:
     full_access = Access(
-        required=False,
-        principals={},
         revoked=tuple(_revocation(f"n{n}", now_s=1, until=100) for n in range(MAX_REVOCATIONS)),
     )
     for admin_s, leader_s in ((100, 100), (101, 99), (99, 101)):
         assert (
-            full_access.revoke(_revocation("web", admin_s, until=200, wall_s=leader_s)).revoked[:-1]
+            _revoke(full_access, _revocation("web", admin_s, until=200, wall_s=leader_s)).revoked[
+                :-1
+            ]
             == full_access.revoked
         )
     assert [
         revocation.name
-        for revocation in full_access.revoke(_revocation("web", now_s=101, until=200)).revoked
+        for revocation in _revoke(full_access, _revocation("web", now_s=101, until=200)).revoked
     ] == ["web"]
 
 
 def test_attacker_who_filled_revocation_list_can_be_revoked() -> None:
-    attacker = Caller("anna", is_admin=True, serial=5, key=b"a" * 32)
+    attacker = Caller("anna", "admin", serial=5, key=b"a" * 32)
     # Fill the list, including the slots that are reserved beyond the normal limit.
     count = MAX_REVOCATIONS + MAX_RESERVED_REVOCATIONS
     *junk, extra = (
         Revocation(f"x{n}", serial=1, until=INT_MAX, key=b"", author="anna", timestamp_ms=6)
         for n in range(count + 1)
     )
-    full_access = Access(required=False, principals={}, revoked=tuple(junk))
+    full_access = Access(revoked=tuple(junk))
     with pytest.raises(OperationRejectedError):
-        full_access.revoke(extra, attacker)
-    for revoker in (Caller("root", is_admin=True, serial=5), attacker):
+        _revoke(full_access, extra, attacker)
+    for revoker in (Caller("root", "admin", serial=5), attacker):
         revocation = Revocation(
             "anna", serial=7, until=99, key=attacker.key, author=revoker.name, timestamp_ms=7
         )
-        assert full_access.revoke(revocation, revoker).is_revoked(attacker)
+        assert _revoke(full_access, revocation, revoker).is_revoked(attacker)
 
 
 def test_unrevoke_needs_newer_certificate_and_removes_only_one_revocation() -> None:
     genuine = Revocation("web", serial=7, until=99, key=b"", author="admin", timestamp_ms=7)
     # To undo this, a caller needs a certificate that was issued after `timestamp_ms`.
     junk = Revocation("web", 2**62, INT_MAX, b"", "admin", timestamp_ms=8)
+    admin = Caller("admin", "admin")
+    undo = ops.AccessUnrevoke(*junk.identity)
     for access in (
-        UNRESTRICTED.revoke(genuine).revoke(junk),
-        UNRESTRICTED.revoke(junk).revoke(genuine),
+        _revoke(_revoke(NO_RULES, genuine, admin), junk, admin),
+        _revoke(_revoke(NO_RULES, junk, admin), genuine, admin),
     ):
         with pytest.raises(OperationRejectedError) as raised:
-            access.unrevoke(junk.identity, Caller("root", is_admin=True, serial=8))
+            apply_change(access, undo, Caller("root", "admin", serial=8), 9)
         assert raised.value.code is Code.DENIED
-        assert access.unrevoke(junk.identity, Caller("root", is_admin=True, serial=9)).revoked == (
+        assert apply_change(access, undo, Caller("root", "admin", serial=9), 9).revoked == (
             genuine,
         )
 
@@ -128,92 +146,110 @@ def test_unrevoke_needs_newer_certificate_and_removes_only_one_revocation() -> N
 def test_revocation_matches_by_principal_and_serial_or_by_key() -> None:
     stolen_key = b"s" * 32
     new_key = b"n" * 32
-    access = UNRESTRICTED.revoke(
-        Revocation("web", serial=50, until=99, key=stolen_key, author="admin", timestamp_ms=0)
+    access = _revoke(
+        NO_RULES,
+        Revocation("web", serial=50, until=99, key=stolen_key, author="admin", timestamp_ms=0),
     )
     # A later revocation with a lower serial does not weaken the first revocation.
-    access = access.revoke(
-        Revocation("web", serial=40, until=99, key=b"", author="admin", timestamp_ms=0)
+    access = _revoke(
+        access, Revocation("web", serial=40, until=99, key=b"", author="admin", timestamp_ms=0)
     )
     for rules in (access, unpack_access(access.pack())):
-        assert rules.is_revoked(Caller("web", is_admin=False, serial=50, key=new_key))
-        assert rules.is_revoked(Caller("other", is_admin=True, serial=51, key=stolen_key))
-        assert not rules.is_revoked(Caller("web", is_admin=False, serial=51, key=new_key))
-        assert not rules.is_revoked(Caller("other", is_admin=False, serial=1, key=new_key))
+        assert rules.is_revoked(Caller("web", serial=50, key=new_key))
+        assert rules.is_revoked(Caller("other", "admin", serial=51, key=stolen_key))
+        assert not rules.is_revoked(Caller("web", serial=51, key=new_key))
+        assert not rules.is_revoked(Caller("other", serial=1, key=new_key))
 
 
 def test_nobody_is_locked_out_of_a_cluster_without_security() -> None:
-    access = UNRESTRICTED.revoke(
-        Revocation(TRUSTED_CALLER.name, INT_MAX - 1, INT_MAX, b"", "", timestamp_ms=0)
+    access = _revoke(
+        NO_RULES, Revocation(TRUSTED_CALLER.name, INT_MAX - 1, INT_MAX, b"", "", timestamp_ms=0)
     )
-    assert not access.require(True).denial_reason(TRUSTED_CALLER, Put(b"k", b""))
-
-
-def test_user_limit_blocks_new_users_but_not_updates() -> None:
-    full_access = Access(
-        required=False,
-        principals={},
-        revoked=(),
-        users=[
-            User(f"u{n}", "reader", "", serial=1, author="", timestamp_ms=1)
-            for n in range(MAX_USERS)
-        ],
-    )
-    with pytest.raises(OperationRejectedError) as raised:
-        full_access.set_user("pg", "reader", None, "admin", 2)
-    assert raised.value.code is Code.TOO_LARGE
-    assert full_access.set_user("u1", "writer", None, "admin", 2).user_role("u1") == "writer"
+    assert not access.denial_reason(TRUSTED_CALLER, Put(b"k", b""))
 
 
 def test_new_password_overrides_revocation_dated_in_future() -> None:
-    access = UNRESTRICTED.set_user("pg", "writer", "old", "admin", 5).revoke(
-        _revocation("pg", now_s=100, until=999)
-    )
-    for password, is_revoked in ((None, True), ("new", False)):
-        user = access.set_user("pg", "writer", password, "admin", 6).users["pg"]
-        assert (
-            access.is_revoked(
-                Caller("pg", is_admin=False, serial=user.serial, key=b"", user_role="writer")
-            )
-            == is_revoked
-        )
+    access = build_access(("access_user_add", "pg", "old"), ("access_revoke", "pg", 100_000, 999))
+    for password, is_revoked in ("old", True), ("new", False):
+        access = build_access(("access_password", "pg", password), access=access)
+        user = access.users["pg"]
+        caller = Caller("pg", "", user.serial, user.password_id, Credential.PASSWORD)
+        assert access.is_revoked(caller) == is_revoked
 
 
-def test_password_hashes_are_persisted_and_visible_only_to_admins() -> None:
-    access = unpack_access(
-        UNRESTRICTED.set_user("pg", "writer", "hash", "admin", 5).require(True).pack()
-    )
-    assert access.to_dict(TRUSTED_CALLER)["users"][0].password == "hash"
-    assert access.to_dict(Caller("pg"))["users"][0].password == ""
-    assert access.to_dict(Caller("web"))["users"] == []
+def test_size_limit_blocks_only_additions() -> None:
+    access = build_access(("access_user_add", "pg", "hash"), grant_op("web", b"a"))
+    row = RangePermission(bytes(4 * KIB), b"", True, "admin", 1)
+    full = access.replace(roles=access.roles | {"big": (row,) * (MAX_ACCESS_BYTES // (4 * KIB))})
+    for op in (
+        grant_op("web", b"b"),
+        grant_op("new"),
+        ("access_user_add", "new"),
+        ("access_role_add", "new"),
+        ("access_assign", "pg", "reader"),
+        ("access_password", "web", "hash"),
+    ):
+        assert _rejection(full, op) == (Code.TOO_LARGE, 0)
+    for op in (
+        remove_op("web", b"a"),
+        ("access_unassign", "web", "@web"),
+        ("access_user_delete", "pg"),
+        ("access_password", "pg"),
+        ("access_revoke", "web", 1, 9),
+        ("access_token_key", "pg", full.users["pg"].password_id, bytes(32)),
+    ):
+        assert build_access(op, access=full) is not full
 
 
-def test_roles_are_stored_but_hidden_from_other_users() -> None:
-    permissions = (RangePermission(b"\0", b"", False, "admin", 1),)
-    access = UNRESTRICTED.set_user("pg", "writer", "hash", "admin", 1).replace(
-        roles={"own": permissions, "other": ()}, user_roles={"pg": ("own",)}, auth_enabled=True
-    )
-    restored = unpack_access(access.pack())
-    user = Caller("pg", user_role="writer")
-    assert restored.to_dict() == access.to_dict()
-    assert restored.auth_enabled
-    assert restored.check(user, ops.List()) is None
-    assert restored.to_dict(user)["roles"] == [("own", permissions)]
-    assert restored.to_dict(Caller("pg"))["roles"] == []
+def test_user_limit_blocks_new_users_but_not_updates() -> None:
+    full = Access(User(f"u{n}", (), "", 1, "", 1) for n in range(MAX_USERS))
+    assert _rejection(full, grant_op("pg")) == (Code.TOO_LARGE, 0)
+    assert build_access(grant_op("u1"), access=full).users["u1"].roles == ("@u1",)
 
 
 def test_role_limit_counts_permissions_once_per_user() -> None:
     roles = {"app": (RangePermission(b"a", b"b", False, "admin", 1),) * 1_000}
-    user_roles = {f"u{number}": ("app",) for number in range(100)}
-    access = UNRESTRICTED.replace(roles=roles, user_roles=user_roles)
-    access = apply_role_change(access, ops.AccessUserAdd("pg"), "admin", 1)
-    with pytest.raises(OperationRejectedError) as raised:
-        apply_role_change(access, ops.AccessAssign("pg", "app"), "admin", 1)
-    assert raised.value.code is Code.TOO_LARGE
+    access = Access((User(f"u{n}", ("app",), "", 1, "", 1) for n in range(100)), roles)
+    access = build_access(("access_user_add", "pg"), access=access)
+    assert _rejection(access, ("access_assign", "pg", "app")) == (Code.TOO_LARGE, 0)
 
 
-def test_only_admins_see_a_token_key() -> None:
-    access = UNRESTRICTED.set_user("pg", "writer", "hash", "admin", 1)
-    access = access.set_token_key("pg", access.users["pg"].password_id, b"key")
-    assert access.to_dict(TRUSTED_CALLER)["users"][0].token_key == b"key"
-    assert access.to_dict(Caller("pg"))["users"][0].token_key == b""
+def test_only_admins_see_secrets() -> None:
+    user = User("pg", (), "hash", 1, "admin", 1, b"key")
+    access = unpack_access(Access([user]).pack())
+    assert access.to_dict(TRUSTED_CALLER)["users"] == [user]
+    assert access.to_dict(Caller("pg"))["users"] == [user._replace(password="", token_key=b"")]
+    assert access.to_dict(Caller("web", "backup"))["users"] == []
+
+
+@pytest.mark.parametrize("role", ["", *BUILT_IN_ROLES])
+def test_built_in_role_permits_the_same_kinds_whether_carried_or_assigned(role: str) -> None:
+    access = Access([User("assigned", (role,) if role else (), "", 1, "", 1)])
+    for name, kind in ops.OPERATIONS.items():
+        expected = Rules().has_role_for(Identity("carried", role), (name,))
+        for caller in Caller("carried", role), Caller("assigned"):
+            assert (access.check_kind(caller, kind) is None) == expected, name
+
+
+def test_built_in_and_personal_roles_are_reserved() -> None:
+    access = build_access(grant_op("web"), grant_op("pg"))
+    for op in (
+        ("access_role_add", "root"),
+        ("access_role_add", "@new"),
+        ("access_role_grant", "reader", b"", b"", True),
+        ("access_role_delete", "admin"),
+        ("access_assign", "pg", "@web"),
+    ):
+        assert _rejection(access, op) == (Code.CONDITION_FAILED, Conflict.RESERVED_ROLE)
+    assert _rejection(access, grant_op(NOBODY)) == (Code.INVALID, 0)
+    assert rename_reserved("reader", {"reader-custom"}) == "reader-custom-2"
+
+
+def test_allowing_roles_are_one_sufficient_role_or_those_that_contribute() -> None:
+    ranges = {"ab": (b"a", b"b"), "bc": (b"b", b"c"), "xy": (b"x", b"y")}
+    roles = {name: (RangePermission(*keys, False, "", 1),) for name, keys in ranges.items()}
+    access = Access([User("web", tuple(roles), "", 1, "", 1)], roles)
+    assert access.allowing_roles(Caller("web"), ops.List(b"a", b"c")) == ("ab", "bc")
+    assert access.allowing_roles(Caller("web", "reader"), ops.List(b"a", b"c")) == ("reader",)
+    assert access.allowing_roles(Caller("web"), ops.List(b"a", b"d")) == ()
+    assert access.allowing_roles(Caller("web"), ops.Members()) == ()

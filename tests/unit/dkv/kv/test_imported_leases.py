@@ -6,8 +6,9 @@ from dkv.errors import Code
 from dkv.kv.leases import NO_OWNER
 from dkv.kv.store import RecordKind
 from dkv.limits import MAX_LEASE_ID
-from dkv.messages.entries import TRUSTED_CALLER, EntryKind
+from dkv.messages.entries import TRUSTED_CALLER, Caller, Credential, EntryKind
 from dkv.protocol.results import LockQueueResult
+from tests.support.access import grant_op
 from tests.support.replica import create_bootstrapped_replica, write_as
 
 IDS = [1, 2**62, MAX_LEASE_ID]
@@ -40,7 +41,16 @@ def test_lease_without_an_owner_needs_write_permission_for_all_keys(op: tuple[ob
     for key in b"a/1", b"a/2", b"b/1", b"c/1":
         assert replica.execute("put", key=key, value=b"", lease=7).code is Code.OK
     for prefix, write in (b"a/", True), (b"c/", True), (b"b/", False):
-        write_as(replica, TRUSTED_CALLER, ("access_grant", "anna", prefix, write))
-        assert replica.request(op)[0].code is Code.DENIED
-    write_as(replica, TRUSTED_CALLER, ("access_grant", "anna", b"b/", True))
-    assert replica.request(op)[0].code is Code.OK
+        write_as(replica, TRUSTED_CALLER, grant_op("anna", prefix, write))
+        assert write_as(replica, Caller("anna"), op)[0].code is Code.DENIED
+    write_as(replica, TRUSTED_CALLER, grant_op("anna", b"b/", True))
+    assert write_as(replica, Caller("anna"), op)[0].code is Code.OK
+
+
+@pytest.mark.parametrize("credential", [Credential.ANONYMOUS, Credential.SHARED, Credential.X509])
+def test_empty_lease_is_private_unless_created_anonymously(credential: Credential) -> None:
+    replica = create_bootstrapped_replica()
+    write_as(replica, Caller("first", "writer", credential=credential), ("lease_grant", 7, 5_000))
+    expected = Code.DENIED if credential is Credential.X509 else Code.OK
+    assert write_as(replica, Caller("app", "writer"), ("lease_renew", 7))[0].code is expected
+    assert write_as(replica, Caller("app", "reader"), ("lease_renew", 7))[0].code is Code.DENIED

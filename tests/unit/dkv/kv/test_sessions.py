@@ -335,9 +335,12 @@ def test_admin_gets_session_at_global_limit() -> None:
     replica.apply_entry(
         EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level, b"randomid")
     )
-    write_as(replica, Caller("flood"), ("open_session",), ("open_session",))
-    assert write_as(replica, Caller("web"), ("open_session",))[0].code is Code.TOO_MANY_SESSIONS
-    assert write_as(replica, Caller("root", is_admin=True), ("open_session",))[0].code is Code.OK
+    write_as(replica, Caller("flood", "writer"), ("open_session",), ("open_session",))
+    assert (
+        write_as(replica, Caller("web", "writer"), ("open_session",))[0].code
+        is Code.TOO_MANY_SESSIONS
+    )
+    assert write_as(replica, Caller("root", "admin"), ("open_session",))[0].code is Code.OK
     assert len(replica.state.sessions) == 2
 
 

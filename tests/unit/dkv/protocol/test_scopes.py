@@ -7,7 +7,8 @@ that a new argument cannot bypass the checks unnoticed.
 import pytest
 from msgspec.structs import replace
 
-from dkv.kv.access import UNRESTRICTED, _argument_scopes
+from dkv.kv.access import NO_RULES
+from dkv.kv.access.permissions import _argument_scopes
 from dkv.messages.entries import Caller
 from dkv.protocol.ops import OPERATIONS, from_wire
 from dkv.protocol.schema import Argument, OperationKind, Role, Scope
@@ -100,13 +101,11 @@ def build_minimal_txns() -> list[TxnBody]:
     return txns
 
 
-def test_every_part_of_transaction_is_denied_without_grants() -> None:
-    # Require grants, so that a principal without any grant may access no key.
-    access = UNRESTRICTED.require(True)
+def test_every_part_of_transaction_is_denied_without_roles() -> None:
     caller = Caller("web")
     empty = TxnBody((), (), ())
-    assert not access.denial_reason(caller, empty)
+    assert not NO_RULES.denial_reason(caller, empty)
     for txn in build_minimal_txns():
         nested = (txn,)
         for body in (txn, replace(empty, then=nested), replace(empty, otherwise=nested)):
-            assert access.denial_reason(caller, body), body
+            assert NO_RULES.denial_reason(caller, body), body

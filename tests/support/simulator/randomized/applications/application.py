@@ -138,7 +138,7 @@ class Application:
 
     def _grant_prefix(self) -> None:
         grants = [
-            operation("access_grant", name=f"{self.name}.{number}", prefix=self.prefix, write=True)
+            operationgrant_op(name=f"{self.name}.{number}", prefix=self.prefix, write=True)
             for number in range(_RESTRICTED_PRINCIPALS)
         ]
         outcomes = self.world.call_many(self.world.names[0], *grants)
@@ -149,7 +149,7 @@ class Application:
         name = f"{self.name}.{self._start_count}"
         certificate = f"{name}:{self.role}"
         if self.is_restricted:
-            certificate = f"{self.name}.{self._start_count % _RESTRICTED_PRINCIPALS}:writer"
+            certificate = f"{self.name}.{self._start_count % _RESTRICTED_PRINCIPALS}:none"
         rate = self.rng.choice((0.95, 1.0, 1.05))
         self.process = ClientProcess(
             self.world,
