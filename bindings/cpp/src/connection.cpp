@@ -44,8 +44,8 @@ void Connection::open(const std::string& ip_address) {
   socket_.set(zmq::sockopt::maxmsgsize, reply_bytes_max);
   socket_.set(zmq::sockopt::ipv6, ip_address.front() == '[');
   if (credentials_) {
-    const auto& keys = credentials_->server_keys;
-    socket_.set(zmq::sockopt::curve_serverkey, keys[server_key_index_ % keys.size()]);
+    if (!credentials_->pins(server_key_)) server_key_ = credentials_->server_keys.front();
+    socket_.set(zmq::sockopt::curve_serverkey, server_key_);
     socket_.set(zmq::sockopt::curve_publickey, credentials_->public_key);
     socket_.set(zmq::sockopt::curve_secretkey, credentials_->secret_key);
   }
@@ -56,18 +56,29 @@ void Connection::open(const std::string& ip_address) {
   socket_.connect("tcp://" + ip_address);
 }
 
+// The trust file lists two server keys during a rotation. Returns false once all have been tried.
+bool Connection::select_next_server_key() {
+  if (!credentials_) return false;
+  const auto& keys = credentials_->server_keys;
+  const std::size_t index = std::ranges::find(keys, server_key_) - keys.begin();
+  server_key_ = keys[(index + 1) % keys.size()];
+  return ++failed_keys_ < keys.size();
+}
+
 // Stop monitoring first: libzmq's I/O thread blocks forever if it sends an event to a closed
 // monitor.
 void Connection::close_sockets() {
   if (socket_.handle()) zmq_socket_monitor(socket_.handle(), nullptr, 0);
   monitor_.close();
   socket_.close();
+  authentication = {};
 }
 
 void Connection::close(FailureCause cause, TimePoint now, std::minstd_rand& random) {
   close_sockets();
   phase_ = Phase::closed;
   failure_cause_ = cause;
+  failed_keys_ = 0;
   resolver_.start_lookup();
   const auto backoff_ms = std::min(reopen_ms_max, reopen_ms_min << std::min(failures_++, 5));
   open_at_ = now + Milliseconds(std::uniform_int_distribution<std::int64_t>(backoff_ms / 2,
@@ -105,12 +116,14 @@ Connection::Change Connection::update(TimePoint now, std::minstd_rand& random) {
     if (event_type == ZMQ_EVENT_CONNECTED) {
       phase_ = Phase::handshaking;
     } else if (event_type == ZMQ_EVENT_HANDSHAKE_SUCCEEDED) {
-      phase_ = Phase::ready;
+      phase_ = Phase::connected;
       failures_ = 0;
+      failed_keys_ = 0;
+    } else if (phase_ == Phase::handshaking && select_next_server_key()) {
+      reconnect();
+      break;
     } else {
       const bool handshake_failed = phase_ == Phase::handshaking;
-      // Try the next server key. The trust file lists two during key rotation.
-      if (handshake_failed) ++server_key_index_;
       close(handshake_failed ? FailureCause::handshake_failed : FailureCause::unreachable, now,
             random);
       if (handshake_failed) return Change::handshake_failed;
@@ -119,13 +132,13 @@ Connection::Change Connection::update(TimePoint now, std::minstd_rand& random) {
   }
   if (!enabled) close(FailureCause::unreachable, now, random);
   if (phase_ == previous_phase) return Change::none;
-  return phase_ == Phase::ready           ? Change::up
-         : previous_phase == Phase::ready ? Change::down
-                                          : Change::none;
+  return phase_ == Phase::connected           ? Change::up
+         : previous_phase == Phase::connected ? Change::down
+                                              : Change::none;
 }
 
-bool Connection::send(const std::string& frame) {
-  if (!ready()) return false;
+bool Connection::send_unauthenticated(const std::string& frame) {
+  if (!connected()) return false;
   return socket_.send(zmq::buffer(frame), zmq::send_flags::dontwait).has_value();
 }
 
@@ -144,7 +157,8 @@ void Connection::add_poll_items(std::vector<zmq::pollitem_t>& items) {
 }
 
 std::string Connection::describe_failure() const {
-  if (phase_ == Phase::ready)
+  if (authentication.error) return authentication.error->message;
+  if (phase_ == Phase::connected)
     return address +
            ": connected, but no response (the node may be overloaded, or the cluster may have "
            "lost quorum: check `dkvctl status`)";

@@ -20,6 +20,14 @@ struct Liveness {
   std::optional<TimePoint> asked_at = {};  // Since when a `members` response has been awaited.
 };
 
+// The exchange of certificates, which must succeed before a connection carries other requests.
+struct Authentication {
+  bool is_accepted = false;           // Each side has accepted the other's certificate.
+  std::uint64_t request_id = 0;       // The ID of the `authenticate` request, once it is sent.
+  TimePoint retry_at = {};            // When to repeat that request, unless it has succeeded.
+  std::optional<Failure> error = {};  // Set if either side has rejected the other's certificate.
+};
+
 class Connection {
  public:
   enum class Change { none, up, down, handshake_failed };
@@ -33,11 +41,16 @@ class Connection {
   Change update(TimePoint now, std::minstd_rand& random);
   // Closes the socket. A later `update` opens a new one with the current credentials.
   void reconnect();
-  bool send(const std::string& frame);
+  bool send(const std::string& frame) { return ready() && send_unauthenticated(frame); }
+  bool send_unauthenticated(const std::string& frame);
   // Returns false if no frame is available.
   bool receive(zmq::message_t& frame);
   void add_poll_items(std::vector<zmq::pollitem_t>& items);
-  bool ready() const { return phase_ == Phase::ready; }
+  bool connected() const { return phase_ == Phase::connected; }
+  bool ready() const { return connected() && (!credentials_ || authentication.is_accepted); }
+  // Whether the connection is down because of a failure, rather than still being opened.
+  bool has_failed() const { return failures_ > 0; }
+  const std::string& server_key() const { return server_key_; }
   // Explains why the node is not responding, for use in error messages.
   std::string describe_failure() const;
 
@@ -46,19 +59,17 @@ class Connection {
   bool enabled = true;           // A disabled connection is closed and does not reconnect.
   std::string name = {};         // The node's name, from its `members` response.
   std::uint64_t members_id = 0;  // The ID of the latest `members` request.
-  // The ID of the latest `authenticate` request, which sends the client certificate.
-  std::uint64_t auth_id = 0;
-  TimePoint presented_at = {};               // When that request was sent.
-  std::optional<Failure> certificate_error;  // Set if the node rejected the certificate.
+  Authentication authentication = {};
   // After a failure, other nodes are preferred until this time.
   TimePoint avoid_until = {};
   Liveness liveness = {};
 
  private:
-  enum class Phase { closed, connecting, handshaking, ready };
+  enum class Phase { closed, connecting, handshaking, connected };
   enum class FailureCause { unreachable, handshake_failed, unresolved, socket_error };
 
   void open(const std::string& ip_address);
+  bool select_next_server_key();
   void close_sockets();
   void close(FailureCause cause, TimePoint now, std::minstd_rand& random);
 
@@ -70,7 +81,8 @@ class Connection {
   // Why the last connection attempt failed.
   FailureCause failure_cause_ = FailureCause::unreachable;
   TimePoint open_at_ = {};
-  std::size_t server_key_index_ = 0;
+  std::string server_key_;
+  std::size_t failed_keys_ = 0;  // How many server keys have failed since the last backoff.
   int failures_ = 0;
 };
 

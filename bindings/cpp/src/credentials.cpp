@@ -25,6 +25,8 @@ constexpr std::size_t curve_key_bytes = 32;
 constexpr std::size_t certificate_text_bytes_max = 4096;
 constexpr std::size_t trust_text_bytes_max = 64 * 1024;
 constexpr std::size_t bundle_text_bytes_max = 64 * 1024;
+// A msgpack array of seven elements, of which the first is 1.
+constexpr auto format_1_start = "\x97\x01"sv;
 
 [[noreturn]] void reject(const std::string& message) {
   throw Rejected(Failure::not_applied("credentials", message));
@@ -46,6 +48,7 @@ struct Certificate {
   std::int64_t not_before;  // Unix seconds
   std::int64_t not_after;   // Unix seconds
   std::uint64_t serial;
+  CertificateAuthority issuer;
 };
 
 std::string decode_base64(std::string_view text) {
@@ -84,13 +87,12 @@ Block read_single_block(std::string_view text, const std::string& label) {
   return std::move(blocks[0]);
 }
 
-// Decodes a msgpack array whose first element is the format version. Throws unless the version is
-// 1.
+// Decodes a msgpack array whose first element must be the format version.
 template <typename... Types>
-std::tuple<int, Types...> unpack(std::string_view body) {
+std::tuple<int, Types...> unpack(std::string_view body, int version = 1) {
   const auto handle = msgpack::unpack(body.data(), body.size());
   const auto values = elements<int, Types...>(*handle);
-  if (std::get<0>(values) != 1) throw msgpack::type_error();
+  if (std::get<0>(values) != version) throw msgpack::type_error();
   return values;
 }
 
@@ -100,13 +102,17 @@ std::string_view body_of(const Block& block) {
   return std::string_view(block.bytes).substr(signature_bytes);
 }
 
-// Verifies that `key` signed `purpose` followed by the block's body.
-void check_signature(const Block& block, std::string_view purpose, const std::string& key) {
+// Returns the one of `authorities` that has signed `purpose` followed by the block's body.
+CertificateAuthority find_signer(const Block& block, std::string_view purpose,
+                                 const std::vector<CertificateAuthority>& authorities) {
   const auto message = std::string(purpose).append(body_of(block));
-  if (key.size() != crypto_sign_PUBLICKEYBYTES ||
-      crypto_sign_verify_detached(raw(block.bytes), raw(message), message.size(), raw(key)) != 0)
-    reject("certificate is not signed by the trusted CA; "
-           "it belongs to another cluster or has been modified");
+  for (const auto& authority : authorities)
+    if (authority.key.size() == crypto_sign_PUBLICKEYBYTES &&
+        crypto_sign_verify_detached(raw(block.bytes), raw(message), message.size(),
+                                    raw(authority.key)) == 0)
+      return authority;
+  reject("certificate is not signed by the trusted CA; "
+         "it belongs to another cluster or has been modified");
 }
 
 std::string format_date(std::time_t time) {
@@ -116,31 +122,38 @@ std::string format_date(std::time_t time) {
   return {text, std::strftime(text, sizeof text, "%Y-%m-%d", &utc)};
 }
 
-void check_validity(const std::string& subject, std::int64_t not_before, std::int64_t not_after,
-                    std::int64_t now, const std::string& remedy) {
+void check_period(const std::string& subject, std::int64_t not_before, std::int64_t not_after,
+                  std::int64_t now, const std::string& remedy) {
   if (now < not_before)
     reject(subject + " is not valid before " + format_date(not_before) +
            "; check the system clock");
   if (now > not_after) reject(subject + " expired on " + format_date(not_after) + "; " + remedy);
 }
 
-Certificate parse_certificate(const Block& block, const std::string& authority) {
-  check_signature(block, "dkv certificate 1\0"sv, authority);
-  const auto [version, name, curve_key, role, not_before, not_after, serial] =
-      unpack<std::string, std::string, std::string, std::int64_t, std::int64_t, std::uint64_t>(
-          body_of(block));
-  if (curve_key.size() != curve_key_bytes) throw msgpack::type_error();
-  return {curve_key, role, not_before, not_after, serial};
+void check_validity(const Certificate& certificate, std::int64_t now, const std::string& remedy) {
+  check_period("CA certificate", certificate.issuer.not_before, certificate.issuer.not_after, now,
+               "ask the cluster's administrator for new credentials");
+  check_period("certificate", certificate.not_before, certificate.not_after, now, remedy);
 }
 
-// Returns the CA's public key. The CA block is self-signed.
-std::string parse_authority(const Block& block, std::int64_t now) {
+Certificate parse_certificate(const Block& block,
+                              const std::vector<CertificateAuthority>& authorities) {
+  if (body_of(block).starts_with(format_1_start))
+    reject("issued by dkv 0.5, where the role was an upper bound; reissue the credentials "
+           "with `dkvctl certs client NAME`, adding `--role` only for admin or backup");
+  const auto issuer = find_signer(block, "dkv certificate 2\0"sv, authorities);
+  const auto [version, name, curve_key, role, not_before, not_after, serial] =
+      unpack<std::string, std::string, std::string, std::int64_t, std::int64_t, std::uint64_t>(
+          body_of(block), 2);
+  if (curve_key.size() != curve_key_bytes) throw msgpack::type_error();
+  return {curve_key, role, not_before, not_after, serial, issuer};
+}
+
+// Parses a CA block, which is self-signed.
+CertificateAuthority parse_authority(const Block& block) {
   const auto [version, key, not_before, not_after] =
       unpack<std::string, std::int64_t, std::int64_t>(body_of(block));
-  check_signature(block, "dkv authority 1\0"sv, key);
-  check_validity("CA certificate", not_before, not_after, now,
-                 "ask the cluster's administrator for new credentials");
-  return key;
+  return find_signer(block, "dkv authority 1\0"sv, {{key, not_before, not_after}});
 }
 
 // Runs a parser on untrusted input, and converts any exception into Rejected naming `subject`.
@@ -220,14 +233,13 @@ std::string parse_key(const Source& source, const std::string& passphrase) {
 Credentials parse_credentials(const Source& trust_source, const Source& certificate_source,
                               const Source& key, const std::string& passphrase, std::int64_t now) {
   if (sodium_init() < 0) reject("cannot initialise libsodium");
-  const auto trust = read_trust(trust_source.text, now, trust_source.name);
+  const auto trust = read_trust(trust_source.text, trust_source.name);
   const auto certificate = with_error_context(certificate_source.name, [&] {
     const auto parsed = parse_certificate(
-        read_single_block(certificate_source.text, "DKV CERTIFICATE"), trust.authority);
-    check_validity("certificate", parsed.not_before, parsed.not_after, now,
-                   "renew it with `dkvctl certs renew NAME` and replace this file");
+        read_single_block(certificate_source.text, "DKV CERTIFICATE"), trust.authorities);
+    check_validity(parsed, now, "renew it with `dkvctl certs renew NAME` and replace this file");
     if (parsed.role == "node" || parsed.role == "server")
-      reject("certificate has role " + parsed.role + ", expected reader, writer or admin");
+      reject("certificate has role " + parsed.role + ", expected a client certificate");
     return parsed;
   });
   auto secret = parse_key(key, passphrase);
@@ -235,7 +247,8 @@ Credentials parse_credentials(const Source& trust_source, const Source& certific
   crypto_scalarmult_base(raw(derived), raw(secret));
   if (derived != certificate.curve_key)
     reject(key.name + ": private key does not match the certificate in " + certificate_source.name);
-  return {trust.server_keys, certificate.curve_key, std::move(secret), certificate_source.text, {}};
+  return {trust.authorities, trust.server_keys, certificate.curve_key, std::move(secret),
+          certificate_source.text, {}};
 }
 
 // Returns the next block with this label, and advances `rest` past it.
@@ -269,28 +282,47 @@ std::vector<std::string> parse_endpoints(const std::string& text) {
 
 }  // namespace
 
-Trust read_trust(std::string_view text, std::int64_t now, const std::string& name) {
+bool Credentials::pins(const std::string& server_key) const {
+  return std::ranges::find(server_keys, server_key) != server_keys.end();
+}
+
+std::optional<Failure> Credentials::verify_server(std::string_view text, const std::string& key,
+                                                  const std::string& address,
+                                                  std::int64_t now) const {
+  const char* code = "certificate_refused";
+  try {
+    with_error_context("server certificate of " + address, [&] {
+      const auto server =
+          parse_certificate(read_single_block(text, "DKV CERTIFICATE"), authorities);
+      if (server.role != "server" || server.curve_key != key)
+        reject("not issued for the node's server key; check the node's files");
+      code = "certificate_expired";
+      // The real time cannot be earlier than the time of issue, whatever the local clock says.
+      check_validity(server, std::max<std::int64_t>(now, server.serial / 1000),
+                     "run `dkvctl certs renew` and update the node's files");
+    });
+  } catch (const Rejected& error) {
+    return Failure::not_applied(code, error.failure().message);
+  }
+  return std::nullopt;
+}
+
+Trust read_trust(std::string_view text, const std::string& name) {
   return with_error_context(name, [&] {
     const auto blocks = read_blocks(text);
-    std::optional<std::string> authority;
-    for (const auto& block : blocks) {
-      if (block.label != "DKV AUTHORITY") continue;
-      if (authority) reject("expected exactly one DKV AUTHORITY block, found several");
-      authority = parse_authority(block, now);
-    }
-    if (!authority) reject("the CA certificate (DKV AUTHORITY block) is missing");
-    std::map<std::uint64_t, std::string, std::greater<>> keys;  // by serial
+    Trust trust;
+    for (const auto& block : blocks)
+      if (block.label == "DKV AUTHORITY") trust.authorities.push_back(parse_authority(block));
+    if (trust.authorities.empty()) reject("the CA certificate (DKV AUTHORITY block) is missing");
+    std::multimap<std::uint64_t, std::string, std::greater<>> keys;  // by serial
     for (const auto& block : blocks) {
       if (block.label != "DKV CERTIFICATE") continue;
-      const auto certificate = parse_certificate(block, *authority);
-      if (certificate.role == "server" && certificate.not_before <= now &&
-          now <= certificate.not_after)
-        keys[certificate.serial] = certificate.curve_key;
+      const auto certificate = parse_certificate(block, trust.authorities);
+      if (certificate.role == "server") keys.emplace(certificate.serial, certificate.curve_key);
     }
     if (keys.empty())
-      reject("server certificate is missing, expired or not valid yet; "
-             "run `dkvctl certs renew server`, then distribute the new trust file or bundle");
-    Trust trust{*authority, {}};
+      reject("server certificate is missing; "
+             "run `dkvctl certs server`, then distribute the new trust file or bundle");
     for (const auto& [serial, key] : keys) trust.server_keys.push_back(key);
     return trust;
   });

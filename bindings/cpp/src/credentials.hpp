@@ -8,10 +8,25 @@
 #include <string_view>
 #include <vector>
 
+#include "dkv/errors.hpp"
+
 namespace dkv {
 
+struct CertificateAuthority {
+  std::string key;
+  std::int64_t not_before;  // Unix seconds
+  std::int64_t not_after;   // Unix seconds
+};
+
 struct Credentials {
-  std::vector<std::string> server_keys;  // Currently valid keys, newest first; 32 bytes each.
+  bool pins(const std::string& server_key) const;
+  // Checks the certificate that the node at `address` has presented on a connection with `key`.
+  // Returns an error unless it is valid at the Unix time `now`.
+  std::optional<Failure> verify_server(std::string_view text, const std::string& key,
+                                       const std::string& address, std::int64_t now) const;
+
+  std::vector<CertificateAuthority> authorities;
+  std::vector<std::string> server_keys;  // The pinned keys, newest first; 32 bytes each.
   std::string public_key;                // 32 bytes
   std::string secret_key;                // 32 bytes
   std::string certificate;               // The certificate text that is sent to nodes.
@@ -30,12 +45,11 @@ bool is_bundle_text(const std::string& bundle);
 // Like `read_credentials`, from the path or the text of a bundle.
 Credentials read_bundle(const std::string& bundle, const std::string& passphrase, std::int64_t now);
 
-// The contents of a trust file: the CA's public key and the servers' CURVE keys.
+// The contents of a trust file: the CAs and the pinned server keys, whose dates do not matter.
 struct Trust {
-  std::string authority;
+  std::vector<CertificateAuthority> authorities;
   std::vector<std::string> server_keys;
 };
-Trust read_trust(std::string_view text, std::int64_t now,
-                 const std::string& name = "the trust file");
+Trust read_trust(std::string_view text, const std::string& name = "the trust file");
 
 }  // namespace dkv

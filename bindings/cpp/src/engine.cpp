@@ -2,6 +2,7 @@
 
 #include <fcntl.h>
 
+#include <ctime>
 #include <system_error>
 
 namespace dkv {
@@ -21,7 +22,9 @@ constexpr Milliseconds deadline_grace{250};
 // This outlasts the heartbeat timeout, after which a frozen node is disconnected.
 constexpr Milliseconds avoid_duration{5000};
 constexpr Milliseconds members_interval{1000};
-constexpr Milliseconds certificate_retry_interval{1000};
+constexpr Milliseconds authentication_retry_interval{1000};
+// How often the credential files are checked for changes.
+constexpr Milliseconds reload_interval{5000};
 constexpr Milliseconds untracked_timeout{5000};
 constexpr Milliseconds closing_timeout{500};
 
@@ -115,6 +118,7 @@ void Engine::run() {
     receive();
     run_timers();
     accept_submitted();
+    if (credentials_) maintain_credentials();
     if (probe_.is_due(now_)) probe_leader();
     for (std::size_t i = 0; i < active_.size(); ++i) advance(MessageRef(active_[i]));
     std::erase_if(active_, [](const auto& message) { return message->unsettled == 0; });
@@ -163,11 +167,8 @@ void Engine::receive() {
     if (change == Connection::Change::none) continue;
     if (change == Connection::Change::handshake_failed) reload_credentials();
     handle_disconnect(node);
-    if (change != Connection::Change::up) continue;
-    if (credentials_) authenticate(node);
-    request_members(node);
+    if (node.ready()) request_members(node);
   }
-  if (key_before_reload_) switch_credentials();
   if (active_.empty() || now_ < refresh_members_at_) return;
   refresh_members_at_ = now_ + members_interval;
   if (auto* node = nodes_->choose(false, now_)) request_members(*node);
@@ -255,7 +256,13 @@ void Engine::send(const MessageRef& shared) {
     return fail(message);
   }
   auto* node = nodes_->choose(message.kind != Kind::read, now_);
-  if (!node || (message.kind == Kind::session_write && !assign_sequence(message))) return;
+  if (!node) {
+    const auto error = nodes_->authentication_error();
+    if (!error) return;
+    message.last_failure = *error;
+    return fail(message);
+  }
+  if (message.kind == Kind::session_write && !assign_sequence(message)) return;
   const auto id = ++last_id_;
   if (!node->send(message.frame(id, now_))) return;  // A failed send does not count as an attempt.
   message.record_attempt(id, now_);
@@ -330,10 +337,31 @@ void Engine::close() {
   }
 }
 
+// Sends the certificate if that is due. A repetition keeps its ID, so that a slow reply counts.
 void Engine::authenticate(Connection& node) {
-  node.certificate_error.reset();
-  node.presented_at = now_;
-  node.auth_id = send_untracked(node, "authenticate", {credentials_->current().certificate});
+  auto& state = node.authentication;
+  if (state.request_id && (active_.empty() || now_ < state.retry_at)) return;
+  if (!state.request_id) state.request_id = ++last_id_;
+  state.retry_at = now_ + authentication_retry_interval;
+  state.error.reset();
+  Message request("authenticate", {credentials_->current().certificate}, Kind::read,
+                  now_ + untracked_timeout, {});
+  node.send_unauthenticated(request.frame(state.request_id, now_));
+}
+
+void Engine::handle_authentication(Connection& node, const Reply& reply) {
+  auto& state = node.authentication;
+  if (reply.errors.empty()) {
+    const auto result = reply.responses.empty() ? msgpack::object() : reply.responses[0].result;
+    const auto text = field<std::string>(result, "server_certificate").value_or("");
+    state.error = credentials_->current().verify_server(text, node.server_key(), node.address,
+                                                        std::time(nullptr));
+  } else if (reply.errors[0].failure.retry == "never") {
+    state.error = reply.errors[0].failure;
+  }
+  state.is_accepted = reply.errors.empty() && !state.error;
+  state.retry_at = now_ + authentication_retry_interval;
+  if (state.is_accepted) request_members(node);
 }
 
 void Engine::request_members(Connection& node) {
@@ -347,6 +375,15 @@ std::uint64_t Engine::send_untracked(Connection& node, const std::string& name,
   const auto id = ++last_id_;
   node.send(Message(name, arguments, Kind::read, now_ + untracked_timeout, {}).frame(id, now_));
   return id;
+}
+
+// Files are reloaded without waiting for a rejection, so that an old CA can retire.
+void Engine::maintain_credentials() {
+  if (now_ >= reload_at_ || (!active_.empty() && nodes_->authentication_error()))
+    reload_credentials();
+  if (key_before_reload_) switch_credentials();
+  for (const auto& node : nodes_->all())
+    if (node->connected() && !node->ready()) authenticate(*node);
 }
 
 // Reloads the credentials after an authentication or permission error. If the request used older
@@ -366,23 +403,25 @@ void Engine::check_credentials(Reply& reply) {
 
 void Engine::reload_credentials() {
   if (!credentials_) return;
+  reload_at_ = now_ + reload_interval;
   const auto key = credentials_->current().public_key;
   if (!credentials_->reload(now_)) return;
   reloaded_after_ = last_id_;
   if (!key_before_reload_) key_before_reload_ = key;
 }
 
-// A socket cannot change its key, so a new key needs new connections. It also gets a new session,
-// because it may be another user's, and a session belongs to the user who opened it.
+// A socket cannot change its keys, so it is closed if either was replaced. A new client key also
+// gets a new session, because it may be another user's, and a session belongs to its user.
 void Engine::switch_credentials() {
-  if (std::exchange(key_before_reload_, std::nullopt) == credentials_->current().public_key) {
-    for (const auto& node : nodes_->all()) authenticate(*node);
-    return;
-  }
+  const auto& current = credentials_->current();
+  const bool is_same_key = std::exchange(key_before_reload_, std::nullopt) == current.public_key;
   for (const auto& node : nodes_->all()) {
+    node->authentication = {};
+    if (is_same_key && current.pins(node->server_key())) continue;
     node->reconnect();
     handle_disconnect(*node);
   }
+  if (is_same_key) return;
   session_.reset();
   for (const auto& message : active_) {
     if (!message->session || message->uncertain_attempts > 0) continue;
@@ -393,8 +432,8 @@ void Engine::switch_credentials() {
 
 void Engine::handle_reply(Connection& node, const Reply& reply) {
   if (reply.id == node.members_id) node.liveness.asked_at.reset();
-  if (reply.id == node.auth_id && !reply.errors.empty()) {
-    if (reply.errors[0].failure.retry == "never") node.certificate_error = reply.errors[0].failure;
+  if (reply.id != 0 && reply.id == node.authentication.request_id) {
+    handle_authentication(node, reply);
   } else if (reply.id == node.members_id && !reply.responses.empty()) {
     const auto& members = reply.responses[0].result;
     node.name = field<std::string>(members, "node").value_or("");
@@ -420,12 +459,9 @@ void Engine::handle_failure(const Attempt& attempt, std::uint64_t id, Failure fa
   auto& [message, node, sent_at] = attempt;
   attempts_.erase(id);
   nodes_->update_leader(*node, failure, now_);
-  if (failure.code == "certificate_required" && credentials_ && id > reloaded_after_) {
-    if (node->certificate_error && now_ < node->presented_at + certificate_retry_interval)
-      failure = *node->certificate_error;  // Report why the node rejected the certificate.
-    else if (sent_at >= node->presented_at)
-      authenticate(*node);
-  }
+  // Do not present the certificate again if that was already done after this request.
+  if (failure.code == "certificate_required" && id > node->authentication.request_id)
+    node->authentication = {};
   if (failure.retry == "other" || failure.code == "no_leader")
     node->avoid_until = now_ + avoid_duration;
   if (failure.code == "session_lost" && message->session == session_) session_.reset();

@@ -73,12 +73,14 @@ class Engine {
                                const Arguments& arguments);
 
   // Reloading credentials.
+  void maintain_credentials();
   void check_credentials(Reply& reply);
   void reload_credentials();
   void switch_credentials();
 
   // Handling replies and failures.
   void handle_reply(Connection& node, const Reply& reply);
+  void handle_authentication(Connection& node, const Reply& reply);
   void handle_failure(const Attempt& attempt, std::uint64_t id, Failure failure);
   void handle_disconnect(Connection& connection);
   void abandon_attempt(Message& message, const char* code, const char* reason);
@@ -101,6 +103,7 @@ class Engine {
 
   LeaderProbe probe_;
   TimePoint now_;
+  TimePoint reload_at_ = {};
   TimePoint refresh_members_at_ = {};
   // The request size limit, or 0 until the first `members` response.
   std::atomic<std::size_t> operation_bytes_max_ = 0;

@@ -41,7 +41,7 @@ LeaderProbe::Actions LeaderProbe::check(const Nodes& nodes, const Awaited& await
       actions.ask.push_back(node.get());
     } else if (nodes.is_leader(*node)) {
       is_leader_silent |= is_silent;
-    } else if (!node->liveness.asked_at && !node->certificate_error) {
+    } else if (!node->liveness.asked_at) {
       candidates.push_back(node.get());
     }
   }

@@ -24,6 +24,16 @@ Connection* Nodes::choose(bool is_write, TimePoint now) {
   return preferred_;
 }
 
+std::optional<Failure> Nodes::authentication_error() const {
+  std::optional<Failure> error;
+  for (const auto& node : connections_) {
+    if (!node->enabled || node->has_failed()) continue;
+    error = node->authentication.error;
+    if (!error) break;
+  }
+  return error;
+}
+
 void Nodes::update_members(Connection& from, const msgpack::object& result) {
   const auto members = field<std::vector<msgpack::object>>(result, "members");
   if (!members) return;
@@ -31,8 +41,9 @@ void Nodes::update_members(Connection& from, const msgpack::object& result) {
                 field<std::int64_t>(result, "term").value_or(0));
   // A node may be configured under an address other than the one it advertises. To avoid duplicate
   // connections, add nodes only once every connected node has reported its name.
-  const bool may_add = std::ranges::none_of(
-      connections_, [](const auto& node) { return node->ready() && node->name.empty(); });
+  const bool may_add = std::ranges::none_of(connections_, [](const auto& node) {
+    return node->connected() && !node->authentication.error && node->name.empty();
+  });
   for (const auto& node : connections_) node->enabled = node->configured;
   for (const auto& member : *members) {
     const auto address = field<std::string>(member, "client_address").value_or("");

@@ -16,6 +16,9 @@ class Nodes {
   // and healthy. Other requests stick to one healthy node, so that serializable reads do not go
   // back in time.
   Connection* choose(bool is_write, TimePoint now);
+  // Returns an error if authentication has failed on every reachable node. One failure is not
+  // enough, because that node's clock or files may be at fault.
+  std::optional<Failure> authentication_error() const;
   // Updates the pool from a `members` response.
   void update_members(Connection& from, const msgpack::object& members);
   // Records the leader hint of an error response.

@@ -185,8 +185,8 @@ class Authority {
 
   std::string certificate(const std::string& role, const std::string& curve_key, int serial = 1,
                           std::int64_t from = now - 10, std::int64_t to = now + 10) const {
-    return signed_block("DKV CERTIFICATE", "dkv certificate 1\0"sv,
-                        dkv::pack({1, Text{"app"}, curve_key, Text{role}, from, to, serial}));
+    return signed_block("DKV CERTIFICATE", "dkv certificate 2\0"sv,
+                        dkv::pack({2, Text{"app"}, curve_key, Text{role}, from, to, serial}));
   }
 
   static std::string block_of(const std::string& label, const std::string& bytes) {
@@ -221,21 +221,15 @@ void trust_files_are_validated() {
   const std::string newer(32, 'n');
   const std::string unusable(32, 'p');
   const auto is_rejected = [](const std::string& text) {
-    return error_code_of<dkv::Rejected>([&] { dkv::read_trust(text, now); }) == "credentials";
+    return error_code_of<dkv::Rejected>([&] { dkv::read_trust(text); }) == "credentials";
   };
-  const auto trust =
-      dkv::read_trust(ca.block() + ca.certificate("server", older, 1) +
-                          ca.certificate("server", unusable, 3, now - 9, now - 1) +
-                          ca.certificate("node", unusable, 4) + ca.certificate("server", newer, 2),
-                      now);
-  check(trust.server_keys == std::vector{newer, older}, "servers that are valid now, newest first");
+  const auto trust = dkv::read_trust(
+      other_ca.block() + ca.block() + ca.certificate("server", older, 1, now - 9, now - 1) +
+      ca.certificate("node", unusable, 4) + other_ca.certificate("server", newer, 2));
+  check(trust.server_keys == std::vector{newer, older}, "all pinned servers, newest first");
   check(is_rejected(ca.block() + other_ca.certificate("server", newer)),
         "another authority's server");
-  check(is_rejected(ca.block() + ca.certificate("server", unusable, 1, now - 9, now - 1)),
-        "no server that is valid now");
-  check(is_rejected(ca.block(now - 9, now - 1) + ca.certificate("server", newer)), "an expired CA");
-  check(is_rejected(ca.block() + other_ca.block() + ca.certificate("server", newer)),
-        "two authorities");
+  check(is_rejected(ca.block()), "no server");
   check(is_rejected(ca.certificate("server", newer)), "no authority");
   auto corrupt = ca.block() + ca.certificate("server", newer);
   corrupt[corrupt.find("CERTIFICATE-----\n") + 60] ^= 1;

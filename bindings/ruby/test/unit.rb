@@ -179,7 +179,7 @@ class Authority
   end
 
   def certificate(role, curve_key, serial: 1, from: NOW - 10, to: NOW + 10)
-    signed("DKV CERTIFICATE", "dkv certificate 1\0", [1, "app", curve_key, role, from, to, serial])
+    signed("DKV CERTIFICATE", "dkv certificate 2\0", [2, "app", curve_key, role, from, to, serial])
   end
 
   def self.text(label, bytes)
@@ -204,28 +204,24 @@ class TrustTest < Minitest::Test
   end
 
   def assert_rejected(text, reason)
-    error = assert_raises(Dkv::Rejected) { Dkv::Credentials.trust(text, NOW) }
+    error = assert_raises(Dkv::Rejected) { Dkv::Credentials.trust(text) }
     assert_equal "credentials", error.code
     assert_match reason, error.message
   end
 
-  def test_valid_server_keys_are_listed_newest_first
-    text = @ca.block + @ca.certificate("server", OLDER) +
+  def test_pinned_server_keys_are_listed_newest_first
+    text = @other_ca.block + @ca.block + @ca.certificate("server", OLDER, to: NOW - 1) +
            @ca.certificate("node", UNUSABLE, serial: 4) +
-           @ca.certificate("server", UNUSABLE, serial: 3, to: NOW - 1) +
-           @ca.certificate("server", NEWER, serial: 2)
-    assert_equal [NEWER, OLDER], Dkv::Credentials.trust(text, NOW)[1]
+           @other_ca.certificate("server", NEWER, serial: 2)
+    assert_equal [NEWER, OLDER], Dkv::Credentials.trust(text)[1]
   end
 
   def test_invalid_trust_files_are_rejected
     server = @ca.certificate("server", NEWER)
     assert_rejected(@ca.block + @other_ca.certificate("server", NEWER),
                     /not signed by the trusted CA/)
-    assert_rejected(@ca.block + @ca.certificate("server", UNUSABLE, to: NOW - 1),
-                    /server certificate is missing/)
-    assert_rejected(@ca.block(to: NOW - 1) + server, /CA certificate has expired/)
-    assert_rejected(@ca.block + @other_ca.block + server, /exactly one/)
-    assert_rejected(server, /exactly one/)
+    assert_rejected(@ca.block, /server certificate is missing/)
+    assert_rejected(server, /CA certificate .* is missing/)
     corrupt = @ca.block + server
     index = corrupt.index("CERTIFICATE-----\n") + 60
     corrupt[index] = corrupt[index] == "A" ? "B" : "A"

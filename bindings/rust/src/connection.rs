@@ -1,20 +1,22 @@
 //! The connection to one node: a DEALER socket and its ZeroMQ monitor.
 //!
-//! The socket is replaced after a failed handshake, because libzmq does not retry some of those and
-//! cannot change a socket's key.
+//! The socket is replaced after every failure. If libzmq reconnected it, a request could reach a
+//! node whose certificate was not verified.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use zmq::{Context, PollItem, Socket, SocketEvent, DONTWAIT, PAIR, POLLIN};
 
-use crate::credentials::Credentials;
+use crate::credentials::{Credentials, Key};
 use crate::error::Failure;
 use crate::resolver::Resolver;
 
 const REPLY_BYTES_MAX: i64 = 64 << 20;
 const REOPEN_MIN: Duration = Duration::from_millis(50);
 const REOPEN_MAX: Duration = Duration::from_secs(1);
+/// In effect never. With -1, libzmq would not report running out of file descriptors.
+const LIBZMQ_RECONNECT_MS: i32 = 86_400_000;
 const UNREACHABLE: &str =
     "cannot connect (check that the node is running and the address is correct)";
 const NO_RESPONSE: &str = "connected, but no response (the node may be overloaded, or the \
@@ -39,7 +41,7 @@ const MONITORED_EVENTS: u16 = CONNECTED
 enum Phase {
     Connecting,
     Handshaking,
-    Ready,
+    Connected,
 }
 
 struct Sockets {
@@ -74,6 +76,19 @@ impl Liveness {
     }
 }
 
+/// The exchange of certificates, which must succeed before a connection carries other requests.
+#[derive(Default)]
+pub(crate) struct Authentication {
+    /// Whether each side has accepted the other's certificate.
+    pub is_accepted: bool,
+    /// The ID of the `authenticate` request, once it has been sent.
+    pub request_id: Option<u64>,
+    /// When to repeat that request, unless it has succeeded.
+    pub retry_at: Option<Instant>,
+    /// Set if either side has rejected the other's certificate.
+    pub error: Option<Failure>,
+}
+
 pub(crate) struct Connection {
     pub id: u64,
     pub address: String,
@@ -81,10 +96,11 @@ pub(crate) struct Connection {
     pub configured: bool,
     /// The node's name, from its `members` response.
     pub name: String,
-    /// The ID and send time of the latest `authenticate` request.
-    pub certificate_request: Option<(u64, Instant)>,
-    /// Set if the node rejected the certificate.
-    pub certificate_error: Option<Failure>,
+    pub authentication: Authentication,
+    /// The pinned key in use, if the connection is secure.
+    pub server_key: Key,
+    /// Whether the connection is down because of a failure, rather than still being opened.
+    pub has_failed: bool,
     /// The ID of the latest `members` request.
     pub members_request: Option<u64>,
     /// When the last handshake succeeded.
@@ -100,7 +116,8 @@ pub(crate) struct Connection {
     /// Why the last connection attempt failed.
     failure_reason: &'static str,
     open_at: Instant,
-    server_key_index: usize,
+    /// How many server keys have failed since the last backoff.
+    failed_keys: usize,
     failures: u32,
 }
 
@@ -114,8 +131,9 @@ impl Connection {
             address: address.into(),
             configured,
             name: String::new(),
-            certificate_request: None,
-            certificate_error: None,
+            authentication: Authentication::default(),
+            server_key: Key::default(),
+            has_failed: false,
             members_request: None,
             connected_at: now,
             avoid_until: now,
@@ -126,13 +144,17 @@ impl Connection {
             phase: Phase::Connecting,
             failure_reason,
             open_at: now,
-            server_key_index: 0,
+            failed_keys: 0,
             failures: 0,
         }
     }
 
+    pub fn is_connected(&self) -> bool {
+        self.phase == Phase::Connected
+    }
+
     pub fn is_ready(&self) -> bool {
-        self.phase == Phase::Ready
+        self.is_connected() && self.authentication.is_accepted
     }
 
     pub fn poll_items(&self) -> impl Iterator<Item = PollItem<'_>> {
@@ -141,7 +163,7 @@ impl Connection {
     }
 
     /// Opens the socket if a reconnect is due, and processes monitor events. Returns whether a new
-    /// connection was established.
+    /// connection is ready, which a secure one is only after authentication.
     pub fn update(
         &mut self,
         context: &Context,
@@ -154,13 +176,17 @@ impl Connection {
         let mut is_new = false;
         while let Some(event) = self.next_event() {
             is_new |= event == HANDSHAKE_SUCCEEDED;
-            self.handle_event(event, credentials.is_some(), now);
+            self.handle_event(event, credentials, now);
         }
         is_new && self.is_ready()
     }
 
     pub fn send(&self, frame: &[u8]) -> bool {
-        let socket = self.sockets.as_ref().filter(|_| self.is_ready());
+        self.is_ready() && self.send_unauthenticated(frame)
+    }
+
+    pub fn send_unauthenticated(&self, frame: &[u8]) -> bool {
+        let socket = self.sockets.as_ref().filter(|_| self.is_connected());
         socket.is_some_and(|it| it.socket.send(frame, DONTWAIT).is_ok())
     }
 
@@ -170,7 +196,10 @@ impl Connection {
 
     /// Explains why the node is not responding, for use in error messages.
     pub fn describe_failure(&self) -> String {
-        let reason = if self.is_ready() { NO_RESPONSE } else { self.failure_reason };
+        if let Some(error) = &self.authentication.error {
+            return error.message.clone();
+        }
+        let reason = if self.is_connected() { NO_RESPONSE } else { self.failure_reason };
         format!("{}: {reason}", self.address)
     }
 
@@ -178,6 +207,7 @@ impl Connection {
         let Some(ip_address) = self.resolver.resolved_address() else {
             if !self.resolver.is_resolving() {
                 self.resolver.start_lookup();
+                self.has_failed = true;
                 self.open_at = now + REOPEN_MAX;
             }
             return;
@@ -187,13 +217,14 @@ impl Connection {
             Err(_) => {
                 self.failure_reason =
                     "cannot open a socket (check the open file limit with `ulimit -n`)";
+                self.has_failed = true;
                 self.open_at = now + REOPEN_MAX;
             }
         }
     }
 
     fn create_sockets(
-        &self,
+        &mut self,
         context: &Context,
         credentials: Option<&Credentials>,
         ip_address: SocketAddr,
@@ -206,12 +237,13 @@ impl Connection {
         socket.set_heartbeat_ivl(1000)?;
         socket.set_heartbeat_timeout(3000)?;
         socket.set_heartbeat_ttl(3000)?;
-        socket.set_reconnect_ivl(50)?;
-        socket.set_reconnect_ivl_max(1000)?;
+        socket.set_reconnect_ivl(LIBZMQ_RECONNECT_MS)?;
         socket.set_maxmsgsize(REPLY_BYTES_MAX)?;
         if let Some(credentials) = credentials {
-            let keys = &credentials.server_keys;
-            socket.set_curve_serverkey(&keys[self.server_key_index % keys.len()])?;
+            if !credentials.server_keys.contains(&self.server_key) {
+                self.server_key = credentials.server_keys[0];
+            }
+            socket.set_curve_serverkey(&self.server_key)?;
             socket.set_curve_publickey(&credentials.public_key)?;
             socket.set_curve_secretkey(&credentials.secret_key)?;
         }
@@ -231,44 +263,55 @@ impl Connection {
         Some(u16::from_ne_bytes(*event))
     }
 
-    fn handle_event(&mut self, event: u16, is_secured: bool, now: Instant) {
+    fn handle_event(&mut self, event: u16, credentials: Option<&Credentials>, now: Instant) {
         match event {
             CONNECTED => self.phase = Phase::Handshaking,
             HANDSHAKE_SUCCEEDED => {
-                self.phase = Phase::Ready;
+                self.phase = Phase::Connected;
                 self.connected_at = now;
                 self.liveness = Liveness::new(now);
                 self.failures = 0;
-                self.certificate_error = None;
+                self.failed_keys = 0;
+                self.has_failed = false;
+                self.authentication.is_accepted = credentials.is_none();
             }
-            CONNECT_RETRIED if self.phase != Phase::Connecting => {}
-            _ if self.is_ready() || event == CONNECT_RETRIED => {
+            _ if self.phase != Phase::Handshaking => {
                 self.failure_reason = UNREACHABLE;
-                self.phase = Phase::Connecting;
-                // libzmq reconnects to the same IP address, but a host name may resolve differently
-                // now.
-                if !self.resolver.is_ip_literal() {
-                    self.replace(now);
-                }
-            }
-            _ => {
-                // The handshake failed, or the peer disconnected during it.
-                self.failure_reason = match is_secured {
-                    true => UNTRUSTED_SERVER,
-                    false => NO_CREDENTIALS,
-                };
-                self.handshake_failed = true;
-                // Try the next server key. The trust file lists two during key rotation.
-                self.server_key_index += 1;
                 self.replace(now);
             }
+            _ => self.handle_failed_handshake(credentials, now),
         }
     }
 
-    /// Closes the socket, and schedules a new one with exponential backoff.
-    pub fn replace(&mut self, now: Instant) {
+    /// Tries the next server key. The trust file lists two during a rotation.
+    fn handle_failed_handshake(&mut self, credentials: Option<&Credentials>, now: Instant) {
+        let Some(keys) = credentials.map(|it| &it.server_keys) else {
+            self.failure_reason = NO_CREDENTIALS;
+            return self.replace(now);
+        };
+        let next = keys.iter().position(|it| *it == self.server_key).map_or(0, |it| it + 1);
+        self.server_key = keys[next % keys.len()];
+        self.failed_keys += 1;
+        if self.failed_keys < keys.len() {
+            return self.reconnect();
+        }
+        self.failure_reason = UNTRUSTED_SERVER;
+        self.handshake_failed = true;
+        self.replace(now);
+    }
+
+    /// Closes the socket. A later `update` opens a new one with the current credentials.
+    pub fn reconnect(&mut self) {
         self.sockets = None;
         self.phase = Phase::Connecting;
+        self.authentication = Authentication::default();
+    }
+
+    /// Closes the socket after a failure, and schedules a new one with exponential backoff.
+    fn replace(&mut self, now: Instant) {
+        self.reconnect();
+        self.has_failed = true;
+        self.failed_keys = 0;
         self.resolver.start_lookup();
         let backoff = REOPEN_MAX.min(REOPEN_MIN * (1 << self.failures));
         if backoff < REOPEN_MAX {

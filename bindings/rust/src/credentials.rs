@@ -16,7 +16,7 @@ use ed25519_dalek::{Signature, VerifyingKey};
 use rmpv::Value;
 
 use crate::credential_source::CredentialSource;
-use crate::error::{Error, Result};
+use crate::error::{Error, Failure, Result, Retry};
 use crate::redaction::redact;
 use crate::wire::bytes;
 
@@ -25,15 +25,17 @@ const TRUST_BYTES_MAX: u64 = 64 * 1024;
 const BUNDLE_BYTES_MAX: u64 = 64 * 1024;
 const SIGNATURE_BYTES: usize = 64;
 const NONCE_BYTES: usize = 24;
+/// A msgpack array of seven elements, of which the first is 1.
+const FORMAT_1_START: &[u8] = b"\x97\x01";
 
-type Key = [u8; 32];
+pub(crate) type Key = [u8; 32];
 
 /// A client's certificate and key, and the server keys that it trusts.
 ///
-/// The client reloads the files when a node rejects the current credentials, so rotating them needs
-/// no restart.
+/// The client reloads the files when they change, so rotating them needs no restart.
 #[derive(Clone)]
 pub struct Credentials {
+    authorities: Vec<Authority>,
     pub(crate) server_keys: Vec<Key>,
     pub(crate) public_key: Key,
     pub(crate) secret_key: Key,
@@ -132,15 +134,38 @@ impl Credentials {
         read.map(|new| *self = new).is_ok()
     }
 
+    /// Checks the certificate that the node at `address` has presented on a connection with `key`.
+    pub(crate) fn verify_server(
+        &self,
+        text: &[u8],
+        key: &Key,
+        address: &str,
+    ) -> std::result::Result<(), Failure> {
+        let failure = |code: &str, problem: &str| {
+            Failure::new(code, Retry::Never, format!("server certificate of {address}: {problem}"))
+        };
+        let server = parse_server_certificate(text, &self.authorities, key)
+            .map_err(|problem| failure("certificate_refused", problem))?;
+        // The real time cannot be earlier than the time of issue, whatever the local clock says.
+        let now = unix_time().max(server.serial / 1000);
+        let remedy = "run `dkvctl certs renew` and update the node's files";
+        match validity_problem(&server, now, remedy) {
+            Some(problem) => Err(failure("certificate_expired", &problem)),
+            None => Ok(()),
+        }
+    }
+
     /// Validates the contents of the trust, certificate and key files. `names` are used in errors.
     fn check(texts: [Vec<u8>; 3], names: [String; 3], passphrase: &str) -> Result<Self> {
         let [trust, certificate, key] = texts;
         let [trust_name, certificate_name, key_name] = names;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs());
-        let (authority, server_keys) = parse_trust(&trust, now).map_err(in_file(&trust_name))?;
-        let client_certificate = parse_client_certificate(&certificate, &authority)
+        let (authorities, server_keys) = parse_trust(&trust).map_err(in_file(&trust_name))?;
+        let client_certificate = parse_client_certificate(&certificate, &authorities)
             .map_err(in_file(&certificate_name))?;
-        check_validity(&client_certificate, &certificate_name, now)?;
+        let remedy = "renew it with `dkvctl certs renew NAME` and replace this file";
+        if let Some(problem) = validity_problem(&client_certificate, unix_time(), remedy) {
+            return Err(credentials_error(format!("{certificate_name}: {problem}")));
+        }
         let secret_key = parse_secret_key(&key, passphrase).map_err(in_file(&key_name))?;
         let public_key = client_certificate.curve_key;
         if x25519_dalek::x25519(secret_key, x25519_dalek::X25519_BASEPOINT_BYTES) != public_key {
@@ -149,6 +174,7 @@ impl Credentials {
             )));
         }
         Ok(Credentials {
+            authorities,
             server_keys,
             public_key,
             secret_key,
@@ -159,11 +185,22 @@ impl Credentials {
     }
 }
 
+#[derive(Clone)]
+struct Authority {
+    key: Key,
+    valid: RangeInclusive<u64>,
+}
+
 struct Certificate {
+    issuer: Authority,
     curve_key: Key,
     role: String,
     valid: RangeInclusive<u64>,
     serial: u64,
+}
+
+fn unix_time() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs())
 }
 
 fn credentials_error(message: impl Into<String>) -> Error {
@@ -257,13 +294,13 @@ fn single_block(text: &[u8], expected_label: &str, message: &'static str) -> Par
     }
 }
 
-/// Decodes an array that holds format version 1 followed by `N` fields.
-fn fields<const N: usize>(mut body: &[u8]) -> ParseResult<[Value; N]> {
+/// Decodes an array that holds the format version followed by `N` fields.
+fn fields<const N: usize>(version: u64, mut body: &[u8]) -> ParseResult<[Value; N]> {
     let value = rmpv::decode::read_value_with_max_depth(&mut body, 16).map_err(|_| CORRUPT)?;
     let Value::Array(mut array) = value else {
         return Err(CORRUPT);
     };
-    if array.first().and_then(Value::as_u64) != Some(1) {
+    if array.first().and_then(Value::as_u64) != Some(version) {
         return Err(CORRUPT);
     }
     array.remove(0);
@@ -278,33 +315,40 @@ fn int(value: &Value) -> ParseResult<u64> {
     value.as_u64().ok_or(CORRUPT)
 }
 
-/// Verifies a block's signature and returns the signed body.
-fn verify_signature<'a>(block: &'a [u8], purpose: &[u8], signer: &Key) -> ParseResult<&'a [u8]> {
+/// Verifies a block's signature, and returns the one of `authorities` that has made it.
+fn find_signer(block: &[u8], purpose: &[u8], authorities: &[Authority]) -> ParseResult<Authority> {
     let (signature, body) = block.split_at_checked(SIGNATURE_BYTES).ok_or(CORRUPT)?;
     let signature = Signature::from_slice(signature).map_err(|_| CORRUPT)?;
-    let signer = VerifyingKey::from_bytes(signer).map_err(|_| CORRUPT)?;
-    match signer.verify_strict(&[purpose, body].concat(), &signature) {
-        Ok(()) => Ok(body),
-        Err(_) => Err("certificate is not signed by the trusted CA; \
-                       it belongs to another cluster or has been modified"),
-    }
+    let message = [purpose, body].concat();
+    let has_signed = |authority: &&Authority| {
+        let key = VerifyingKey::from_bytes(&authority.key);
+        key.is_ok_and(|it| it.verify_strict(&message, &signature).is_ok())
+    };
+    authorities.iter().find(has_signed).cloned().ok_or(
+        "certificate is not signed by the trusted CA; \
+         it belongs to another cluster or has been modified",
+    )
 }
 
-/// Returns the CA's public key. The CA block is self-signed.
-fn parse_authority(block: &[u8], now: u64) -> ParseResult<Key> {
-    let [signer, not_before, not_after] = fields(block.get(SIGNATURE_BYTES..).ok_or(CORRUPT)?)?;
-    let signer = parse_key(signer)?;
-    verify_signature(block, b"dkv authority 1\0", &signer)?;
-    match (int(&not_before)?..=int(&not_after)?).contains(&now) {
-        true => Ok(signer),
-        false => Err("CA certificate has expired or is not valid yet; check the system clock"),
-    }
+/// Parses a CA block, which is self-signed.
+fn parse_authority(block: &[u8]) -> ParseResult<Authority> {
+    let [key, not_before, not_after] = fields(1, block.get(SIGNATURE_BYTES..).ok_or(CORRUPT)?)?;
+    let authority = Authority { key: parse_key(key)?, valid: int(&not_before)?..=int(&not_after)? };
+    find_signer(block, b"dkv authority 1\0", &[authority])
 }
 
-fn parse_certificate(block: &[u8], authority: &Key) -> ParseResult<Certificate> {
-    let body = verify_signature(block, b"dkv certificate 1\0", authority)?;
-    let [_name, curve_key, role, not_before, not_after, serial] = fields(body)?;
+fn parse_certificate(block: &[u8], authorities: &[Authority]) -> ParseResult<Certificate> {
+    let body = block.get(SIGNATURE_BYTES..).ok_or(CORRUPT)?;
+    if body.starts_with(FORMAT_1_START) {
+        return Err(
+            "issued by dkv 0.5, where the role was an upper bound; reissue the credentials \
+             with `dkvctl certs client NAME`, adding `--role` only for admin or backup",
+        );
+    }
+    let issuer = find_signer(block, b"dkv certificate 2\0", authorities)?;
+    let [_name, curve_key, role, not_before, not_after, serial] = fields(2, body)?;
     Ok(Certificate {
+        issuer,
         curve_key: parse_key(curve_key)?,
         role: role.as_str().ok_or(CORRUPT)?.to_string(),
         valid: int(&not_before)?..=int(&not_after)?,
@@ -312,47 +356,46 @@ fn parse_certificate(block: &[u8], authority: &Key) -> ParseResult<Certificate> 
     })
 }
 
-/// Returns the CA's public key and the currently valid server keys, newest first.
-fn parse_trust(text: &[u8], now: u64) -> ParseResult<(Key, Vec<Key>)> {
+/// Returns the CAs, and the pinned server keys, newest first. The dates of a pin do not matter.
+fn parse_trust(text: &[u8]) -> ParseResult<(Vec<Authority>, Vec<Key>)> {
     let blocks = blocks(text)?;
     let with_label = |expected_label: &'static str| {
         blocks.iter().filter(move |(label, _)| label == expected_label)
     };
-    let (Some((_, first)), 1) =
-        (with_label("DKV AUTHORITY").next(), with_label("DKV AUTHORITY").count())
-    else {
-        return Err("expected exactly one CA certificate (DKV AUTHORITY block)");
-    };
-    let authority = parse_authority(first, now)?;
+    let authorities = with_label("DKV AUTHORITY").map(|(_, block)| parse_authority(block));
+    let authorities = authorities.collect::<ParseResult<Vec<_>>>()?;
+    if authorities.is_empty() {
+        return Err("the CA certificate (DKV AUTHORITY block) is missing");
+    }
     let mut servers = Vec::new();
     for (_, block) in with_label("DKV CERTIFICATE") {
-        let server = parse_certificate(block, &authority)?;
-        if server.role == "server" && server.valid.contains(&now) {
+        let server = parse_certificate(block, &authorities)?;
+        if server.role == "server" {
             servers.push(server);
         }
     }
     if servers.is_empty() {
-        return Err(
-            "server certificate is missing, expired or not valid yet; \
-                    run `dkvctl certs renew server`, then distribute the new trust file or bundle",
-        );
+        return Err("server certificate is missing; \
+                    run `dkvctl certs server`, then distribute the new trust file or bundle");
     }
     servers.sort_by_key(|it| std::cmp::Reverse(it.serial));
-    Ok((authority, servers.iter().map(|it| it.curve_key).collect()))
+    Ok((authorities, servers.iter().map(|it| it.curve_key).collect()))
 }
 
-fn check_validity(certificate: &Certificate, file: &str, now: u64) -> Result<()> {
-    if certificate.valid.contains(&now) {
-        return Ok(());
-    }
-    let problem = if now < *certificate.valid.start() {
-        let date = format_date(*certificate.valid.start());
-        format!("is not valid before {date}; check the system clock")
+/// Returns why a certificate or its CA is not valid at `now`, unless both are.
+fn validity_problem(certificate: &Certificate, now: u64, remedy: &str) -> Option<String> {
+    let ask = "ask the cluster's administrator for new credentials";
+    let periods = [
+        ("CA certificate", &certificate.issuer.valid, ask),
+        ("certificate", &certificate.valid, remedy),
+    ];
+    let (subject, valid, remedy) = periods.into_iter().find(|(_, it, _)| !it.contains(&now))?;
+    Some(if now < *valid.start() {
+        let date = format_date(*valid.start());
+        format!("{subject} is not valid before {date}; check the system clock")
     } else {
-        let date = format_date(*certificate.valid.end());
-        format!("expired on {date}; renew it with `dkvctl certs renew NAME` and replace this file")
-    };
-    Err(credentials_error(format!("{file}: certificate {problem}")))
+        format!("{subject} expired on {}; {remedy}", format_date(*valid.end()))
+    })
 }
 
 fn format_date(seconds: u64) -> String {
@@ -365,16 +408,30 @@ fn format_date(seconds: u64) -> String {
     format!("{}-{:02}-{:02}", i64::from(utc.tm_year) + 1900, utc.tm_mon + 1, utc.tm_mday)
 }
 
-/// Parses a certificate, and checks that it has a client role.
-fn parse_client_certificate(text: &[u8], authority: &Key) -> ParseResult<Certificate> {
+fn parse_certificate_text(text: &[u8], authorities: &[Authority]) -> ParseResult<Certificate> {
     let message = "expected exactly one DKV CERTIFICATE block and no other blocks";
-    let client_certificate =
-        parse_certificate(&single_block(text, "DKV CERTIFICATE", message)?, authority)?;
-    match client_certificate.role.as_str() {
-        "node" | "server" => {
-            Err("not a client certificate; its role must be reader, writer or admin")
-        }
-        _ => Ok(client_certificate),
+    parse_certificate(&single_block(text, "DKV CERTIFICATE", message)?, authorities)
+}
+
+/// Parses a certificate, and checks that it has a client role.
+fn parse_client_certificate(text: &[u8], authorities: &[Authority]) -> ParseResult<Certificate> {
+    let certificate = parse_certificate_text(text, authorities)?;
+    match certificate.role.as_str() {
+        "node" | "server" => Err("not a client certificate; issue one with `dkvctl certs client`"),
+        _ => Ok(certificate),
+    }
+}
+
+/// Parses a certificate, and checks that it was issued for this server key.
+fn parse_server_certificate(
+    text: &[u8],
+    authorities: &[Authority],
+    key: &Key,
+) -> ParseResult<Certificate> {
+    let certificate = parse_certificate_text(text, authorities)?;
+    match certificate.role == "server" && certificate.curve_key == *key {
+        true => Ok(certificate),
+        false => Err("not issued for the node's server key; check the node's files"),
     }
 }
 
@@ -382,7 +439,7 @@ fn parse_client_certificate(text: &[u8], authority: &Key) -> ParseResult<Certifi
 fn parse_secret_key(text: &[u8], passphrase: &str) -> ParseResult<Key> {
     let message = "not a dkv private key file (expected exactly one DKV SECRET KEY block)";
     let [kind, ops, memory, salt, key_data] =
-        fields(&single_block(text, "DKV SECRET KEY", message)?)?;
+        fields(1, &single_block(text, "DKV SECRET KEY", message)?)?;
     if kind.as_str() != Some("curve") {
         return Err(
             "wrong type of private key; use the key that was issued with the client certificate",

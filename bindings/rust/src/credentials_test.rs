@@ -21,8 +21,9 @@ fn block(label: &str, bytes: &[u8]) -> String {
 }
 
 fn signed(authority: Key, kind: &str, fields: Vec<Value>) -> String {
+    let purpose = format!("dkv {kind} {}\0", fields[0]);
     let body = pack(fields);
-    let message = [format!("dkv {kind} 1\0").as_bytes(), &body].concat();
+    let message = [purpose.as_bytes(), &body].concat();
     let signature = SigningKey::from_bytes(&authority).sign(&message).to_bytes();
     block(&format!("DKV {}", kind.to_uppercase()), &[&signature[..], &body].concat())
 }
@@ -30,7 +31,7 @@ fn signed(authority: Key, kind: &str, fields: Vec<Value>) -> String {
 fn certificate(authority: Key, role: &str, key: Key, until: u64) -> String {
     let name = "app".into();
     let key = key[..].into();
-    let fields = vec![1.into(), name, key, role.into(), 0.into(), until.into(), 1.into()];
+    let fields = vec![2.into(), name, key, role.into(), 0.into(), until.into(), 1.into()];
     signed(authority, "certificate", fields)
 }
 

@@ -51,6 +51,7 @@ pub(crate) struct Engine {
     reloaded_after: u64,
     /// The client's public key before a reload, until the connections have switched.
     key_before_reload: Option<[u8; 32]>,
+    reload_at: Instant,
     session: Option<Session>,
     session_request: Option<(u64, Pending<Response>)>,
     bytes_max: Option<usize>,
@@ -75,6 +76,7 @@ impl Engine {
             last_id: 0,
             reloaded_after: 0,
             key_before_reload: None,
+            reload_at: now,
             session: None,
             session_request: None,
             bytes_max: None,
@@ -95,7 +97,7 @@ impl Engine {
             // A call may have begun meanwhile: `ttl_ms` must not exceed its timeout.
             self.now = Instant::now();
             self.finish_opening_session();
-            self.switch_credentials();
+            self.maintain_credentials();
             if self.probe.is_due(self.now) {
                 self.probe_leader();
             }
@@ -334,6 +336,9 @@ impl Engine {
         }
         let is_write = message.repeat != Repeat::Freely;
         let Some(node) = self.nodes.choose(is_write, message.node, self.now) else {
+            if let Some(error) = self.nodes.authentication_error().cloned() {
+                self.fail(message_id, Some(error));
+            }
             return;
         };
         let Some(session) = self.session_header(message_id) else {

@@ -63,7 +63,7 @@ impl LeaderProbe {
                 actions.ask.push(node.id);
             } else if nodes.is_leader(node.id) {
                 is_leader_silent |= is_silent;
-            } else if liveness.asked_at.is_none() && node.certificate_error.is_none() {
+            } else if liveness.asked_at.is_none() {
                 candidates.push(node.id);
             }
         }

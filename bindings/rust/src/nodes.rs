@@ -59,7 +59,7 @@ impl Nodes {
         self.connections.iter().flat_map(Connection::poll_items)
     }
 
-    /// Processes a connection's events. Returns whether it was newly established.
+    /// Processes a connection's events. Returns whether it has become ready.
     pub fn update(&mut self, id: u64, now: Instant) -> bool {
         let connection = self.connections.iter_mut().find(|it| it.id == id);
         connection.is_some_and(|it| it.update(&self.context, self.credentials.as_ref(), now))
@@ -67,7 +67,8 @@ impl Nodes {
 
     /// Returns whether the connection has been up continuously since `time`.
     pub fn is_up_since(&self, id: u64, time: Instant) -> bool {
-        self.connections.iter().any(|it| it.id == id && it.is_ready() && it.connected_at <= time)
+        let is_up = |it: &Connection| it.is_connected() && it.connected_at <= time;
+        self.connections.iter().any(|it| it.id == id && is_up(it))
     }
 
     /// Selects a node. Writes go to the leader if it is known and healthy, and reads go
@@ -87,6 +88,20 @@ impl Nodes {
         let ready = || before.iter().chain(after).filter(|it| it.is_ready());
         let found = ready().find(is_healthy).or_else(|| ready().min_by_key(|it| it.avoid_until));
         found.map(|it| it.id)
+    }
+
+    /// Returns an error if authentication has failed on every reachable node. One failure is not
+    /// enough, because that node's clock or files may be at fault.
+    pub fn authentication_error(&self) -> Option<&Failure> {
+        let reachable = self.connections.iter().filter(|it| !it.has_failed);
+        reachable.map(|it| it.authentication.error.as_ref()).reduce(Option::and)?
+    }
+
+    /// Checks the certificate that a node has presented.
+    pub fn verify_server(&self, id: u64, text: &[u8]) -> Result<(), Failure> {
+        let node = self.connections.iter().find(|it| it.id == id).expect("connection should exist");
+        let credentials = self.credentials.as_ref().expect("only a secure client authenticates");
+        credentials.verify_server(text, &node.server_key, &node.address)
     }
 
     /// Prefers other nodes over this one for `AVOID_DURATION`.

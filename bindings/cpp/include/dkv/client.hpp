@@ -25,7 +25,7 @@ struct Options {
   std::vector<std::string> endpoints = {};
   /// Credentials: either the paths of the trust, certificate and key files, or a bundle
   /// (NAME.dkvkey) as a path or as text. Leave all four empty for an `--insecure` cluster. The
-  /// files are reloaded when a node rejects the current credentials.
+  /// files are reloaded when they change.
   std::string trust = {};
   std::string certificate = {};
   std::string key = {};

@@ -42,7 +42,7 @@ module Dkv
     # Creates a client without waiting for a connection.
     #
     # Pass a bundle, or all three files, or neither for an unencrypted cluster. The files are
-    # reloaded when a node rejects the current credentials.
+    # reloaded when they change.
     # @param endpoints [Array<String>, nil] "host:port" of at least one node; defaults to the
     #   bundle's
     # @param bundle [String, nil] the path or the text of a bundle (NAME.dkvkey)

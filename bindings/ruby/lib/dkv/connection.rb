@@ -18,10 +18,18 @@ module Dkv
     end
   end
 
+  # The exchange of certificates, which must succeed before a connection carries other requests.
+  #
+  # - `accepted` is whether each side has accepted the other's certificate.
+  # - `request_id` is the ID of the `authenticate` request, once it has been sent.
+  # - `retry_at` is when to repeat that request, unless it has succeeded.
+  # - `error` is the Failure with which either side has rejected the other's certificate.
+  Authentication = Struct.new(:accepted, :request_id, :retry_at, :error)
+
   # The connection to one node: a DEALER socket and its ZeroMQ monitor.
   #
-  # The socket is replaced after a failed handshake, because libzmq does not retry some of those and
-  # cannot change a socket's key. Times are seconds on the monotonic clock.
+  # The socket is replaced after every failure. If libzmq reconnected it, a request could reach a
+  # node whose certificate was not verified. Times are seconds on the monotonic clock.
   class Connection
     UNREACHABLE = "cannot connect (check that the node is running and the address is correct)"
     NO_RESPONSE = "connected, but no response (the node may be overloaded, or the cluster may " \
@@ -41,15 +49,17 @@ module Dkv
     MONITORED_EVENTS =
       CONNECTED | CONNECT_RETRIED | DISCONNECTED | HANDSHAKE_SUCCEEDED | HANDSHAKE_FAILED
 
+    CONNECT_TIMEOUT = 79 # A libzmq socket option.
     OPTIONS = {
       ZMQ::LINGER => 0, ZMQ::IMMEDIATE => 1, ZMQ::HANDSHAKE_IVL => 2000,
       ZMQ::HEARTBEAT_IVL => 1000, ZMQ::HEARTBEAT_TIMEOUT => 3000, ZMQ::HEARTBEAT_TTL => 3000,
-      ZMQ::RECONNECT_IVL => 50, ZMQ::RECONNECT_IVL_MAX => 1000
+      # In effect never. With -1, libzmq would not report running out of file descriptors.
+      ZMQ::RECONNECT_IVL => 86_400_000, CONNECT_TIMEOUT => 2000
     }.freeze
     REOPEN_DELAY = 0.25..0.5 # seconds until the next socket
 
-    attr_reader :address
-    attr_accessor :name, :certificate_error, :presented_at, :avoid_until, :liveness
+    attr_reader :address, :authentication, :server_key
+    attr_accessor :name, :avoid_until, :liveness
 
     # `credentials`: a CredentialSource, or nil for a cluster without encryption. `poller`: where
     # the sockets are registered while they are open.
@@ -58,17 +68,26 @@ module Dkv
       @poller = poller
       @address = address
       @credentials = credentials
-      @phase = :closed # or :connecting, :handshaking, :ready
+      @phase = :closed # or :connecting, :handshaking, :connected
       @resolver = Resolver.new(address)
       @failure_reason = @resolver.ip_literal? ? UNREACHABLE : "cannot resolve the host name"
       @open_at = 0
-      @presented_at = 0
       @avoid_until = 0
       @liveness = Liveness.unknown
-      @server_key_index = 0
+      @failed = false
+      @failed_keys = [] # The server keys that were tried in vain since the last backoff.
+      reset_authentication
     end
 
-    def ready? = @phase == :ready
+    def connected? = @phase == :connected
+    def ready? = connected? && authentication.accepted
+
+    # Whether the connection is down because of a failure, rather than still being opened.
+    def failed? = @failed
+
+    def reset_authentication
+      @authentication = Authentication.new(@credentials.nil?)
+    end
 
     # Opens the socket if a reconnect is due, and processes monitor events. Returns whether the
     # connection went up or down. Yields after a failed handshake.
@@ -81,7 +100,8 @@ module Dkv
       changed
     end
 
-    def send(frame) = ready? && @socket.send_string(frame, ZMQ::DONTWAIT) != -1
+    def send(frame) = ready? && send_unauthenticated(frame)
+    def send_unauthenticated(frame) = connected? && @socket.send_string(frame, ZMQ::DONTWAIT) != -1
 
     # Returns the next frame, or nil. Extra frames of a multipart message are dropped.
     def receive = @phase == :closed ? nil : receive_from(@socket)
@@ -97,25 +117,27 @@ module Dkv
       @socket = nil
       @monitor = nil
       @phase = :closed
+      reset_authentication
     end
 
     # Explains why the node is not responding, for use in error messages.
-    def describe_failure = "#{address}: #{ready? ? NO_RESPONSE : @failure_reason}"
+    def describe_failure
+      authentication.error&.message || "#{address}: #{connected? ? NO_RESPONSE : @failure_reason}"
+    end
 
     private
 
     def open(now)
       return if @resolver.resolving?
 
-      @open_at = now + REOPEN_DELAY.end
       ip_address = @resolver.resolved_address
-      return @resolver.start_lookup unless ip_address
+      return replace(now) unless ip_address
 
       connect("inproc://dkv-monitor-#{object_id}-#{now}", ip_address)
       [@socket, @monitor].each { |it| @poller.register_readable(it) }
       @phase = :connecting
     rescue ZMQ::ZeroMQError
-      close
+      replace(now)
       @failure_reason = "cannot open a socket (check the open file limit with `ulimit -n`)"
     end
 
@@ -133,15 +155,19 @@ module Dkv
       ZMQ::Util.error_check("zmq_connect", @socket.connect("tcp://#{ip_address}"))
     end
 
-    # During key rotation the trust file lists two server keys, which are tried in turn.
+    # During key rotation the trust file lists two server keys, which are tried in turn. The one
+    # that worked last comes first.
     def curve_options
       return {} unless @credentials
 
-      keys = @credentials.current.server_keys
-      { ZMQ::CURVE_SERVERKEY => keys[@server_key_index % keys.size],
+      @failed_keys.clear if untried_keys.empty?
+      @server_key = untried_keys.first unless untried_keys.include?(@server_key)
+      { ZMQ::CURVE_SERVERKEY => @server_key,
         ZMQ::CURVE_PUBLICKEY => @credentials.current.public_key,
         ZMQ::CURVE_SECRETKEY => @credentials.current.secret_key }
     end
+
+    def untried_keys = @credentials ? @credentials.current.server_keys - @failed_keys : []
 
     def receive_from(socket)
       frames = []
@@ -151,31 +177,37 @@ module Dkv
 
     # Returns whether the connection was made or lost.
     def handle_event(event, now, &on_failed_handshake)
-      was_ready = ready?
+      was_connected = connected?
       case event
       when CONNECTED then @phase = :handshaking
-      when HANDSHAKE_SUCCEEDED then @phase = :ready
-      when CONNECT_RETRIED then handle_disconnect(now) if @phase == :connecting
-      else was_ready ? handle_disconnect(now) : handle_failed_handshake(now, &on_failed_handshake)
+      when HANDSHAKE_SUCCEEDED then handle_handshake
+      when CONNECT_RETRIED then handle_disconnect(now)
+      else connected? ? handle_disconnect(now) : handle_failed_handshake(now, &on_failed_handshake)
       end
-      was_ready != ready?
+      was_connected != connected?
     end
 
-    # libzmq reconnects to the same IP address, but a host name may resolve differently now.
+    def handle_handshake
+      @phase = :connected
+      @failed = false
+      @failed_keys.clear
+    end
+
     def handle_disconnect(now)
       @failure_reason = UNREACHABLE
-      @resolver.ip_literal? ? @phase = :connecting : replace(now)
+      replace(now)
     end
 
     def handle_failed_handshake(now)
       @failure_reason = @credentials ? UNTRUSTED_SERVER : NO_CREDENTIALS
-      @server_key_index += 1
-      replace(now)
+      @failed_keys |= [@server_key]
       yield if block_given?
+      untried_keys.empty? ? replace(now) : close
     end
 
     def replace(now)
       close
+      @failed = true
       @resolver.start_lookup
       @open_at = now + rand(REOPEN_DELAY)
     end

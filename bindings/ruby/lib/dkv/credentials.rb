@@ -11,29 +11,44 @@ module Dkv
   # Only data signed by the certificate authority (CA) is trusted. Invalid input raises Rejected
   # with code `credentials`. Times are Unix seconds.
   class Credentials
-    Certificate = Struct.new(:name, :curve_key, :role, :not_before, :not_after, :serial) do
-      def valid?(now) = (not_before..not_after).cover?(now)
-    end
+    FORMAT_1_START = "\x97\x01".b # A msgpack array of seven elements, of which the first is 1.
+
+    Authority = Struct.new(:key, :not_before, :not_after)
+    Certificate = Struct.new(:issuer, :name, :curve_key, :role, :not_before, :not_after, :serial)
 
     # The contents of a file or bundle section, with the name to use in error messages.
     Source = Struct.new(:name, :text)
     private_constant :Source
 
-    # `server_keys` holds the currently valid keys, newest first. `certificate` is the text that is
+    # `server_keys` holds the pinned keys, newest first. `certificate` is the text that is
     # sent to nodes. `endpoints` is empty unless the credentials come from a bundle.
     attr_reader :server_keys, :public_key, :secret_key, :certificate, :endpoints
 
     # Validates the trust, certificate and key files, each given as a Source.
     def initialize(trust, certificate, key, passphrase, now, endpoints = [])
-      authority, @server_keys = Credentials.trust(trust.text, now, trust.name)
+      @authorities, @server_keys = Credentials.trust(trust.text, trust.name)
       @certificate = certificate.text
       @endpoints = endpoints
-      @public_key = Credentials.client_certificate(certificate, authority, now).curve_key
+      @public_key = Credentials.client_certificate(certificate, @authorities, now).curve_key
       @secret_key = Credentials.parse_secret_key(key, passphrase)
       return if Sodium.public_key(@secret_key) == @public_key
 
       reason = "private key does not match the certificate in #{certificate.name}"
       Credentials.reject("#{key.name}: #{reason}")
+    end
+
+    # Checks the certificate that the node at `address` has presented on a connection with `key`.
+    # Returns a Failure unless it is valid.
+    def verify_server(text, key, address, now = Time.now.to_i)
+      subject = "server certificate of #{address}"
+      certificate = Credentials.server_certificate(Source.new(subject, text), @authorities, key)
+      # The real time cannot be earlier than the time of issue, whatever the local clock says.
+      now = [now, certificate.serial / 1000].max
+      remedy = "run `dkvctl certs renew` and update the node's files"
+      problem = Credentials.validity_problem(certificate, now, remedy)
+      problem && Failure.of("certificate_expired", "#{subject}: #{problem}")
+    rescue Rejected => e
+      Failure.of("certificate_refused", e.failure.message)
     end
 
     def inspect = "#<#{self.class}>" # The default implementation would print the secret key.
@@ -67,35 +82,54 @@ module Dkv
       # The error has no cause, because Ruby prints causes, and they may quote a secret.
       def reject(message) = raise(Rejected, Failure.of("credentials", message), cause: nil)
 
-      # Parses a trust file. Returns the CA's public key and the servers' CURVE keys.
-      def trust(text, now, name = "the trust file")
+      # Parses a trust file. Returns the CAs and the pinned server keys, whose dates do not matter.
+      def trust(text, name = "the trust file")
         with_error_context(name) do
-          authority = authority(single_block(text, "DKV AUTHORITY"), now)
-          certificates = blocks(text, "DKV CERTIFICATE").map { |it| parse(it, authority) }
-          servers = certificates.select { |it| it.role == "server" && it.valid?(now) }
+          authorities = blocks(text, "DKV AUTHORITY").map { |it| authority(it) }
+          reject("the CA certificate (DKV AUTHORITY block) is missing") if authorities.empty?
+          certificates = blocks(text, "DKV CERTIFICATE").map { |it| parse(it, authorities) }
+          servers = certificates.select { |it| it.role == "server" }
           if servers.empty?
-            reject("server certificate is missing, expired or not valid yet; " \
-                   "run `dkvctl certs renew server`, then distribute the new trust file or bundle")
+            reject("server certificate is missing; " \
+                   "run `dkvctl certs server`, then distribute the new trust file or bundle")
           end
-          [authority, servers.sort_by { |it| -it.serial }.map(&:curve_key)]
+          [authorities, servers.sort_by { |it| -it.serial }.map(&:curve_key)]
         end
+      end
+
+      # Parses the certificate that a node has presented on a connection with `key`.
+      def server_certificate(source, authorities, key)
+        with_error_context(source.name) do
+          certificate = parse(single_block(source.text, "DKV CERTIFICATE"), authorities)
+          next certificate if certificate.role == "server" && certificate.curve_key == key
+
+          reject("not issued for the node's server key; check the node's files")
+        end
+      end
+
+      # Returns why a certificate or its CA is not valid at `now`, or nil if both are.
+      def validity_problem(certificate, now, remedy)
+        ask = "ask the cluster's administrator for new credentials"
+        period_problem("CA certificate", certificate.issuer, now, ask) ||
+          period_problem("certificate", certificate, now, remedy)
       end
 
       # Parses the client certificate. The whole text is sent to nodes, so it must contain no other
       # block.
-      def client_certificate(source, authority, now)
+      def client_certificate(source, authorities, now)
         text = source.text
         with_error_context(source.name) do
           if text.b.scan("-----BEGIN ")[1]
             reject("expected exactly one DKV CERTIFICATE block and no other blocks")
           end
-          certificate = parse(single_block(text, "DKV CERTIFICATE"), authority)
+          certificate = parse(single_block(text, "DKV CERTIFICATE"), authorities)
           role = certificate.role
           if %w[node server].include?(role)
-            reject("certificate has role #{role}, expected reader, writer or admin")
+            reject("certificate has role #{role}, expected a client certificate")
           end
-          check_validity(certificate, now)
-          certificate
+          remedy = "renew it with `dkvctl certs renew NAME` and replace this file"
+          problem = validity_problem(certificate, now, remedy)
+          problem ? reject(problem) : certificate
         end
       end
 
@@ -158,13 +192,11 @@ module Dkv
         reject("#{subject} is corrupt; replace it with a fresh copy")
       end
 
-      def check_validity(certificate, now)
-        if now < certificate.not_before
-          reject("certificate is not valid before #{format_date(certificate.not_before)}; " \
-                 "check the system clock")
-        elsif now > certificate.not_after
-          reject("certificate expired on #{format_date(certificate.not_after)}; " \
-                 "renew it with `dkvctl certs renew NAME` and replace this file")
+      def period_problem(subject, dates, now, remedy)
+        if now < dates.not_before
+          "#{subject} is not valid before #{format_date(dates.not_before)}; check the system clock"
+        elsif now > dates.not_after
+          "#{subject} expired on #{format_date(dates.not_after)}; #{remedy}"
         end
       end
 
@@ -173,35 +205,39 @@ module Dkv
       def check_format(condition) = condition || raise(ArgumentError)
 
       # Decodes an array of `size` elements, and returns those after the leading format version.
-      def fields(body, size)
+      def fields(body, size, expected_version = 1)
         version, *fields = MessagePack.unpack(body)
-        check_format(version == 1 && fields.size == size - 1)
+        check_format(version == expected_version && fields.size == size - 1)
         fields
       end
 
-      # Verifies a block's signature with `key`, and returns the signed body.
-      def verify_signature(bytes, purpose, key)
+      # Verifies a block's signature, and returns the one of `authorities` that has made it.
+      def find_signer(bytes, purpose, authorities)
         signature, body = bytes.unpack("a#{Sodium::SIGNATURE_BYTES}a*")
         check_format(signature.bytesize == Sodium::SIGNATURE_BYTES)
-        check_format(key.bytesize == Sodium::KEY_BYTES)
-        return body if Sodium.signed?(signature, "#{purpose}\0".b + body, key)
+        message = "#{purpose}\0".b + body
+        signer = authorities.find { |it| Sodium.signed?(signature, message, it.key) }
+        return signer if signer
 
         reject("certificate is not signed by the trusted CA; " \
                "it belongs to another cluster or has been modified")
       end
 
-      # Returns the CA's public key. The CA block is self-signed.
-      def authority(bytes, now)
-        key, not_before, not_after = fields(bytes.byteslice(Sodium::SIGNATURE_BYTES..), 4)
-        verify_signature(bytes, "dkv authority 1", key)
-        return key if (not_before..not_after).cover?(now)
-
-        reject("CA certificate has expired or is not valid yet; check the system clock")
+      # Parses a CA block, which is self-signed.
+      def authority(bytes)
+        authority = Authority.new(*fields(bytes.byteslice(Sodium::SIGNATURE_BYTES..), 4))
+        check_format(authority.key.bytesize == Sodium::KEY_BYTES)
+        find_signer(bytes, "dkv authority 1", [authority])
       end
 
-      def parse(bytes, authority)
-        body = verify_signature(bytes, "dkv certificate 1", authority)
-        certificate = Certificate.new(*fields(body, 7))
+      def parse(bytes, authorities)
+        body = bytes.byteslice(Sodium::SIGNATURE_BYTES..)
+        if body.start_with?(FORMAT_1_START)
+          reject("issued by dkv 0.5, where the role was an upper bound; reissue the credentials " \
+                 "with `dkvctl certs client NAME`, adding `--role` only for admin or backup")
+        end
+        issuer = find_signer(bytes, "dkv certificate 2", authorities)
+        certificate = Certificate.new(issuer, *fields(body, 7, 2))
         check_format(certificate.curve_key.bytesize == Sodium::KEY_BYTES)
         certificate
       end

@@ -24,11 +24,10 @@ module Dkv
     AVOID_DURATION = 5.0
     MEMBERS_INTERVAL = 3.0 # The member list is refreshed only while requests are pending.
     MEMBERS_TIMEOUT = 2.0
-    # The request ID reserved for `authenticate`, which sends the client certificate.
-    AUTH_ID = 0
     AUTH_TTL_MS = 5000
     WATCH_CANCEL_TTL_MS = 5000
-    CERTIFICATE_RETRY_INTERVAL = 1.0 # The minimum delay before resending a rejected certificate.
+    AUTH_RETRY_INTERVAL = 1.0 # The delay before repeating an `authenticate` that has not succeeded.
+    RELOAD_INTERVAL = 5.0 # How often the credential files are checked for changes.
     CLOSING_TIMEOUT = 0.5
     RETRY_DELAY = 0.1 # How long leases, watches and locks wait after a transient error.
 
@@ -36,7 +35,9 @@ module Dkv
 
     def initialize(endpoints, credentials)
       @credentials = credentials
-      @reloaded_after = AUTH_ID # attempts up to this id were sent with earlier credentials
+      @credentials_in_use = credentials&.current
+      @reload_at = Engine.now + RELOAD_INTERVAL
+      @reloaded_after = 0 # attempts up to this id were sent with earlier credentials
       @poller = ZMQ::Poller.new
       @nodes = Nodes.new(endpoints, credentials, @poller)
       @probe = LeaderProbe.new(@nodes)
@@ -49,7 +50,7 @@ module Dkv
       @poller.register_readable(@wake_reader)
       @messages = []
       @sent = {} # id => message
-      @last_id = AUTH_ID
+      @last_id = 0
       @refresh_members_at = Engine.now + MEMBERS_INTERVAL
       @owner_pid = Process.pid
       @thread = Interrupts.thread("dkv") { run }
@@ -148,6 +149,7 @@ module Dkv
       receive
       accept_submitted
       @now = Engine.now # a call may have begun meanwhile: `ttl_ms` must not exceed its timeout
+      maintain_credentials if @credentials
       request_members if @now >= @refresh_members_at && @messages.any?
       probe_leader if @probe.due?(@now)
       @messages.each { |it| advance(it) unless it.settled? }
@@ -157,7 +159,6 @@ module Dkv
     # Reads replies before monitor events, so that a reply that arrived just before a disconnect
     # still counts.
     def receive
-      before = @credentials&.current
       @nodes.all.each do |connection|
         while (frame = connection.receive)
           connection.liveness.record_reply(@now)
@@ -168,12 +169,19 @@ module Dkv
         next unless connection.update(@now) { reload_credentials }
 
         handle_disconnect(connection)
-        handle_connect(connection) if connection.ready?
+        request_members(connection) if connection.ready?
       end
-      switch_credentials(before) unless @credentials&.current.equal?(before)
+    end
+
+    # Files are reloaded without waiting for a rejection, so that an old CA can retire.
+    def maintain_credentials
+      reload_credentials if @now >= @reload_at || (@messages.any? && @nodes.authentication_error)
+      switch_credentials unless @credentials.current.equal?(@credentials_in_use)
+      @nodes.all.each { |it| authenticate(it) if it.connected? && !it.ready? }
     end
 
     def reload_credentials
+      @reload_at = @now + RELOAD_INTERVAL
       @reloaded_after = @last_id if @credentials&.reload(@now)
     end
 
@@ -192,16 +200,20 @@ module Dkv
       end
     end
 
-    # A socket cannot change its key, so a new key needs new connections. It also gets a new
-    # session, because it may be another user's, and a session belongs to the user who opened it.
-    def switch_credentials(before)
-      same_key = @credentials.current.public_key == before.public_key
-      return @nodes.all.each { |it| authenticate(it) } if same_key
-
+    # A socket cannot change its keys, so it is closed if either was replaced. A new client key also
+    # gets a new session, because it may be another user's, and a session belongs to its user.
+    def switch_credentials
+      same_key = @credentials.current.public_key == @credentials_in_use.public_key
+      @credentials_in_use = @credentials.current
       @nodes.all.each do |connection|
+        connection.reset_authentication
+        next if same_key && @credentials_in_use.server_keys.include?(connection.server_key)
+
         connection.close
         handle_disconnect(connection)
       end
+      return if same_key
+
       @session = nil
       @messages.each(&:leave_session)
     end
@@ -272,6 +284,8 @@ module Dkv
 
     def dispatch(message)
       node = @nodes.choose(message.kind != :read, message.to, @now)
+      error = @nodes.authentication_error unless node
+      return give_up(message, error) if error
       return unless node && small_enough?(message)
       return if message.kind == :write && !sequence_assigned?(message)
 
@@ -316,17 +330,30 @@ module Dkv
       @messages.each { |it| give_up(it, response.failure) if it.kind == :write && !it.session }
     end
 
-    # Authenticates a new connection and requests the member list.
-    def handle_connect(connection)
-      authenticate(connection) if @credentials
-      request_members(connection)
+    # Sends the certificate if that is due. A repetition keeps its ID, so that a slow reply counts.
+    def authenticate(node)
+      state = node.authentication
+      return if state.request_id && (@messages.empty? || @now < state.retry_at)
+
+      state.request_id ||= @last_id += 1
+      state.retry_at = @now + AUTH_RETRY_INTERVAL
+      state.error = nil
+      operation = Wire.operation("authenticate", @credentials.current.certificate)
+      node.send_unauthenticated(Wire.frame([state.request_id, 0, 0, 0, AUTH_TTL_MS], [operation]))
     end
 
-    def authenticate(node)
-      node.presented_at = @now
-      node.certificate_error = nil
-      operation = Wire.operation("authenticate", @credentials.current.certificate)
-      node.send(Wire.frame([AUTH_ID, 0, 0, 0, AUTH_TTL_MS], [operation]))
+    def handle_authentication(node, reply)
+      failure = reply.failures.first || verify_server(node, reply.results.first)
+      state = node.authentication
+      state.accepted = failure.nil?
+      state.error = (failure if failure&.retry == "never")
+      state.retry_at = @now + AUTH_RETRY_INTERVAL
+      request_members(node) if state.accepted
+    end
+
+    def verify_server(node, result)
+      text = result["server_certificate"] if result.is_a?(Hash)
+      @credentials.current.verify_server(text.to_s, node.server_key, node.address)
     end
 
     def request_members(to = nil)
@@ -350,9 +377,7 @@ module Dkv
 
     def handle_reply(node, reply)
       check_credentials(reply)
-      if reply.id == AUTH_ID
-        return node.certificate_error = reply.failures.find { |it| it.retry == "never" }
-      end
+      return handle_authentication(node, reply) if reply.id == node.authentication.request_id
 
       message = @sent[reply.id]
       return unless message && message.attempts[reply.id].equal?(node)
@@ -366,23 +391,14 @@ module Dkv
     def handle_failure(node, message, id, failure)
       @sent.delete(id)
       @nodes.update_leader(node, failure, @now)
-      if failure.code == "certificate_required" && id > @reloaded_after
-        failure = handle_certificate_needed(node, message, failure)
+      # Do not present the certificate again if that was already done after this request.
+      if failure.code == "certificate_required" && id > node.authentication.request_id.to_i
+        node.reset_authentication
       end
       unhealthy = failure.retry == "other" || failure.code == "no_leader"
       node.avoid_until = @now + AVOID_DURATION if unhealthy
       @session = nil if failure.code == "session_lost" && message.session.equal?(@session)
       give_up(message) if message.record_failure(id, failure, @now)
-    end
-
-    # Returns the node's certificate error if it is recent. Otherwise resends the certificate,
-    # unless that already happened after this message was sent.
-    def handle_certificate_needed(node, message, failure)
-      recent = @now < node.presented_at + CERTIFICATE_RETRY_INTERVAL
-      return node.certificate_error if node.certificate_error && recent
-
-      authenticate(node) if @credentials && message.sent_at >= node.presented_at
-      failure
     end
 
     def handle_disconnect(connection)

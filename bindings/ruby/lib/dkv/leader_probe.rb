@@ -53,7 +53,7 @@ module Dkv
 
     # Returns an array with the follower to ask, or an empty one if no probe may be sent now.
     def next_probe(messages, now)
-      followers = @nodes.healthy(now).reject { |it| @nodes.leader?(it) || it.certificate_error }
+      followers = @nodes.healthy(now).reject { |it| @nodes.leader?(it) }
       candidates = followers - messages.reject(&:settled?).map(&:to)
       return [] if now < @probe_at || candidates.empty?
 

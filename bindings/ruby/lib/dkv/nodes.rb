@@ -29,6 +29,13 @@ module Dkv
     def deposed = ready.select { |it| it.liveness.deposed }
     def leader?(node) = !@leader.nil? && node.name == @leader
 
+    # Returns a Failure if authentication has failed on every reachable node. One failure is not
+    # enough, because that node's clock or files may be at fault.
+    def authentication_error
+      errors = @all.reject(&:failed?).map { |it| it.authentication.error }
+      errors.first if errors.all?
+    end
+
     # Records the leader hint of an error response.
     def update_leader(from, failure, now)
       return if failure.leader.to_s.empty?

@@ -6,10 +6,11 @@ use std::time::Duration;
 use rmpv::Value;
 
 use super::{Engine, REQUEST_BYTES_GUARANTEED};
+use crate::connection::Authentication;
 use crate::error::{Failure, Retry};
 use crate::wire::{self, Reply};
 
-const CERTIFICATE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const AUTHENTICATION_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(5);
 const MEMBERS_INTERVAL_WITHOUT_LEADER: Duration = Duration::from_millis(300);
 const TTL_MS: u64 = 5000;
@@ -26,7 +27,6 @@ impl Engine {
                 }
             }
             if self.nodes.update(node, self.now) {
-                self.authenticate(node);
                 self.request_members(node);
             }
             if self.nodes.get(node).is_some_and(|it| mem::take(&mut it.handshake_failed)) {
@@ -42,10 +42,8 @@ impl Engine {
         connection.liveness.replied_at = self.now;
         connection.liveness.is_deposed = false;
         let id = reply.id;
-        if connection.certificate_request.is_some_and(|(request_id, _)| request_id == id) {
-            let refusal = reply.into_single_result().and_then(Result::err);
-            connection.certificate_error = refusal.filter(|it| it.retry == Retry::Never);
-            return;
+        if connection.authentication.request_id == Some(id) {
+            return self.handle_authentication(node, reply);
         }
         if connection.members_request == Some(id) {
             connection.liveness.asked_at = None;
@@ -68,7 +66,9 @@ impl Engine {
 
     fn handle_failure(&mut self, message_id: u64, id: u64, node: u64, failure: Failure) {
         self.attempts.remove(&id);
-        let failure = self.handle_certificate_error(node, id, failure);
+        if failure.code == "certificate_required" {
+            self.require_authentication(node, id);
+        }
         self.nodes.update_leader(node, &failure, self.now);
         let message = self.messages.get_mut(&message_id).expect("attempt should have a message");
         if failure.retry == Retry::Other || (message.is_poll() && failure.code == "no_leader") {
@@ -90,35 +90,46 @@ impl Engine {
         self.nodes.get(node)?.send(&frame).then_some(id)
     }
 
+    /// Sends the certificate if that is due. A repetition keeps its ID, so that a slow reply counts.
     pub(super) fn authenticate(&mut self, node: u64) {
-        let Some(credentials) = &self.nodes.credentials else {
+        let Some(connection) = self.nodes.get(node).filter(|it| it.is_connected()) else {
             return;
         };
-        let request_id = vec!["authenticate".into(), credentials.certificate.as_slice().into()];
-        let id = self.send_untracked(node, request_id);
-        if let Some(connection) = self.nodes.get(node) {
-            connection.certificate_request = id.map(|it| (it, self.now));
+        let state = &mut connection.authentication;
+        let is_due = state.retry_at.is_none_or(|at| self.now >= at && !self.messages.is_empty());
+        if state.is_accepted || !is_due {
+            return;
+        }
+        self.last_id += 1;
+        let id = *state.request_id.get_or_insert(self.last_id);
+        state.retry_at = Some(self.now + AUTHENTICATION_RETRY_INTERVAL);
+        state.error = None;
+        let credentials = self.nodes.credentials.as_ref().expect("the client should be secure");
+        let operation = vec!["authenticate".into(), credentials.certificate.as_slice().into()];
+        let frame = wire::frame(id, [0; 3], TTL_MS, 1, &wire::pack(operation));
+        self.nodes.get(node).expect("connection should exist").send_unauthenticated(&frame);
+    }
+
+    fn handle_authentication(&mut self, node: u64, reply: Reply) {
+        let outcome = reply.into_single_result().unwrap_or(Ok(Value::Nil)).and_then(|result| {
+            let text = result["server_certificate"].as_slice().unwrap_or_default();
+            self.nodes.verify_server(node, text)
+        });
+        let state = &mut self.nodes.get(node).expect("connection should exist").authentication;
+        state.is_accepted = outcome.is_ok();
+        state.error = outcome.err().filter(|it| it.retry == Retry::Never);
+        state.retry_at = Some(self.now + AUTHENTICATION_RETRY_INTERVAL);
+        if state.is_accepted {
+            self.request_members(node);
         }
     }
 
-    /// Handles `certificate_required` by resending the certificate, unless it was already sent
-    /// after the failed request. If the node has rejected the certificate, returns that error
-    /// instead, and resends at most once per second.
-    fn handle_certificate_error(&mut self, node: u64, id: u64, failure: Failure) -> Failure {
-        let is_needed = failure.code == "certificate_required" && id > self.reloaded_after;
-        let connection = self.nodes.get(node).filter(|_| is_needed);
-        let Some(connection) = connection else {
-            return failure;
-        };
-        let refusal = connection.certificate_error.clone();
-        let is_due = connection.certificate_request.is_none_or(|(request_id, sent_at)| {
-            request_id < id
-                && (refusal.is_none() || self.now > sent_at + CERTIFICATE_RETRY_INTERVAL)
-        });
-        if is_due {
-            self.authenticate(node);
+    /// Starts authentication over, unless that has already happened after the request `failed_id`.
+    fn require_authentication(&mut self, node: u64, failed_id: u64) {
+        let state = &mut self.nodes.get(node).expect("connection should exist").authentication;
+        if state.request_id.is_some_and(|id| id < failed_id) {
+            *state = Authentication::default();
         }
-        refusal.unwrap_or(failure)
     }
 
     pub(super) fn request_members(&mut self, node: u64) {
