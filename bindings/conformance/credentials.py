@@ -8,14 +8,18 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.security.certificate import Certificate
+from nacl.signing import SigningKey
+
+from dkv.packing import pack
+from dkv.security.certificate import NO_ROLE, Certificate
 from dkv.security.identity import CURVE_KEY_KIND
-from dkv.security.issuing.authority import Authority, create_authority
+from dkv.security.issuing.authority import Authority
 from dkv.security.issuing.writing import create_file, generate_curve_pair, write_secret
 from dkv.security.secrets import CurvePair
-from dkv.security.trust_file import Trust
+from dkv.security.trust_file import AuthorityCertificate
 
 _VALIDITY_DAYS = 2
+_EXPIRED_DAYS = -1
 
 
 class TestFiles(NamedTuple):
@@ -33,79 +37,91 @@ class TestIdentity(NamedTuple):
     key_text: bytes
 
 
+class TestServer(NamedTuple):
+    """A node's key pair, and the certificate that it presents, if any."""
+
+    pair: CurvePair
+    certificate: Certificate | None
+
+
 class TestCredentials:
     """All credentials that the test cases use.
 
     Attributes:
         directory: Where the files are stored.
-        server_key: The key pair that nodes use by default.
-        next_server_key: A key pair with a newer certificate.
-        expired_server_key: A key pair whose certificate is the newest, but has expired.
+        server: What nodes use by default.
+        next_server: A server with another key, certified by the next CA.
+        expired_server: A server with the default key and an expired certificate.
+        impostors: Servers with the default key but no certificate for it, by description.
         client: The client's initial certificate.
         original: The client's initial identity.
         renewed: An identity with a newer certificate for the same key.
         replaced: An identity with a new certificate and a new key.
-        default_files: Valid files that trust only `server_key`.
-        two_servers: Valid files that also trust `next_server_key`.
-        expired_server: Valid files that also list `expired_server_key`.
+        rotated: An identity with a new key, certified by the next CA.
+        default_files: Valid files that trust only `server`.
+        two_servers: Valid files that also trust the next CA and `next_server`.
+        next_server_only: Like `two_servers`, but without the key of `server`.
+        expired_pin: Valid files, in which the copy of the server certificate has expired.
+        expired_next_authority: Like `two_servers`, but the next CA has expired.
         forged: Invalid files, in which another CA signed the server certificate.
         bad_signature: Invalid files, in which the CA's self-signature is wrong.
         wrong_role: Invalid files, in which the server certificate has the role "writer".
         expired_authority: Invalid files, in which the CA has expired.
+        obsolete: Invalid files, in which the client certificate has format 1.
         readable_key: Invalid files, in which other users can read the key.
     """
 
     def __init__(self, directory: Path, now_ms: int) -> None:
         self.directory = directory
-        authority = create_authority(directory / "authority.key", None)
-        base_trust = authority.create_trust(now_ms // 1_000, _VALIDITY_DAYS)
-        self.server_key = generate_curve_pair()
-        self.next_server_key = generate_curve_pair()
-        self.expired_server_key = generate_curve_pair()
-        old = _issue_server_certificate(authority, self.server_key, now_ms)
-        new = _issue_server_certificate(authority, self.next_server_key, now_ms + 1_000)
-        # The arguments are name, key, role, time of issue and lifetime in days (-1: expired).
-        expired = authority.certify(
-            "server", self.expired_server_key.public, "server", now_ms + 2_000, -1
-        )
-        client = generate_curve_pair()
-        self.client = authority.certify("app", client.public, "writer", now_ms, _VALIDITY_DAYS)
-        key = directory / "app.key"
-        certificate = directory / "app.cert"
-        write_secret(key, CURVE_KEY_KIND, client.secret, None)
-        create_file(certificate, self.client.text, 0o644)
-        self.original = TestIdentity(self.client, key.read_bytes())
-        renewed = authority.certify("app", client.public, "writer", now_ms + 1, _VALIDITY_DAYS)
+        self._now_ms = now_ms
+        self._signing_key = SigningKey.generate()
+        self._ca = Authority(bytes(self._signing_key))
+        self._next_ca = Authority(bytes(SigningKey.generate()))
+        self.original = self._create_identity(self._ca, "app.key")
+        self.client = self.original.certificate
+        renewed = self._certify(self._ca, self.client.curve_key, NO_ROLE)
         self.renewed = self.original._replace(certificate=renewed)
-        new_pair = generate_curve_pair()
-        write_secret(directory / "new.key", CURVE_KEY_KIND, new_pair.secret, None)
-        replaced = authority.certify("app", new_pair.public, "writer", now_ms + 2, _VALIDITY_DAYS)
-        self.replaced = TestIdentity(replaced, (directory / "new.key").read_bytes())
-        self.default_files = TestFiles(
-            self._write_trust("trust", base_trust, old), certificate, key
-        )
-        self.two_servers = self.default_files._replace(
-            trust=self._write_trust("two", base_trust, old, new)
-        )
-        self.expired_server = self.default_files._replace(
-            trust=self._write_trust("expired", base_trust, old, expired)
-        )
-        self.forged = self.default_files._replace(trust=self._write_forged_trust(authority, now_ms))
-        # Flip one bit of the CA's self-signed record.
-        blob = bytes((base_trust.blob[0] ^ 1,)) + base_trust.blob[1:]
-        unsigned = self._write_trust("unsigned", base_trust._replace(blob=blob), old)
-        self.bad_signature = self.default_files._replace(trust=unsigned)
-        writer = authority.certify(
-            "server", self.server_key.public, "writer", now_ms, _VALIDITY_DAYS
-        )
-        self.wrong_role = self.default_files._replace(
-            trust=self._write_trust("misused", base_trust, writer)
-        )
-        expired_trust = self._write_trust("ended", authority.create_trust(now_ms // 1_000, -1), old)
-        self.expired_authority = self.default_files._replace(trust=expired_trust)
+        self.replaced = self._create_identity(self._ca, "replaced.key")
+        self.rotated = self._create_identity(self._next_ca, "rotated.key")
+        create_file(directory / "app.cert", self.client.text, 0o644)
+        self._create_servers()
+        self.obsolete = self.default_files._replace(certificate=self._write_format_1())
         self.readable_key = self.default_files._replace(key=directory / "open.key")
-        create_file(self.readable_key.key, key.read_bytes(), 0o644)
+        create_file(self.readable_key.key, self.original.key_text, 0o644)
         self.readable_key.key.chmod(0o644)  # Override the umask.
+
+    def _create_servers(self) -> None:
+        """Create the servers, and the trust files that list them."""
+        pair = generate_curve_pair()
+        next_pair = generate_curve_pair()
+        expired = self._certify(self._ca, pair.public, "server", _EXPIRED_DAYS)
+        old = self._certify(self._ca, pair.public, "server")
+        new = self._certify(self._next_ca, next_pair.public, "server")
+        forged = self._certify(Authority(bytes(SigningKey.generate())), pair.public, "server")
+        writer = self._certify(self._ca, pair.public, "writer")
+        self.server = TestServer(pair, old)
+        self.next_server = TestServer(next_pair, new)
+        self.expired_server = TestServer(pair, expired)
+        self.impostors = {
+            "no certificate": TestServer(pair, None),
+            "a certificate of an unknown CA": TestServer(pair, forged),
+            "a certificate for another key": TestServer(pair, new),
+            "a client's certificate": TestServer(pair, writer),
+        }
+        ca = self._self_sign(self._ca, _VALIDITY_DAYS)
+        next_ca = self._self_sign(self._next_ca, _VALIDITY_DAYS)
+        ended = self._self_sign(self._ca, _EXPIRED_DAYS)
+        next_ended = self._self_sign(self._next_ca, _EXPIRED_DAYS)
+        unsigned = ca._replace(blob=bytes((ca.blob[0] ^ 1,)) + ca.blob[1:])
+        self.default_files = self._write_trust("trust", (ca,), old)
+        self.two_servers = self._write_trust("two", (next_ca, ca), old, new)
+        self.next_server_only = self._write_trust("next", (next_ca, ca), new)
+        self.expired_pin = self._write_trust("expired", (ca,), expired)
+        self.expired_next_authority = self._write_trust("next-ended", (next_ended, ca), old, new)
+        self.forged = self._write_trust("forged", (ca,), forged)
+        self.bad_signature = self._write_trust("unsigned", (unsigned,), old)
+        self.wrong_role = self._write_trust("misused", (ca,), writer)
+        self.expired_authority = self._write_trust("ended", (ended,), old)
 
     def bundle(self, endpoints: str, mode: int = 0o600) -> Path:
         """Combine `default_files` and the endpoints into one bundle file, and return its path."""
@@ -118,19 +134,36 @@ class TestCredentials:
         path.chmod(mode)  # Override the umask.
         return path
 
-    def _write_trust(self, name: str, base_trust: Trust, *servers: Certificate) -> Path:
-        path = self.directory / name
-        create_file(path, base_trust._replace(server_certificates=servers).text, 0o644)
+    def _certify(
+        self, authority: Authority, key: bytes, role: str, days: int = _VALIDITY_DAYS
+    ) -> Certificate:
+        self._now_ms += 1  # The time of issue is also the serial.
+        name = "server" if role == "server" else "app"
+        return authority.certify(name, key, role, self._now_ms, days)
+
+    def _self_sign(self, authority: Authority, days: int) -> AuthorityCertificate:
+        return authority.create_trust(self._now_ms // 1_000, days).authorities[0]
+
+    def _create_identity(self, authority: Authority, file_name: str) -> TestIdentity:
+        pair = generate_curve_pair()
+        path = self.directory / file_name
+        write_secret(path, CURVE_KEY_KIND, pair.secret, None)
+        return TestIdentity(self._certify(authority, pair.public, NO_ROLE), path.read_bytes())
+
+    def _write_trust(
+        self, name: str, authorities: tuple[AuthorityCertificate, ...], *servers: Certificate
+    ) -> TestFiles:
+        trust = self._ca.create_trust(self._now_ms // 1_000, _VALIDITY_DAYS)
+        trust = trust._replace(authorities=authorities, server_certificates=servers)
+        directory = self.directory
+        create_file(directory / name, trust.text, 0o644)
+        return TestFiles(directory / name, directory / "app.cert", directory / "app.key")
+
+    def _write_format_1(self) -> Path:
+        client = self.client
+        dates = client.not_before, client.not_after
+        body = pack([1, client.name, client.curve_key, "writer", *dates, client.serial])
+        blob = self._signing_key.sign(b"dkv certificate 1\0" + body).signature + body
+        path = self.directory / "obsolete.cert"
+        create_file(path, client._replace(blob=blob).text, 0o644)
         return path
-
-    def _write_forged_trust(self, authority: Authority, now_ms: int) -> Path:
-        """Return a trust file whose server key is right, but signed by another authority."""
-        other = create_authority(self.directory / "other.key", None)
-        forged = _issue_server_certificate(other, self.server_key, now_ms)
-        return self._write_trust(
-            "forged", authority.create_trust(now_ms // 1_000, _VALIDITY_DAYS), forged
-        )
-
-
-def _issue_server_certificate(authority: Authority, pair: CurvePair, now_ms: int) -> Certificate:
-    return authority.certify("server", pair.public, "server", now_ms, _VALIDITY_DAYS)

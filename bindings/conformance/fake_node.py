@@ -176,6 +176,7 @@ class FakeNode:
         name: The node's name.
         store: The state shared by all nodes.
         certificate: The certificate that clients must present, or None to skip authentication.
+        server_certificate: The certificate that the node presents, if any.
         forget_certificate_min_ops: If nonzero, the node forgets a client's certificate when the
             next message with at least this many operations arrives, and rejects that message.
         certificate_error: If set, every certificate is rejected with this error code.
@@ -199,6 +200,7 @@ class FakeNode:
         self.name = name
         self.store = store
         self.certificate = certificate
+        self.server_certificate: Certificate | None = None
         self._handler = handler
         self._members = members
         self.forget_certificate_min_ops = 0
@@ -211,7 +213,6 @@ class FakeNode:
         self.trace: list[transcript.TraceEntry] = []
         self._authenticated: set[bytes] = set()
         self._connections: set[bytes] = set()
-        self._has_disconnected = False
         self.client_keys: dict[bytes, bytes] = {}
         self._required_key: bytes | None = None
         self._other_certificate_code = "certificate_refused"
@@ -232,14 +233,7 @@ class FakeNode:
         return self._required_key not in (None, self.client_keys.get(client))
 
     def on_disconnect(self) -> None:
-        """Record that all of the node's connections were closed.
-
-        Rule C4 requires `authenticate` as the first message of each connection. But libzmq
-        reconnects in the background, possibly just after the client has checked for new
-        connections. Even a correct client then sends an ordinary request first, so this is no
-        longer reported.
-        """
-        self._has_disconnected = bool(self._connections)
+        """Record that all of the node's connections were closed."""
         self.polls.clear()
 
     def receive(
@@ -384,7 +378,7 @@ class FakeNode:
     def _check_authentication_rules(
         self, client: bytes, is_authentication: bool, size: int
     ) -> None:
-        if client not in self._connections and not is_authentication and not self._has_disconnected:
+        if client not in self._connections and not is_authentication:
             self._report_violation(
                 "C4",
                 "the client did not present its certificate in the first message of a connection",
@@ -405,7 +399,10 @@ class FakeNode:
         if self._has_wrong_key(request.client):
             return FakeReply(errors=(build_error("certificate_refused"),))
         self._authenticated.add(request.client)
-        return FakeReply(({"name": "app", "role": "writer", "not_after": 2**33},))
+        result: dict[str, Any] = {"name": "app", "role": "client", "not_after": 2**33}
+        if self.server_certificate is not None:
+            result["server_certificate"] = self.server_certificate.text
+        return FakeReply((result,))
 
     def process(self, request: ReceivedOp) -> FakeReply:
         """Execute the request's group of operations, and return the reply of a healthy node."""

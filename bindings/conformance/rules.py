@@ -55,11 +55,17 @@ RULES: dict[str, str] = {
     # security
     "C30": "After a `certificate_required` error, the client must authenticate again and retry.",
     "C31": (
-        "If a node rejects the client's certificate, the client must fail its pending "
+        "If authentication fails on every reachable node, the client must fail its pending "
         "calls and wait before authenticating again."
     ),
-    "C32": "The client must trust only server certificates signed by the CA in its trust file.",
-    "C33": "The client must not trust an expired certificate or CA.",
+    "C32": (
+        "The client must send requests only to a node that has presented a certificate for its "
+        "server key, signed by a CA in the trust file."
+    ),
+    "C33": (
+        "The client must not trust an expired certificate or CA, but must ignore the dates of "
+        "the server certificates in its trust file."
+    ),
     "C34": "After a failed handshake, the client must reconnect with the next trusted server key.",
     "C35": "If an endpoint does not speak the dkv protocol, the client must retry on a new socket.",
     "C36": "Error messages must distinguish an unreachable server from an untrusted server key.",
@@ -174,6 +180,7 @@ RULES: dict[str, str] = {
     ),
     "C132": "The client must accept the contents of a bundle in place of its path.",
     "C133": "Error messages must never contain a secret key or a password.",
+    "C134": "An active client must load changed credentials within about 5s, without any error.",
 }
 
 # A client that violates one of these recommendations is inefficient, but still correct.

@@ -17,6 +17,7 @@ from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage, read_message
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
+from dkv.security.errors import CertificateError
 
 NODES = ("n1", "n2", "n3")
 _OPERATIONS: dict[str, tuple[Any, ...]] = {
@@ -90,6 +91,10 @@ class ClientHarness:
             self.messages.append((endpoint, message))
             self.sent += sent
         return True
+
+    def verify_server(self, endpoint: int, text: bytes) -> None:
+        if text == b"expired":
+            raise CertificateError("the server certificate has expired", Code.CERTIFICATE_EXPIRED)
 
     def reload_credentials(self) -> bytes | None:
         certificate = self.renewed_certificate
@@ -190,6 +195,12 @@ class ClientHarness:
             self.retries.run_timers()
             self._flush_if_ready()
         self.retries.now_us = end_us
+
+    def authenticate(self, server_certificate: bytes = b"valid") -> SentOperation:
+        """Accept and return the oldest pending `authenticate` request."""
+        sent = self.take("authenticate")
+        self.respond(sent, {"server_certificate": server_certificate})
+        return sent
 
     def open_session(self, session: int = 7) -> None:
         """Reply to the pending `open_session` request."""

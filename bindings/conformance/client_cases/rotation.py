@@ -1,4 +1,4 @@
-"""Conformance cases for reloading credentials and keeping them secret (rules C130 to C133).
+"""Conformance cases for reloading credentials and keeping them secret (rules C130 to C134).
 
 docs/protocol.md defines the rules. A case with `needs` or `bundle` is skipped unless the client
 supports that feature.
@@ -28,6 +28,7 @@ from bindings.conformance.harness import Harness
 
 _TIMEOUT_MS = 8_000
 _TTL_MS = 9_000
+_RELOAD_S = 5.5
 
 
 class _Rotation:
@@ -100,7 +101,7 @@ def trust_file_rotation(harness: Harness) -> None:
     # The `two_servers` trust file lists both the current and the next server key.
     _Rotation(harness).write(harness.credentials.original, harness.credentials.two_servers.trust)
     harness.stop_node("n1")
-    harness.start_node("n1", harness.credentials.next_server_key)
+    harness.start_node("n1", harness.credentials.next_server)
     _put(harness, "after the server key changed")
 
 
@@ -141,6 +142,42 @@ def key_rotation_while_holding_lock(harness: Harness) -> None:
     is_renewed = harness.wait_for(lambda: "lease_renew" in accepted, _TTL_MS / 1_000)
     expect(is_renewed, "the lock's lease was not renewed with the new credentials")
     expect(is_held(harness), "the client lost its lock during a certificate rotation")
+
+
+@client_case("C134", needs="lock")
+def authority_rotation_while_holding_lock(harness: Harness) -> None:
+    """Check that the client moves to a new CA while the node still accepts the old one."""
+    rotation = _Rotation(harness)
+    call_id = harness.call("lock", key=b"lock", ttl_ms=_TTL_MS, wait_ms=_TIMEOUT_MS)
+    expect_ok(harness, call_id, "a lock request")
+    node = harness.nodes["n1"]
+    node.certificate = None
+    rotated = harness.credentials.rotated
+    rotation.write(rotated, harness.credentials.two_servers.trust)
+
+    def is_renewed_with_new_key() -> bool:
+        keys = (node.client_keys[request.client] for request in harness.received("lease_renew"))
+        return rotated.certificate.curve_key in keys
+
+    expect(
+        harness.wait_for(is_renewed_with_new_key, _RELOAD_S + _TTL_MS / 1_000),
+        "the client did not switch to its new key while the old one was still accepted",
+    )
+    harness.stop_node("n1")
+    harness.start_node("n1", harness.credentials.next_server)
+    rotation.require_certificate(rotated, "certificate_refused")
+    _put(harness, "after the old CA was retired")
+    expect(is_held(harness), "the client lost its lock during a CA rotation")
+
+
+@client_case("C134")
+def server_key_is_no_longer_pinned(harness: Harness) -> None:
+    """Check that the client closes an open connection whose server key it no longer trusts."""
+    credentials = harness.credentials
+    _Rotation(harness).write(credentials.original, credentials.next_server_only.trust)
+    harness.run_for(_RELOAD_S)
+    call_id = harness.call("get", key=b"k", timeout_ms=500)
+    expect_rejected(harness, call_id, "a get request to a node with a retired key")
 
 
 @client_case("C131")

@@ -23,7 +23,7 @@ from bindings.conformance.case import (
     expect_rejected,
     on_first,
 )
-from bindings.conformance.credentials import TestFiles
+from bindings.conformance.credentials import TestFiles, TestServer
 from bindings.conformance.driver import ConformanceError
 from bindings.conformance.harness import HOST, Harness, free_port
 
@@ -52,7 +52,7 @@ def reauthenticates_on_demand(harness: Harness) -> None:
 
 @client_case("C30")
 def reauthenticates_after_restart(harness: Harness) -> None:
-    """Restart the node. libzmq reconnects silently, but the new connection is unauthenticated."""
+    """Check that the client authenticates its new connection after the node has restarted."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put request")
     harness.stop_node("n1")
     harness.start_node("n1")
@@ -136,21 +136,68 @@ def expired_authority(harness: Harness) -> None:
     )
 
 
+@client_case("C32")
+def obsolete_certificate_format(harness: Harness) -> None:
+    """Check that the client rejects format 1, in which the role had another meaning."""
+    _expect_credentials_rejected(harness, harness.credentials.obsolete, "a certificate of format 1")
+
+
+@client_case("C32")
+def server_presents_wrong_certificate(harness: Harness) -> None:
+    """Check that having a pinned key is not enough."""
+    harness.files = harness.credentials.two_servers
+    for description, server in harness.credentials.impostors.items():
+        _expect_server_rejected(harness, server, "certificate_refused", description)
+        harness.kill_driver()
+
+
 @client_case("C33")
-def expired_server_certificate_is_skipped(harness: Harness) -> None:
-    """Check that an expired certificate in the trust file does not invalidate the others."""
-    harness.files = harness.credentials.expired_server
+def server_was_renewed(harness: Harness) -> None:
+    """Check that a trust file outlives the server certificate that it contains."""
+    harness.files = harness.credentials.expired_pin
     expect_ok(harness, harness.call("get", key=b"k", timeout_ms=_LONG_TIMEOUT_MS), "a get request")
 
 
 @client_case("C33")
-def server_uses_expired_certificate(harness: Harness) -> None:
-    """Check that the client sends nothing to a server whose certificate has expired."""
+def server_expires_and_is_renewed(harness: Harness) -> None:
+    """Check that the client verifies each new connection, and recovers without another."""
+    expect_ok(harness, harness.call("get", key=b"k"), "a get request")
+    server = harness.credentials.expired_server
+    _expect_server_rejected(harness, server, "certificate_expired", "an expired certificate")
+    harness.nodes["n1"].server_certificate = harness.credentials.server.certificate
+    harness.run_for(_FAIL_FAST_S)
+    expect_ok(harness, harness.call("get", key=b"k"), "a get request after the renewal")
+
+
+@client_case("C33")
+def one_of_two_authorities_has_expired(harness: Harness) -> None:
+    """Check that each certificate depends on the dates of its own CA."""
+    harness.files = harness.credentials.expired_next_authority
+    expect_ok(harness, harness.call("get", key=b"k"), "a get request")
+    server = harness.credentials.next_server
+    _expect_server_rejected(harness, server, "certificate_expired", "an expired CA's certificate")
+
+
+@client_case("C31", node_count=2)
+def one_node_fails_authentication(harness: Harness) -> None:
+    """Check that the client waits for n2, which takes two handshakes because of its older key."""
+    harness.files = harness.credentials.two_servers
     harness.stop_node("n1")
-    harness.start_node("n1", harness.credentials.expired_server_key)
-    _expect_credentials_rejected(
-        harness, harness.credentials.expired_server, "an expired server certificate"
-    )
+    harness.start_node("n1", harness.credentials.next_server._replace(certificate=None))
+    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put request")
+
+
+def _expect_server_rejected(
+    harness: Harness, server: TestServer, code: str, description: str
+) -> None:
+    harness.stop_node("n1")
+    harness.start_node("n1", server)
+    messages = harness.nodes["n1"].messages
+    count = len(messages)
+    call_id = harness.call("get", key=b"k", timeout_ms=_LONG_TIMEOUT_MS)
+    error = expect_rejected(harness, call_id, f"a get request to a node with {description}")
+    expect(len(messages) == count, f"the client sent requests to a node with {description}")
+    expect(error.get("code") == code, f"expected error code {code}, got {error.get('code')}")
 
 
 @client_case("C34")
@@ -165,10 +212,10 @@ def server_key_changes(harness: Harness) -> None:
     """Check that the client reconnects after the node switches to another trusted key."""
     harness.files = harness.credentials.two_servers
     harness.stop_node("n1")
-    harness.start_node("n1", harness.credentials.next_server_key)
+    harness.start_node("n1", harness.credentials.next_server)
     expect_ok(harness, harness.call("get", key=b"k"), "a get request")
     harness.stop_node("n1")
-    harness.start_node("n1", harness.credentials.server_key)
+    harness.start_node("n1", harness.credentials.server)
     expect_ok(harness, harness.call("get", key=b"k", timeout_ms=_LONG_TIMEOUT_MS), "a get request")
 
 
@@ -205,7 +252,7 @@ def dead_server_and_wrong_key_are_distinguished(harness: Harness) -> None:
     dead = free_port()
     alive = harness.ports["n1"]
     harness.stop_node("n1")
-    harness.start_node("n1", harness.credentials.next_server_key)
+    harness.start_node("n1", harness.credentials.next_server)
     wrong_key_message = _get_error_message(harness, f"{HOST}:{alive}")
     harness.kill_driver()
     message = _get_error_message(harness, f"{HOST}:{dead}")

@@ -1,7 +1,7 @@
 """Load a client's credentials, and reload them after the certificate has been renewed.
 
-A program may outlive its certificate. When a node rejects the old certificate, the client reads the
-files again.
+A program may outlive its certificate and the CA. The client checks its files for changes every few
+seconds, and when authentication fails.
 """
 
 import os
@@ -15,6 +15,7 @@ from dkv.client.config.bundle import BundleText, load_bundle, text_or_path
 from dkv.errors import DkvError, Misconfigured
 from dkv.security.certificate import CLIENT_ROLES, Certificate
 from dkv.security.identity import load_identity
+from dkv.security.trust_file import Trust
 
 FilePath = str | Path
 
@@ -25,7 +26,7 @@ class CurveKeys(NamedTuple):
     Attributes:
         public: The client's public key.
         secret: The client's secret key. It is omitted from `repr`.
-        server_keys: The cluster's valid public server keys, newest first.
+        server_keys: The server keys that the trust file pins, newest first.
     """
 
     public: bytes
@@ -71,7 +72,8 @@ class CredentialFiles:
     Attributes:
         endpoints: The bundle's endpoints, once it has been loaded.
         loaded: The most recent valid credentials.
-        certificates: The client's certificate and the newest server certificate, if there are any.
+        certificate: The client's certificate, if it has one.
+        trust: The trust file that was loaded with it.
 
     Raises:
         Misconfigured: The arguments are incomplete or contradict each other.
@@ -109,7 +111,8 @@ class CredentialFiles:
         self._roles = roles
         self._loaded_versions: list[_FileVersion] = []
         self.loaded = Credentials(None, b"")
-        self.certificates: tuple[Certificate, ...] = ()
+        self.certificate: Certificate | None = None
+        self.trust: Trust | None = None
 
     def load(self, now_s: int) -> Credentials:
         """Read the files, and return the credentials.
@@ -134,18 +137,19 @@ class CredentialFiles:
             identity = load_identity(
                 cert, key, trust_source, now_s, passphrase=self._passphrase, roles=self._roles
             )
-        servers = tuple(z85.encode(key) for key in identity.trust.server_keys)
+        servers = tuple(map(z85.encode, identity.trust.server_keys))
         if not servers:
             raise Misconfigured(
-                f"{trust_source}: the server certificate is missing, expired or not valid yet; "
-                "run `dkvctl certs renew server` on the machine that has the CA key "
+                f"{trust_source}: the server certificate is missing; "
+                "run `dkvctl certs server` on the machine that has the CA key "
                 "(authority.key), then distribute the new trust file or bundle"
             )
         keys = CurveKeys(
             z85.encode(identity.pair.public), z85.encode(identity.pair.secret), servers
         )
         self.loaded = Credentials(keys, identity.text)  # `text` is the encoded certificate.
-        self.certificates = (identity.certificate, identity.trust.server_certificates[0])
+        self.certificate = identity.certificate
+        self.trust = identity.trust
         # The program may change its directory before the files are read again.
         self._paths = tuple(path.absolute() for path in self._paths)
         # Update the versions last. Another thread may copy this object at any time, and must not

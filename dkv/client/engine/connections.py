@@ -13,12 +13,15 @@ from collections.abc import Callable
 from typing import TypeVar
 
 import zmq
+from zmq.utils import z85
 
 from dkv.client.concurrency.forks import keep_for_parent
 from dkv.client.concurrency.gevent_compat import start_thread
 from dkv.client.config.credentials import CredentialFiles, CurveKeys
 from dkv.client.engine.node_socket import NodeSocket
 from dkv.host.resolver import Resolver
+from dkv.security.certificate import Certificate
+from dkv.security.errors import CertificateError
 
 T = TypeVar("T")
 Context = zmq.Context[zmq.Socket[bytes]]
@@ -36,6 +39,9 @@ class NodeSockets(dict[int, NodeSocket]):
         credentials: The CurveZMQ keys, or None for an insecure cluster.
         max_reply_bytes: The size limit for incoming frames.
         files: The files from which renewed credentials can be loaded.
+
+    Attributes:
+        presented: The server certificates that were verified since the owner last cleared this set.
     """
 
     def __init__(
@@ -45,6 +51,7 @@ class NodeSockets(dict[int, NodeSocket]):
         files: CredentialFiles | None = None,
     ) -> None:
         super().__init__()
+        self.presented: set[Certificate] = set()
         self._files = files
         self._credentials = credentials
         self._max_reply_bytes = max_reply_bytes
@@ -80,14 +87,25 @@ class NodeSockets(dict[int, NodeSocket]):
         """Send a message. Return False if the connection cannot accept it now."""
         return self[endpoint].send(frame)
 
+    def verify_server(self, endpoint: int, text: bytes) -> None:
+        """Raise `CertificateError` unless this is a valid certificate for the connection."""
+        if self._files is None or self._files.trust is None:
+            return
+        connection = self[endpoint]
+        key = z85.decode(connection.server_key)
+        try:
+            self.presented.add(self._files.trust.verify_server(text, key, int(time.time())))
+        except CertificateError as error:
+            raise CertificateError(f"node {connection.address}: {error}", error.code) from error
+
     def reload_credentials(self) -> bytes | None:
-        """Reload the credential files, and reconnect if the client key has changed.
+        """Reload the credential files, and reconnect where a key in use was replaced.
 
         Returns:
             The new certificate, or None if the files are unchanged or invalid.
         """
         credentials = self._files and self._files.reload_if_changed(int(time.time()))
-        if not credentials:
+        if not credentials or credentials.keys is None:
             return None
         self._credentials = credentials.keys
         for connection in self.values():

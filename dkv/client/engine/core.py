@@ -35,7 +35,7 @@ from dkv.client.engine.retries import RetryEngine
 from dkv.errors import Code, Misconfigured, Rejected
 from dkv.host.variables import read_variable
 from dkv.ids import parse_address, split_addresses
-from dkv.limits import MAX_MEMBERS, MAX_VALUE_BYTES, MS, NEVER_US
+from dkv.limits import MAX_MEMBERS, MAX_VALUE_BYTES, MS, NEVER_US, SECOND
 from dkv.packing import pack
 from dkv.security.certificate import CLIENT_ROLES
 
@@ -44,6 +44,8 @@ _MAX_REPLY_BYTES = 4 * MAX_VALUE_BYTES  # One watch event can hold two values.
 _MAX_DISCOVERED_ENDPOINTS = 2 * MAX_MEMBERS
 # How long closing the session may take.
 _CLOSE_TIMEOUT_US = 500 * MS
+# How often the credential files are checked for changes.
+_RELOAD_INTERVAL_US = 5 * SECOND
 _CLOSED = "the client is closed; create a new one"
 
 
@@ -177,6 +179,7 @@ class Engine:
         keys, certificate = self._files.loaded
         self.connections = NodeSockets(keys, _MAX_REPLY_BYTES, self._files)
         self.sockets_changed = True
+        self._reload_at_us = NEVER_US
         self.retries = RetryEngine(
             self._addresses,
             self.connections,
@@ -189,10 +192,17 @@ class Engine:
 
     def open(self) -> None:
         """Connect to the configured endpoints."""
-        warn_about_expiry(self._files, self.monitor, int(time.time()))
+        self._check_credentials()
         self.connections.open(self, len(self._addresses))
         for endpoint_id, address in enumerate(self._addresses):
             self._connect(endpoint_id, address)
+
+    def _check_credentials(self) -> None:
+        """Load changed files without waiting for a rejection, so that an old CA can retire."""
+        self.retries.reload_certificate()
+        if self._files.certificate is not None:
+            self._reload_at_us = self.retries.now_us + _RELOAD_INTERVAL_US
+            warn_about_expiry(self._files.certificate, self.monitor, int(time.time()))
 
     def _connect(self, endpoint_id: int, address: str) -> None:
         self.connections.connect(endpoint_id, address).maintain(self.retries.now_us)
@@ -268,6 +278,11 @@ class Engine:
     # -- for the driver --------------------------------------------------------------------------
     def flush(self) -> None:
         """Send the calls that are ready."""
+        if self._reload_at_us <= self.retries.now_us:
+            self._check_credentials()
+        # A server certificate may be renewed at any time after it was presented, so warn only now.
+        while self.connections.presented:
+            warn_about_expiry(self.connections.presented.pop(), self.monitor, int(time.time()))
         for endpoint_id in self.retries.flush():
             # Sending may clear the socket's edge-triggered read signal, so check for replies.
             self.read(endpoint_id)
@@ -288,12 +303,13 @@ class Engine:
         if connection is None:
             return
         for event in connection.poll_events(self.retries.now_us):
-            if event.reason != KEY_RENEWED:
+            is_deliberate = event.reason == KEY_RENEWED
+            if not is_deliberate:
                 self.monitor.record_connection(id(self), connection.address, event.reason)
             if event.is_connected:
                 self.retries.connected(endpoint_id)
             else:
-                self.retries.disconnected(endpoint_id, event.reason)
+                self.retries.disconnected(endpoint_id, event.reason, is_deliberate=is_deliberate)
                 if event.reason in (SERVER_KEY_MISMATCH, KEY_REFUSED):
                     self.retries.reload_certificate()
 
@@ -301,6 +317,8 @@ class Engine:
         """Handle the call timers and reconnects that are due, and update the endpoints."""
         now_us = _now_us()
         self.retries.now_us = now_us
+        if self._reload_at_us <= now_us:
+            self._check_credentials()
         self.retries.run_timers()
         for endpoint_id, connection in self.connections.items():
             if connection.reconnect_at_us is not None and connection.reconnect_at_us <= now_us:
@@ -308,7 +326,6 @@ class Engine:
                 self.read_monitor(endpoint_id)
         if self.retries.health.due_us <= now_us:
             self.retries.check_health()
-            warn_about_expiry(self._files, self.monitor, int(time.time()))
         self.discover()
 
     def discover(self) -> None:
@@ -345,6 +362,8 @@ class Engine:
         wake_us = self.retries.wake_us
         if wake_us is None or self.retries.health.due_us < wake_us:
             wake_us = self.retries.health.due_us
+        if self._reload_at_us < wake_us:
+            wake_us = self._reload_at_us
         for connection in self.connections.values():
             if connection.reconnect_at_us is not None and connection.reconnect_at_us < wake_us:
                 wake_us = connection.reconnect_at_us

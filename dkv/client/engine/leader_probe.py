@@ -119,7 +119,7 @@ class LeaderProbe:
             for endpoint_id in self._nodes.connected()
             if endpoint_id not in asked
             and not self._nodes.is_leader(endpoint_id)
-            and self._nodes.endpoints[endpoint_id].denial is None
+            and endpoint_id not in self._nodes.unauthenticated
         ]
 
     def _back_off(self, now_us: int) -> None:

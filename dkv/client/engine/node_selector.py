@@ -7,7 +7,8 @@ message's `CallGroup`, the batch of calls that it carries.
 from random import Random
 
 from dkv.client.engine.grouping import NO_ENDPOINT, CallGroup, ErrorFields
-from dkv.limits import NEVER_US, SECOND
+from dkv.errors import parse_error
+from dkv.limits import SECOND
 
 # How long an endpoint is avoided after a timeout. A leader that has stopped making progress, for
 # example because its disk hangs, has this long to notice that and transfer its leadership.
@@ -24,23 +25,23 @@ _NO_RESPONSE = (
 class Endpoint:
     """What the client knows about the node at one address.
 
-    The client authenticates by sending its certificate in an `authenticate` operation.
-
     Attributes:
+        is_connecting: Whether a connection is being opened, other than after a failure.
         node: The node's name, or an empty string until the node has reported it.
         term: The Raft term in which the node last reported a leader on this connection, or 0.
         last_reply_us: When the node last sent anything.
         is_deposed: Whether the node was replaced as the leader, and has sent nothing since.
-        auth_message_id: The id of the last `authenticate` message on this connection, or 0.
-        next_auth_us: From this time on, an `authenticate` precedes the next message.
+        auth_message_id: The id of the current `authenticate` message, or 0 if none was sent.
+        next_auth_us: When to repeat that message, unless it has succeeded.
         avoid_until_us: Until this time, other endpoints are preferred.
         failure_reason: Why the endpoint is not connected.
-        denial: The error with which the node rejected the certificate, or None.
+        denial: Why that message failed, if either side has rejected the other's certificate.
     """
 
     def __init__(self, address: str) -> None:
         self.address = address
         self.connected = False
+        self.is_connecting = True
         self.node = ""
         self.term = 0
         self.last_reply_us = 0
@@ -51,12 +52,11 @@ class Endpoint:
         self.failure_reason = "connection timed out"
         self.denial: ErrorFields | None = None
 
-    def last_denial(self) -> ErrorFields | None:
-        """Return `denial` if it is the response to the latest `authenticate`, otherwise None."""
-        # `next_auth_us` is a real time only after a rejection, which schedules a retry.
-        # Otherwise it is 0 or NEVER_US, and any `denial` is left over from an earlier
-        # `authenticate`.
-        return self.denial if 0 < self.next_auth_us < NEVER_US else None
+    def describe_failure(self) -> str:
+        """Return why the endpoint serves no requests."""
+        if not self.connected:
+            return self.failure_reason
+        return str(parse_error(self.denial)) if self.denial else _NO_RESPONSE
 
 
 class NodeSelector:
@@ -64,11 +64,13 @@ class NodeSelector:
 
     Attributes:
         endpoints: The endpoints by id. Ids are never reused.
+        unauthenticated: The ids of the connected endpoints that may only be sent `authenticate`.
         leader: The leader's name, or an empty string if unknown.
     """
 
     def __init__(self, addresses: list[str], rng: Random) -> None:
         self.endpoints = dict(enumerate(map(Endpoint, addresses)))
+        self.unauthenticated: set[int] = set()
         self._next_endpoint_id = len(addresses)
         self.leader = ""
         self._round_robin = rng.randrange(len(addresses))
@@ -86,12 +88,33 @@ class NodeSelector:
         """Reset an endpoint for a new connection, which may lead to a different node."""
         endpoint = self.endpoints[endpoint_id]
         endpoint.connected = True
+        endpoint.is_connecting = False
         endpoint.node = ""
         endpoint.term = 0
         endpoint.is_deposed = False
+        endpoint.avoid_until_us = 0
+
+    def require_authentication(self, endpoint_id: int) -> None:
+        """Stop choosing a connected endpoint until a new `authenticate` has succeeded."""
+        self.unauthenticated.add(endpoint_id)
+        endpoint = self.endpoints[endpoint_id]
         endpoint.auth_message_id = 0
         endpoint.next_auth_us = 0
-        endpoint.avoid_until_us = 0
+        endpoint.denial = None
+
+    def find_denial(self, group: CallGroup, now_us: int) -> ErrorFields | None:
+        """Return an error if authentication has just failed on every node that a group can reach.
+
+        One failure is not enough, because that node's clock or files may be at fault.
+        """
+        reachable = [
+            endpoint
+            for i, endpoint in self.endpoints.items()
+            if group.pinned_endpoint in (None, i) and (endpoint.connected or endpoint.is_connecting)
+        ]
+        if reachable and all(node.denial and now_us < node.next_auth_us for node in reachable):
+            return reachable[0].denial
+        return None
 
     def record_reply(self, endpoint_id: int, now_us: int) -> None:
         """Record that a frame has arrived from an endpoint."""
@@ -168,8 +191,11 @@ class NodeSelector:
         """Return the ids of the connected endpoints."""
         return [i for i, endpoint in self.endpoints.items() if endpoint.connected]
 
+    def _usable(self) -> list[int]:
+        return [i for i in self.connected() if i not in self.unauthenticated]
+
     def choose(self, group: CallGroup, now_us: int) -> int | None:
-        """Return the id of the endpoint for a group's message, or None if none is connected.
+        """Return the id of the endpoint for a group's message, or None if none is usable.
 
         Writes go to the leader if it is known. So does a single linearizable read of keys, for
         which a follower would need a round trip to the leader, and a watch, because the leader
@@ -177,8 +203,7 @@ class NodeSelector:
         round-robin. Endpoints that have recently failed are used only if there is no alternative.
         """
         if group.pinned_endpoint is not None:
-            endpoint = self.endpoints.get(group.pinned_endpoint)
-            return group.pinned_endpoint if endpoint and endpoint.connected else None
+            return group.pinned_endpoint if group.pinned_endpoint in self._usable() else None
         prefers_leader = group.is_write or (
             group.pending_count == 1 and group.calls[0].prefers_leader
         )
@@ -192,12 +217,11 @@ class NodeSelector:
                 leader
                 and leader.node == self.leader != ""
                 and leader.connected
-                and not leader.denial
+                and self._leader_endpoint not in self.unauthenticated
                 and leader.avoid_until_us <= now_us
             ):
                 return self._leader_endpoint
-        connected = self.connected()
-        usable = [i for i in connected if self.endpoints[i].denial is None] or connected
+        usable = self._usable()
         candidates = [i for i in usable if i != group.avoid_endpoint] or usable
         candidates = [
             i for i in candidates if self.endpoints[i].avoid_until_us <= now_us
@@ -229,8 +253,7 @@ class NodeSelector:
         """Describe why each endpoint is unusable, grouping the endpoints by reason."""
         by_reason: dict[str, list[str]] = {}
         for endpoint in self.endpoints.values():
-            reason = _NO_RESPONSE if endpoint.connected else endpoint.failure_reason
-            by_reason.setdefault(reason, []).append(endpoint.address)
+            by_reason.setdefault(endpoint.describe_failure(), []).append(endpoint.address)
         return "; ".join(
             f"{', '.join(addresses)}: {reason}" for reason, addresses in by_reason.items()
         )

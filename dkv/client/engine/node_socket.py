@@ -14,6 +14,7 @@ would:
 
 import errno
 import struct
+from collections import deque
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
@@ -54,7 +55,7 @@ _UNREACHABLE = "cannot connect (check that the node is running and the address i
 _DISCONNECTED = "connection closed"
 _NOT_A_NODE = "the server is not a dkv node"
 KEY_REFUSED = "the node rejected this client's key"
-KEY_RENEWED = "reconnecting with a renewed client certificate"
+KEY_RENEWED = "reconnecting with new credentials"
 _AT_CONNECTION_LIMIT = "the node has reached its connection limit (see its log)"
 # The status code that a node's authentication (ZAP) handler returns at its connection limit.
 _ZAP_FULL = 500
@@ -132,7 +133,9 @@ class NodeSocket:
         self._max_reply_bytes = max_reply_bytes
         # Tracks the IP address that the host name currently resolves to.
         self._route = Route(resolver, address)
-        self._server_key_index = 0
+        # The pinned keys, starting with the one in use. A node may have either during a rotation.
+        self._server_keys = deque(credentials.server_keys if credentials else ())
+        self._mismatch_count = 0
         self._backoff_us = _MIN_BACKOFF_US
         self._dns_poll_us = _MIN_DNS_POLL_US
         self._attempt_started_us = 0
@@ -143,6 +146,11 @@ class NodeSocket:
         self.unregister: Callable[[], None] | None = None
         self._needs_new_socket = False
         self._open()
+
+    @property
+    def server_key(self) -> bytes:
+        """The server key of a secure connection, encoded as Z85."""
+        return self._server_keys[0]
 
     def _open(self) -> None:
         """Create a new, unconnected socket. If that fails, the old socket is kept."""
@@ -159,8 +167,7 @@ class NodeSocket:
             raise
         self._last_event = 0
         self._needs_new_socket = False
-        # Set if the client's key changes after this socket was created. The socket then sends
-        # nothing more, because the new certificate would not match the key of its handshake.
+        # Set once a key of this socket's handshake is replaced. The socket then sends nothing more.
         self._has_old_key = False
 
     def _make_sockets(self) -> "tuple[zmq.Socket[bytes], zmq.Socket[bytes]]":
@@ -189,10 +196,9 @@ class NodeSocket:
         ):
             socket.set(option, value)
         if self._credentials is not None:
-            keys = self._credentials.server_keys
             socket.set(zmq.CURVE_PUBLICKEY, self._credentials.public)
             socket.set(zmq.CURVE_SECRETKEY, self._credentials.secret)
-            socket.set(zmq.CURVE_SERVERKEY, keys[self._server_key_index % len(keys)])
+            socket.set(zmq.CURVE_SERVERKEY, self.server_key)
 
     # -- connecting ------------------------------------------------------------------------------
     def maintain(self, now_us: int) -> bool:
@@ -284,18 +290,26 @@ class NodeSocket:
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 self.reconnect_at_us = None
                 self._backoff_us = _MIN_BACKOFF_US
+                self._mismatch_count = 0
                 self.has_failed = False
                 yield ConnectionEvent(is_connected=True)
             elif event != zmq.EVENT_CONNECTED:
                 reason = self._describe_handshake_failure(event, value)
-                if reason:
-                    # During a key rotation, the node may be using another of the server keys.
-                    self._server_key_index += 1
-                else:
-                    reason = _describe_disconnect(event, previous)
+                if event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
+                    self._server_keys.rotate(-1)
+                if reason == SERVER_KEY_MISMATCH and self._try_next_server_key(now_us):
+                    continue
+                reason = reason or _describe_disconnect(event, previous)
                 if reason:
                     self._schedule_retry(now_us)
                     yield ConnectionEvent(is_connected=False, reason=reason)
+
+    def _try_next_server_key(self, now_us: int) -> bool:
+        """Reconnect without backoff, or return False if all pinned keys have failed."""
+        self._mismatch_count = (self._mismatch_count + 1) % len(self._server_keys)
+        if self._mismatch_count:
+            self.reconnect_at_us = now_us
+        return self._mismatch_count > 0
 
     def _describe_handshake_failure(self, event: int, value: int) -> str:
         """Return why a handshake failed, or "" for other events."""
@@ -310,15 +324,15 @@ class NodeSocket:
             return _CERTIFICATE_REQUIRED if self._credentials is None else _INSECURE_NODE
         return ""
 
-    def set_keys(self, credentials: CurveKeys | None) -> None:
-        """Use new keys for future sockets, and reconnect now if the client key has changed."""
-        previous = self._credentials
+    def set_keys(self, credentials: CurveKeys) -> None:
+        """Use new keys, and reconnect now unless both keys of this connection are among them."""
+        assert self._credentials is not None
+        client_key = self._credentials.public
+        server_key = self.server_key
         self._credentials = credentials
-        if (
-            previous is not None
-            and credentials is not None
-            and previous.public != credentials.public
-        ):
+        self._server_keys = deque(sorted(credentials.server_keys, key=lambda k: k != server_key))
+        self._mismatch_count = 0
+        if credentials.public != client_key or self.server_key != server_key:
             self._unreported_failure = KEY_RENEWED
             self.reconnect_at_us = 0
             self._needs_new_socket = True

@@ -16,9 +16,9 @@ These rules combine several attempts into one outcome:
   harmless.
 - Writes get new sequence numbers only if they certainly had no effect under the old numbers.
 
-A client authenticates by sending its certificate in an `authenticate` operation, before the first
-request on each connection. If a node rejects the certificate, the client reloads its files, in case
-the certificate has been renewed.
+Client and node exchange certificates in an `authenticate` operation, and a connection carries no
+other request until both are accepted. This is repeated if the node forgets the client's
+certificate, or the client reloads its files.
 
 A node's error has two hints. `applied` is "no" if the request certainly had no effect. `retry` is
 "never", "same" (on the same node), "other" (on another node) or "later". `Code.CONNECTION_LOST`
@@ -65,6 +65,7 @@ from dkv.protocol.frames import Reply, pack_message, read_replies
 from dkv.protocol.results import OpenSessionResult
 from dkv.protocol.schema import RawOp
 from dkv.protocol.status import ClusterInfo
+from dkv.security.errors import CertificateError
 
 # After this long without a response, the message is resent to another node.
 _ATTEMPT_TIMEOUT_US = 1_500 * MS
@@ -89,7 +90,7 @@ _SESSION_MARGIN_US = 50 * MS
 _TIMEOUT_PER_MIB_US = 250 * MS
 # How many times a group is resent without backoff after a session or authentication error.
 _MAX_IMMEDIATE_RETRIES = 4
-# How long to wait before presenting the certificate again to a node that has rejected it.
+# How long to wait before repeating an `authenticate` that was denied or got no response.
 _AUTH_RETRY_US = 1_000 * MS
 # A group with more reads than this is split among the nodes.
 _READ_SPLIT_THRESHOLD = 16
@@ -110,6 +111,9 @@ class Transport(Protocol):
 
     def send(self, endpoint: int, frame: bytes) -> bool:
         """Send a message. Return False if the connection cannot accept it now."""
+
+    def verify_server(self, endpoint: int, text: bytes) -> None:
+        """Raise `CertificateError` unless this is a valid certificate for the connection."""
 
     def reload_credentials(self) -> bytes | None:
         """Reload the credentials. Return the new certificate, or None if nothing has changed."""
@@ -455,6 +459,8 @@ class RetryEngine:
         for group in self._session_queue:
             if group.pending_count and group.kind != UNBATCHED:
                 self._open_groups[group.kind] = group
+        if self.nodes.unauthenticated:
+            endpoints.update(self._authenticate())
         endpoints.discard(PAUSED)
         return endpoints
 
@@ -478,9 +484,10 @@ class RetryEngine:
         endpoint = self.nodes.choose(group, self.now_us)
         if endpoint is None:
             self._pause(group, _MAX_BACKOFF_US)
+            denial = self.nodes.find_denial(group, self.now_us)
+            if denial is not None and not self.reload_certificate():
+                self._fail_group(group, partial(self._build_error, group, denial))
             return
-        if self._certificate and self.nodes.endpoints[endpoint].next_auth_us <= self.now_us:
-            self._authenticate(endpoint)
         if not group.first_sequence:
             group.drop_completed()
         self._last_message_id += 1
@@ -527,16 +534,64 @@ class RetryEngine:
         group.retry_at_us = self.now_us + pause_us
         self._wake_at(group, min(group.retry_at_us, group.deadline_us))
 
-    def _authenticate(self, endpoint: int) -> None:
-        """Send the certificate, which must come before the first request on a connection."""
-        self._last_message_id += 1
+    # -- authentication --------------------------------------------------------------------------
+    def _authenticate(self) -> list[int]:
+        """Send the certificate to the endpoints where that is due, and return their ids."""
+        nodes = self.nodes
+        due = [i for i in nodes.unauthenticated if nodes.endpoints[i].next_auth_us <= self.now_us]
+        for endpoint in due:
+            node = nodes.endpoints[endpoint]
+            # A repetition keeps its id, so that a slow response still counts.
+            if not node.auth_message_id:
+                self._last_message_id += 1
+                node.auth_message_id = self._last_message_id
+            node.next_auth_us = self.now_us + _AUTH_RETRY_US
+            node.denial = None
+            op = ops.Authenticate(self._certificate).to_wire()
+            self._transport.send(endpoint, pack_message(node.auth_message_id, (op,)))
+        return due
+
+    def _handle_auth_reply(self, endpoint: int, reply: Reply, rejections: _Rejections) -> None:
         node = self.nodes.endpoints[endpoint]
-        node.auth_message_id = self._last_message_id
-        node.next_auth_us = NEVER_US
-        self._transport.send(
-            endpoint,
-            pack_message(self._last_message_id, (ops.Authenticate(self._certificate).to_wire(),)),
-        )
+        if endpoint not in self.nodes.unauthenticated or not 0 < node.auth_message_id == reply.id:
+            return
+        denial = next(iter(rejections.values()), None) or self._verify_server(endpoint, reply)
+        if denial is not None and parse_error(denial).retry != "never":
+            node.next_auth_us = self.now_us + _BACKOFF_US
+            return
+        node.denial = denial
+        node.next_auth_us = self.now_us + _AUTH_RETRY_US
+        if denial is None:
+            self.nodes.unauthenticated.remove(endpoint)
+        # The member list goes first, because it names the node that the other results come from.
+        for group in sorted(self._groups, key=lambda group: group.calls[0].name != "members"):
+            if group.location == PAUSED:
+                self._make_ready(group)
+
+    def _verify_server(self, endpoint: int, reply: Reply) -> ErrorFields | None:
+        """Return the error for the certificate that a node has presented, unless it is valid."""
+        try:
+            self._transport.verify_server(endpoint, _read_server_certificate(reply))
+        except CertificateError as error:
+            code = error.code.name.lower()
+            return {"code": code, "applied": "no", "retry": "never", "message": str(error)}
+        return None
+
+    def reload_certificate(self) -> bool:
+        """Reload the credential files, and return whether they have changed.
+
+        If so, the next `flush` presents the new certificate to every node, even without a call.
+        """
+        certificate = self._transport.reload_credentials()
+        if certificate is None:
+            return False
+        self._certificate = certificate
+        self._last_id_before_reload = self._last_message_id
+        self._session_before_reload = self._session.id
+        for endpoint in self.nodes.connected():
+            self.nodes.require_authentication(endpoint)
+        self.refresh_members()
+        return True
 
     # -- discovery -------------------------------------------------------------------------------
     def _request_members(self, endpoint: int) -> None:
@@ -599,6 +654,8 @@ class RetryEngine:
     def connected(self, endpoint: int) -> None:
         """Handle a new connection to an endpoint, and resume the paused groups."""
         self.nodes.connect(endpoint)
+        if self._certificate:
+            self.nodes.require_authentication(endpoint)
         self.health.start(self.now_us)
         self._request_members(endpoint)
         self._resume_paused_groups()
@@ -608,13 +665,18 @@ class RetryEngine:
             if group.location == PAUSED:
                 self._make_ready(group)
 
-    def disconnected(self, endpoint: int, reason: str) -> None:
+    def disconnected(self, endpoint: int, reason: str, *, is_deliberate: bool = False) -> None:
         """Handle a lost connection. The messages sent on it may or may not have arrived."""
-        if self.nodes.endpoints[endpoint].connected:
-            # A closed socket refuses messages even before its monitor reports the disconnect.
+        node = self.nodes.endpoints[endpoint]
+        # A closed socket refuses messages even before its monitor reports the disconnect. Groups
+        # that other nodes have denied may also be waiting for this one.
+        if node.connected or node.is_connecting:
             self._resume_paused_groups()
-        self.nodes.endpoints[endpoint].connected = False
-        self.nodes.endpoints[endpoint].failure_reason = reason
+        node.connected = False
+        node.is_connecting = is_deliberate
+        node.failure_reason = reason
+        node.next_auth_us = 0
+        self.nodes.unauthenticated.discard(endpoint)
         self.health.record_disconnect(self.now_us)
         for group in list(self._groups):
             if group.location == endpoint:
@@ -649,8 +711,7 @@ class RetryEngine:
             if rejections is None:
                 continue
             if attempt is None:
-                if reply.id == self.nodes.endpoints[endpoint].auth_message_id:
-                    self._handle_auth_reply(endpoint, rejections)
+                self._handle_auth_reply(endpoint, reply, rejections)
             elif None in rejections:
                 self._handle_rejection(attempt.group, reply.id, rejections[None])
             else:
@@ -706,62 +767,6 @@ class RetryEngine:
             # The call is resent once the other calls of the message have their results.
             group.rejection = rejection
 
-    def _handle_auth_reply(self, endpoint: int, rejections: _Rejections) -> None:
-        node = self.nodes.endpoints[endpoint]
-        if not rejections:
-            node.denial = None
-            return
-        rejection = next(iter(rejections.values()))
-        if parse_error(rejection).retry != "never" or self.reload_certificate():
-            # Present the certificate again. The calls in flight are rejected individually and then
-            # retried.
-            node.next_auth_us = 0
-            return
-        node.denial = rejection
-        node.next_auth_us = self.now_us + _AUTH_RETRY_US
-        # Reroute or fail the reads that were sent after the rejected `authenticate`. Earlier reads
-        # still get their responses. Writes are left alone, because they may yet be executed: the
-        # node authenticates keys, and another process with the same key may have presented a valid
-        # certificate in the meantime.
-        for group in list(self._groups):
-            if (
-                group.location == endpoint
-                and not group.is_write
-                and group.message_ids[-1] > node.auth_message_id
-            ):
-                self._handle_denial(group, rejection)
-
-    def _handle_denial(self, group: CallGroup, rejection: ErrorFields) -> None:
-        """Handle a group that was sent to a node that has rejected the certificate.
-
-        A node with a wrong clock may consider a valid certificate expired. The group therefore
-        fails only if no other node can be tried.
-        """
-        has_alternative = any(
-            node.connected and node.denial is None for node in self.nodes.endpoints.values()
-        )
-        if has_alternative and group.pinned_endpoint is None:
-            self._make_ready(group)
-        else:
-            self._fail_group(group, partial(self._build_error, group, rejection))
-
-    def reload_certificate(self) -> bool:
-        """Reload the certificate files, and return whether they have changed.
-
-        A new certificate is presented to each node before the next request.
-        """
-        certificate = self._transport.reload_credentials()
-        if certificate is None:
-            return False
-        self._certificate = certificate
-        self._last_id_before_reload = self._last_message_id
-        self._session_before_reload = self._session.id
-        for endpoint in self.nodes.endpoints.values():
-            endpoint.auth_message_id = 0
-            endpoint.next_auth_us = 0
-            endpoint.denial = None
-        return True
-
     def _handle_rejection(self, group: CallGroup, message_id: int, rejection: ErrorFields) -> None:
         """Handle the rejection of an entire message, or of all its calls that have no result."""
         if not group.is_in_flight or group.message_ids[-1] != message_id:
@@ -773,14 +778,12 @@ class RetryEngine:
         if self.nodes.record_leader_hint(endpoint, error.leader, self.now_us):
             self._schedule_probe(self.now_us)
         group.maybe_applied |= error.applied != "no"
-        if error.code is Code.CERTIFICATE_REQUIRED:
-            node = self.nodes.endpoints[endpoint]
-            if (denial := node.last_denial()) is not None and not self.reload_certificate():
-                self._handle_denial(group, denial)
-                return
-            # Do not present the certificate again if that was already done after this message.
-            if node.auth_message_id < message_id:
-                node.next_auth_us = 0
+        # Do not present the certificate again if that was already done after this message.
+        if (
+            error.code is Code.CERTIFICATE_REQUIRED
+            and 0 < self.nodes.endpoints[endpoint].auth_message_id < message_id
+        ):
+            self.nodes.require_authentication(endpoint)
         if self._retry_immediately(group, message_id, error):
             return
         if error.applied == "no":
@@ -896,6 +899,14 @@ class RetryEngine:
 
 def _ignore(_response: CallResult | None, _error: RequestError | None) -> None:
     """Discard the outcome of a call."""
+
+
+def _read_server_certificate(reply: Reply) -> bytes:
+    """Return the certificate in the reply to `authenticate`, or empty bytes if it has none."""
+    match reply.results:
+        case [{"server_certificate": bytes(text)}]:
+            return text
+    return b""
 
 
 def _parse_rejections(reply: Reply) -> _Rejections | None:

@@ -139,6 +139,9 @@ class SimulatedEngine:
             self._world.at(arrival_us, self._deliver, endpoint, self._incarnations[endpoint], frame)
         return True
 
+    def verify_server(self, endpoint: int, text: bytes) -> None:
+        """Accept every node, because the simulator has no server certificates."""
+
     def reload_credentials(self) -> None:
         return None
 

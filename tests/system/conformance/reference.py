@@ -16,6 +16,7 @@ field says where or when to retry: on the "same" node, on an "other" node, "late
 import base64
 import itertools
 import json
+import math
 import os
 import random
 import re
@@ -52,6 +53,8 @@ SILENCE_S = 0.25
 PROBE_INTERVAL_S = 0.05
 AVOID_S = 5.0
 RECONNECT_DELAY_S = 0.3
+AUTH_RETRY_S = 1.0
+RELOAD_INTERVAL_S = 5.0
 MAX_BATCH_CALLS = 64
 MAX_BATCH_BYTES = 128 * 1024
 SEQUENCE_WINDOW = 1024
@@ -115,50 +118,69 @@ def read_credentials() -> tuple["Credentials", str]:
         raise ConfigError("the credentials are corrupt") from None
 
 
+def is_signed(blob: bytes, prefix: bytes, key: bytes) -> bool:
+    try:
+        nacl.signing.VerifyKey(key).verify(prefix + blob[SIGNATURE_BYTES:], blob[:SIGNATURE_BYTES])
+    except nacl.exceptions.BadSignatureError:
+        return False
+    return True
+
+
+def read_authorities(trust: bytes) -> Iterator[tuple[bytes, range]]:
+    """Yield the key and the validity period of each CA."""
+    for blob in decode_pem_blocks("DKV AUTHORITY", trust):
+        _version, key, not_before, not_after = msgpack.unpackb(blob[SIGNATURE_BYTES:])
+        if not is_signed(blob, b"dkv authority 1\0", key) and not has_fault("trusts_any_authority"):
+            raise ConfigError("the trust file's authority has a wrong signature")
+        yield key, range(not_before, not_after + 1)
+
+
+class Certificate(NamedTuple):
+    serial: int
+    key: bytes
+    is_server: bool
+    is_valid_now: bool
+
+
 class Credentials:
     def __init__(self, trust: bytes, certificate: bytes, key: bytes) -> None:
         self.certificate = certificate
         *_head, secret = msgpack.unpackb(decode_pem_blocks("DKV SECRET KEY", key)[0])
         self.secret = z85(secret)
         self.public = z85(bytes(nacl.public.PrivateKey(secret).public_key))
-        signed = decode_pem_blocks("DKV CERTIFICATE", certificate)[0]
-        _version, _name, public_key, *_ = msgpack.unpackb(signed[SIGNATURE_BYTES:])
-        if z85(public_key) != self.public:
-            raise ConfigError("the key does not match the certificate")
-        self.server_keys = list(self._read_server_keys(trust))
+        self.authorities = dict(read_authorities(trust))
+        own = self._parse(decode_pem_blocks("DKV CERTIFICATE", certificate)[0])
+        if own.key != self.public or not own.is_valid_now:
+            raise ConfigError("the certificate has expired, or does not match the key")
+        pins = sorted(map(self._parse, decode_pem_blocks("DKV CERTIFICATE", trust)), reverse=True)
+        if has_fault("checks_dates_of_pins"):
+            pins = [pin for pin in pins if pin.is_valid_now]
+        self.server_keys = [pin.key for pin in pins if pin.is_server]
         if not self.server_keys:
-            raise ConfigError("the trust file names no server that is valid now")
+            raise ConfigError("the trust file names no server")
 
-    def _read_server_keys(self, text: bytes) -> Iterator[bytes]:
-        (blob,) = decode_pem_blocks("DKV AUTHORITY", text)
-        _version, authority, valid_from, valid_until, *_ = msgpack.unpackb(blob[SIGNATURE_BYTES:])
-        signer = nacl.signing.VerifyKey(authority)
+    def _parse(self, blob: bytes) -> Certificate:
+        version, _name, key, role, start, end, serial = msgpack.unpackb(blob[SIGNATURE_BYTES:])
+        prefix = b"dkv certificate %d\0" % (version if has_fault("accepts_format_1") else 2)
+        periods = [period for ca, period in self.authorities.items() if is_signed(blob, prefix, ca)]
+        if not periods and not has_fault("accepts_forged_certificates"):
+            raise ConfigError("a certificate is forged")
+        if has_fault("accepts_expired_authority"):
+            periods = []
+        if not has_fault("ignores_expiry"):
+            periods.append(range(start, end + 1))
+        is_server = role == "server" or has_fault("ignores_server_role")
+        return Certificate(serial, z85(key), is_server, all(int(time.time()) in p for p in periods))
+
+    def verify_server(self, text: bytes, key: bytes) -> Error | None:
+        error = {"code": "certificate_refused", "message": "invalid server certificate"}
         try:
-            signer.verify(b"dkv authority 1\0" + blob[SIGNATURE_BYTES:], blob[:SIGNATURE_BYTES])
-        except nacl.exceptions.BadSignatureError:
-            if not has_fault("trusts_any_authority"):
-                raise ConfigError("the trust file's authority has a wrong signature") from None
-        if not valid_from <= time.time() <= valid_until and not has_fault(
-            "accepts_expired_authority"
-        ):
-            raise ConfigError("the trust file's authority is not valid now")
-        servers = []
-        for certificate in decode_pem_blocks("DKV CERTIFICATE", text):
-            try:
-                signer.verify(
-                    b"dkv certificate 1\0" + certificate[SIGNATURE_BYTES:],
-                    certificate[:SIGNATURE_BYTES],
-                )
-            except nacl.exceptions.BadSignatureError:
-                if not has_fault("accepts_forged_certificates"):
-                    raise ConfigError("the trust file holds a forged certificate") from None
-            _version, _name, key, role, not_before, not_after, serial = msgpack.unpackb(
-                certificate[SIGNATURE_BYTES:]
-            )
-            is_valid = not_before <= time.time() <= not_after or has_fault("ignores_expiry")
-            if (role == "server" or has_fault("ignores_server_role")) and is_valid:
-                servers.append((serial, key))
-        return (z85(key) for _serial, key in sorted(servers, reverse=True))
+            (server,) = map(self._parse, decode_pem_blocks("DKV CERTIFICATE", text))
+        except (ConfigError, ValueError):
+            return error
+        if not server.is_server or (server.key != key and not has_fault("ignores_presented_key")):
+            return error
+        return None if server.is_valid_now else {**error, "code": "certificate_expired"}
 
 
 # -- a connection ----------------------------------------------------------------------------------
@@ -174,14 +196,22 @@ class Connection:
         self.down_reason = "connection refused"
         self._key_index = 0
         self.reconnect_at = 0.0
+        self.is_unreachable = False
+        self.reset_authentication(math.inf)
         self.open()
+
+    def reset_authentication(self, due: float) -> None:
+        """Carry no requests until an `authenticate`, which is sent at `due`, has succeeded."""
+        self.is_up = False
+        self.authenticate_at = due
+        self.authentication_id = 0
+        self.authentication_error: Error | None = None
 
     def open(self) -> None:
         self.socket = self._context.socket(zmq.DEALER)
         self.socket.set(zmq.LINGER, -1 if has_fault("lingers") else 0)
         self.socket.set(zmq.IMMEDIATE, 0 if has_fault("lingers") else 1)
-        self.socket.set(zmq.RECONNECT_IVL, 50)
-        self.socket.set(zmq.RECONNECT_IVL_MAX, 500)
+        self.socket.set(zmq.RECONNECT_IVL, 86_400_000)
         self.socket.set(zmq.HANDSHAKE_IVL, 2_000)
         if has_fault("limits_reply_size"):
             self.socket.set(zmq.MAXMSGSIZE, 1_000_000)
@@ -189,15 +219,13 @@ class Connection:
             keys = self.credentials.server_keys
             self.socket.set(zmq.CURVE_PUBLICKEY, self.credentials.public)
             self.socket.set(zmq.CURVE_SECRETKEY, self.credentials.secret)
-            self.socket.set(zmq.CURVE_SERVERKEY, keys[self._key_index % len(keys)])
+            self.server_key = keys[self._key_index % len(keys)]
+            self.socket.set(zmq.CURVE_SERVERKEY, self.server_key)
         self.monitor = self.socket.get_monitor_socket(MONITORED_EVENTS)
         self.socket.connect(f"tcp://{self.address}")
 
     def reconnect(self) -> None:
-        """Replace the socket, and try the next trusted server key.
-
-        libzmq stops reconnecting after some handshake failures, and never changes a socket's key.
-        """
+        """Replace the socket, and try the next trusted server key."""
         self._key_index = self._key_index + 1
         self.reconnect_at = 0.0
         self.close()
@@ -298,7 +326,7 @@ class Client:
         self.calls: list[Call] = []
         self.messages: list[Message] = []
         self.attempts: dict[int, Attempt] = {}  # Keyed by message id.
-        self.authentication_ids: set[int] = set()
+        self.reload_at = 0.0
         self.ids = itertools.count(1)
         self.leader = ""
         self.round_robin = 0
@@ -328,9 +356,16 @@ class Client:
         self.reload_message_id = next(self.ids)
         for connection in self.connections:
             connection.credentials = new
-            if new.public != old.public and not has_fault("keeps_connections_of_the_old_key"):
-                connection.is_up = False
+            is_stale = new.public != old.public and not has_fault(
+                "keeps_connections_of_the_old_key"
+            )
+            if connection.server_key not in new.server_keys:
+                is_stale |= not has_fault("keeps_unpinned_connections")
+            if is_stale:
+                connection.reset_authentication(math.inf)
                 connection.reconnect_at = time.monotonic()
+            elif connection.authentication_id:
+                connection.reset_authentication(0.0)
 
     def submit(self, call: Call) -> Call:
         self.calls.append(call)
@@ -493,32 +528,56 @@ class Client:
 
     def _authenticate(self, connection: Connection) -> None:
         if self.credentials is not None:
-            message_id = next(self.ids)
-            self.authentication_ids.add(message_id)
+            connection.reset_authentication(time.monotonic() + AUTH_RETRY_S)
+            connection.is_up = has_fault("sends_before_verifying")
+            connection.authentication_id = next(self.ids)
             # The `authenticate` operation sends the client's certificate to the node.
             auth = ("authenticate", self.credentials.certificate)
-            self._send(connection, [3, message_id, 0, 0, 0, 5_000, [auth]])
+            self._send(connection, [3, connection.authentication_id, 0, 0, 0, 5_000, [auth]])
+
+    def _handle_authentication(self, connection: Connection, errors: Any, results: Any) -> None:
+        assert connection.credentials is not None
+        if errors:
+            error = errors[0]
+        else:
+            text = results[0].get("server_certificate", b"")
+            error = connection.credentials.verify_server(text, connection.server_key)
+        connection.authentication_error = error
+        connection.is_up = error is None
+        self._request_members(connection)
+
+    def _maintain_credentials(self, now: float) -> None:
+        is_due = now >= self.reload_at and not has_fault("reloads_only_after_errors")
+        if is_due or (self.calls and any(c.authentication_error for c in self.connections)):
+            self.reload_at = now + RELOAD_INTERVAL_S
+            self._reload()
+        for connection in self.connections:
+            if not connection.is_up and connection.authenticate_at <= now:
+                self._authenticate(connection)
+        errors = [c.authentication_error for c in self.connections if not c.is_unreachable]
+        if errors and errors[0] and (all(errors) or has_fault("fails_after_one_node")):
+            self._handle_certificate_error(errors[0])
 
     # -- receiving ---------------------------------------------------------------------------------
     def handle_socket_event(self, connection: Connection) -> None:
         event, _value = struct.unpack("=hi", connection.monitor.recv_multipart()[0])
+        connection.is_unreachable = event == zmq.EVENT_CONNECT_RETRIED and (
+            connection.is_unreachable or not connection.reconnect_at
+        )
         if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             connection.is_up = True
             connection.term = 0
             connection.down_reason = "no reply"
-            connection.reconnect_at = 0.0
             if not has_fault("never_authenticates"):
                 self._authenticate(connection)
             self._request_members(connection)
             return
-        if event != zmq.EVENT_CONNECT_RETRIED:
-            failed = event != zmq.EVENT_DISCONNECTED or not connection.is_up
-            if failed:
-                connection.down_reason = "handshake failed"
-                self._reload()
-            if failed and not has_fault("never_recreates_socket") and not connection.reconnect_at:
-                connection.reconnect_at = time.monotonic() + RECONNECT_DELAY_S
-        connection.is_up = False
+        if event != zmq.EVENT_CONNECT_RETRIED and not connection.is_up:
+            connection.down_reason = "handshake failed"
+            self._reload()
+        if not has_fault("never_recreates_socket") and not connection.reconnect_at:
+            connection.reconnect_at = time.monotonic() + RECONNECT_DELAY_S
+        connection.reset_authentication(math.inf)
         for message in list(self.messages):
             if message.connection is connection:
                 self._handle_lost_attempt(message, "connection_lost")
@@ -561,9 +620,8 @@ class Client:
                 if message_id < self.reload_message_id:
                     error["retry"] = "same"
         message_errors = [error for error in errors or () if error.get("op_index") is None]
-        if message_id in self.authentication_ids:
-            if message_errors and message_id > self.reload_message_id:
-                self._handle_certificate_error(connection, message_errors[0])
+        if 0 < connection.authentication_id == message_id:
+            self._handle_authentication(connection, errors, results)
             return
         if has_fault("ignores_reply_id") and message_id not in self.attempts:
             message_id = max(self.attempts, default=0)
@@ -632,14 +690,15 @@ class Client:
         self._finish(call, {"ok": fields})
 
     # -- errors and retries ------------------------------------------------------------------------
-    def _handle_certificate_error(self, connection: Connection, error: Error) -> None:
+    def _handle_certificate_error(self, error: Error) -> None:
         if has_fault("retries_rejected_certificate"):
             return
         if has_fault("ignores_revocation") and error["code"] == "denied":
             return
         for call in list(self.calls):
-            if call.message is None or call.message.connection in (connection, None):
-                self._fail(call, error, "no")
+            if call.message is None or call.message.connection is None:
+                is_unknown = call.message and call.message.is_write and call.message.outcome_unknown
+                self._fail(call, error, "unknown" if is_unknown else "no")
 
     def _handle_error(
         self, connection: Connection, message: Message, calls: list[Call], error: Error
@@ -752,6 +811,7 @@ class Client:
     # -- time --------------------------------------------------------------------------------------
     def check_timers(self) -> None:
         now = time.monotonic()
+        self._maintain_credentials(now)
         for connection in self.connections:
             if connection.reconnect_at and connection.reconnect_at <= now:
                 connection.reconnect()

@@ -60,10 +60,15 @@ FAULTS = (
     Fault("treats_denied_as_revoked", "C24"),
     Fault("never_reauthenticates", "C30"),
     Fault("retries_rejected_certificate", "C31"),
+    Fault("fails_after_one_node", "C31"),
     Fault("ignores_revocation", "C31"),
     Fault("accepts_forged_certificates", "C32"),
     Fault("trusts_any_authority", "C32"),
     Fault("ignores_server_role", "C32"),
+    Fault("accepts_format_1", "C32"),
+    Fault("sends_before_verifying", "C32"),
+    Fault("ignores_presented_key", "C32"),
+    Fault("checks_dates_of_pins", "C33"),
     Fault("ignores_expiry", "C33"),
     Fault("accepts_expired_authority", "C33"),
     Fault("never_recreates_socket", "C34"),
@@ -139,6 +144,8 @@ FAULTS = (
     Fault("drops_credentials_on_a_failed_reload", "C131"),
     Fault("treats_bundle_text_as_path", "C132"),
     Fault("quotes_unreadable_paths", "C133"),
+    Fault("reloads_only_after_errors", "C134"),
+    Fault("keeps_unpinned_connections", "C134"),
 )
 
 

@@ -24,7 +24,7 @@ module Dkv
       start_lookup
     end
 
-    # Returns whether the host is an IP address, to which libzmq can reconnect on its own.
+    # Returns whether the host is an IP address, which needs no lookup.
     def ip_literal?
       IPAddr.new(@host)
       true

@@ -100,19 +100,19 @@ def test_running_client_warns_once_unless_its_certificate_was_renewed(
     issue(authority, certs, "app", "writer", days=9)
     files = {"cert": certs / "app.cert", "key": certs / "app.key", "cacert": certs / "trust"}
 
-    def count_warnings_after_health_check() -> int:
-        kv._engine.retries.health.due_us = 0
+    def count_warnings_after_file_check() -> int:
+        kv._engine._reload_at_us = 0
         with pytest.raises(Unavailable):
             kv.get("k", timeout=0.01)
         return sum('certificate "app" expires' in line for line in read_client_log(kv, caplog))
 
     with Client("127.0.0.1:1", **files) as kv:
-        assert count_warnings_after_health_check() == 0
+        assert count_warnings_after_file_check() == 0
         if is_renewed:
             for name in ("cert", "key"):
                 files[name].unlink()
             issue(authority, certs, "app", "writer", days=90)
         later_s = time.time() + 7 * DAY_S
         monkeypatch.setattr(time, "time", lambda: later_s)
-        count_warnings_after_health_check()
-        assert count_warnings_after_health_check() == (0 if is_renewed else 1)
+        count_warnings_after_file_check()
+        assert count_warnings_after_file_check() == (0 if is_renewed else 1)

@@ -289,13 +289,13 @@ def test_per_operation_error_is_definite_despite_earlier_timeout() -> None:
 
 def test_message_is_retried_after_presenting_certificate() -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
-    assert client.take().name == "authenticate"
+    client.authenticate()
     client.respond(client.put())
     first, second = client.start_together("put", "put")
     client.sent.clear()
     client.reject(first, Code.CERTIFICATE_REQUIRED)
-    assert [request.name for request in client.sent] == ["authenticate", "put", "put"]
-    assert [request.sequence_numbers for request in client.sent[1:]] == [
+    client.authenticate()
+    assert [request.sequence_numbers for request in client.sent] == [
         first.sequence_numbers,
         second.sequence_numbers,
     ]

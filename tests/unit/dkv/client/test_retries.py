@@ -668,28 +668,54 @@ def test_active_client_refreshes_leader_periodically() -> None:
 
 
 # -- Certificates ----------------------------------------------------------------------------------
-def test_certificate_is_presented_first_on_each_connection() -> None:
-    client = ClientHarness(nodes=1, certificate=b"text")
+def test_each_connection_carries_nothing_until_the_server_is_verified() -> None:
+    client = ClientHarness(nodes=1, certificate=b"text", silent=True)
     client.start("get")
-    auth = client.take("authenticate")
-    assert (auth.op, len(auth.message.ops)) == (("authenticate", b"text"), 1)
-    client.respond(client.take("get"), None)
-    client.start("get")
-    client.respond(client.take("get"), None)
+    assert [sent.op for sent in client.sent] == [("authenticate", b"text")]
+    client.authenticate()
+    client.take("members")
+    client.take("get")
     client.disconnect(0)
     client.connect(0)
+    client.authenticate(b"expired")
+    assert (client.error.code, client.sent) == (Code.CERTIFICATE_EXPIRED, [])
+
+
+def test_unanswered_authentication_is_repeated_and_a_late_reply_counts() -> None:
+    client = ClientHarness(nodes=1, certificate=b"text")
     client.start("get")
-    assert [op.name for op in client.sent] == ["authenticate", "get"]
+    client.wait(SECOND)
+    client.authenticate()
+    assert [sent.name for sent in client.sent] == ["authenticate", "get"]
+
+
+def test_denied_call_waits_for_a_node_that_is_still_connecting() -> None:
+    client = ClientHarness(nodes=1, certificate=b"text")
+    other = client.retries.add_endpoint("n2:3000")
+    client.start("get")
+    client.authenticate(b"expired")
+    assert client.outcomes == []
+    client.disconnect(other)
+    assert client.error.code is Code.CERTIFICATE_EXPIRED
+
+
+def test_reloaded_certificate_is_presented_to_all_nodes_without_a_call() -> None:
+    client = ClientHarness(nodes=2, certificate=b"old")
+    client.authenticate()
+    client.authenticate()
+    client.renewed_certificate = b"new"
+    client.retries.reload_certificate()
+    client.flush()
+    assert [sent.op for sent in client.sent] == [("authenticate", b"new")] * 2
 
 
 def test_certificate_is_presented_again_on_demand() -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
     client.start("put")
-    assert client.take("authenticate").name == "authenticate"
+    client.authenticate()
     client.open_session()
     client.reject(client.take("put"), Code.CERTIFICATE_REQUIRED)
-    assert [op.name for op in client.sent] == ["authenticate", "put"]
-    client.take()
+    client.authenticate()
     retry = client.take("put")
     assert retry.sequence_numbers == (7, 1, 1)
     client.respond(retry)
@@ -700,10 +726,11 @@ def test_call_fails_if_node_keeps_demanding_certificate() -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
     client.start("get")
     for _ in range(50):
-        gets = [op for op in client.sent if op.name == "get"]
-        client.sent.clear()
-        for sent in gets:
-            client.reject(sent, Code.CERTIFICATE_REQUIRED)
+        while client.sent:
+            if client.sent[0].name == "authenticate":
+                client.authenticate()
+            else:
+                client.reject(client.take("get"), Code.CERTIFICATE_REQUIRED)
         client.wait(600 * MS)
     assert isinstance(client.error, Denied)
 
@@ -712,7 +739,7 @@ def test_call_fails_if_node_keeps_demanding_certificate() -> None:
 def test_expired_certificate_fails_all_in_flight_calls(calls: int) -> None:
     """The node replies in order, and the client may send after each reply."""
     client = ClientHarness(nodes=1, certificate=b"text")
-    client.respond(client.take("authenticate"), {})
+    client.authenticate()
     for _ in range(calls):
         client.start("get")
     auth_count = 0
@@ -733,7 +760,7 @@ def test_expired_certificate_fails_continuous_calls_without_delay(nodes: int, se
     client = ClientHarness(nodes, certificate=b"text")
     rng = Random(seed)
     while client.sent:
-        client.respond(client.take("authenticate"), {})
+        client.authenticate()
     client.respond(client.put())
     client.outcomes.clear()
     call_count = 0
@@ -760,7 +787,7 @@ def test_calls_succeed_again_once_the_certificate_is_valid(nodes: int, fix: str)
         client = ClientHarness(nodes, certificate=b"old")
         rng = Random(seed)
         while client.sent:
-            client.respond(client.take("authenticate"), {})
+            client.authenticate()
         client.respond(client.put())
         assert call_busy_nodes(client, rng, valid_certificate=b"") == {Code.CERTIFICATE_EXPIRED}, (
             seed
@@ -817,25 +844,13 @@ def test_rejected_certificate_is_presented_once_per_second(code: Code) -> None:
     assert auth_count == 3
 
 
-@pytest.mark.parametrize("nodes", [1, 2])
-def test_write_sent_after_rejected_certificate_may_still_succeed(nodes: int) -> None:
-    """Another process with the same key may present a renewed certificate in between."""
-    client = ClientHarness(nodes, certificate=b"text")
-    auth_requests = [client.take("authenticate") for _ in range(nodes)]
-    write = client.put()
-    client.reject(auth_requests[write.endpoint], Code.CERTIFICATE_EXPIRED)
-    assert (client.outcomes, client.sent) == ([], [])
-    client.respond(write)
-    assert [error for _result, error in client.outcomes] == [None]
-
-
 @pytest.mark.parametrize("calls", [1, 2, 8])
 @pytest.mark.parametrize("forget_count", range(8))
 def test_calls_succeed_however_often_a_node_forgets_the_certificate(
     calls: int, forget_count: int
 ) -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
-    client.respond(client.take("authenticate"), {})
+    client.authenticate()
     for _ in range(calls):
         client.start("get")
     auth_count = 0
@@ -861,35 +876,31 @@ def test_rejected_certificate_fails_calls_sent_with_it() -> None:
     assert client.error.code is Code.CERTIFICATE_EXPIRED
 
 
-@pytest.mark.parametrize("code", [Code.CERTIFICATE_REQUIRED, Code.DENIED])
-def test_write_without_response_stays_uncertain_if_retry_is_denied(code: Code) -> None:
+def test_write_without_response_stays_uncertain_if_retry_is_denied() -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
-    client.respond(client.take("authenticate"), {})
+    client.authenticate()
     client.put()
     client.disconnect(0)
     client.connect(0)
     client.reject(client.take("authenticate"), Code.DENIED)
-    client.reject(client.take("put"), code)
     assert (type(client.error), client.error.code) == (Uncertain, Code.DENIED)
 
 
-def test_call_fails_over_if_one_node_considers_certificate_expired() -> None:
+@pytest.mark.parametrize("code", [Code.CERTIFICATE_EXPIRED, Code.STOPPING])
+def test_calls_avoid_a_node_that_rejects_authentication(code: Code) -> None:
     """That node's clock may be wrong."""
     client = ClientHarness(nodes=2, certificate=b"text")
-    auth_requests = [client.take("authenticate"), client.take("authenticate")]
     client.start("get")
-    request = client.take("get")
-    client.reject(auth_requests[request.endpoint], Code.CERTIFICATE_EXPIRED)
-    client.reject(request, Code.CERTIFICATE_REQUIRED)
-    retry = client.take("get")
-    assert retry.endpoint != request.endpoint
-    client.respond(retry, None)
-    assert_succeeded(client)
+    client.reject(client.take("authenticate"), code)
+    healthy = client.authenticate().endpoint
+    for _ in range(3):
+        client.start("get")
+    assert [(sent.name, sent.endpoint) for sent in client.sent] == [("get", healthy)] * 4
 
 
 def test_certificate_expiry_does_not_fail_earlier_calls() -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
-    client.respond(client.take("authenticate"), {})
+    client.authenticate()
     earlier_put = client.put()
     client.start("get")
     client.reject(client.take("get"), Code.CERTIFICATE_REQUIRED)
@@ -904,22 +915,21 @@ def test_renewed_certificate_is_loaded_after_rejection() -> None:
     client.start("get")
     client.renewed_certificate = b"new"
     client.reject(client.take("authenticate"), Code.CERTIFICATE_EXPIRED)
-    client.reject(client.take("get"), Code.CERTIFICATE_REQUIRED)
-    assert client.take("authenticate").op == ("authenticate", b"new")
+    assert client.authenticate().op == ("authenticate", b"new")
     client.respond(client.take("get"), None)
     assert_succeeded(client)
 
 
 def test_all_denied_calls_are_retried_with_renewed_certificate() -> None:
     client = ClientHarness(nodes=1, certificate=b"old")
-    client.respond(client.take("authenticate"), {})
+    client.authenticate()
     client.start("get")
     client.start("status")
     sent = [client.take("get"), client.take("status")]
     client.renewed_certificate = b"new"
     for op in sent:
         client.reject(op, Code.DENIED)
-    assert client.take("authenticate").op == ("authenticate", b"new")
+    assert client.authenticate().op == ("authenticate", b"new")
     client.respond(client.take("get"), None)
     client.reject(client.take("status"), Code.DENIED)
     assert [type(error) for _result, error in client.outcomes] == [type(None), Denied]
@@ -927,173 +937,25 @@ def test_all_denied_calls_are_retried_with_renewed_certificate() -> None:
 
 def test_write_denied_with_unknown_outcome_stays_uncertain() -> None:
     client = ClientHarness(nodes=1, certificate=b"old")
-    client.respond(client.take("authenticate"), {})
+    client.authenticate()
     sent = client.put()
     client.renewed_certificate = b"new"
     client.reject(sent, Code.DENIED, "unknown")
-    client.respond(client.take("authenticate"), {})
+    client.authenticate()
     client.reject(client.take("put"), Code.SESSION_LOST)
     assert (client.error.applied, client.sent) == ("unknown", [])
 
 
-def test_stopping_error_is_not_a_certificate_rejection() -> None:
-    """A stopping node rejects every request, including `authenticate`, so the call fails over."""
-    client = ClientHarness(nodes=2, certificate=b"text")
-    auth_requests = [client.take("authenticate"), client.take("authenticate")]
-    client.start("get")
-    request = client.take("get")
-    client.reject(auth_requests[request.endpoint], Code.STOPPING)
-    client.reject(request, Code.STOPPING)
-    assert client.outcomes == []
-    client.wait(SECOND)
-    retry = client.take("get")
-    assert retry.endpoint != request.endpoint
-    client.respond(retry, None)
-    assert_succeeded(client)
-
-
-def test_node_that_rejected_certificate_is_avoided() -> None:
-    client = ClientHarness(nodes=2, certificate=b"text")
-    client.start("get")
-    auth = client.take("authenticate")
-    client.reject(auth, Code.CERTIFICATE_REFUSED)
-    client.sent.clear()
-    for _ in range(4):
-        client.start("get")
-    assert {op.endpoint for op in client.sent if op.name == "get"} == {1 - auth.endpoint}
-
-
-# -- Unknown errors and unavailable leaders --------------------------------------------------------
-def test_unknown_error_code_is_handled_by_its_retry_field() -> None:
-    client = ClientHarness()
-    sent = client.put()
-    unknown_error = build_error(Code.BUSY) | {"code": "novel", "retry": "later"}
-    client.send_replies(sent.endpoint, (sent.message.id, 0, (unknown_error,), 1, ()))
-    client.wait(1 * SECOND)
-    retry = client.take("put")
-    assert retry.sequence_numbers == sent.sequence_numbers
-    client.send_replies(
-        retry.endpoint, (retry.message.id, 0, (unknown_error | {"retry": "never"},), 1, ())
-    )
-    assert (client.error.name, client.error.applied) == ("novel", "no")
-    assert client.sent == []
-
-
-def test_malformed_error_is_uncertain() -> None:
-    client = ClientHarness()
-    sent = client.put()
-    error: dict[str, Any] = {"code": [7], "applied": {}, "retry": None}
-    client.send_replies(sent.endpoint, (sent.message.id, 0, (error,), 1, ()))
-    assert isinstance(client.error, Uncertain)
-
-
-def test_retry_avoids_stopping_leader() -> None:
-    client = ClientHarness()
-    sent = client.put()
-    client.reject(sent, Code.STOPPING, leader=NODES[sent.endpoint])
-    client.wait(1 * SECOND)
-    assert client.take("put").endpoint != sent.endpoint
-
-
-@pytest.mark.parametrize("code", [Code.NOT_READY, Code.BOOTSTRAPPING, Code.NO_LEADER])
-def test_restarted_leader_is_no_longer_preferred(code: Code) -> None:
-    client = ClientHarness()
-    client.retries.nodes.leader = NODES[1]
-    first = client.put()
-    assert first.endpoint == 1
-    client.reject(first, code)
-    assert len({client.put().endpoint for _ in NODES}) > 1
-
-
-# -- Aborted and cancelled calls -------------------------------------------------------------------
-def test_fail_all_reports_whether_each_call_may_have_been_applied() -> None:
-    client = ClientHarness()
-    client.put()
-    client.start("get")
-    client.take("get")
-    # This write is definitely rejected, and waits for its next attempt.
-    client.reject(client.put(), Code.NO_LEADER)
-    client.outcomes.clear()
-    client.retries.fail_all("closed", permanent=True)
-    errors = [error for _result, error in client.outcomes]
-    assert [type(error) for error in errors] == [Uncertain, Rejected, Rejected]
-    # LOST is generated by the client itself, for a call that can no longer get a response.
-    assert {(e.code, e.retry) for e in errors if e is not None} == {(Code.CONNECTION_LOST, "never")}
-    client.wait(60 * SECOND)
-    assert (len(client.outcomes), client.retries.wake_us) == (3, None)
-
-
-def test_engine_is_reusable_after_fail_all() -> None:
-    client = ClientHarness()
-    client.put()
-    client.retries.fail_all("the event loop has ended")
-    assert client.put().sequence_numbers == (7, 2, 2)
-    assert len(client.outcomes) == 1
-
-
-def test_fail_all_drops_write_waiting_for_session() -> None:
-    client = ClientHarness()
-    call = client.start("put")
-    client.retries.fail_all("interrupted")
-    assert isinstance(client.error, Unavailable)
-    # A caller that was interrupted may not know that the call has started, and begin it again.
-    client.retries.begin(call)
-    client.open_session()
-    assert (client.sent, len(client.outcomes)) == ([], 1)
-
-
-def test_fail_all_repeats_interrupted_callback() -> None:
-    """Ctrl-C arrives just before the application receives the result."""
-    client = ClientHarness()
-    errors: list[RequestError | None] = []
-
-    def interrupt(_result: CallResult | None, error: RequestError | None) -> None:
-        errors.append(error)
-        if len(errors) == 1:
-            raise KeyboardInterrupt
-
-    client.retries.start(("get", b"k"), interrupt, 5 * SECOND)
-    client.flush()
-    with pytest.raises(KeyboardInterrupt):
-        client.respond(client.take("get"), None)
-    client.retries.fail_all("interrupted")
-    assert [type(error) for error in errors] == [type(None), Unavailable]
-
-
-def test_write_times_out_after_earlier_queued_write_was_cancelled() -> None:
-    client = ClientHarness()
-    client.retries.cancel(client.start("put"))
-    client.start("put")
-    client.open_session()
-    client.wait(60 * SECOND)
-    assert isinstance(client.error, Uncertain)
-
-
-def test_cancelled_call_is_not_retried_and_releases_its_sequence_number() -> None:
-    client = ClientHarness()
-    pending_put = client.put()
-    call = client.start("put")
-    client.take("put")
-    client.retries.cancel(call)
-    client.respond(pending_put)
-    assert client.put().sequence_numbers == (7, 3, 3)
-    client.defer_flush = True
-    client.retries.cancel(client.start("put"))
-    client.flush()
-    client.wait(1_600 * MS)
-    assert {op.sequence_numbers[1] for op in client.sent} == {3}
-    assert len(client.outcomes) == 1
-
-
 def test_certificate_is_presented_again_after_many_unrelated_retries() -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
-    client.take("authenticate")
+    client.authenticate()
     client.start("get")
     for _ in range(6):
         client.reject(client.take("get"), Code.NO_LEADER)
         client.wait(500 * MS)
     client.reject(client.take("get"), Code.CERTIFICATE_REQUIRED)
-    assert [op.name for op in client.sent] == ["authenticate", "get"]
+    client.authenticate()
+    assert [op.name for op in client.sent] == ["get"]
 
 
 def test_write_times_out_after_session_for_cancelled_write_failed_to_open() -> None:
