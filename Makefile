@@ -22,7 +22,7 @@ INSTALLED := $(VENV)/.installed
 GROUPS := test docs dev plots release build
 
 .PHONY: help run test ci nightly nightly-parts sim mutants chaos check certs format clean
-.PHONY: compose-up compose-restore compose-down kubernetes-yaml
+.PHONY: compose-up compose-restore compose-rotate compose-down kubernetes-yaml
 .PHONY: bindings docs docs-serve docs-tables screenshots
 .PHONY: bench bench-check bench-scale bench-tail bench-backup bench-plots wheel
 .PHONY: check-docs check-types check-workflows packages pins proto
@@ -141,6 +141,9 @@ compose-up:  ## Start a three-node cluster in Docker and wait until it is health
 compose-restore:  ## Restore that cluster from DKV_BACKUP_URL or SNAPSHOT=FILE: TO_TIME=… TO_REVISION=… TIMELINE=… IDENTITY=… REPLACE=1.
 	@base=$$(sh compose/base.sh "$(BASE_IMAGE)") \
 		&& DKV_BASE_IMAGE=$$base sh compose/restore.sh $(COMPOSE)
+
+compose-rotate:  ## Rotate that cluster's CA and all keys: STEP=start, clients, nodes, then finish. SKIP=… FORCE=1.
+	@sh compose/rotate.sh $(COMPOSE)
 
 compose-down:  ## Remove the containers of compose-up; VOLUMES=1 also deletes data and certificates, but no backups.
 	@cd compose && $(COMPOSE) down --remove-orphans $(if $(VOLUMES),--volumes)

@@ -3,6 +3,7 @@
 #                                   copy each container's files to its volume.
 # dkv-certs renew [OPTION] NAME…    Renew these certificates (nodes, server or admin) first. Takes
 #                                   the options of `dkvctl certs renew`, such as --new-key.
+# dkv-certs rotate STEP [OPTION]…   Run `dkvctl certs rotate` first. `make compose-rotate` uses this.
 #
 # /authority holds all files, including the CA's private key, and no other container mounts it.
 # /certs/NAME is the volume of one node or client, so a compromised node reveals only its own keys.
@@ -17,7 +18,7 @@ umask 077
 owner=10001:10001
 cd /authority
 
-if [ "${1:-}" = renew ]; then
+if [ "${1:-}" = renew ] || [ "${1:-}" = rotate ]; then
     dkvctl certs "$@" --dir .
     set -- $(cat nodes)
 fi

@@ -8,21 +8,7 @@
 set -eu
 compose=$*
 
-fail() {
-    echo "Error: $*" >&2
-    exit 2
-}
-
-# Without its overlay, a node would keep its old data, or come back without the etcd API.
-require_all_overlays() {
-    services=$($compose --profile tools --profile restore config --services)
-    project=label=com.docker.compose.project=$(setting COMPOSE_PROJECT_NAME)
-    for service in $(docker ps --all --filter "$project" --format '{{.Label "com.docker.compose.service"}}'); do
-        echo "$services" | grep -qxF "$service" ||
-            fail "the service $service belongs to an overlay; list all of the cluster's files," \
-                "as in COMPOSE_FILE=compose.yaml:five.yaml"
-    done
-}
+. "$(dirname "$0")/checks.sh"
 
 # This comes before anything else that can fail or take long.
 (cd "$(dirname "$0")" && $compose run --rm -T restore-guard </dev/null)
@@ -36,7 +22,8 @@ cd "$(dirname "$0")"
 . ./settings.sh
 [ -n "$backup_url${SNAPSHOT:-}" ] || fail "DKV_BACKUP_URL is not set; set it in compose/.env, or add SNAPSHOT=FILE"
 [ "${KEEP_REVISION:-}" = 1 ] || KEEP_REVISION=
-require_all_overlays
+# Without its overlay, a node would keep its old data, or come back without the etcd API.
+require_all_overlays "$compose"
 
 $compose build certs
 $compose run --rm -T certs </dev/null

@@ -64,7 +64,7 @@ def fetch_certificate_status(client_options: dict[str, Any]) -> CertificateStatu
         members = fetch_member_list(client).members
     if not trust_domain:
         raise Misconfigured("the cluster runs with --insecure, so it has no certificates")
-    if "admin" not in rules.caller_roles:
+    if not rules.is_admin:
         raise Misconfigured("only admins can list the certificates in use; use an admin's bundle")
     revoked: dict[str, int] = {}
     for revocation in rules.revoked:
@@ -88,8 +88,8 @@ def describe_members(
         else:
             result.certificates = certificates[member.name]
             result.clients_omitted = report.status.node.clients_omitted
-            if report.status.node.certificates_pending:
-                result.error = "its etcd port has not reported its certificates yet"
+            if report.status.node.certificates_partial:
+                result.error = "it is catching up, or its etcd port is starting"
         results.append(result)
     return results
 

@@ -25,6 +25,7 @@ from dkv.dashboard.payloads import (
 from dkv.dashboard.recent_log import RecentLog
 from dkv.messages.address import ACTOR_NAMES
 from dkv.protocol.results import TailResult
+from dkv.protocol.status import CertificateInfo
 from dkv.security.dates import EXPIRY_WARNING_S
 
 MAX_SAMPLES = 300
@@ -91,7 +92,7 @@ class NodeView:
         self.name = process.name
         self.settings = process.settings
         self.version = consensus.version
-        self.certificate = _earliest_expiry(process.certificate_expiry, now_ms)
+        self.certificate = _earliest_expiry(process.certificates, now_ms)
         self.cluster_name = process.cluster_name
         self.disk_free_bytes = process.disk_free_bytes
         self.problem = self_reported_problem(status)
@@ -295,17 +296,15 @@ class ClusterModel:
         self.leader_history.update(reports, now_ms)
 
 
-def _earliest_expiry(expiries_ms: dict[str, int], now_ms: int) -> CertificateExpiry | None:
-    own_ms = {
-        name: time_ms for name, time_ms in expiries_ms.items() if not name.startswith("peer:")
-    }
-    if not own_ms:
+def _earliest_expiry(certificates: list[CertificateInfo], now_ms: int) -> CertificateExpiry | None:
+    own = [cert for cert in certificates if not cert.is_client and cert.kind != "member"]
+    if not own:
         return None
-    name = min(own_ms, key=own_ms.__getitem__)
+    first = min(own, key=lambda cert: cert.expires_at_ms)
     return {
-        "name": name,
-        "expires_at_ms": own_ms[name],
-        "expires_soon": own_ms[name] - now_ms <= EXPIRY_WARNING_S * 1_000,
+        "name": first.description,
+        "expires_at_ms": first.expires_at_ms,
+        "expires_soon": first.expires_at_ms - now_ms <= EXPIRY_WARNING_S * 1_000,
     }
 
 

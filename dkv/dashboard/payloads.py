@@ -16,7 +16,7 @@ JsonBytes = str | dict[str, str]
 class CertificateExpiry(TypedDict):
     """The first to expire of a node's own certificates and its CA."""
 
-    name: str  # The certificate's path on the node, or "cluster-ca".
+    name: str  # Such as "server certificate".
     expires_at_ms: int
     expires_soon: bool
 

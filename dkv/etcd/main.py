@@ -16,7 +16,7 @@ from typing import Any
 from dkv.client import AsyncClient
 from dkv.errors import FatalError
 from dkv.etcd.auth.authenticator import Authenticator
-from dkv.etcd.certificate_expiry import report_expiry_forever
+from dkv.etcd.certificates import monitor_certificates
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.health import send_heartbeats
 from dkv.etcd.logging_config import configure_logging, throttled_logger
@@ -96,10 +96,8 @@ async def _serve(settings: PortSettings) -> int:
             # Enforces the per-user memory budgets, by evicting clients that have stopped reading.
             group.create_task(dispatcher.budgets.clean_up_forever()),
             group.create_task(send_heartbeats(node.call_stats)),
+            group.create_task(monitor_certificates(tls, server.connections)),
         ]
-        if tls:
-            tasks.append(group.create_task(tls.reload_forever()))
-            tasks.append(group.create_task(report_expiry_forever(tls, server)))
         await shutdown.wait()
         loop.remove_reader(sys.stdin)
         accept_task.cancel()

@@ -199,11 +199,10 @@ class ProcessStatus(Struct):
 
     Attributes:
         cluster_name: The initial cluster token.
-        certificate_expiry: In Unix milliseconds, by certificate.
         trust_domain: The id of the CA directory in hexadecimal, or "" in insecure mode.
         certificates: The certificates in use. Each port's CAs are listed newest first.
         clients_omitted: The number of recent clients that `certificates` has no room for.
-        certificates_pending: Whether those of the etcd port are missing, because it is starting.
+        certificates_partial: Whether the list is redacted, or the etcd port is still starting.
         stalled: The parts that make no progress (see `dkv.health`).
         unreachable_peers: The address and the cause of the failure, by name.
         settings: The values of the options that should be equal on all members, by option.
@@ -213,11 +212,10 @@ class ProcessStatus(Struct):
     cluster_name: str = ""
     pid: int = 0
     secure: bool = False
-    certificate_expiry: dict[str, int] = field(default_factory=dict)
     trust_domain: str = ""
     certificates: list[CertificateInfo] = field(default_factory=list)
     clients_omitted: int = 0
-    certificates_pending: bool = False
+    certificates_partial: bool = False
     disk_free_bytes: int | None = None
     uptime_us: int = 0
     cpu: CpuTime = field(default_factory=CpuTime)
@@ -403,4 +401,5 @@ def redact_clients(status: NodeStatus) -> NodeStatus:
         for cert in status.node.certificates
         if cert.is_connected or not cert.is_client
     ]
-    return structs.replace(status, node=structs.replace(status.node, certificates=certificates))
+    node = structs.replace(status.node, certificates=certificates, certificates_partial=True)
+    return structs.replace(status, node=node)

@@ -196,8 +196,7 @@ groups:
           summary: A dkv client certificate expires within 14 days.
           description: >-
             A client on the {{ $labels.port }} port of {{ $labels.instance }} uses a certificate that is valid
-            only until {{ $value | humanizeTimestamp }}. To identify the client, search the node's log for
-            "client_certificate".
+            only until {{ $value | humanizeTimestamp }}. To identify the client, run `dkvctl certs status`.
           runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvclientcertificateexpiring'
 
   # Alerts for the backup agent, `dkvctl backup run`. They are silent if you do not use it.

@@ -57,6 +57,7 @@ COMMANDS = {
     "snapshot inspect": "FILE",
     "status": "",
     "status --actors": "",
+    "certs status": "",
     "top": "--once",
     "health": "",
     "health --live": "",
@@ -75,7 +76,6 @@ COMMANDS = {
 }
 # These objects are keyed by data, such as node names, so their keys are recorded as "*".
 DYNAMIC_OBJECTS = (
-    "certificate_expiry",  # The expiry time of each certificate.
     "errors",
     "histogram",
     "members",

@@ -51,7 +51,7 @@ from dkv_actors.cluster.peer_filter import PeerFilter
 from dkv_actors.cluster.state_hashes import StateHashChecker
 from dkv_actors.cluster.watch_hints import WatchHints
 from dkv_actors.raft import handlers, transfer, turn
-from dkv_actors.raft.configuration import Configuration
+from dkv_actors.raft.configuration import Configuration, MemberRecord
 from dkv_actors.raft.core import ConfigChangeEvent, Raft
 from dkv_actors.raft.log_writer import WriteRequest
 from dkv_actors.raft.roles import Leader
@@ -341,6 +341,10 @@ class Consensus:
     def node_info(self) -> NodeInfo:
         """Return this node's answer to `join_info`. Thread-safe."""
         return describe_node(self._raft, self._peer_filter.identity.seed)
+
+    def committed_members(self) -> tuple[MemberRecord, ...]:
+        """Return the records of the committed configuration, for monitoring. Thread-safe."""
+        return self._raft.config_history.committed.records
 
     def status(self) -> ConsensusStatus:
         """Return this actor's section of the node status."""

@@ -7,6 +7,7 @@ one at a time, because describing entries is expensive.
 """
 
 from collections.abc import Callable
+from functools import cache
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -27,7 +28,7 @@ from dkv.messages.messages import (
 from dkv.packing import unpack
 from dkv.protocol import ops
 from dkv.protocol.results import AuthenticateResult, JoinInfoResult, TailResult
-from dkv.protocol.status import ClusterInfo, MemberInfo, NodeStatus, redact_status
+from dkv.protocol.status import ClusterInfo, MemberInfo, NodeStatus, redact_clients, redact_status
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest, Rejection, RequestTracker
@@ -231,14 +232,27 @@ class LocalRequests:
     # -- Status and members. docs/protocol.md specifies the results. -------------------------------
     def _complete_status_requests(self) -> None:
         status = self._get_status()
-        full_response = pack_response(0, (status,))
-        redacted_response = pack_response(0, (redact_status(status),))
+        access = self._admission.access
+        status.node.certificates = [
+            cert
+            for cert in status.node.certificates
+            if not cert.is_client or cert.serial >= access.lowest_valid_serial(cert.name)
+        ]
+
+        @cache
+        def encode(*, shows_clients: bool, shows_keys: bool) -> bytes:
+            visible = status if shows_clients else redact_clients(status)
+            return pack_response(0, (visible if shows_keys else redact_status(visible),))
+
+        # While this node is catching up, its access rules may lack a recent restriction.
+        is_current = self._admission.is_access_current
         for request in self._status_requests:
-            permissions = self._admission.access.permissions_for(request.principal.caller)
-            is_restricted = not (permissions.reads_all or permissions.may_back_up)
-            # While this node is catching up, its access rules may lack a recent restriction.
-            may_see_all = self._admission.is_access_current and not is_restricted
-            self._replies.complete(request, full_response if may_see_all else redacted_response)
+            permissions = access.permissions_for(request.principal.caller)
+            response = encode(
+                shows_clients=is_current and permissions.is_admin,
+                shows_keys=is_current and (permissions.reads_all or permissions.may_back_up),
+            )
+            self._replies.complete(request, response)
         self._status_requests.clear()
 
     def _reply_from_cache(self, request: PendingRequest, build: Callable[[], object]) -> None:

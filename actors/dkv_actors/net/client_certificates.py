@@ -1,58 +1,42 @@
-"""Tracks when the certificates of connected clients expire.
-
-The metrics port needs no authentication, so it exports only the earliest expiry time per port. The
-names of the clients appear in the log.
+"""Tracks the certificates of the native port's clients.
 
 Certificates are tracked per connection. The gateway's cache of authenticated keys cannot be used,
 because a renewed certificate has the same key as the old one. That cache would neither notice a
 renewal, nor reveal that one of several processes with the same key still has the old file.
 """
 
-import shlex
-from collections import deque
+import threading
+import time
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 
-from dkv.limits import MAX_CONNECTIONS
-from dkv.security.certificate import read_certificate
-from dkv.security.dates import describe_expiry
+from dkv.limits import INT_MAX, MAX_CONNECTIONS
+from dkv.protocol.status import CertificateInfo
+from dkv.security.certificate import Certificate, fingerprint, read_certificate
+from dkv.security.certificate_usage import RecentClients, UsageReport
 from dkv.security.errors import CertificateError
-from dkv.security.expiry_report import MAX_REPORTED_CLIENTS, REPORT_INTERVAL_S, ClientExpiry
 from dkv.security.trust_file import Trust
 from dkv_actors.gateway.principal import Principal
 
-_WARNING_INTERVAL_S = 6 * 3_600
-# A short-lived client, such as a cron job, must stay in the metric until Prometheus has scraped it.
-_RETENTION_S = 60
-# Many connections share a certificate, whose signature then needs to be verified only once.
-_read_certificate = lru_cache(maxsize=256)(read_certificate)
-
 
 class ClientCertificates:
-    """The certificates of the clients on the native port and the etcd port.
-
-    The event loop calls `record`, and the main thread calls the other methods.
+    """The certificates of recent clients. The event loop calls `record`; the rest is thread-safe.
 
     Args:
         get_trust: Returns the trust file that verifies clients, or None in insecure mode.
-        get_open_ids: Returns the routing ids of the native port's open connections.
-
-    Attributes:
-        earliest: The earliest expiry time in Unix seconds, for each port that had clients in the
-            last minute. Any thread may read it.
+        get_open_ids: Returns the routing ids of the port's open connections.
     """
 
     def __init__(
         self, get_trust: Callable[[], Trust | None], get_open_ids: Callable[[], Iterable[bytes]]
     ) -> None:
-        self.earliest: dict[str, int] = {}
         self._get_trust = get_trust
         self._get_open_ids = get_open_ids
-        self._by_connection: dict[bytes, ClientExpiry] = {}
-        self._by_port: dict[str, list[ClientExpiry]] = {}
-        self._recent: deque[dict[str, int]] = deque(maxlen=round(_RETENTION_S / REPORT_INTERVAL_S))
-        self._warned: set[tuple[str, ClientExpiry]] = set()
-        self._repeat_warnings_s = 0
+        self._by_connection: dict[bytes, CertificateInfo] = {}
+        self._recent = RecentClients()
+        self._report = UsageReport(clients=())
+        self._has_new_certificate = False
+        self._refresh_lock = threading.Lock()
 
     def record(self, routing_id: bytes, principal: Principal, text: bytes) -> None:
         """Remember the certificate that an authenticated connection has presented."""
@@ -60,51 +44,53 @@ class ClientCertificates:
         # The size limit applies if the main thread hangs, and stops removing closed connections.
         if trust is None or principal.is_node or len(self._by_connection) > 2 * MAX_CONNECTIONS:
             return
-        try:
-            certificate = _read_certificate(text, trust.authority_keys)
-        except CertificateError:
-            return
-        if certificate.curve_key == principal.key:
-            self._by_connection[routing_id] = ClientExpiry(certificate.not_after, certificate.name)
+        certificate = read_if_trusted(text, trust)
+        if certificate is not None and certificate.curve_key == principal.key:
+            info = describe_certificate("client", certificate)
+            self._by_connection[routing_id] = info
+            if info not in self._recent:
+                self._has_new_certificate = True
 
-    def refresh(self, etcd_clients: Iterable[ClientExpiry]) -> None:
-        """Update `earliest`, and forget closed connections. Call this every `REPORT_INTERVAL_S`.
+    def report(self) -> UsageReport:
+        """Return the recent clients. New certificates show at once, the rest after `refresh`."""
+        if self._has_new_certificate:
+            self.refresh()
+        return self._report
 
-        A closed connection still counts this one time, so that short-lived clients get a warning.
-        """
-        # Copy first. Otherwise a connection that opens in between would be taken for closed.
-        recorded = self._by_connection.copy()
-        for routing_id in recorded.keys() - self._get_open_ids():
-            del self._by_connection[routing_id]
-        self._by_port = {"client": sorted(set(recorded.values())), "etcd": sorted(etcd_clients)}
-        self._recent.append(
-            {port: clients[0].expiry_s for port, clients in self._by_port.items() if clients}
-        )
-        earliest: dict[str, int] = {}
-        for sample in self._recent:
-            for port, expiry_s in sample.items():
-                earliest[port] = min(expiry_s, earliest.get(port, expiry_s))
-        self.earliest = earliest
+    def refresh(self) -> None:
+        """Update the report, and forget closed connections. Call this every `REPORT_INTERVAL_S`."""
+        trust = self._get_trust()
+        authorities = [fingerprint(key) for key in trust.authority_keys] if trust else []
+        with self._refresh_lock:
+            self._has_new_certificate = False
+            # Copy first. Otherwise a connection that opens in between would be taken for closed.
+            recorded = self._by_connection.copy()
+            closed = set()
+            for routing_id in recorded.keys() - self._get_open_ids():
+                del self._by_connection[routing_id]
+                closed.add(recorded.pop(routing_id))
+            connected = set(recorded.values())
+            self._report = self._recent.update(connected, closed, authorities, time.monotonic())
 
-    def take_warning(self, now_s: int) -> str:
-        """Return a log message about expiring certificates not reported recently, or ""."""
-        if now_s >= self._repeat_warnings_s:
-            self._repeat_warnings_s = now_s + _WARNING_INTERVAL_S
-            self._warned.clear()
-        warnings: list[str] = []
-        for port, clients in self._by_port.items():
-            for client in clients:
-                if (port, client) in self._warned:
-                    continue
-                expiry = describe_expiry(client.expiry_s, now_s)
-                if not expiry or len(warnings) == MAX_REPORTED_CLIENTS:
-                    break
-                self._warned.add((port, client))
-                kind = "client"
-                # An external CA may put any text into a name.
-                remedy = f"renew it with `dkvctl certs renew {shlex.quote(client.name)}`"
-                if port == "etcd":
-                    kind = "etcd client"
-                    remedy += " or your external CA"
-                warnings.append(f'{kind} certificate "{client.name}" {expiry}; {remedy}')
-        return "; ".join(warnings)
+
+def describe_certificate(kind: str, certificate: Certificate) -> CertificateInfo:
+    """Convert a certificate for the node's status."""
+    return CertificateInfo(
+        kind=kind,
+        name="" if kind == "server" else certificate.name,
+        issuer=fingerprint(certificate.issuer),
+        expires_at_ms=min(certificate.not_after * 1_000, INT_MAX),
+        serial=certificate.serial,
+    )
+
+
+def read_if_trusted(text: bytes, trust: Trust) -> Certificate | None:
+    """Return a certificate, even an expired one, or None unless a trusted CA has signed it."""
+    try:
+        return _read_certificate(text, trust.authority_keys)
+    except CertificateError:
+        return None
+
+
+# Many connections share a certificate, whose signature then needs to be verified only once.
+_read_certificate = lru_cache(maxsize=256)(read_certificate)

@@ -28,7 +28,7 @@ from dkv.host.parent_death import ParentWatchdog
 from dkv.ids import Address
 from dkv.limits import SECOND
 from dkv.messages.messages import LogLine, Stopped
-from dkv.security.expiry_report import ExpiryReport
+from dkv.security.certificate_usage import MAX_REPORT_BYTES, UsageReport
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.logger import LEVELS
 
@@ -94,9 +94,9 @@ class ChildSupervisor(threading.Thread):
         self._expect_heartbeat()
 
     @property
-    def expiry_report(self) -> ExpiryReport:
-        """The child's latest report on its certificates. Any thread may read it."""
-        return self._output.expiry_report
+    def certificates(self) -> UsageReport | None:
+        """The running child's latest report on its certificates, if any. Thread-safe."""
+        return self._output.certificates
 
     @property
     def call_stats(self) -> list[MethodStats]:
@@ -208,14 +208,14 @@ class OutputForwarder:
     Long lines are truncated, and lines above the rate limit are dropped.
 
     Attributes:
-        expiry_report: The last line that was an `ExpiryReport`. Such lines are not logged.
+        certificates: The last line that was a `UsageReport`. Such lines are not logged.
         call_stats: The last reported statistics of each method, by path. These lines are neither
             logged nor rate-limited.
     """
 
     def __init__(self, report: Callable[[LogLine], None]) -> None:
         self._report = report
-        self.expiry_report = ExpiryReport(certificates={}, clients=[])
+        self.certificates: UsageReport | None = None
         self.call_stats: dict[str, MethodStats] = {}
         self._partial_line = b""
         self._remaining_lines = 0
@@ -228,12 +228,12 @@ class OutputForwarder:
             self._period_end_s = now_s + _PERIOD_S
         data = _CALL_STATS_LINE.sub(self._take_call_stats, self._partial_line + data)
         complete_lines, _, rest = data.rpartition(b"\n")
-        self._partial_line = rest[:MAX_LINE_BYTES]
+        self._partial_line = rest[:MAX_REPORT_BYTES]
         if not complete_lines or self._remaining_lines < 0:
             return
         lines = complete_lines.split(b"\n", self._remaining_lines)
         for line in lines[: self._remaining_lines]:
-            self._handle_line(line[:MAX_LINE_BYTES].decode(errors="replace"))
+            self._handle_line(line)
         self._remaining_lines -= len(lines)
         if self._remaining_lines < 0:
             message = (
@@ -251,16 +251,17 @@ class OutputForwarder:
         self.call_stats[stats.grpc_path] = stats
         return b""
 
-    def _handle_line(self, text: str) -> None:
+    def _handle_line(self, line: bytes) -> None:
         try:
-            self.expiry_report = msgspec.json.decode(text, type=ExpiryReport)
-        except (msgspec.DecodeError, RecursionError):
-            self._report(_parse_line(text))
+            self.certificates = msgspec.json.decode(line, type=UsageReport)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            self._report(_parse_line(line[:MAX_LINE_BYTES].decode(errors="replace")))
 
     def flush(self, now_s: float) -> None:
         """Forward a final unterminated line after the child has exited."""
         self.feed(b"\n", now_s)
         self.call_stats = {}  # The next child counts from zero.
+        self.certificates = None
 
 
 def _parse_line(text: str) -> LogLine:

@@ -335,8 +335,7 @@ METRICS = (
     MetricDescription(
         "dkv_certificate_expiry_timestamp_seconds",
         "gauge",
-        "Expiry time of each node, server and CA certificate and of the trust file, as a Unix "
-        "timestamp.",
+        "Expiry time of each node, server and CA certificate, as a Unix timestamp.",
         ("certificate",),
     ),
     MetricDescription(

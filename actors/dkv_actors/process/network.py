@@ -36,7 +36,7 @@ class Network:
 
     Attributes:
         zap_handler: Authenticates new connections (ZAP is ZeroMQ's authentication protocol).
-        client_certificates: Tracks when the certificates of connected clients expire.
+        client_certificates: Tracks the certificates of recent clients.
         links: The outgoing connections to other members.
         loop: The event loop. The sockets are not read until the caller runs it.
 

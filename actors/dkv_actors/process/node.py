@@ -34,10 +34,11 @@ from dkv.limits import MAX_LIST_BYTES
 from dkv.messages.address import Local
 from dkv.messages.messages import CheckDisk, LogLine, PeerList, Probe, StateCommitted, Stop, Stopped
 from dkv.protocol.status import CpuTime, Latency, NodeStatus, ProcessStatus
-from dkv.security.expiry_report import REPORT_INTERVAL_S
+from dkv.security.certificate_usage import REPORT_INTERVAL_S, UsageReport
 from dkv_actors.assembly import Actors
 from dkv_actors.backoff_timer import BackoffTimer
 from dkv_actors.net.credentials import NodeCredentials
+from dkv_actors.process.certificate_monitor import CertificateMonitor
 from dkv_actors.process.child import CHILD_NAME, ChildSpec, ChildSupervisor
 from dkv_actors.process.crash_dump import ActorCrashError, ActorFailed, write_crash_dump
 from dkv_actors.process.gc_settings import GcSettings
@@ -145,6 +146,10 @@ class Node:
         )
         self._disk_id = actors.disk_id
         self._network = Network(settings, credentials, self._member_addresses, actors, report)
+        self._get_committed_members = actors.consensus.committed_members
+        self._certificate_monitor = CertificateMonitor(
+            self._network.client_certificates.report, self._etcd_certificates
+        )
         self._register_with_watchdog(actors)
         loop = threading.Thread(target=self._network.loop.run, name="event_loop", daemon=True)
         loop.start()
@@ -246,13 +251,13 @@ class Node:
 
     def _process_status(self) -> ProcessStatus:
         """Return the process's section of the `status` response. Runs on the event loop thread."""
+        status = self._certificate_monitor.add_to_status(
+            self._read_process_status(), self._credentials.keys, self._get_committed_members()
+        )
         return replace(
-            self._read_process_status(),
+            status,
             pid=os.getpid(),
             secure=self._credentials.is_secure,
-            certificate_expiry={
-                name: expiry_s * 1_000 for name, expiry_s in self._credentials.keys.expiries.items()
-            },
             disk_free_bytes=self._directory.free_bytes,
             uptime_us=time.monotonic_ns() // 1_000 - self._start_us,
             cpu=CpuTime(
@@ -321,7 +326,7 @@ class Node:
             requests=gateway.stats,
             handshakes=self._network.zap_handler.counters,
             certificate_expiries=self._certificate_expiries,
-            client_expiries=lambda: self._network.client_certificates.earliest,
+            client_expiries=self._certificate_monitor.client_expiries,
             directory=directory.path,
             etcd_restarts=lambda: self._child.restarts if self._child else 0,
             stalled=self._check_health,
@@ -331,14 +336,16 @@ class Node:
         return MetricsCollector(sources)
 
     def _certificate_expiries(self) -> dict[str, int]:
-        keys = self._credentials.keys
-        etcd_expiries = self._child.expiry_report.certificates if self._child else {}
-        return {**keys.expiries, **etcd_expiries}
+        return self._credentials.keys.expiries | self._certificate_monitor.etcd_expiries()
+
+    def _etcd_certificates(self) -> UsageReport | None:
+        if self._etcd is None:
+            return UsageReport(clients=())
+        return self._child.certificates if self._child else None
 
     def _check_client_certificates(self) -> None:
-        certificates = self._network.client_certificates
-        certificates.refresh(self._child.expiry_report.clients if self._child else ())
-        if message := certificates.take_warning(int(time.time())):
+        self._network.client_certificates.refresh()
+        if message := self._certificate_monitor.take_warning(int(time.time())):
             log_event("warning", "client_certificate", message)
 
     # -- running -----------------------------------------------------------------------------------

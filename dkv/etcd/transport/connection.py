@@ -23,7 +23,7 @@ from dkv.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from dkv.etcd.logging_config import throttled_logger
 from dkv.etcd.scheduler import SLICE_S, TASK_OWNER, RunQueue
-from dkv.etcd.transport.tls import TlsSession, describe_handshake_error
+from dkv.etcd.transport.tls import TlsSession, describe_handshake_error, issuer_name
 from dkv.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS, KIB
 
 IO_CHUNK_BYTES = 32 * KIB  # Size of one socket read.
@@ -68,7 +68,7 @@ class Connections:
         self.read_buffer = memoryview(bytearray(IO_CHUNK_BYTES))
         self.unauthenticated: dict[Connection, None] = {}  # An ordered set, oldest first.
         # The distinct certificates of closed authenticated connections, until they are reported.
-        self.closed_certificates: dict[object, dict[str, Any]] = {}
+        self._closed_certificates: dict[object, dict[str, Any]] = {}
         # Each user's connections, the least recently used first.
         self._by_user: dict[Budget, OrderedDict[Connection, None]] = defaultdict(OrderedDict)
         self._capacity = capacity
@@ -116,8 +116,32 @@ class Connections:
         else:
             del self._by_user[connection.account.budget][connection]
             if certificate := connection.certificate:
-                key = (certificate["subject"], certificate["notAfter"])
-                self.closed_certificates[key] = certificate
+                key = (certificate["issuer"], certificate["serialNumber"])
+                self._closed_certificates[key] = certificate
+
+    def open_certificates(self) -> list[dict[str, Any]]:
+        """Return the certificates of the authenticated connections."""
+        return [
+            connection.certificate
+            for connection in self.all
+            if connection.certificate and connection not in self.unauthenticated
+        ]
+
+    def take_closed_certificates(self) -> list[dict[str, Any]]:
+        """Return the certificates of the authenticated connections closed since the last call."""
+        certificates = list(self._closed_certificates.values())
+        self._closed_certificates.clear()
+        return certificates
+
+    def drop_untrusted(self, issuers: set[str]) -> None:
+        """Close the connections that may rely on a CA whose common name is not in `issuers`."""
+        for connection in list(self.all):
+            certificate = connection.certificate
+            # A handshake finishes with the CAs that were trusted when it began.
+            if connection.is_handshaking or (
+                certificate and issuer_name(certificate) not in issuers
+            ):
+                connection.drop("a client CA is no longer trusted")
 
     def _free_slot_for(self, budget: Budget) -> None:
         """Close a connection of the user who has the most, preferably an idle connection."""
@@ -192,6 +216,11 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         self._is_reading_paused = False
 
     # -- Interface for the dispatcher and the servers --------------------------------------------
+    @property
+    def is_handshaking(self) -> bool:
+        """Whether the TLS handshake has begun, but not finished."""
+        return self._tls is not None and self._handshake_timer is not None
+
     def assign(self, budget: Budget) -> None:
         """Charge the connection to the user who made its latest authenticated call.
 

@@ -4,7 +4,6 @@ import asyncio
 import socket
 from collections.abc import Awaitable
 from ssl import SSLContext
-from typing import Any
 
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.logging_config import throttled_logger
@@ -51,7 +50,7 @@ class Port:
         self._dispatcher = dispatcher
         self._json = JsonGateway(dispatcher)
         # Each connection's buffers count against its user's memory budget.
-        self._connections = Connections(
+        self.connections = Connections(
             _raise_connection_limit(), dispatcher.budgets, self._create_protocol
         )
         self._setup_tasks: set[asyncio.Task[None]] = set()
@@ -81,31 +80,21 @@ class Port:
                 self._setup_tasks.add(task)
                 task.add_done_callback(self._setup_tasks.discard)
                 await asyncio.sleep(0)
-                if self._connections.is_full():
-                    delay_s = _LOGIN_GRACE_S / len(self._connections.unauthenticated)
+                if self.connections.is_full():
+                    delay_s = _LOGIN_GRACE_S / len(self.connections.unauthenticated)
                     async with self._throttle:
                         await asyncio.sleep(delay_s)
 
-    def take_client_certificates(self) -> list[dict[str, Any]]:
-        """Return the certificates of all authenticated clients connected since the last call."""
-        closed = list(self._connections.closed_certificates.values())
-        self._connections.closed_certificates.clear()
-        return closed + [
-            connection.certificate
-            for connection in self._connections.all
-            if connection.certificate and connection not in self._connections.unauthenticated
-        ]
-
     async def close(self) -> None:
         """Close all connections, allowing a moment to flush their output."""
-        for connection in list(self._connections.all):
+        for connection in list(self.connections.all):
             connection.close()
         await asyncio.sleep(0.05)
-        for connection in list(self._connections.all):
+        for connection in list(self.connections.all):
             connection.abort()
 
     async def _set_up_connection(self, sock: socket.socket, host: str) -> None:
-        connection = self._connections.open(host, self._tls)
+        connection = self.connections.open(host, self._tls)
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

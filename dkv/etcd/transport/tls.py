@@ -1,24 +1,25 @@
 """TLS for the etcd API, with certificates that are reloaded when their files change."""
 
-import asyncio
 import logging
+import re
 import ssl
-import time
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 
-from dkv.limits import MIB
+from dkv.limits import MAX_NAME_BYTES, MIB
+from dkv.protocol.status import CertificateInfo
 from dkv.security.dates import describe_expiry
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 
 logger = logging.getLogger(__name__)
 
-_RELOAD_INTERVAL_S = 1.0
+_DKV_AUTHORITY_NAME = re.compile(r"dkv authority ([0-9a-f]{16})")
 # OpenSSL's X509_V_ERR_* codes, for which the ssl module has no constants.
 _NOT_YET_VALID = 9
 _EXPIRED = 10
@@ -50,6 +51,7 @@ class ServerTls:
 
     Attributes:
         context: The context to pass to `TlsSession`.
+        certificates: The server certificate and the client CAs that are in use.
 
     Raises:
         CertificateError: A file is unreadable or invalid.
@@ -63,40 +65,32 @@ class ServerTls:
         self._key = key
         self._client_ca = client_ca
         self.context = _ReloadableContext(ssl.PROTOCOL_TLS_SERVER)
-        self._file_contents = self._read()
-        self.context.current = self._load()
+        self._use(self._read())
         self._last_error = ""
-        self._expiry_times = _parse_expiry_times(self._file_contents[cert])
         self._last_warning = ""
 
-    async def reload_forever(self) -> None:
-        """Reload changed files and warn about expiry, until cancelled."""
-        while True:
-            self.warn_if_expiring(int(time.time()))
-            await asyncio.sleep(_RELOAD_INTERVAL_S)
-            self.refresh()
+    def refresh(self, on_ca_removed: Callable[[set[str]], None] = lambda _names: None) -> None:
+        """Use the files for new connections, if they have changed and are valid.
 
-    def refresh(self) -> None:
-        """Use the files for new connections, if they have changed and are valid."""
+        Args:
+            on_ca_removed: Called if a client CA is no longer trusted, with the common names of the
+                CAs whose clients are certainly unaffected.
+        """
         try:
-            content = self._read()
-            if content != self._file_contents:
-                self.context.current = self._load()
-                self._file_contents = content
-                self._expiry_times = _parse_expiry_times(content[self._cert])
+            contents = self._read()
+            if contents != self._file_contents:
+                previous = self._authorities
+                self._use(contents)
                 logger.info("reloaded the TLS certificate %s", self._cert)
+                removed = _find_removed(previous, self._authorities)
+                # If the previous file could not be parsed, any CA may have been removed.
+                if removed or (self._client_ca and not previous):
+                    on_ca_removed({_common_name(ca.subject) for ca in self._authorities} - removed)
             self._last_error = ""
         except CertificateError as error:
             if str(error) != self._last_error:
                 self._last_error = str(error)
                 logger.warning("cannot reload the TLS files, keeping the current ones: %s", error)
-
-    def expiries(self) -> dict[str, int]:
-        """Return the earliest expiry time in each file in use, in Unix seconds, by metric label."""
-        times = {"etcd-server": self._expiry_times}
-        if self._client_ca:
-            times["etcd-client-ca"] = _parse_expiry_times(self._file_contents[self._client_ca])
-        return {label: min(values) for label, values in times.items() if values}
 
     def warn_if_expiring(self, now_s: int) -> None:
         """Warn if a certificate in the chain expires soon.
@@ -104,7 +98,7 @@ class ServerTls:
         A warning is logged only when its text changes. The text includes the number of days left,
         so that happens once a day.
         """
-        expiry = describe_expiry(min(self._expiry_times), now_s) if self._expiry_times else None
+        expiry = describe_expiry(min(map(_expiry_s, self._chain)), now_s) if self._chain else None
         warning = f"the X.509 certificate {self._cert} {expiry}" if expiry else ""
         if warning and warning != self._last_warning:
             logger.warning("%s; renew it with `dkvctl certs etcd` or your own CA", warning)
@@ -113,6 +107,15 @@ class ServerTls:
     def _read(self) -> dict[Path, bytes]:
         paths = (self._cert, self._key, self._client_ca)
         return {path: read_file(path, max_bytes=MIB) for path in paths if path}
+
+    def _use(self, contents: dict[Path, bytes]) -> None:
+        self.context.current = self._load()
+        self._file_contents: dict[Path, bytes] = contents
+        self._chain: list[x509.Certificate] = _parse(contents[self._cert])
+        self._authorities: list[x509.Certificate] = (
+            _parse(contents[self._client_ca]) if self._client_ca else []
+        )
+        self.certificates = tuple(_describe(self._chain, self._authorities))
 
     def _load(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -231,13 +234,66 @@ def describe_handshake_error(error: ssl.SSLError) -> str:
     return reason
 
 
-@lru_cache(maxsize=2)  # A CA bundle can be large, and `expiries` is called every few seconds.
-def _parse_expiry_times(chain: bytes) -> list[int]:
-    """Return the expiry times of the certificates in a PEM file, in Unix seconds."""
-    with suppress(ValueError, x509.InvalidVersion):  # OpenSSL is more lenient than this parser.
-        certificates = x509.load_pem_x509_certificates(chain)
-        return [int(certificate.not_valid_after_utc.timestamp()) for certificate in certificates]
+def issuer_name(certificate: Mapping[str, Any]) -> str:
+    """Return the common name of the issuer, given a result of `getpeercert`."""
+    parts = (part for group in certificate["issuer"] for part in group)
+    return ",".join(value for kind, value in parts if kind == "commonName")
+
+
+def authority_fingerprint(name: str) -> str:
+    """Return the fingerprint in the common name of a dkv CA, or "" for an external CA."""
+    match = _DKV_AUTHORITY_NAME.fullmatch(name)
+    return match[1] if match else ""
+
+
+def printable_name(name: str) -> str:
+    """Escape and truncate a common name, into which an external CA may put any text."""
+    return ascii(name)[1:-1][:MAX_NAME_BYTES]
+
+
+def _parse(pem: bytes) -> list[x509.Certificate]:
+    """Return the certificates in a file, or none if only the more lenient OpenSSL can read it."""
+    with suppress(ValueError, TypeError, x509.InvalidVersion, UnsupportedAlgorithm):
+        certificates = x509.load_pem_x509_certificates(pem)
+        for certificate in certificates:  # These fields are parsed lazily.
+            _ = certificate.subject, certificate.issuer, certificate.public_key()
+        return certificates
     return []
+
+
+def _find_removed(old: list[x509.Certificate], new: list[x509.Certificate]) -> set[str]:
+    """Return the common names of the CAs that only `old` has. A renewed CA is the same CA."""
+    remaining = [(ca.subject, ca.public_key()) for ca in new]
+    return {
+        _common_name(ca.subject) for ca in old if (ca.subject, ca.public_key()) not in remaining
+    }
+
+
+def _describe(
+    chain: list[x509.Certificate], authorities: list[x509.Certificate]
+) -> Iterator[CertificateInfo]:
+    if chain:
+        issuer = authority_fingerprint(_common_name(chain[0].issuer))
+        yield CertificateInfo("etcd-server", "", issuer, min(map(_expiry_s, chain)) * 1_000)
+    external = []
+    for authority in authorities:
+        if issuer := authority_fingerprint(_common_name(authority.subject)):
+            yield CertificateInfo("etcd-ca", "", issuer, _expiry_s(authority) * 1_000)
+        else:
+            external.append(authority)
+    if external:  # A bundle may hold hundreds of CAs, so report only the first to expire.
+        first = min(external, key=_expiry_s)
+        name = printable_name(_common_name(first.subject))
+        yield CertificateInfo("etcd-ca", name, "", _expiry_s(first) * 1_000)
+
+
+def _common_name(name: x509.Name) -> str:
+    parts = name.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+    return ",".join(str(part.value) for part in parts)
+
+
+def _expiry_s(certificate: x509.Certificate) -> int:
+    return int(certificate.not_valid_after_utc.timestamp())
 
 
 def _describe_error(error: OSError) -> str:

@@ -18,6 +18,7 @@ from dkv.dashboard.feed import Feed
 from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.dashboard.recent_log import EntryFilter
 from dkv.host.clock import now_ms
+from dkv.protocol.status import CertificateInfo
 from tests.support.dashboard.browser import assert_no_console_errors, log_in, new_page, show_view
 from tests.support.dashboard.process import Dashboard
 from tests.support.processes.cluster import Cluster
@@ -124,11 +125,12 @@ def test_cluster_name_outlasts_outage(page: Page, dashboard: Dashboard, status: 
 def test_expiry_covers_own_certificates_and_ca_but_not_peers(
     page: Page, dashboard: Dashboard, status: NodeStatus, ca_days: float, text: str, style: str
 ) -> None:
-    days = {"n1.cert": 200, "server.cert": 90.5, "peer:n2": 3, "cluster-ca": ca_days}
-    assert "cluster-ca" in status.node.certificate_expiry
-    status.node.certificate_expiry = {
-        name: now_ms() + int(count * DAY_MS) for name, count in days.items()
-    }
+    days = {"node": 200, "server": 90.5, "member": 3, "client": 3, "ca": ca_days}
+    assert days.keys() <= {certificate.kind for certificate in status.node.certificates}
+    status.node.certificates = [
+        CertificateInfo(kind, expires_at_ms=now_ms() + int(count * DAY_MS))
+        for kind, count in days.items()
+    ]
     show_model(page, dashboard, build_model(status))
     expiry = field(page, "Certificate expiry").locator("span")
     expect(expiry).to_contain_text(text)

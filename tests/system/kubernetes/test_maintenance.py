@@ -1,10 +1,11 @@
-"""Upgrade, rollback and certificate renewal, as described in docs/kubernetes.md.
+"""Upgrade, rollback, certificate renewal and CA rotation, as described in docs/kubernetes.md.
 
 The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `dkv.workload`
 runs clients during its block, and then checks that their history is linearizable.
 """
 
 import json
+from functools import partial
 from pathlib import Path
 
 from dkv.release import CURRENT_RELEASE
@@ -63,10 +64,10 @@ def test_upgrade_can_be_rolled_back_while_feature_level_is_capped(
 def test_renewed_certificates_are_used_without_a_restart(dkv: Namespace) -> None:
     def read_expiry_times() -> dict[tuple[str, str], int]:
         return {
-            (node, path): expiry
+            (node, cert["kind"]): cert["expires_at_ms"]
             for node, row in dkv.status().items()
-            for path, expiry in row["certificate_expiry"].items()
-            if path.startswith("/certs/")
+            for cert in row["certificates"]
+            if cert["kind"] in ("node", "server")
         }
 
     dkv.install()
@@ -84,4 +85,33 @@ def test_renewed_certificates_are_used_without_a_restart(dkv: Namespace) -> None
     assert [(dkv.uid(pod), dkv.restarts(pod)) for pod in INITIAL_MEMBERS] == [
         (uid, 0) for uid in uids
     ]
+    assert workload.report.errors == []
+
+
+def test_the_ca_rotates_under_load(dkv: Namespace) -> None:
+    def apply_secrets() -> None:
+        dkv.apply(dkv.ctl_outside("certs", "kubernetes", "--etcd", "--namespace", dkv.name))
+
+    def list_issuers() -> set[str]:
+        return {cert["issuer"] for row in dkv.status().values() for cert in row["certificates"]}
+
+    def rotate(step: str) -> str:
+        (dkv.directory / "status.json").write_text(dkv.ctl("certs", "status", "-o", "json"))
+        return dkv.ctl_outside("certs", "rotate", step, "--status", "status.json")
+
+    apply_secrets()
+    dkv.install("etcd.enabled=true")
+    [old] = list_issuers()
+    with dkv.workload() as workload:
+        for step in ("start", "clients", "nodes", "finish"):
+            with workload.step(f"certs rotate {step}"):
+                eventually(partial(rotate, step), f"{step} is allowed")
+                apply_secrets()
+                # A change to a pod makes the kubelet update its Secrets at once.
+                dkv.kubectl("annotate", "pods", "--all", "--overwrite", f"rotation={step}")
+                if step == "nodes":
+                    dkv.kubectl("rollout", "restart", "statefulset/dkv")
+                    dkv.wait_rollout()
+        eventually(lambda: old not in list_issuers(), "the old CA is retired")
+    assert len(list_issuers()) == 1
     assert workload.report.errors == []

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from dkv.client import Client
 from dkv.errors import Code
 from dkv.protocol.ops import OPERATIONS
 from dkv_actors.cluster import peer_filter
@@ -82,7 +83,7 @@ def test_quota_and_its_usage_are_exported(node: Cluster) -> None:
 def test_expiry_of_every_server_side_certificate_is_exported(node: Cluster) -> None:
     node.ctl(f"certs renew n1 --days 7 --dir {node.certs}")
     wait_until(lambda: days_left(node, CERTIFICATES).get("etcd-server") == 7, "it is reloaded")
-    files = {str(node.certs / name) for name in ("n1.cert", "server.cert", "trust")}
+    files = {str(node.certs / name) for name in ("n1.cert", "server.cert")}
     others = {"cluster-ca", "etcd-server", "etcd-client-ca"}
     assert days_left(node, CERTIFICATES).keys() == files | others
 
@@ -116,3 +117,16 @@ def test_short_lived_etcd_client_is_reported(node: Cluster) -> None:
     with node.etcd.tls_grpc(CertFiles(*node.etcd.other.issue("cron", valid_s=20 * DAY_S))) as etcd:
         etcd("KV.Range", key=b"k")
     node.wait_for_log("n1", 'etcd client certificate "cron"')
+
+
+@pytest.mark.nightly
+def test_only_admins_see_the_names_of_clients_until_they_are_revoked(node: Cluster) -> None:
+    def list_names(client: Client) -> set[str]:
+        return {cert.name for cert in client.status().node.certificates if cert.is_client}
+
+    node.issue("audit", "reader")
+    with node.client(principal="audit") as reader, node.client() as admin:
+        assert list_names(reader) == {""}
+        assert "audit" in list_names(admin)
+        node.ctl(f"certs revoke audit --dir {node.certs}")
+        assert "audit" not in list_names(admin)

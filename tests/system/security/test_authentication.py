@@ -426,10 +426,14 @@ def test_an_expiry_within_thirty_days_is_logged(cluster: Cluster) -> None:
 
 def test_the_status_shows_when_certificates_expire(cluster: Cluster) -> None:
     with cluster.client("n1") as kv:
-        expiry_times = kv.status().node.certificate_expiry
-    other_labels = {"peer:n2", "peer:n3", "cluster-ca"}
-    assert {Path(name).name for name in expiry_times} == {"n1.cert", "server.cert", *other_labels}
+        certificates = kv.status().node.certificates
+    assert {(cert.kind, cert.name) for cert in certificates if not cert.is_client} == {
+        *((kind, "") for kind in ("ca", "peer-ca", "server")),
+        *(("member", name) for name in cluster.names),
+        ("node", "n1"),
+    }
     assert all(
-        time.time() < expiry_ms / 1_000 < time.time() + 30 * DAY_S
-        for expiry_ms in expiry_times.values()
+        time.time() < cert.expires_at_ms / 1_000 < time.time() + 30 * DAY_S
+        for cert in certificates
+        if not cert.is_client
     )

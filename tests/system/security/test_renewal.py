@@ -38,8 +38,8 @@ def test_node_reloads_updated_kubernetes_secret(tmp_path: Path) -> None:
         with cluster.client("n1") as kv:
 
             def is_in_use() -> bool:
-                expiry_times_ms = kv.status().node.certificate_expiry
-                return bool(expiry_times_ms[str(certs / "n1.cert")] == new_cert.not_after * 1_000)
+                [own] = [cert for cert in kv.status().node.certificates if cert.kind == "node"]
+                return own.serial == new_cert.serial
 
             wait_until(is_in_use, "the renewed certificate is in use")
         assert cluster.stop() == {"n1": 0}

@@ -4,7 +4,9 @@ import asyncio
 import time
 
 import click
+import msgspec
 
+from dkv.admin.certificate_status import expiry_warnings, rotation_warning
 from dkv.admin.monitoring.cluster_status import (
     NodeReport,
     collect_cluster_status,
@@ -13,10 +15,9 @@ from dkv.admin.monitoring.cluster_status import (
 )
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import format_size
-from dkv.security.dates import describe_expiry
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import print_note, print_rows
+from dkv_cli.output import print_note, print_rows, print_warning
 
 _NODE_COLUMNS = (
     "node",
@@ -74,7 +75,7 @@ def status(global_options: GlobalOptions, actors: bool) -> None:
             f"Cannot connect to {names} from this machine ({reason}); "
             "showing the status reported by the leader"
         )
-    _warn_about_expiring_certificates(rows)
+    _warn_about_certificates(reports)
     _print_feature_level_caps(rows)
     for warning in settings_warnings(reports):
         print_note(f"warning: {warning}")
@@ -85,18 +86,13 @@ def status(global_options: GlobalOptions, actors: bool) -> None:
         raise CommandError(f"{len(problems)} of {len(rows)} nodes unhealthy", Exit.UNHEALTHY)
 
 
-def _warn_about_expiring_certificates(rows: list[JsonObject]) -> None:
-    """Warn once about each certificate that expires within 30 days."""
-    expiries = sorted({expiry for row in rows for expiry in row["certificate_expiry"].items()})
-    warnings = [
-        (name, describe_expiry(expires_ms // 1_000, int(time.time())))
-        for name, expires_ms in expiries
-    ]
-    for name, message in warnings:
-        if message:
-            subject = "CA certificate" if name == "cluster-ca" else f"certificate {name}"
-            print_note(f"warning: the {subject} {message}")
-    if any(message for _name, message in warnings):
+def _warn_about_certificates(reports: list[NodeReport]) -> None:
+    if warning := rotation_warning(reports):
+        print_warning(warning)
+    warnings = expiry_warnings(reports, int(time.time()))
+    for warning in warnings:
+        print_warning(warning)
+    if warnings:
         print_note(
             "To renew certificates, run `dkvctl certs renew` on the machine that has the CA key "
             "(authority.key). See docs/certificates.md."
@@ -141,7 +137,7 @@ def _report_to_json(report: NodeReport) -> JsonObject:
         "version": report.version,
         "feature_level": status and status.consensus.feature_level,
         "feature_level_max": status and status.consensus.feature_level_max,
-        "certificate_expiry": status.node.certificate_expiry if status else {},
+        "certificates": msgspec.to_builtins(status.node.certificates) if status else [],
         "unreachable_peers": status.node.unreachable_peers if status else {},
         "disk_pressure": status and status.log.disk_pressure,
         "log_bytes": status and status.log.log_bytes,

@@ -1,10 +1,12 @@
 """Handshakes with the etcd port's TLS, in memory."""
 
+import asyncio
 import ssl
 import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +14,8 @@ pytest.importorskip("cryptography", reason="cryptography is not installed")
 
 from click.testing import CliRunner
 
+from dkv.etcd.budgets import Budgets
+from dkv.etcd.transport.connection import Connection, Connections
 from dkv.etcd.transport.tls import ServerTls, describe_handshake_error
 from dkv.security.errors import CertificateError
 from dkv_cli.ctl.main import cli
@@ -161,3 +165,56 @@ def test_startup_error_names_the_invalid_file(tmp_path: Path) -> None:
         ServerTls(cert, authority.issue("web")[1], None)
     with pytest.raises(CertificateError, match=r"cannot load the client CA .*port\.other\.key"):
         ServerTls(cert, key, key)
+
+
+def connect(
+    connections: Connections, tls: ServerTls, files: tuple[Path, Path] | None, round_trips: int = 2
+) -> Connection:
+    """Open a connection in memory. Its handshake takes two round trips."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    if files:
+        context.load_cert_chain(*files)
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    client = context.wrap_bio(to_client, to_server)
+    connection = connections.open(tls=tls.context)
+    connection.connection_made(Mock(write=to_client.write, is_closing=lambda: False))
+    for _ in range(round_trips):
+        with suppress(ssl.SSLWantReadError):
+            client.do_handshake()
+        data = to_server.read()
+        connection.get_buffer(0)[: len(data)] = data
+        connection.buffer_updated(len(data))
+        connection.parse_input()
+    return connection
+
+
+def test_removing_a_ca_closes_only_the_connections_that_may_rely_on_it(tmp_path: Path) -> None:
+    old = ExternalAuthority(tmp_path, "old")
+    new = ExternalAuthority(tmp_path, "new")
+    ca = tmp_path / "ca"
+    ca.write_bytes(new.file.read_bytes() + old.file.read_bytes())
+    tls = ServerTls(*new.issue("port"), ca)
+
+    async def check() -> None:
+        connections = Connections(100, Budgets(), Mock())
+        opened = {
+            "old": connect(connections, tls, old.issue("a")),
+            "chain": connect(connections, tls, ExternalAuthority(tmp_path, "i", old).issue("b")),
+            "unfinished": connect(connections, tls, old.issue("c"), round_trips=1),
+            "new": connect(connections, tls, new.issue("d")),
+            "password": connect(connections, tls, None),
+        }
+
+        def survivors(*trusted: ExternalAuthority) -> set[str]:
+            ca.write_bytes(b"".join(authority.file.read_bytes() for authority in trusted))
+            tls.refresh(connections.drop_untrusted)
+            return {name for name, connection in opened.items() if not connection.is_closing()}
+
+        assert survivors(old, new) == opened.keys()
+        assert survivors(new) == {"new", "password"}
+        assert survivors(ExternalAuthority(tmp_path, "new")) == {"password"}, "another key"
+
+    asyncio.run(check())
