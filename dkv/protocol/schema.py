@@ -38,6 +38,11 @@ class Role(IntEnum):
         """The role's name in the client protocol and in error messages."""
         return "client" if self is Role.NONE else self.name.lower()
 
+    @classmethod
+    def from_label(cls, label: str) -> "Role":
+        """Return the role with this `label`."""
+        return cls.NONE if label == cls.NONE.label else cls[label.upper()]
+
 
 class Scope(Enum):
     """The data that an argument or operation accesses, and that the caller needs permission for."""

@@ -57,7 +57,7 @@ class Certificates:
                 f"the name {name!r} is reserved for unnamed clients; choose another name"
             )
         self._serial = max(self._wall_ms(), self._serial + 1)
-        parsed_role = Role.NONE if role == "client" else Role[(role or "writer").upper()]
+        parsed_role = Role.from_label(role or "writer")
         key = os.urandom(_KEY_BYTES)
         # Borrow the anonymous admin's expiry time, which is never reached.
         not_after = ANONYMOUS_ADMIN.not_after

@@ -237,7 +237,7 @@ class NodeCredentials:
                 "certificate; create one with `dkvctl certs client`"
             )
             raise InvalidRequestError(Code.CERTIFICATE_REFUSED, message)
-        role = Role[certificate.role.upper()]
+        role = Role.from_label(certificate.role)
         key = certificate.curve_key
         serial = certificate.serial
         return Principal(
