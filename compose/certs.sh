@@ -58,7 +58,8 @@ fi
 if [ -n "${DKV_CERT_BACKUP_AGENT:-}" ]; then
     name=$DKV_CERT_BACKUP_AGENT
     dkvctl certs client "$name" --role backup --dir . --days "${DKV_CERT_DAYS:-365}"
-    install_files backup trust "$name.cert" "$name.key"
+    touch revoked # A restore reads it from this volume.
+    install_files backup revoked trust "$name.cert" "$name.key"
 fi
 
 for name in ${DKV_CERT_CLIENTS:-}; do

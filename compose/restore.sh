@@ -4,6 +4,7 @@
 #
 # TO_TIME, TO_REVISION, TIMELINE, IDENTITY   The options of `dkv restore` with the same names.
 # SNAPSHOT, KEEP_REVISION=1                  Restore this file instead, optionally with --keep-revision.
+# RESET_ACCESS=1                             Pass --reset-access, with the revocations that the CA records.
 # REPLACE=1                                  Proceed even if the nodes have data, which is kept.
 set -eu
 compose=$*
@@ -24,6 +25,10 @@ cd "$(dirname "$0")"
 [ "${KEEP_REVISION:-}" = 1 ] || KEEP_REVISION=
 # Without its overlay, a node would keep its old data, or come back without the etcd API.
 require_all_overlays "$compose"
+case ${RESET_ACCESS:-} in
+"" | 1) ;;
+*) fail "RESET_ACCESS must be 1 or unset" ;;
+esac
 
 $compose build certs
 $compose run --rm -T certs </dev/null
@@ -31,7 +36,8 @@ $compose run --rm -T certs </dev/null
 { base64 <&3 | tr -d '\n' && echo && cat <&4; } |
     $compose run --rm -T --no-deps -e "REPLACE=${REPLACE:-}" -e "SNAPSHOT=${SNAPSHOT:-}" restore stage \
         ${TO_TIME:+"--to-time=$TO_TIME"} ${TO_REVISION:+"--to-revision=$TO_REVISION"} \
-        ${TIMELINE:+"--timeline=$TIMELINE"} ${KEEP_REVISION:+--keep-revision}
+        ${TIMELINE:+"--timeline=$TIMELINE"} ${KEEP_REVISION:+--keep-revision} \
+        ${RESET_ACCESS:+--reset-access --revocations=/certs/revoked --yes}
 $compose stop
 $compose run --rm -T --no-deps restore activate </dev/null
 exec sh up.sh "$@"

@@ -1,29 +1,28 @@
-"""Revoke certificates, and reconcile the cluster's revocations with the CA's records.
+"""Revoke certificates, in the cluster and in the CA's records.
 
 An attacker with a stolen admin key can write to the cluster, but not to the CA's directory. The
-directory is therefore the source of truth for which revocations are genuine.
+directory is therefore the source of truth for which revocations are genuine
+(`dkv.admin.access_reset`).
 
 A revocation covers the certificates that were issued for a name up to a given time. That time is
 called `serial`, because a certificate's serial is its time of issue in Unix milliseconds. A
 revocation may also cover all certificates for one CurveZMQ public key (`curve_key`).
 """
 
-from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
 from dkv.admin.monitoring.member_list import fetch_member_list
-from dkv.client import Client, Code, RequestError, Revocation, User
+from dkv.client import Client, Code, RequestError, User
 from dkv.client.config.caller_identity import CallerIdentity, read_signed_certificate
 from dkv.formatting.text import join_sentences
 from dkv.host.clock import now_ms
-from dkv.protocol import ops
 from dkv.security.certificate import Certificate
 from dkv.security.identity import AUTHORITY_KEY_FILE
 from dkv.security.issuing.authority import AUTHORITY_DAYS, DAY_S
 from dkv.security.issuing.directory import SERVER, CertificateDirectory
-from dkv.security.issuing.revocation_file import RevocationRecord, read_revocations
+from dkv.security.issuing.revocation_file import RevocationRecord
 from dkv.security.trust_file import load_trust
 from dkv.tool_errors import AccessDeniedError, NotFoundError, PreconditionError, ToolError
 
@@ -31,7 +30,7 @@ _LIST_FULL_MESSAGE = (
     "the revocation list is full, so the certificates were not revoked. A new admin can still "
     "add revocations. Create one with `dkvctl certs client NEW --role admin`, and rerun this "
     "command as that admin. If an attacker filled the list, clean it up afterwards with "
-    "`dkvctl certs prune`"
+    "`dkvctl access reset`"
 )
 
 
@@ -58,7 +57,7 @@ class PrincipalStatus(NamedTuple):
         name: The name.
         is_node: Whether the name belongs to a member, even a removed or not yet joined one.
         is_member: Whether that node has joined and has not been removed.
-        user: The etcd user with this name, if any.
+        user: The user with this name, if any.
     """
 
     name: str
@@ -93,9 +92,13 @@ def fetch_principal_status(kv: Client, name: str) -> PrincipalStatus:
     """Look up a name among the cluster's members and users.
 
     Raises:
+        AccessDeniedError: The caller is not an admin, and so cannot see other users.
         RequestError: The cluster has no leader.
     """
-    users = {user.name: user for user in kv.access.rules(consistency="linearizable").users}
+    rules = kv.access.rules(consistency="linearizable")
+    if not rules.is_admin:
+        raise AccessDeniedError("revoking certificates requires the admin role")
+    users = {user.name: user for user in rules.users}
     member_list = fetch_member_list(kv)
     roles = {member.name: member.role for member in member_list.members}
     return PrincipalStatus(
@@ -185,11 +188,11 @@ def revoke_certificates(
         if ca:
             ca.revoke(records)
 
-        # A revocation also covers the password of the etcd user with this name, if the password was
+        # A revocation also covers the password of the user with this name, if the password was
         # set (`user.serial`) no later than `serial`.
         if user and user.password and user.serial > serial:
             # The password is dated in the future, so the revocation would not cover it. Clear it.
-            kv.access.user(name, user.role, "")
+            kv.access.set_password(name, "")
         _send_all(kv, records, caller.certificate)
         if is_node and fetch_principal_status(kv, name).is_member:
             message = f"{name} joined during the revocation, so it is still a cluster member"
@@ -206,8 +209,8 @@ def _check_revocable(name: str, certificates: list[Certificate]) -> None:
     if any(cert.role == SERVER for cert in certificates) or (not certificates and name == SERVER):
         raise NotRevocableError(
             "the server certificate cannot be revoked, because clients verify it against their own "
-            "trust files. Replace it with `dkvctl certs rotate`; see "
-            '"Rotate the CA" in docs/certificates.md'
+            'trust files. Replace its key with `dkvctl certs rotate`; see "Compromised server key" '
+            "in docs/security.md"
         )
 
 
@@ -221,13 +224,13 @@ def _send_all(kv: Client, records: list[RevocationRecord], caller: Certificate) 
     try:
         for record in others:
             try:
-                _send(kv, record)
+                send_revocation(kv, record)
             except RequestError as error:
                 # Continue if the list is full. The last record may still be accepted, and its
                 # serial covers these certificates too.
                 if error.code is not Code.TOO_LARGE:
                     raise
-        _send(kv, last)
+        send_revocation(kv, last)
     except RequestError as error:
         if error.code is Code.TOO_LARGE:
             raise RevocationFailedError(_LIST_FULL_MESSAGE, error) from error
@@ -235,89 +238,15 @@ def _send_all(kv: Client, records: list[RevocationRecord], caller: Certificate) 
         raise RevocationFailedError(join_sentences(str(error), hint), error) from error
 
 
-def _send(kv: Client, record: RevocationRecord) -> None:
-    until = _expiry_s(record.serial)
+def send_revocation(kv: Client, record: RevocationRecord) -> None:
+    """Add one of the CA's records to the cluster's revocations, or raise `RequestError`."""
+    until = revocation_expiry_s(record.serial)
     kv.access.revoke(record.name, serial=record.serial, until=until, key=record.key)
 
 
-def _expiry_s(serial: int) -> int:
+def revocation_expiry_s(serial: int) -> int:
     """Return the Unix time by which all certificates up to `serial` have expired."""
     # The CA's directory may not contain the certificate that expires last: the directory may be an
     # outdated copy, or a renewal may have overwritten that certificate. So assume the maximum
     # lifetime, which is that of the CA itself.
     return serial // 1_000 + (AUTHORITY_DAYS + 1) * DAY_S
-
-
-class PrunePlan(NamedTuple):
-    """The changes that undo an attacker's modifications of the cluster's revocation list.
-
-    Attributes:
-        unrecorded: The compromised admin's revocations that the CA has no record of.
-        missing: The CA's records that the cluster lacks.
-    """
-
-    unrecorded: list[Revocation]
-    missing: list[RevocationRecord]
-
-    def apply(self, kv: Client) -> None:
-        """Delete the unrecorded revocations and add the missing ones. This is idempotent.
-
-        Raises:
-            RequestError: A request failed.
-        """
-        # Delete first, to free space in the list. But if a name's genuine revocation is missing,
-        # the unrecorded one may be all that blocks a stolen key, so it must be deleted last.
-        exposed_names = {record.name for record in self.missing}
-        _delete(kv, [entry for entry in self.unrecorded if entry.name not in exposed_names])
-        for record in self.missing:
-            _send(kv, record)
-        _delete(kv, [entry for entry in self.unrecorded if entry.name in exposed_names])
-
-
-def plan_prune(kv: Client, caller: Certificate, author: str, directory: Path) -> PrunePlan:
-    """Compare the cluster's revocations with the CA's records.
-
-    Args:
-        kv: A client with the admin role.
-        caller: The certificate that `kv` authenticates with.
-        author: The name of the admin whose key was stolen.
-        directory: The CA's directory.
-
-    Raises:
-        PreconditionError: The cluster lacks the CA's latest revocation of `author`.
-        AccessDeniedError: The caller's certificate predates a revocation to be deleted.
-        RequestError: The revocations could not be fetched.
-    """
-    entries = kv.access.rules(consistency="linearizable").revoked
-    records = read_revocations(directory)
-    in_ca = set(records)
-    # An entry that expires (`until`) before the certificates that it covers does not count.
-    in_cluster = {_to_record(entry) for entry in entries if entry.until >= _expiry_s(entry.serial)}
-    author_records = {record for record in records if record.name == author}
-    latest_serial = max((record.serial for record in author_records), default=None)
-    if not any(record.serial == latest_serial for record in author_records & in_cluster):
-        raise PreconditionError(
-            f"cannot delete the revocations made by {author}: this admin's own certificate must be "
-            f"revoked first; run `dkvctl certs revoke {author} --dir {directory}`"
-        )
-    unrecorded = [
-        entry for entry in entries if entry.author == author and _to_record(entry) not in in_ca
-    ]
-    # To delete a revocation, the caller needs a certificate that was issued (`serial`) after the
-    # revocation was made.
-    if any(entry.timestamp_ms >= caller.serial for entry in unrecorded):
-        raise AccessDeniedError(
-            "you can only delete revocations that were made before your certificate was issued; "
-            f"run `dkvctl certs renew --new-key {caller.name} --dir {directory}` and retry with "
-            "the new certificate"
-        )
-    return PrunePlan(unrecorded, missing=[record for record in records if record not in in_cluster])
-
-
-def _to_record(entry: Revocation) -> RevocationRecord:
-    return RevocationRecord(entry.name, entry.serial, entry.key)
-
-
-def _delete(kv: Client, entries: Sequence[Revocation]) -> None:
-    for entry in entries:
-        kv.execute(ops.AccessUnrevoke(entry.name, entry.serial, entry.author, entry.key))

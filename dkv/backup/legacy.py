@@ -10,14 +10,34 @@ same time and are in the same object, so only a restore to an explicit revision 
 The functions raise `KeyError`, `TypeError` or `ValueError` for a malformed header.
 """
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
 
+import msgspec
+
+from dkv.ids import ETCD_PORT_NAME
+from dkv.kv.access import (
+    ADMIN,
+    BUILT_IN_ROLES,
+    READER,
+    ROOT,
+    WRITER,
+    Access,
+    RangePermission,
+    Revocation,
+    User,
+    personal_role,
+    rename_reserved,
+)
+from dkv.kv.leases import NO_OWNER
 from dkv.packing import pack, unpack
+from dkv.protocol.ranges import end_of_prefix
 
 SNAPSHOT_FORMATS = (2, 3, 4)
 SEGMENT_FORMAT = 1
 ETCD_SNAPSHOT_FORMAT = 4  # The header inside a file of etcd's format had no format number.
+# An extra field in converted rules. `unpack_access` ignores it, so it never reaches a cluster.
+_CONVERTED = "converted"
 
 
 def convert_snapshot_header(old: Mapping[str, Any]) -> dict[str, Any]:
@@ -32,7 +52,7 @@ def convert_snapshot_header(old: Mapping[str, Any]) -> dict[str, Any]:
         "state_hash": old["state_hash"],
         "session_count": old["sessions"],
         "timestamp_ms": old["wall"],
-        "leases": old["leases"],
+        "leases": _convert_leases(old["leases"]),
         "access": _convert_access(old["access"]),
         "gaps": old["gaps"],
     }
@@ -43,26 +63,124 @@ def convert_segment_header(old: Mapping[str, Any]) -> dict[str, Any]:
     return {
         "name": old["name"],
         "compact_revision": old["compacted"],
-        "leases": old["leases"],
+        "leases": _convert_leases(old["leases"]),
         "access": _convert_access(old["access"]),
     }
 
 
-def _convert_access(packed: bytes) -> bytes:
+def _convert_leases(leases: Iterable[Any]) -> list[tuple[int, int, str]]:
+    """Remove the owner from the leases of anonymous etcd clients."""
+    return [
+        (lease, ttl_ms, NO_OWNER if owner == ETCD_PORT_NAME else owner)
+        for lease, ttl_ms, owner in leases
+    ]
+
+
+def is_converted_access(packed: bytes) -> bool:
+    """Return whether the serialized access rules in a header were converted from those of 0.5."""
+    return bool(packed) and _CONVERTED in unpack(packed)
+
+
+class _OldGrant(NamedTuple):
+    prefix: bytes
+    write: bool
+    author: str
+    timestamp_ms: int
+
+
+class _OldUser(NamedTuple):
+    name: str
+    role: str
+    password: str
+    serial: int
+    author: str
+    timestamp_ms: int
+
+
+class _OldAccess(msgspec.Struct):
+    """The rules of 0.5, in which a user's `role` was an upper bound.
+
+    A name was further restricted to its grants and named roles if `required` was set, or if it had
+    an entry in `names` or `user_roles`, even an empty one.
+    """
+
+    required: bool
+    names: dict[str, list[_OldGrant]]
+    revoked: tuple[Revocation, ...]
+    users: list[_OldUser]
+    role_users: list[_OldUser] = []  # The users with named roles were listed apart.
+    roles: dict[str, tuple[RangePermission, ...]] = {}
+    user_roles: dict[str, list[str]] = {}
+    token_keys: dict[str, bytes] = {}
+    auth_enabled: bool = False
+
+
+def _parse_access(packed: bytes) -> _OldAccess:
     if packed == b"":
-        return packed
-    old = dict(unpack(packed))
-    token_keys = dict(old.get("token_keys", ()))
-    # The users with named roles were listed apart. Their entries in `user_roles` restrict them.
-    users = sorted((*old["users"], *old.get("role_users", ())))
-    return pack(
-        {
-            "required": old["required"],
-            "names": old["names"],
-            "revoked": old["revoked"],
-            "users": [(name, *fields, token_keys.get(name, b"")) for name, *fields in users],
-            "roles": old.get("roles", ()),
-            "user_roles": old.get("user_roles", ()),
-            "auth_enabled": old.get("auth_enabled", False),
-        }
-    )
+        return _OldAccess(required=False, names={}, revoked=(), users=[])
+    fields = dict(unpack(packed))
+    for name in fields.keys() & {"names", "roles", "user_roles", "token_keys"}:
+        fields[name] = dict(fields[name])
+    return msgspec.convert(fields, _OldAccess, builtin_types=[bytes])
+
+
+def _convert_access(packed: bytes) -> bytes:
+    old = _parse_access(packed)
+    _free_reserved_role_names(old)
+    # A name that had only grants was bounded by its certificate, which the backup does not know.
+    old_users = {name: _OldUser(name, WRITER, "", 0, "restore", 0) for name in old.names}
+    old_users |= {user.name: user for user in (*old.users, *old.role_users)}
+    roles = dict(old.roles)
+    users = []
+    for name, user in old_users.items():
+        assigned, personal = _convert_permissions(old, user)
+        if personal:
+            roles[personal_role(name)] = _merge_duplicates(personal)
+            assigned.append(personal_role(name))
+        users.append(
+            User(
+                name=name,
+                roles=tuple(sorted(assigned)),
+                password=user.password,
+                serial=user.serial,
+                author=user.author,
+                timestamp_ms=user.timestamp_ms,
+                token_key=old.token_keys.get(name, b""),
+            )
+        )
+    access = Access(users=users, roles=roles, revoked=old.revoked, auth_enabled=old.auth_enabled)
+    return pack(access.to_dict() | {_CONVERTED: True})
+
+
+def _free_reserved_role_names(old: _OldAccess) -> None:
+    old.roles.pop(ROOT, None)  # It was never assigned: its holders were admins.
+    for name in sorted(old.roles.keys() & set(BUILT_IN_ROLES)):
+        new_name = rename_reserved(name, old.roles)
+        old.roles[new_name] = old.roles.pop(name)
+        for assigned in old.user_roles.values():
+            assigned[:] = [new_name if role == name else role for role in assigned]
+
+
+def _convert_permissions(
+    old: _OldAccess, user: _OldUser
+) -> tuple[list[str], list[RangePermission]]:
+    """Return the roles and the personal permissions that give a user the same access as before."""
+    named = list(old.user_roles.get(user.name, ()))
+    is_restricted = old.required or user.name in old.names or user.name in old.user_roles
+    if user.role == ADMIN or not is_restricted:
+        return [*named, user.role], []
+    personal = [
+        RangePermission(prefix, end_of_prefix(prefix), write, author, timestamp_ms)
+        for prefix, write, author, timestamp_ms in old.names.get(user.name, ())
+    ]
+    if user.role != READER:
+        return named, personal
+    writing = [role for role in named if any(row.write for row in old.roles[role])]
+    personal += [row for role in writing for row in old.roles[role]]
+    read_only = [role for role in named if role not in writing]
+    return read_only, [row._replace(write=False) for row in personal]
+
+
+def _merge_duplicates(permissions: Iterable[RangePermission]) -> tuple[RangePermission, ...]:
+    """Keep one permission for each range. One that allows writing sorts last, and so it wins."""
+    return tuple({(row.start, row.end): row for row in sorted(permissions)}.values())

@@ -192,6 +192,9 @@ restore:
   supersede: ""
   # Keep the revision of a file that was saved after the last write, as in a planned migration.
   keepRevision: false
+  # To discard the backup's users, roles and revocations after a key was stolen, name a Secret whose
+  # `revoked` entry is that file of the CA directory. Only the revocations in it are kept.
+  resetAccessSecret: ""
 
 # Restrict incoming traffic. Only members can connect to the peer port.
 # Each list below is used as the `from` field of a NetworkPolicy rule.

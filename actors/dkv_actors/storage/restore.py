@@ -6,7 +6,7 @@ members start empty, and therefore receive the state as a snapshot (docs/decisio
 
 The state is restored as follows:
 
-* Keys, permission grants and certificate revocations are restored.
+* Keys, users, roles and certificate revocations are restored.
 * Leases are restored with their full TTL.
 * Sessions are not restored, and their clients get `session_lost`: the responses since the backup
   are gone, so retries could not be deduplicated. New session ids come from a range that no other
@@ -23,6 +23,7 @@ from pathlib import Path
 from random import Random
 
 from dkv.backup.file_format import BackupSummary
+from dkv.backup.legacy import is_converted_access
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed, generate_id
 from dkv.kv.access import unpack_access
@@ -68,7 +69,7 @@ def restore(
         rng: Generates the disk id.
 
     Raises:
-        Misconfigured: The directory may contain other data, or the backup's revision is too high.
+        Misconfigured: The directory may contain other data, or the backup exceeds a limit.
         FatalError: The directory is in use or cannot be written.
     """
     if not 0 <= summary.header.revision <= summary.highest_revision <= MAX_RESTORABLE_REVISION:
@@ -76,6 +77,13 @@ def restore(
             f"cannot restore the backup: its revision {summary.highest_revision} is outside the "
             f"supported range (0 to {MAX_RESTORABLE_REVISION}); use an older backup, or copy the "
             "keys with `dkvctl export` and `dkvctl import`"
+        )
+    packed = summary.header.access
+    if is_converted_access(packed) and not unpack_access(packed).is_within_limits():
+        raise Misconfigured(
+            "cannot restore the backup: its converted users and roles exceed the limits in "
+            "docs/limits.md; delete some and save a new backup, or discard them all with `dkv "
+            "restore --reset-access`"
         )
     with closing(DataDirectory(directory)) as data_directory:
         restore_marker.create(directory)

@@ -24,6 +24,7 @@ from dkv.backup.snapshot_files import is_snapshot, open_snapshot, snapshot_name
 from dkv.backup.stores import open_store
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.etcd.snapshot.detection import open_backup
+from dkv.kv.access import Access
 from dkv.kv.revision_gaps import RevisionGaps
 from dkv.kv.version import Version
 
@@ -78,6 +79,11 @@ class VerifiedBackup(NamedTuple):
     read_versions: Callable[[], Iterator[list[Version]]]
     point: RestorePoint | None = None
     timeline: str = ""
+
+    def with_access(self, access: Access) -> "VerifiedBackup":
+        """Return a copy that restores other access rules."""
+        header = self.summary.header._replace(access=access.pack())
+        return self._replace(summary=self.summary._replace(header=header))
 
 
 @contextmanager

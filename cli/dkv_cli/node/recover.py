@@ -23,6 +23,7 @@ from dkv_actors.storage.restore_source import RestoreSource
 from dkv_actors.storage.survivors import back_up_directory, compare_directories
 from dkv_cli.entry_point import PosixCommand
 from dkv_cli.node.quota_option import quota_option
+from dkv_cli.node.reset_options import pop_reset_options, reset_options
 from dkv_cli.node.restore import cluster_options, parse_restore_options, restore_member
 from dkv_cli.output import reserve_stdout_for
 from dkv_cli.parameter_types import DIRECTORY, FILE
@@ -45,6 +46,7 @@ from dkv_cli.parameter_types import DIRECTORY, FILE
     "--name and --initial-cluster.",
 )
 @cluster_options(required=False)
+@reset_options
 @quota_option
 def recover(
     directories: tuple[Path, ...],
@@ -65,6 +67,9 @@ def recover(
     --new-data-dir NEWDIR creates the data directory of one of its members directly. The others
     start empty.
     """
+    if params["reset_access"] and not new_directory:
+        raise Misconfigured("--reset-access requires --new-data-dir; or pass it to `dkv restore`")
+    reset = pop_reset_options(params).load(params["certs"])
     if new_directory and not (params["name"] and params["initial_cluster"]):
         raise Misconfigured("--new-data-dir requires --name and --initial-cluster")
     seed = parse_restore_options(params).seed(generate_restore_id()) if new_directory else None
@@ -88,7 +93,9 @@ def recover(
             _save(source_directory, backup)
         if new_directory and seed:
             click.echo()
-            restore_member(RestoreSource(str(backup)), new_directory, params["name"], seed, quota)
+            restore_member(
+                RestoreSource(str(backup)), new_directory, params["name"], seed, quota, reset
+            )
 
 
 def _check_outputs(file: Path | None, new_directory: Path | None) -> None:

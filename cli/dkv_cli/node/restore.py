@@ -1,6 +1,7 @@
 """`dkv restore`: create the data directory of one member of a new cluster from a backup."""
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -36,6 +37,7 @@ from dkv_cli.entry_point import PosixCommand
 from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.node.addresses import parse_initial_cluster
 from dkv_cli.node.quota_option import quota_option
+from dkv_cli.node.reset_options import AccessReset, pop_reset_options, reset_options
 from dkv_cli.node.restore_output import print_result, show_progress
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER
 
@@ -253,6 +255,7 @@ def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
     "was written after the snapshot, as in a planned migration. Otherwise, revisions and fencing "
     "tokens are issued twice.",
 )
+@reset_options
 @quota_option
 def restore(
     url: str,
@@ -280,7 +283,7 @@ def restore(
     existing, the others with empty data directories. The cluster becomes available once all of them
     have received the data. If URL is -, a snapshot is read from standard input.
 
-    Keys, values, revisions, grants and revocations are restored. Check the members' clocks first:
+    Keys, values, revisions and access rules are restored. Check the members' clocks first:
     new revisions are derived from the cluster's start time, so that fencing tokens keep increasing.
     Leases restart with their full TTL, and sessions are discarded. The new cluster never
     communicates with members of the old one. If the command is interrupted, rerun it.
@@ -288,6 +291,7 @@ def restore(
     check_target(to_time, to_revision)
     _check_revision_options(url, if_empty, keep_revision, supersede)
     probe = _ProbeOptions(*map(params.pop, _ProbeOptions._fields))
+    reset = pop_reset_options(params)
     options = parse_restore_options(params)
     name = options.name
     directory = data_dir or Path(f"{options.name}.dkv")
@@ -297,7 +301,10 @@ def restore(
         begin_restore(directory)
     else:
         unattended = UnattendedRestore(
-            name, directory, until, (url, to_time, to_revision, timeline, keep_revision)
+            name,
+            directory,
+            until,
+            (url, to_time, to_revision, timeline, keep_revision, reset.reset_access),
         )
         if reason := _begin_unattended(unattended, url, options, probe):
             click.echo(f"Skipping restore: {reason}")
@@ -314,7 +321,7 @@ def restore(
         keep_revision,
         TimelineCheck(backup_url, supersede) if if_empty else None,
     )
-    restore_member(source, directory, name, seed, quota)
+    restore_member(source, directory, name, seed, quota, reset.load(options.certs))
 
 
 def _begin_unattended(
@@ -369,17 +376,20 @@ def restore_member(
     name: str,
     seed: ClusterSeed,
     quota: int,
+    reset: AccessReset | None,
 ) -> None:
     """Create a member's data directory from a backup, and print a summary.
 
     `open_verified` and `restore_verified` describe the arguments.
     """
-    with (
-        show_progress() as reporter,
-        open_verified(source, directory, reporter) as backup,
-    ):
-        result = restore_verified(backup, directory, name, seed, reporter)
-    print_result(result, source, name, directory, quota)
+    with ExitStack() as stack:
+        with show_progress() as reporter:
+            backup = stack.enter_context(open_verified(source, directory, reporter))
+        if reset:
+            backup = reset.confirm_and_apply(backup)
+        with show_progress() as reporter:
+            result = restore_verified(backup, directory, name, seed, reporter)
+    print_result(result, source, name, directory, quota, is_reset=reset is not None)
     if others := ", ".join(other for other in seed.names if other != name):
         click.echo(
             f"\nNext, start all members with --initial-cluster-state existing. Leave the data "

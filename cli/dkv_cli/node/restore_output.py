@@ -7,10 +7,11 @@ from pathlib import Path
 import click
 
 from dkv.backup.file_format import BackupSummary
+from dkv.backup.legacy import is_converted_access
 from dkv.formatting.text import format_count, format_size, format_timestamp_ms
 from dkv.host.clock import now_ms
-from dkv.kv.access import Access, unpack_access
-from dkv.kv.access import access_summary
+from dkv.host.text import printable
+from dkv.kv.access import ADMIN, Access, format_range, unpack_access
 from dkv.kv.revision_gaps import LONG_REVISION, clock_revision
 from dkv.limits import DEFAULT_VALUE_BYTES
 from dkv_actors.storage.restore_file import RestoreResult, recommend_quota_mib
@@ -27,10 +28,19 @@ def show_progress() -> Iterator[Reporter]:
 
 
 def print_result(
-    result: RestoreResult, source: RestoreSource, name: str, directory: Path, quota: int
+    result: RestoreResult,
+    source: RestoreSource,
+    name: str,
+    directory: Path,
+    quota: int,
+    *,
+    is_reset: bool = False,
 ) -> None:
-    """Print what has been restored for the member `name`, which has `quota`."""
-    backup, seed = result
+    """Print what has been restored for the member `name`, which has `quota`.
+
+    `is_reset` says that the access rules come from --reset-access instead of the backup.
+    """
+    backup = result.backup
     summary = backup.summary
     for warning in summary.warnings:
         print_note(f"warning: {warning}")
@@ -48,15 +58,7 @@ def print_result(
         click.echo(
             f"orphans     {keys} will be deleted (attached to a lease that no longer exists)"
         )
-    access = access_summary(summary.header.access)
-    grants = format_count(access["grants"], "grant")
-    revocations = format_count(access["revocations"], "revocation")
-    if point:
-        advice = " (the timeline's newest); reapply any revocations made after its last upload"
-    else:
-        advice = "; reapply any revocations made since the backup"
-    click.echo(f"access      {grants}, {revocations}{advice}")
-    _print_users(unpack_access(summary.header.access), is_secured=bool(seed.trust_domain))
+    _print_access(result, is_reset=is_reset)
     if summary.largest_value_bytes > DEFAULT_VALUE_BYTES:
         print_note(
             f"warning: the backup contains a value of {summary.largest_value_bytes} bytes, which "
@@ -97,12 +99,51 @@ def _print_revisions(summary: BackupSummary) -> None:
         )
 
 
-def _print_users(access: Access, *, is_secured: bool) -> None:
-    if access.users or access.roles:
-        users = format_count(len(access.users), "user")
-        click.echo(f"etcd        {users}, {format_count(len(access.roles), 'role')}")
-    if access.auth_enabled and not is_secured:
+def _print_access(result: RestoreResult, *, is_reset: bool) -> None:
+    packed = result.backup.summary.header.access
+    access = unpack_access(packed)
+    users = format_count(len(access.users), "user")
+    roles = format_count(len(access.roles), "role")
+    revocations = format_count(len(access.revoked), "revocation")
+    if is_reset:
+        advice = " (reset); recreate your users and roles once the cluster runs"
+    elif result.backup.point:
+        advice = " (the timeline's newest); reapply any revocations made after its last upload"
+    else:
+        advice = "; reapply any revocations made since the backup"
+    click.echo(f"access      {users}, {roles}, {revocations}{advice}")
+    if any(user.password for user in access.users.values()):
+        click.echo(
+            "passwords   still work, even with a new CA; if an intruder had access, use `dkv "
+            "restore --reset-access`"
+        )
+    if is_converted_access(packed):
+        _print_converted_access(access)
+    if access.auth_enabled and not result.seed.trust_domain:
         print_note(
             "warning: the backup has authentication enabled, but a node with --insecure cannot "
             "authenticate users; restore with --certs to enforce their permissions"
         )
+
+
+def _print_converted_access(access: Access) -> None:
+    click.echo("\nThe access rules of dkv 0.5 were converted to roles:")
+    for name, user in sorted(access.users.items()):
+        roles = "; ".join(f"{role} ({_describe_role(access, role)})" for role in user.roles)
+        click.echo(printable(f"  {name}: {roles or 'no access'}"))
+    click.echo(
+        "  any name not listed: no access\n"
+        "A certificate's role no longer caps this access, but adds to it, so reissue the\n"
+        "certificates of restricted clients without --role. A dkv certificate and an etcd user\n"
+        "with the same name now have the same roles.\n"
+    )
+
+
+def _describe_role(access: Access, role: str) -> str:
+    if role == ADMIN:
+        return "everything"
+    permissions = [
+        f"{'write' if row.write else 'read'} {format_range(row.start, row.end)}"
+        for row in access.role_permissions(role)
+    ]
+    return ", ".join(permissions) or "nothing"

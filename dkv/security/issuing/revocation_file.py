@@ -40,15 +40,19 @@ class RevocationRecord(NamedTuple):
 
 
 def read_revocations(directory: Path) -> list[RevocationRecord]:
-    """Return the revocations that are recorded in a CA's directory.
+    """Like `read_revocation_file`, for a CA's directory, which may not have the file yet."""
+    path = directory / _FILE_NAME
+    return read_revocation_file(path) if path.exists() else []
+
+
+def read_revocation_file(path: Path) -> list[RevocationRecord]:
+    """Return the revocations that are recorded in the file, or in a copy of it.
 
     Raises:
-        CertificateError: A line is malformed. Skipping it could reinstate a stolen key.
+        CertificateError: The file is unreadable, or a line is malformed. Skipping the line could
+            reinstate a stolen key.
     """
-    path = directory / _FILE_NAME
-    text = (
-        read_file(path, max_bytes=_MAX_FILE_BYTES).decode(errors="replace") if path.exists() else ""
-    )
+    text = read_file(path, max_bytes=_MAX_FILE_BYTES).decode(errors="replace")
     records = []
     for line_number, line in enumerate(text.splitlines(), 1):
         if match := _LINE.fullmatch(line):

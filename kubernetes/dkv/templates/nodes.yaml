@@ -72,6 +72,11 @@ spec:
             - --{{ $option }}={{ $value }}
             {{- end }}
             {{- end }}
+            {{- if $restore.resetAccessSecret }}
+            - --reset-access
+            - --revocations=/revocations/revoked
+            - --yes
+            {{- end }}
             {{- if $restore.keepRevision }}
             - --keep-revision
             {{- end }}
@@ -87,6 +92,9 @@ spec:
           {{- include "dkv.nodeContainer" (list . $env) | nindent 10 }}
             {{- if $mountsIdentity }}
             - {name: identity, mountPath: /identity, readOnly: true}
+            {{- end }}
+            {{- if $restore.resetAccessSecret }}
+            - {name: revocations, mountPath: /revocations, readOnly: true}
             {{- end }}
       {{- end }}
       containers:
@@ -129,6 +137,9 @@ spec:
         {{- if $mountsIdentity }}
         # Optional, so that pods with data can still start after the Secret has been deleted.
         - {name: identity, secret: {secretName: {{ quote $restore.identitySecret }}, defaultMode: 288, optional: true}}
+        {{- end }}
+        {{- with $restore.resetAccessSecret }}
+        - {name: revocations, secret: {secretName: {{ quote . }}, defaultMode: 288, optional: true}}
         {{- end }}
         {{- with .Values.volumes }}
         {{- toYaml . | nindent 8 }}

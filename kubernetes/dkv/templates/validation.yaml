@@ -51,7 +51,7 @@ An annotation on the volumes preserves `initialMembers`, even after `helm uninst
 {{- end }}
 
 {{- /* A forgotten value would silently apply to the next restore. */}}
-{{- range list "url" "supersede" "keepRevision" }}
+{{- range list "url" "supersede" "keepRevision" "resetAccessSecret" }}
 {{- if and (get $.Values.restore .) (not $.Values.restore.until) }}
 {{- fail (printf "restore.%s needs a deadline. Set restore.until to a time within the next 24 hours, or clear both values if the restore has finished." .) }}
 {{- end }}

@@ -15,7 +15,7 @@ from dkv.client import Client
 from dkv.kv.access import Access, unpack_access
 from dkv.kv.key_index import is_live
 from dkv.limits import MS, SECOND
-from dkv.messages.entries import Caller
+from dkv.messages.entries import Caller, Credential
 from dkv.protocol import ops
 from dkv_actors.storage.restore_source import Reporter, RestoreSource, open_verified
 from tests.storage.backups_0_5 import IDENTITY_FILE, Recorded, extract, read_file, recorded_states
@@ -42,6 +42,10 @@ def _restored(directory: Path, name: str, *options: str) -> Iterator[Client]:
     with Cluster(directory, size=1) as cluster:
         result = restore(cluster, extract(name, directory), "n1", *options)
         assert result.returncode == 0, result.stderr
+        assert "no longer caps" in result.stdout
+        if name in ("format-4.dkv", "etcd.db"):
+            assert 'viewer: @viewer (write the prefix "web/")' in result.stdout
+            assert "former: no access" in result.stdout
         cluster.start()
         with cluster.client() as kv:
             yield kv
@@ -119,11 +123,21 @@ def test_lease_with_10_000_keys_expires() -> None:
 
 
 def _caller(access: Access, recorded: dict[str, Any]) -> Caller:
+    """Return the caller after the move, in which only admins' certificates keep their role."""
     if recorded["credential"] == "certificate":
-        return Caller(recorded["name"], recorded["role"] == "admin", recorded["serial"], bytes(32))
+        role = "admin" if recorded["role"] == "admin" else ""
+        return Caller(recorded["name"], role, recorded["serial"], bytes(32))
     user = access.users[recorded["name"]]
-    assert user.role == recorded["role"]
-    return Caller(user.name, user.role == "admin", user.serial, user.password_id, user.role)
+    return Caller(user.name, "", user.serial, user.password_id, Credential.PASSWORD)
+
+
+# The certificates whose access changes, as the restore announces.
+_CHANGED_DECISIONS: dict[str, dict[str, list[str]]] = {
+    "viewer": {"write": ["web/x"]},  # Its certificate no longer caps its grant.
+    "pg": {"read": ["app/x", "key/1"], "write": ["app/x"]},  # It shares the etcd user's roles.
+    "stranger": {"read": [], "write": []},
+    "onlooker": {"read": []},
+}
 
 
 @pytest.mark.parametrize(
@@ -135,7 +149,9 @@ def _caller(access: Access, recorded: dict[str, Any]) -> Caller:
         ("repository", "second-timeline"),
     ],
 )
-def test_access_rules_and_decisions_are_unchanged(file: str, state: str, tmp_path: Path) -> None:
+def test_converted_rules_keep_credentials_and_decisions(
+    file: str, state: str, tmp_path: Path
+) -> None:
     pytest.importorskip("pyrage")
     expected = recorded_states()[state]
     timeline = expected.cluster_id if file == "repository" else None
@@ -146,14 +162,18 @@ def test_access_rules_and_decisions_are_unchanged(file: str, state: str, tmp_pat
 
     rules = _as_recorded(access.to_dict())
     token_keys = dict(expected.access["token_keys"])
-    users = [[*user, token_keys.get(user[0], "")] for user in expected.access["users"]]
-    assert rules.pop("users") == users
-    assert rules == {field: expected.access[field] for field in rules}
-    for recorded in expected.decisions["callers"]:
+    users = {name: fields for name, _roles, *fields in rules["users"]}
+    for name, _role, *fields in expected.access["users"]:
+        assert users[name] == [*fields, token_keys.get(name, "")]
+    for field in ("revoked", "auth_enabled"):
+        assert rules[field] == expected.access[field]
+    for old in expected.decisions["callers"]:
+        changes = _CHANGED_DECISIONS if old["credential"] == "certificate" else {}
+        recorded = old | changes.get(old["name"], {})
         caller = _caller(access, recorded)
         for text in expected.decisions["keys"]:
             key = text.encode("latin-1")
             may_read = not access.check(caller, ops.Get(key))
-            may_write = recorded["role"] != "reader" and not access.check(caller, ops.Put(key, b""))
+            may_write = not access.check(caller, ops.Put(key, b""))
             assert may_read == (text in recorded["read"]), (caller.name, key)
             assert may_write == (text in recorded["write"]), (caller.name, key)

@@ -15,14 +15,13 @@ from tests.system.isolation.harness import (
 
 @pytest.fixture
 def node(start_cluster: StartCluster) -> Cluster:
-    """A node with two writers, who each have a prefix and certificates for both protocols."""
+    """A node with two users, who each have a prefix and certificates for both protocols."""
     raise_open_file_limit()
     node = start_cluster(1, etcd="https", metrics=True)
     node.wait_timeout_s = TIMEOUT_S
     with node.client() as admin:
         for name, prefix in ((ATTACKER, ATTACKER_PREFIX), (VICTIM, VICTIM_PREFIX)):
             admin.access.grant(name, write=[prefix])
-            admin.access.user(name, "writer")
-            node.issue(name, "writer")
+            node.issue(name, "client")
             node.etcd.certify(name)
     return node

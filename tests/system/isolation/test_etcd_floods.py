@@ -70,7 +70,8 @@ class EtcdVictim:
 @pytest.fixture(autouse=True)
 def _create_admin_and_data(node: Cluster) -> None:
     with node.client() as kv:
-        kv.access.user(ADMIN, "admin", hash_password("sesame"))
+        kv.access.user_add(ADMIN, hash_password("sesame"))
+        kv.access.assign(ADMIN, "admin")
     node.etcd.certify(ADMIN)
     with node.client(principal=ATTACKER) as kv:
         kv.execute(ops.LeaseGrant(lease=ATTACKER_LEASE, ttl_ms=10**8))

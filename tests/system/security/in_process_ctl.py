@@ -6,7 +6,7 @@ from typing import Any
 
 from click.testing import CliRunner, Result
 
-from dkv.security.certificate import Certificate
+from dkv.security.certificate import CLIENT_ROLES, Certificate
 from dkv.security.identity import load_certificate
 from dkv.security.trust_file import load_trust
 from dkv_cli.ctl.main import cli
@@ -54,4 +54,4 @@ class InProcessCtl:
         """Load the current certificate of the principal under test."""
         path = self.certs / f"{self.name}.cert"
         trust = load_trust(self.certs / "trust")
-        return load_certificate(path, trust, None, ("admin", "writer", "reader"))
+        return load_certificate(path, trust, None, CLIENT_ROLES)

@@ -42,9 +42,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def name(cluster: Cluster) -> str:
-    """The name of a new principal with the writer role."""
+    """The name of a new client, whose certificate carries no role."""
     name = f"app{next(_PRINCIPAL_NUMBERS):03}"
-    issue(cluster.authority, cluster.directory / "certs", name, "writer")
+    issue(cluster.authority, cluster.directory / "certs", name, "client")
     return name
 
 
@@ -71,18 +71,17 @@ def app(cluster: Cluster, name: str) -> Iterator[Client]:
 
 # -- the client ----------------------------------------------------------------------------------
 def test_grants_of_one_call_are_applied_atomically(admin: Client, app: Client, name: str) -> None:
-    """Otherwise a running application would briefly be restricted to the first grant."""
     assert admin.access.grant(name, read="config/", write=[b"a/", "b/"])
     assert not admin.access.grant(name, write="a/")
-    assert app.access.rules().names.keys() == {name}
-    grants = admin.access.rules().names[name]
-    assert [(grant.prefix, grant.write, grant.author) for grant in grants] == [
+    assert [user.name for user in app.access.rules().users] == [name]
+    permissions = admin.access.rules().roles[f"@{name}"]
+    assert [(row.start, row.write, row.author) for row in permissions] == [
         (b"a/", True, "admin"),
         (b"b/", True, "admin"),
         (b"config/", False, "admin"),
     ]
     before = admin.status().log.last_index
-    assert admin.access.remove(name, write=["a/", "b/"])
+    assert admin.access.remove(name, ["a/", "b/"])
     assert admin.status().log.last_index == before + 1
 
 
@@ -90,7 +89,7 @@ def test_grants_of_one_async_call_are_applied_atomically(cluster: Cluster, name:
     async def count_new_entries() -> int:
         async with cluster.async_client() as kv:
             # The first write opens a session, which takes a log entry of its own.
-            await kv.access.remove(name)
+            await kv.put(name, "")
             before = (await kv.status()).log.last_index
             assert await kv.access.grant(name, read=["a/", "b/"], write="c/")
             return int((await kv.status()).log.last_index - before)
@@ -102,12 +101,13 @@ def test_an_empty_list_of_prefixes_does_not_mean_all(admin: Client, name: str) -
     with pytest.raises(Invalid, match="no prefixes to grant"):
         admin.access.grant(name, read=[])
     admin.access.grant(name, read="")
-    assert not admin.access.remove(name, read=[])
-    assert admin.access.remove(name, read="")
-    assert admin.access.rules().names[name] == ()
+    assert not admin.access.remove(name, [])
+    assert admin.access.remove(name, "")
+    assert f"@{name}" not in admin.access.rules().roles
 
 
 def test_denied_renewal_loses_lease(admin: Client, app: Client, name: str) -> None:
+    admin.access.grant(name, write=f"{name}/")
     lease = app.lease(10)  # The denial must arrive before the lease expires, even under load.
     admin.access.remove(name)
     assert lease.lost.wait(WAIT_TIMEOUT_S)
@@ -118,6 +118,7 @@ def test_denied_renewal_loses_lease(admin: Client, app: Client, name: str) -> No
 def test_renewing_lease_of_other_principal_does_not_fail_rest_of_batch(
     cluster: Cluster, admin: Client, app: Client, name: str
 ) -> None:
+    admin.access.grant(name, write=f"{name}/")
     leases = app.lease_grant(60), admin.lease_grant(60), app.lease_grant(70)
 
     async def renew() -> list[Any]:
@@ -141,7 +142,7 @@ def test_removing_grant_fails_election_leader_candidate_and_observer(
     with ThreadPoolExecutor(1) as pool:
         campaign = pool.submit(waiter.campaign, "c", WAIT_TIMEOUT_S)
         wait_until(lambda: admin.count(f"{name}/lead/") == 2, "the second candidate is queued")
-        admin.access.remove(name, write=f"{name}/lead/")
+        admin.access.remove(name, f"{name}/lead/")
         assert isinstance(campaign.exception(), Denied)
     with pytest.raises(Denied):
         next(leaders)
@@ -201,37 +202,29 @@ def test_one_grant_suffices_for_lock_and_watch(
 # -- dkvctl access -------------------------------------------------------------------------------
 def test_grants_can_be_added_listed_and_removed(ctl: InProcessCtl, app: Client) -> None:
     output = ctl.output("access grant NAME --read config/ --write 'my app/' --read config/db/")
-    assert "NAME may read config/, read config/db/, write 'my app/'\n" in output
-    assert "first grant" in output
-    assert ctl.output("access grant NAME --read config/").endswith("(unchanged)\n")
-    rows = [line.split()[:4] for line in ctl.output("access list NAME").splitlines()[1:3]]
-    assert rows == [["NAME", "read", "config/", "admin"], ["NAME", "read", "config/db/", "admin"]]
+    assert all(f'"{prefix}"' in output for prefix in ("config/", "config/db/", "my app/"))
+    assert not ctl.json("access grant NAME --read config/")["changed"]
+    assert 'write the prefix "my app/"' in ctl.output("access list NAME")
 
-    output = ctl.output("access remove NAME --read config/ --read 'my app/'", Exit.NOT_FOUND)
-    assert "no grant to read 'my app/' was found (NAME may read config/, read" in output
-    assert len(ctl.json("access list NAME")["names"][0]["grants"]) == 3
-    output = ctl.output("access remove NAME --read config/db/")
-    assert "can still access config/db/ through its grant to read config/\n" in output
-    assert ctl.output("access remove NAME") == "NAME has no access to any key\n"
-    assert ctl.output("access list NAME").splitlines()[1].split() == ["NAME", "none"]
-    with pytest.raises(Denied):
-        app.get("config/db")
-    # `--forget` deletes the principal's entry, so that only its role limits it again.
-    assert not ctl.json("access remove NAME --forget")["restricted"]
+    assert '"typo/"' in ctl.output("access remove NAME config/ typo/", Exit.NOT_FOUND)
+    assert len(ctl.json("access list NAME")["roles"][0]["permissions"]) == 3
+    assert '"config/"' in ctl.output("access remove NAME config/db/")
     assert app.get("config/db") is None
-    ctl.run("access remove NAME --forget", Exit.NOT_FOUND)
-    assert "had no grants" in ctl.output("access remove NAME")
-
-
-def test_access_require_denies_principal_without_grants(ctl: InProcessCtl, app: Client) -> None:
-    try:
-        assert "only admins and clients with a grant can access" in ctl.output("access require on")
-        assert ctl.json("access list")["required"]
-        ctl.run("access test NAME get k", Exit.FAILED)
+    for line in ("access remove NAME", "access user delete NAME"):
+        ctl.run(line)
         with pytest.raises(Denied):
-            app.get("k")
-    finally:
-        assert ctl.json("access require off") == {"required": False, "changed": True}
+            app.get("config/db")
+        ctl.run("access remove NAME", Exit.NOT_FOUND)
+
+
+def test_certificate_without_a_role_has_only_the_roles_of_its_user(
+    ctl: InProcessCtl, app: Client
+) -> None:
+    ctl.run("access test NAME get k", Exit.FAILED)
+    with pytest.raises(Denied):
+        app.get("k")
+    ctl.run("access role assign reader NAME")
+    assert "wider access" in ctl.output("access grant NAME --read config/")
     assert app.get("k") is None
 
 
@@ -265,25 +258,27 @@ def test_access_test_predicts_result_of_command(ctl: InProcessCtl, name: str) ->
 
 def test_access_test_depends_on_role_and_caller(ctl: InProcessCtl, name: str) -> None:
     ctl.run("access grant NAME --write w/")
-    assert "assumes that NAME has role writer" in ctl.output("access test NAME put w/k")
-    assert "role reader" in ctl.output("access test NAME put w/k --role reader", Exit.FAILED)
-    assert ctl.output("access test NAME put k --role admin") == "yes\n"
-    assert ctl.output("access test NAME put w/k", principal=name) == "yes\n"
+    assert "carries no role" in ctl.output("access test NAME put w/k")
+    assert ctl.output("access test NAME put w/k --certificate-role reader") == "yes (role @NAME)\n"
+    ctl.run("access test NAME put k --certificate-role reader", Exit.FAILED)
+    assert ctl.output("access test NAME put k --certificate-role admin") == "yes (role admin)\n"
+    assert "yes (role @NAME)" in ctl.output("access test NAME put w/k", principal=name)
     ctl.run("access test reader put k", Exit.FAILED, "reader")
     # A writer cannot see the grants of another principal.
     ctl.run("access test NAME put k", Exit.DENIED, "writer")
-    ctl.run("access remove NAME --write w/", Exit.DENIED, "writer")
+    ctl.run("access remove NAME w/", Exit.DENIED, "writer")
 
 
 # -- dkvctl certs revoke -------------------------------------------------------------------------
 def test_revocation_covers_future_dated_certificate_until_it_expires(
     cluster: Cluster, ctl: InProcessCtl, name: str
 ) -> None:
+    ctl.run("access grant NAME --read k")
     key = ctl.certificate().curve_key
     # A certificate's serial number is its time of issue in milliseconds.
     future_ms = time.time_ns() // 1_000_000 + 600_000
-    long_lived_cert = cluster.authority.certify(name, key, "writer", future_ms - 1, AUTHORITY_DAYS)
-    renewed_cert = cluster.authority.certify(name, key, "writer", future_ms, 1)
+    long_lived_cert = cluster.authority.certify(name, key, "client", future_ms - 1, AUTHORITY_DAYS)
+    renewed_cert = cluster.authority.certify(name, key, "client", future_ms, 1)
     (ctl.certs / f"{name}.cert").write_bytes(renewed_cert.text)
     ctl.run("certs revoke NAME --dir DIR")
     (row,) = ctl.json("access list NAME")["revoked"]
@@ -316,6 +311,7 @@ def test_revoke_finds_authority_next_to_admin_credentials(ctl: InProcessCtl) -> 
 
 
 def test_revoke_without_authority_takes_key_from_bundle(ctl: InProcessCtl, name: str) -> None:
+    ctl.run("access grant NAME --read k")
     ctl.run("certs client NAME --dir DIR --bundle stolen.dkvkey")
     ctl.credentials_dir = shutil.copytree(
         ctl.certs, Path("laptop"), ignore=shutil.ignore_patterns("authority*")
@@ -329,40 +325,21 @@ def test_revoke_without_authority_takes_key_from_bundle(ctl: InProcessCtl, name:
     assert keys == {None, ctl.certificate().curve_key.hex()}
 
 
-def test_prune_undoes_revocation_changes_of_compromised_admin(
-    ctl: InProcessCtl, cluster: Cluster, admin: Client, name: str
+@pytest.mark.parametrize("user", ["alice@example.com", "system:apiserver"])
+def test_every_user_name_can_be_revoked(ctl: InProcessCtl, user: str) -> None:
+    ctl.run(f"certs client {user} --dir DIR")
+    ctl.run(f"certs revoke {user} --dir DIR")
+    (row,) = ctl.json(f"access list {user}")["revoked"]
+    assert row["key"]
+
+
+def test_assigned_admin_may_revoke_but_not_reset(
+    ctl: InProcessCtl, admin: Client, name: str
 ) -> None:
-    ctl.run("certs client NAME-lost --dir DIR")
-    ctl.run("certs revoke NAME-lost --dir DIR")
-    [lost_key_revocation] = [
-        row for row in admin.access.rules().revoked if row.name == f"{name}-lost"
-    ]
-    ctl.run("certs client NAME-boss --role admin --dir DIR")
-    with cluster.client(principal=f"{name}-boss") as attacker:
-        attacker.access.revoke(name, serial=2**62, until=2**62)
-        assert attacker.execute(
-            ops.AccessUnrevoke(
-                lost_key_revocation.name,
-                lost_key_revocation.serial,
-                lost_key_revocation.author,
-                lost_key_revocation.key,
-            )
-        ).result
-    # `certs prune` undoes the changes that this admin made to the list of revocations.
-    prune = "certs prune NAME-boss --dir DIR --yes"
-    assert "certs revoke NAME-boss" in ctl.output(prune, Exit.FAILED)
-    ctl.run("certs revoke NAME-boss --dir DIR")
-    assert "--new-key admin" in ctl.output(prune, Exit.DENIED)
-    ctl.run("certs client NAME-rescue --role admin --dir DIR")
-    assert "1 revocation deleted" in ctl.output(prune, principal=f"{name}-rescue")
-    revoked_names = {
-        revocation.name
-        for revocation in admin.access.rules().revoked
-        if revocation.name.startswith(name)
-    }
-    assert revoked_names == {f"{name}-lost", f"{name}-boss"}
-    with cluster.client(principal=name) as app:
-        app.put(name, "back")
+    admin.access.user_add(name)
+    admin.access.assign(name, "admin")
+    ctl.run("certs revoke NAME-other --force", principal=name)
+    assert "--role admin" in ctl.output("access reset --yes", Exit.DENIED, name)
 
 
 def test_a_revocation_needs_no_session(admin: Client, name: str) -> None:
@@ -395,8 +372,8 @@ def test_a_refused_revocation_changes_nothing(ctl: InProcessCtl, admin: Client, 
     for line, code, expected_text in (
         ("n1 --dir DIR", Exit.USAGE, "dkvctl member remove n1"),
         ("n1", Exit.USAGE, "dkvctl member remove n1"),
-        ("server --dir DIR --force", Exit.USAGE, "--new-key server"),
-        ("server", Exit.USAGE, "--new-key server"),
+        ("server --dir DIR --force", Exit.USAGE, "certs rotate"),
+        ("server", Exit.USAGE, "certs rotate"),
         ("admin", Exit.FAILED, "--force"),
         ("typo --dir DIR", Exit.NOT_FOUND, "typo"),
         ("NAME --dir other", Exit.USAGE, "in other"),

@@ -98,7 +98,7 @@ def test_revoked_key_stays_revoked(tmp_path: Path) -> None:
         # A serial number is the time of issue in milliseconds.
         newer_serial = ctl.certificate().serial + 1
         renewed_cert = cluster.authority.certify(
-            "web", stolen_cert.curve_key, "writer", newer_serial, 1
+            "web", stolen_cert.curve_key, "client", newer_serial, 1
         )
         (cluster.directory / "attacker.cert").write_bytes(renewed_cert.text)
         assert_only_new_key_works(cluster)

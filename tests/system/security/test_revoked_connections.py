@@ -102,12 +102,10 @@ def test_client_recovers_with_certificate_of_another_principal(node: Cluster) ->
         kv.put("renamed", "2")
 
 
-def test_principal_without_grants_can_read_node_status(node: Cluster) -> None:
-    with node.client() as admin:
-        admin.execute(ops.AccessRequire(True))
-    node.wait_for_log("n1", "access_require on=True")
+def test_client_without_roles_can_read_node_status(node: Cluster) -> None:
+    node.issue("nobody", "client")
     for args in (["status"], ["health"], ["top", "--once"]):
-        result = run_dkvctl(node, "reader", *args)
+        result = run_dkvctl(node, "nobody", *args)
         assert result.returncode == 0, result.stderr
 
 

@@ -142,7 +142,10 @@ def test_every_pod_is_restricted_and_runs_no_shell() -> None:
             assert container.get("command", ["dkv"])[0] in ("dkv", "dkvctl", "sleep")
 
 
-@pytest.mark.parametrize("values", [(), (*BUCKET, *RESTORE), ("restore.keepRevision=true",)])
+@pytest.mark.parametrize(
+    "values",
+    [(), (*BUCKET, *RESTORE), ("restore.keepRevision=true", "restore.resetAccessSecret=r")],
+)
 def test_every_variable_command_and_option_exists(values: tuple[str, ...]) -> None:
     variables = {f"DKV_{str(p.name).upper()}" for p in dkv.params}
     variables |= {"NAMESPACE", "DKV_BACKUP_URL", *(str(p.envvar) for p in dkvctl.params)}
@@ -517,6 +520,7 @@ def test_large_number_in_env_keeps_its_notation(tmp_path: Path) -> None:
         ("dkv", "restore.toTime=2030-01-31T12:00:00Z", "needs restore.url"),
         ("dkv", "restore.toRevision=7", "needs restore.url"),
         ("dkv", "restore.timeline=ab12", "needs restore.url"),
+        ("dkv", "restore.resetAccessSecret=r", "needs a deadline"),
         ("dkv", "restore.keepRevision=true", "needs a deadline"),
         ("dkv", f"{DEADLINE},restore.url=s3://b,restore.keepRevision=true", "reuse revisions"),
         ("dkv", f"{DEADLINE},env.DKV_INITIAL_CLUSTER_STATE=new", "an empty cluster"),

@@ -29,6 +29,7 @@ from dkv_cli.ctl.commands.access_shared import (
 )
 from dkv_cli.ctl.commands.access_users import user_group
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
+from dkv_cli.entry_point import LazyCommand
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows
 from dkv_cli.parameter_types import BYTES
@@ -66,6 +67,13 @@ def access() -> None:
 access.add_command(user_group)
 access.add_command(role_group)
 access.add_command(auth)
+access.add_command(
+    LazyCommand(
+        "reset",
+        "Delete all users, roles and unrecorded revocations, to remove an intruder.",
+        "dkv_cli.ctl.commands.certs_revoke",
+    )
+)
 
 
 # -- changes -------------------------------------------------------------------------------------

@@ -440,13 +440,6 @@ certs.add_command(
         "dkv_cli.ctl.commands.certs_revoke",
     )
 )
-certs.add_command(
-    LazyCommand(
-        "prune",
-        "Delete revocations made with a compromised admin key.",
-        "dkv_cli.ctl.commands.certs_revoke",
-    )
-)
 
 
 @certs.command()

@@ -1,11 +1,11 @@
-"""`dkvctl certs revoke` and `dkvctl certs prune`. See `dkv.admin.revocations`.
+"""`dkvctl certs revoke` and `dkvctl access reset`, which use the cluster and the CA directory.
 
 A revocation applies to a principal: a named client, node or user of the etcd API. It covers all of
 the principal's certificates up to a serial number. Serial numbers are times of issue, so
 certificates that are issued later are not covered.
 
 Revocations are stored in the cluster, and also in the directory of the certificate authority (CA)
-if it is available. `prune` compares the two to find revocations that an attacker has made.
+if it is available. A reset compares the two to find revocations that an attacker has made.
 """
 
 from pathlib import Path
@@ -13,26 +13,27 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
+from dkv.admin.access_reset import fetch_reset_plan, reset_cluster
 from dkv.admin.revocations import (
     NotRevocableError,
     RevocationFailedError,
     RevocationResult,
     contains_authority,
     fetch_principal_status,
-    plan_prune,
     revoke_certificates,
 )
-from dkv.client import Client, RequestError
+from dkv.client import Client, RequestError, User
 from dkv.client.config.caller_identity import CallerIdentity, load_caller_identity
-from dkv.formatting.text import format_count, format_timestamp
-from dkv.ids import check_name
+from dkv.formatting.text import format_timestamp
+from dkv.ids import check_user_name
 from dkv.security.identity import AUTHORITY_KEY_FILE
 from dkv.security.issuing.directory import ADMIN
+from dkv.security.issuing.revocation_file import read_revocation_file, read_revocations
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
 from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import DIRECTORY, FILE
-from dkv_cli.prompts import confirm
+from dkv_cli.reset_prompt import confirm_reset, revocations_option, yes_option
 
 _dir_option = click.option(
     "--dir",
@@ -44,7 +45,6 @@ _dir_option = click.option(
     help="CA directory. If omitted, dkvctl looks for the CA next to your bundle or trust file, "
     "and then in the default directory.",
 )
-_MAX_LISTED_NAMES = 20
 
 
 @click.command(cls=CtlCommand)
@@ -69,15 +69,15 @@ def revoke(
     """Revoke all certificates issued so far to the client or node NAME.
 
     Requires the admin role, and cannot be undone. The cluster rejects the certificates and closes
-    their connections. NAME keeps its grants, and its leases expire. If NAME is a cluster member,
+    their connections. NAME keeps its roles, and its leases expire. If NAME is a cluster member,
     remove it first with `dkvctl member remove`.
 
     Run this command with access to the CA directory, so that `dkvctl certs renew` and `dkvctl certs
     client` generate a new key for NAME instead of reusing the compromised key.
     """
-    check_name(name, "NAME")
+    check_user_name(name, "NAME")
     options = global_options.client_options()
-    caller = _require_admin(load_caller_identity(options))
+    caller = _require_certificate(load_caller_identity(options))
     with Client(**options) as kv:
         try:
             principal = fetch_principal_status(kv, name)
@@ -104,12 +104,11 @@ def revoke(
         {"name": name, "serial": result.serial, "keys": [key.hex() for key in result.keys]},
         f"revoked all certificates issued to {name} up to {format_timestamp(result.serial)}",
     )
-    is_user = principal.user is not None
-    _print_next_steps(name, result, directory, has_authority=has_authority, is_user=is_user)
+    _print_next_steps(name, result, directory, has_authority=has_authority, user=principal.user)
 
 
 def _print_next_steps(
-    name: str, result: RevocationResult, directory: Path, *, has_authority: bool, is_user: bool
+    name: str, result: RevocationResult, directory: Path, *, has_authority: bool, user: User | None
 ) -> None:
     if result.is_node:
         print_note(_node_instructions(name, directory))
@@ -117,75 +116,80 @@ def _print_next_steps(
             print_note(_missing_authority_warning(name, result.keys))
         return
     roles = [certificate.role for certificate in result.certificates]
-    if ADMIN in roles:
+    if ADMIN in roles or (user and ADMIN in user.roles):
         print_note(
-            "If this admin key was stolen, check `dkvctl access list` and `dkvctl member list` for "
-            f"unauthorised changes, and run `dkvctl certs prune {name}` to delete any revocations "
-            "made by the attacker."
+            "If this admin's credentials were stolen, the attacker may have added users. Remove "
+            'them with `dkvctl access reset`; see "Compromised admin key" in docs/security.md.'
         )
-    if is_user:
+    if user:
         print_note(
-            f"The etcd user {name} now needs a new certificate (`dkvctl certs etcd {name}`)"
-            f" or a new password (`dkvctl access user {name} --password`)."
+            f"To use the etcd API, {name} now needs a new certificate (`dkvctl certs etcd {name}`)"
+            f" or a new password (`dkvctl access user password {name}`)."
         )
-        if not result.certificates:
-            return
     if not has_authority:
         print_note(_missing_authority_warning(name, result.keys))
     elif result.certificates:
         print_note(
-            f"To issue a new key and bundle, run `dkvctl certs client {name} --role {roles[0]} "
+            f"To issue a new key and bundle, run `dkvctl certs client {name} "
             f"--dir {directory} --bundle {name}.dkvkey`."
         )
-    else:
+    elif not user:
         print_note(f"To issue a new key and certificate, run `dkvctl certs client {name}`.")
 
 
 @click.command(cls=CtlCommand)
-@click.argument("name")
 @_dir_option
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@revocations_option
+@yes_option
 @click.pass_obj
-def prune(global_options: GlobalOptions, name: str, directory: Path, yes: bool) -> None:
-    """Delete the revocations made with the compromised key of the admin NAME.
+def reset(
+    global_options: GlobalOptions, directory: Path, revocations: Path | None, yes: bool
+) -> None:
+    """Delete all users, roles and unrecorded revocations, to remove an intruder.
 
-    Revoke NAME first. Revocations recorded in the CA directory are kept, and are restored if the
-    cluster lacks them. All other revocations made by NAME are deleted, so the affected certificates
-    work again. Your own certificate must have the admin role, and must be newer than these
-    revocations.
+    Revoke the stolen certificates first. Revocations that the CA directory records are kept, and
+    are added if the cluster lacks them. Authentication is enabled. The command lists the changes
+    and asks before it makes them. Keys and members are not affected.
+
+    Your certificate must carry the admin role, and must be newer than the revocations to delete.
     """
-    check_name(name, "NAME")
     options = global_options.client_options()
-    caller = _require_admin(load_caller_identity(options))
+    caller = _require_certificate(load_caller_identity(options))
+    if caller.certificate.role != ADMIN:
+        raise CommandError(
+            "a reset requires a certificate that carries the admin role; issue one with `dkvctl "
+            "certs client NEW_NAME --role admin`",
+            Exit.DENIED,
+        )
     directory = _find_ca_directory(directory, options.get("bundle") or options.get("cacert"))
-    if not _check_ca_directory(directory, caller.trust.domain):
+    if revocations:
+        records = read_revocation_file(revocations)
+    elif contains_authority(directory, caller.trust.domain):
+        records = read_revocations(directory)
+    else:
         raise click.UsageError(
-            f"this cluster's CA is not in {directory}; set --dir to the CA directory"
+            f"this cluster's CA is not in {directory}; set --dir to the CA directory, or "
+            "--revocations to a copy of its file `revoked`"
         )
     with Client(**options) as kv:
-        # `unrecorded` revocations exist only in the cluster, and `missing` ones only at the CA.
-        plan = plan_prune(kv, caller.certificate, name, directory)
-        count_text = format_count(len(plan.unrecorded), "revocation")
-        if plan.unrecorded and not yes:
-            names = sorted({revocation.name for revocation in plan.unrecorded})
-            ellipsis = ", …" if len(names) > _MAX_LISTED_NAMES else ""
-            name_list = ", ".join(names[:_MAX_LISTED_NAMES]) + ellipsis
-            confirm(f"Delete {count_text} ({name_list})?", "nothing was deleted")
-        plan.apply(kv)
-    record = {"name": name, "deleted": len(plan.unrecorded), "restored": len(plan.missing)}
+        plan = fetch_reset_plan(kv, records)
+        confirm_reset(plan, yes=yes)
+        reset_cluster(kv, caller.certificate, plan, records)
     print_result(
-        global_options.output_format, record, f"{count_text} deleted, {len(plan.missing)} restored"
+        global_options.output_format,
+        {
+            "deleted_users": len(plan.users),
+            "deleted_roles": len(plan.roles),
+            "deleted_revocations": len(plan.unrecorded),
+            "added_revocations": len(plan.missing),
+        },
+        "access rules reset; now check `dkvctl member list`, and recreate your users and roles",
     )
 
 
-def _require_admin(caller: CallerIdentity | None) -> CallerIdentity:
+def _require_certificate(caller: CallerIdentity | None) -> CallerIdentity:
     if caller is None:
-        raise click.UsageError("a cluster that runs with --insecure has no certificates to revoke")
-    if caller.certificate.role != ADMIN:
-        actual = f"{caller.certificate.name} has role {caller.certificate.role}"
-        raise CommandError(
-            f"managing revocations requires the admin role, but {actual}", Exit.DENIED
-        )
+        raise click.UsageError("this command needs certificates, so it cannot run with --insecure")
     return caller
 
 
@@ -221,12 +225,11 @@ def _node_instructions(name: str, directory: Path) -> str:
     return (
         f"To add {name} to the cluster again:\n"
         f"  1. Run `dkvctl certs renew --new-key {name} --dir {directory}`.\n"
-        f"  2. Copy {name}.cert to every node, and send each node SIGHUP.\n"
+        f"  2. Copy {name}.cert to every node.\n"
         f"  3. Run `dkvctl member add {name}`.\n"
         f"  4. Start {name} with its new key and an empty data directory.\n"
         "If the node's files were stolen, the attacker also has the server key and can impersonate "
-        "the cluster to clients. Rotate that key, change all user passwords, and check `dkvctl "
-        'access list` and `dkvctl member list`. See "Compromised keys" in docs/security.md.'
+        'the cluster to clients. Follow "Compromised node key" in docs/security.md.'
     )
 
 

@@ -1,0 +1,83 @@
+"""A reset against an intruder who forges revocations, or acts between its requests."""
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from dkv.admin.access_reset import build_reset_rules, fetch_reset_plan, plan_reset, reset_cluster
+from dkv.admin.revocations import revocation_expiry_s
+from dkv.client import Client
+from dkv.host.clock import now_ms
+from dkv.kv.access import ADMIN, NO_RULES, Access, Revocation, apply_change
+from dkv.messages.entries import Caller
+from dkv.protocol import ops
+from dkv.security.certificate import Certificate
+from dkv.security.issuing.revocation_file import RevocationRecord
+from dkv.tool_errors import PreconditionError
+
+NOW_MS = now_ms()
+OPERATOR = Caller("admin", ADMIN, NOW_MS, b"a" * 32)
+THIEF = Caller("thief", ADMIN, NOW_MS - 9, b"t" * 32)
+RECORD = RevocationRecord("thief", NOW_MS - 5, None)
+GENUINE = Revocation("thief", RECORD.serial, revocation_expiry_s(RECORD.serial), b"", "admin", 1)
+
+
+def run_reset(
+    access: Access, records: list[RevocationRecord], after_change: Callable[[Access], Access]
+) -> Access:
+    def execute(op: Any) -> SimpleNamespace:
+        nonlocal access
+        if not isinstance(op, ops.Access):
+            access = after_change(apply_change(access, op, OPERATOR, NOW_MS))
+        return SimpleNamespace(result=access.to_dict())
+
+    def revoke(name: str, serial: int, until: int, key: bytes | None) -> None:
+        execute(ops.AccessRevoke(name, serial, until, key or b""))
+
+    methods = SimpleNamespace(reset=lambda: execute(ops.AccessReset()), revoke=revoke)
+    kv = cast(Client, SimpleNamespace(execute=execute, access=methods))
+    caller = SimpleNamespace(name=OPERATOR.name, serial=OPERATOR.serial, curve_key=OPERATOR.key)
+    reset_cluster(kv, cast(Certificate, caller), fetch_reset_plan(kv, records), records)
+    return access
+
+
+def add_back_door(access: Access) -> Access:
+    if access.is_revoked(THIEF):
+        return access
+    return apply_change(access, ops.AccessRoleGrant("@mole", b"", b"", True), THIEF, NOW_MS)
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        (GENUINE._replace(until=GENUINE.until - 1),),
+        (GENUINE._replace(until=GENUINE.until - 1, author="mole"),),
+        (GENUINE._replace(serial=NOW_MS), GENUINE._replace(serial=1)),
+        (GENUINE, GENUINE._replace(author="mole")),
+    ],
+)
+def test_forged_revocations_are_replaced_without_a_gap(entries: tuple[Revocation, ...]) -> None:
+    def assert_revoked(access: Access) -> Access:
+        assert access.is_revoked(THIEF)
+        return access
+
+    (entry,) = run_reset(Access(revoked=entries), [RECORD], assert_revoked).revoked
+    assert (entry.serial, entry.until) == (GENUINE.serial, GENUINE.until)
+
+
+def test_user_added_before_the_revocation_returns_is_deleted() -> None:
+    assert not run_reset(NO_RULES, [RECORD], add_back_door).users
+
+
+def test_reset_fails_while_an_unrevoked_admin_interferes() -> None:
+    with pytest.raises(PreconditionError, match="during the reset"):
+        run_reset(NO_RULES, [], add_back_door)
+
+
+def test_restored_rules_omit_expired_records_and_need_no_further_reset() -> None:
+    records = [RevocationRecord("ancient", 1, None), RECORD, RECORD]
+    access = build_reset_rules(records)
+    assert [entry.name for entry in access.revoked] == ["thief"]
+    assert plan_reset(access, records).is_empty
