@@ -1,4 +1,4 @@
-"""The procedures in docs/security.md remove an intruder who has made every kind of access change."""
+"""The procedures in docs/security.md remove an intruder who made every kind of access change."""
 
 from pathlib import Path
 
