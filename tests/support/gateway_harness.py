@@ -157,15 +157,6 @@ class GatewayHarness:
         self.send(("authenticate", f"{name}:{role}:{user}".encode()), user=user)
         assert self.responses.pop().outcome.ok
 
-    def pass_barrier(self) -> None:
-        """Complete the read with which the gateway brings its access rules up to date."""
-        batch = self.take_actor_message().batch
-        self.handle(ReadIndexResponse(batch=batch, index=1))
-        self.take_actor_message()
-        self.handle(
-            ReadResponse(batch=batch, applied_index=1, indexes=(0,), responses=(OK_RESPONSE,))
-        )
-
     # -- assertions --------------------------------------------------------------------------------
     def error(self) -> tuple[str, str]:
         """Assert that the only output is one error, and return its code and `applied`.
@@ -202,3 +193,18 @@ class GatewayHarness:
         """Deliver the state machine's response to a batch that has a single operation."""
         response = OK_RESPONSE if code is Code.OK else pack_rejection(code, 5)
         self.handle(Applied(batch, (response,)))
+
+
+class AutoReadHarness(GatewayHarness):
+    """Completes reads immediately.
+
+    The gateway performs a linearizable read before a membership change or a denial, so that its
+    access rules are current.
+    """
+
+    def handle(self, *messages: Any) -> None:
+        super().handle(*messages)
+        if self.actor_messages and isinstance(self.actor_messages[-1], ReadIndex):
+            self.handle(ReadIndexResponse(self.actor_messages.pop().batch, 1))
+        elif self.actor_messages and isinstance(self.actor_messages[-1], Read):
+            self.handle(ReadResponse(self.actor_messages.pop().batch, (0,), (OK_RESPONSE,), 1))

@@ -125,7 +125,7 @@ class Replica:
         """
         # The author is a writer, unless it must be an admin to compact.
         role = "admin" if "compact" in map(operation_name, ops) else "writer"
-        caller = Caller(author, role)
+        caller = TRUSTED_CALLER if author == TRUSTED_CALLER.name else Caller(author, role)
         packed = pack_request(author, session, first_sequence, lowest_sequence, ops, caller)
         outcome = self.apply_entry(
             EntryKind.COMMANDS, pack_batch("n1", 1, 1, (packed,), self.quota)

@@ -10,6 +10,7 @@ have permissions on key ranges. Permissions only add up, and everything else is 
     changes                    the operations that change the rules
 """
 
+from dkv.ids import personal_role
 from dkv.kv.access.changes import AccessChange, Conflict, apply_change, reset_access
 from dkv.kv.access.denials import Denial, format_range
 from dkv.kv.access.permissions import Permissions
@@ -26,7 +27,6 @@ from dkv.kv.access.roles import (
     is_reserved_role,
     is_valid_range,
     is_valid_role_name,
-    personal_role,
     personal_role_owner,
     rename_reserved,
 )

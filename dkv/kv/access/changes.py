@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from enum import IntEnum
 
 from dkv.errors import Code
-from dkv.ids import is_valid_user_name
+from dkv.ids import is_valid_user_name, personal_role
 from dkv.kv.access.revocations import Revocation, RevocationId
 from dkv.kv.access.roles import (
     ADMIN,
@@ -17,7 +17,6 @@ from dkv.kv.access.roles import (
     is_reserved_role,
     is_valid_range,
     is_valid_role_name,
-    personal_role,
     personal_role_owner,
 )
 from dkv.kv.access.rules import Access

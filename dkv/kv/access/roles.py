@@ -3,7 +3,7 @@
 from collections.abc import Container, Mapping
 from typing import NamedTuple
 
-from dkv.ids import is_valid_user_name
+from dkv.ids import is_valid_user_name, personal_role
 
 READER = "reader"
 WRITER = "writer"
@@ -12,7 +12,7 @@ ADMIN = "admin"
 BUILT_IN_ROLES = (READER, WRITER, BACKUP, ADMIN)
 # etcd's name for both the admin role and the user who must have it.
 ROOT = "root"
-_PERSONAL_PREFIX = "@"  # No other name starts with it.
+_PERSONAL_PREFIX = personal_role("")  # No other name starts with it.
 
 
 class RangePermission(NamedTuple):
@@ -46,11 +46,6 @@ BUILT_IN_PERMISSIONS: Roles = {
 def is_valid_range(start: bytes, end: bytes) -> bool:
     """Return whether [start, end) contains a key. The lowest key is a zero byte."""
     return not end or max(start, b"\0") < end
-
-
-def personal_role(user: str) -> str:
-    """Return the name of the role that only this user can have."""
-    return _PERSONAL_PREFIX + user
 
 
 def personal_role_owner(role: str) -> str:

@@ -9,16 +9,16 @@ import pytest
 from dkv.limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
 from dkv.protocol.ops import operation
 from dkv_actors.process.logger import log_event
-from tests.support.gateway_harness import GatewayHarness
+from tests.support.gateway_harness import AutoReadHarness
 from tests.support.node_logging import configure_logging_with_clock
 
 PUT = ("put", b"k" * 1_000, b"v")
 COMPACT = ("compact", 1)
 
 
-def create_secure_gateway() -> GatewayHarness:
+def create_secure_gateway() -> AutoReadHarness:
     """Return a gateway with the reader "web" (connection key "w") and the admin "root" ("r")."""
-    harness = GatewayHarness(secure=True)
+    harness = AutoReadHarness(secure=True)
     harness.authenticate("web", "reader", "w")
     harness.authenticate("root", "admin", "r")
     harness.log_lines.clear()

@@ -34,7 +34,7 @@ from dkv.packing import pack, unpack
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
-from tests.support.gateway_harness import OK_RESPONSE, TTL_US, GatewayHarness
+from tests.support.gateway_harness import OK_RESPONSE, TTL_US, AutoReadHarness, GatewayHarness
 from tests.support.requests import session_header
 
 SESSION_HEADER = session_header(session=3, sequence=1)
@@ -186,7 +186,7 @@ def test_lost_session_after_gateway_retry_means_unknown_outcome() -> None:
 
 def test_invalid_operation_among_valid_writes_is_still_authorized() -> None:
     """The operation enters the log, and a cluster upgrade may make it valid before it applies."""
-    harness = GatewayHarness(secure=True)
+    harness = AutoReadHarness(secure=True)
     harness.authenticate("anna", "writer", "k1")
     ops = ("put", b"k", b"v"), ("compact", None, None, 7)
     harness.send(*ops, user="k1", **SESSION_HEADER)
@@ -194,6 +194,15 @@ def test_invalid_operation_among_valid_writes_is_still_authorized() -> None:
     harness.authenticate("root", "admin", "k2")
     harness.send(*ops, user="k2", **SESSION_HEADER)
     harness.take_actor_message()
+
+
+def test_denied_write_without_session_does_not_affect_its_neighbour() -> None:
+    harness = GatewayHarness(secure=True)
+    harness.authenticate("anna", "writer", "k1")
+    harness.send(PUT, ("compact",), user="k1")
+    (proposal,) = [msg for msg in harness.actor_messages if isinstance(msg, Propose)]
+    (request,) = proposal.requests
+    assert b"compact" not in request
 
 
 def test_write_in_session_is_reproposed_with_same_sequence_number() -> None:

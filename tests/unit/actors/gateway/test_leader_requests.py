@@ -20,10 +20,7 @@ from dkv.messages.messages import (
     AdminCall,
     AdminResponse,
     Propose,
-    Read,
-    ReadIndex,
     ReadIndexResponse,
-    ReadResponse,
     Refused,
 )
 from dkv.protocol.errors import InvalidRequestError
@@ -31,7 +28,7 @@ from dkv.protocol.ops import OPERATIONS, operation
 from dkv.protocol.schema import RawOp, Role
 from dkv_actors.cluster.admin_requests import AdminRequest, read_request
 from dkv_actors.gateway.principal import Principal
-from tests.support.gateway_harness import OK_RESPONSE, TTL_US, GatewayHarness
+from tests.support.gateway_harness import TTL_US, AutoReadHarness, GatewayHarness
 
 LEADER_OPERATIONS = [op for op, kind in OPERATIONS.items() if kind.route == "leader"]
 MEMBER_REMOVE = ("member_remove", "n2")
@@ -48,21 +45,6 @@ def verify_fake_certificate(text: bytes, user: str, _wall_s: int) -> Principal:
             name, Role.NONE, not_after=2**40, is_node=True, key=b"curve", certificate=text
         )
     return Principal(name, Role[role.upper()], not_after=2**40)
-
-
-class AutoReadHarness(GatewayHarness):
-    """Completes reads immediately.
-
-    The gateway performs a linearizable read before a membership change, so that it authorizes the
-    change against current access rules.
-    """
-
-    def handle(self, *messages: Any) -> None:
-        super().handle(*messages)
-        if self.actor_messages and isinstance(self.actor_messages[-1], ReadIndex):
-            self.handle(ReadIndexResponse(self.actor_messages.pop().batch, 1))
-        elif self.actor_messages and isinstance(self.actor_messages[-1], Read):
-            self.handle(ReadResponse(self.actor_messages.pop().batch, (0,), (OK_RESPONSE,), 1))
 
 
 def create_gateway(role: str, name: str = "n4") -> GatewayHarness:
@@ -139,7 +121,6 @@ def test_only_nodes_and_admins_can_fetch_join_information(role: str, is_allowed:
     harness = create_gateway(role)
     harness.send(("join_info",), user="k")
     if not is_allowed:
-        harness.pass_barrier()
         assert harness.error() == ("denied", "no")
         return
     (response,) = harness.responses

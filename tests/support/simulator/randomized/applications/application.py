@@ -19,6 +19,7 @@ from dkv.errors import RequestError, Unavailable, Uncertain
 from dkv.limits import KIB, MS
 from dkv.protocol.ops import explicit_arguments, operation
 from dkv.protocol.results import WatchResult
+from tests.support.access import grant_op
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.randomized.checks.oracle import Oracle
 
@@ -138,7 +139,7 @@ class Application:
 
     def _grant_prefix(self) -> None:
         grants = [
-            operationgrant_op(name=f"{self.name}.{number}", prefix=self.prefix, write=True)
+            grant_op(f"{self.name}.{number}", self.prefix, write=True)
             for number in range(_RESTRICTED_PRINCIPALS)
         ]
         outcomes = self.world.call_many(self.world.names[0], *grants)
