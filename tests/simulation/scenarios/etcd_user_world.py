@@ -25,8 +25,12 @@ class EtcdUserWorld(SecuredWorld):
         super().__init__(_verify)
         for name in self.names:
             assert self.authenticate(ETCD_SERVER, name).ok
-        self.change_access("access_user", name="pg", role="writer")
+        self.add_user("pg", "writer")
         self.wait(200_000)
+
+    def add_user(self, name: str, role: str) -> None:
+        self.change_access("access_user_add", name=name)
+        self.change_access("access_assign", name=name, role=role)
 
     def submit_as_user(
         self,
@@ -60,7 +64,7 @@ class EtcdUserWorld(SecuredWorld):
 
     def set_password(self, password_hash: str) -> bytes:
         """Set the password of the user "pg", and return the password's id."""
-        self.change_access("access_user", name="pg", role="writer", password=password_hash)
+        self.change_access("access_password", name="pg", password=password_hash)
         return (
             access_from_dict(self.call_as(ROOT, self.initial_leader, "access").result)
             .users["pg"]

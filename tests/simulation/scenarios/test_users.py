@@ -5,9 +5,8 @@ their requests with the user's name, but the node decides what each user may do.
 
 `world` is a simulated cluster that runs in virtual time.
 
-The source calls that server the etcd port. The operation `access_user` creates or updates a user,
-or removes the user if no role is given. A `serial` is the time at which a password or certificate
-was issued, and `access_revoke` revokes all of a user's credentials up to that serial.
+The source calls that server the etcd port. A `serial` is the time at which a password or
+certificate was issued, and `access_revoke` revokes all of a user's credentials up to that serial.
 """
 
 from typing import Any
@@ -21,13 +20,13 @@ from tests.simulation.scenarios.etcd_user_world import ETCD_SERVER, GET, PUT, Et
 from tests.simulation.scenarios.secured_world import ROOT
 
 
-def test_user_is_recorded_as_author_and_limited_by_role_and_grants() -> None:
+def test_user_is_recorded_as_author_and_limited_by_roles() -> None:
     world = EtcdUserWorld()
-    world.change_access("access_grant", name="pg", prefix=b"pg/", write=True)
+    world.change_access("access_unassign", name="pg", role="writer")
+    world.change_access("access_role_grant", name="@pg", start=b"pg/", end=b"pg0", write=True)
     assert world.call_as_user("pg", PUT).ok
     assert world.call_as_user("pg", GET).item.author == "pg"
-    # `access_require` is an admin operation that sets whether every client needs a grant.
-    for op in (("put", b"other", b""), ("get", b"other"), ("compact",), ("access_require", False)):
+    for op in (("put", b"other", b""), ("get", b"other"), ("compact",), ("access_auth", False)):
         assert world.call_as_user("pg", op).code == "denied"
     assert world.call_as_user("unknown", GET).code == "denied"
 
@@ -41,11 +40,11 @@ def test_admin_cannot_impersonate_user() -> None:
 @pytest.mark.parametrize(
     ("change", "values"),
     [
-        ("access_user", {}),
-        ("access_user", {"role": "reader"}),
+        ("access_user_delete", {}),
+        ("access_unassign", {"role": "writer"}),
         ("access_revoke", {"serial": 5, "until": INT_MAX}),
     ],
-    ids=["removed", "another role", "revoked"],
+    ids=["removed", "unassigned", "revoked"],
 )
 def test_user_change_is_enforced_on_lagging_node(
     op: RawOp, change: str, values: dict[str, Any]
@@ -66,7 +65,8 @@ def test_old_password_is_denied_on_lagging_node(is_recreated: bool) -> None:
     world.wait(200_000)
     world.pause_apply()
     if is_recreated:
-        world.change_access("access_user", name="pg")
+        world.change_access("access_user_delete", name="pg")
+        world.add_user("pg", "writer")
     new_password_id = world.set_password("old" if is_recreated else "new")
     watch = operation("watch", start=b"a", end=b"b", revision=1, wait_ms=4_000)
     request_ids = [

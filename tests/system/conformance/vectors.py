@@ -121,11 +121,15 @@ def sample_replies() -> Iterator[tuple[str, Any]]:
     newer = ((b"v", 5, 5, 1, "app", 1_700_000_000_000, "novel"), {"novel": 1})
     yield "of a newer node", (PROTOCOL_VERSION, (1, 0, None, 300, newer, None, "novel"))
     yield from _txn_lease_and_watch_replies()
-    names = (("old", ()), ("web", ((b"apps/web/", True, "admin", 1_700_000_000_000),)))
-    access = {"required": True, "names": names, "revoked": (_REVOCATION,)}
-    user = "web", "writer", "", 1_700_000_000_000, "admin", 1_700_000_000_000
-    access |= {"users": (user,), "version": 7}
-    yield "grants and revocations", (PROTOCOL_VERSION, (1, 0, None, 9, (access,)))
+    access = {
+        "users": (("web", ("@web",), "", 1_700_000_000_000, "admin", 1_700_000_000_000, b""),),
+        "roles": (("@web", ((b"apps/web/", b"apps/web0", True, "admin", 1_700_000_000_000),)),),
+        "revoked": (_REVOCATION,),
+        "auth_enabled": True,
+        "version": 7,
+        "caller_roles": ("admin",),
+    }
+    yield "users, roles and revocations", (PROTOCOL_VERSION, (1, 0, None, 9, (access,)))
 
 
 def _txn_lease_and_watch_replies() -> Iterator[tuple[str, Any]]:

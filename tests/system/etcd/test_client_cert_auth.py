@@ -2,16 +2,18 @@
 
 import re
 from collections.abc import Iterator
+from pathlib import Path
 from ssl import SSLError
 
 import pytest
 
 from dkv.etcd.errors import EtcdError
-from tests.support.etcd.clients import JsonClient
+from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.ports import CertFiles
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until
+from tests.support.x509_authority import ExternalAuthority
 from tests.system.etcd.auth_helpers import (
     DENIED,
     NOT_ENABLED,
@@ -21,6 +23,7 @@ from tests.system.etcd.auth_helpers import (
     json_put,
     open_watch,
 )
+from tests.system.etcd.real_etcd import real_etcd
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +39,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, second_address: str) -> It
         cluster.start(listen_etcd=f"{cluster.etcd.address()},{second_address}")
         cluster.etcd.wait_healthy()
         assert put_as(cluster, "early") == DENIED
-        cluster.ctl("access user apps --role admin")
+        cluster.ctl("access user add apps --role admin")
         yield cluster
 
 
@@ -66,6 +69,33 @@ def test_every_address_requires_a_certificate(cluster: Cluster, second_address: 
             gateway("/version", method="GET")
     warning = re.compile("warning etcd.*--etcd-client-cert-auth")
     wait_until(lambda: warning.search(cluster.read_log("n1")), "the reason is logged")
+
+
+@pytest.mark.nightly
+def test_etcd_with_only_a_trusted_ca_admits_the_same_clients(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """The migration runbook translates `--trusted-ca-file` alone like `--client-cert-auth`."""
+    ports = cluster.etcd
+    server = ports.pair("n1")
+    trusted = CertFiles(*ports.other.issue("no-user"))
+    foreign = CertFiles(*ExternalAuthority(tmp_path, "foreign").issue("no-user"))
+    etcd_address = f"127.0.0.1:{free_ports(1)[0]}"
+    options = (
+        f"--cert-file={server.cert}",
+        f"--key-file={server.key}",
+        f"--trusted-ca-file={ports.other.file}",
+    )
+    with real_etcd(tmp_path / "etcd", *options, second_url=f"https://{etcd_address}"):
+        for address in (etcd_address, ports.address()):
+            with GrpcClient(address, ca=ports.ca, cert=trusted.cert, key=trusted.key) as etcd:
+                etcd("KV.Compact", revision=etcd("KV.Put", key=b"k")["header"]["revision"])
+            for pair in (None, foreign):
+                with (
+                    pytest.raises((SSLError, ConnectionError)),
+                    JsonClient(address, tls=ports.tls(pair)) as gateway,
+                ):
+                    gateway("/version", method="GET")
 
 
 def test_logins_are_disabled_as_in_etcd(cluster: Cluster) -> None:
@@ -101,7 +131,7 @@ def test_after_auth_enable_a_deleted_user_does_not_become_the_shared_user(
         with pytest.raises(EtcdError, match=DENIED.message):
             list(watch)
 
-        cluster.ctl("access user anna --role writer")
+        cluster.ctl("access user add anna --role writer")
         assert put_as(cluster, "anna") == OK
         root("Auth.UserDelete", name="anna")
         assert put_as(cluster, "anna") == DENIED

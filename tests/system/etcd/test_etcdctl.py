@@ -24,7 +24,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path_factory.mktemp("secured"), 2, etcd="https")
     with cluster:
         cluster.serve()
-        cluster.ctl("access user anna --role admin --password", "sesame\n")
+        cluster.ctl("access user add anna --role admin --password", "sesame\n")
         cluster.etcd.certify("anna")
         yield cluster
 

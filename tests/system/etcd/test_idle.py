@@ -73,7 +73,7 @@ def test_an_idle_cluster_makes_only_periodic_requests(tmp_path: Path) -> None:
         cluster.serve().client() as kv,
     ):
         # Create the user "app" with the writer role.
-        kv.access.user("app", "writer")
+        kv.access.grant("app", write="")
         secret = "the-secret-of-this-dashboard"
         with (
             ThreadPoolExecutor() as pool,

@@ -24,7 +24,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster.serve()
         with cluster.client() as kv:
             for user, role in (("operator", "admin"), ("app", "writer")):
-                kv.access.user(user, role)
+                kv.access.user_add(user)
+                kv.access.assign(user, role)
                 cluster.etcd.certify(user)
             kv.execute(ops.MemberAdd(name="n3", learner=True))
         yield cluster

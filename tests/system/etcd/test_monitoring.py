@@ -19,6 +19,7 @@ from tests.support.platforms import IS_LINUX
 from tests.support.processes.cluster import Cluster
 from tests.support.prometheus import Prometheus
 from tests.support.waiting import wait_until
+from tests.system.etcd.etcdctl import Etcdctl
 
 RULES = Path(__file__).with_name("etcd_alerts.yml")
 
@@ -78,17 +79,17 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-def test_metrics_need_a_certificate_that_is_not_revoked(node: Cluster) -> None:
-    with (
-        node.etcd.tls_json() as anonymous,
-        node.etcd.tls_json(node.etcd.certify("scraper")) as scraper,
-    ):
-        assert anonymous("/metrics", method="GET")[0] == 403
-        status, text = scraper("/metrics", method="GET")
-        assert status == 200
-        assert "keys_total" not in text
-        node.ctl(f"certs revoke scraper --dir {node.certs}")
-        wait_until(lambda: scraper("/metrics", method="GET")[0] == 403, "the scraper is denied")
+def test_metrics_need_no_credentials(node: Cluster) -> None:
+    with node.etcd.tls_json() as anonymous:
+        status, text = anonymous("/metrics", method="GET")
+    assert status == 200
+    assert "keys_total" not in text
+
+
+def test_etcdctl_checks_health_with_the_certificate_of_a_server(node: Cluster) -> None:
+    cert, key = node.etcd.other.issue("n1")
+    options = f"--cacert={node.etcd.ca}", f"--cert={cert}", f"--key={key}"
+    Etcdctl(node.etcd.address(), *options)("endpoint health")
 
 
 def test_both_ports_count_calls_by_status(node: Cluster) -> None:
@@ -125,7 +126,7 @@ def test_both_ports_count_calls_by_status(node: Cluster) -> None:
 def test_configured_version_is_reported_everywhere(node: Cluster) -> None:
     assert get_both(node, "/version")[0] == (200, {"etcdserver": "3.6.7", "etcdcluster": "3.6.0"})
     assert all('server_version="3.6.7"' in text for _, text in get_both(node, "/metrics"))
-    node.ctl("access user app --role reader")
+    node.ctl("access user add app --role reader")
     with node.etcd.tls_grpc(node.etcd.certify("app")) as etcd:
         assert etcd("Maintenance.Status")["version"] == "3.6.7"
 
@@ -166,7 +167,7 @@ def test_standard_alerts_fire_only_on_faults(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "cluster", 3, metrics=True, etcd="https", options=["--quota=8MiB"])
     with cluster:
         cluster.serve()
-        cluster.ctl("access user app --role writer")
+        cluster.ctl("access user add app --role writer")
         prometheus = Prometheus(tmp_path / "prometheus", scrape_jobs(cluster), [RULES])
         with closing(prometheus), cluster.etcd.tls_grpc(cluster.etcd.certify("app")) as etcd:
             wait_for_silence(prometheus, etcd)

@@ -39,13 +39,9 @@ def open_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.fixture
 def cluster(open_cluster: Cluster) -> Cluster:
     """The cluster, open again and without users or roles."""
-    open_cluster.ctl("access auth off")
     with open_cluster.client() as kv:
-        rules = kv.access.rules()
-        for user in rules.users:
-            kv.access.user(user.name, "")
-        for role in rules.roles:
-            kv.access.role_delete(role)
+        kv.access.reset()
+    open_cluster.ctl("access auth off")
     return open_cluster
 
 
@@ -72,15 +68,16 @@ def test_etcdctl_setup_script(cluster: Cluster) -> None:
         ("user add root:other", "user name already exists"),
         ("user add web:sesame", "created"),
         ("user add robot --no-password", "created"),
-        ("role add writer", "created"),
-        ("role grant-permission writer readwrite web/ --prefix", "updated"),
-        ("role grant-permission writer write k", "write-only"),
+        ("role add writer", "reserved role name"),
+        ("role add site", "created"),
+        ("role grant-permission site readwrite web/ --prefix", "updated"),
+        ("role grant-permission site write k", "write-only"),
         ("auth enable", "Authentication Enabled"),
         ("put web/a 1", "user name is empty"),
         ("--user web:wrong get web/a", BAD_LOGIN.message),
         ("--user web:sesame user delete web", "permission denied"),
         ("--user web:sesame get web/a", "permission denied"),
-        ("--user root:sesame user grant-role web writer", "granted"),
+        ("--user root:sesame user grant-role web site", "granted"),
         ("--user web:sesame put web/a 1", "OK"),
         ("--user web:sesame put other 1", "permission denied"),
         ("--user web:sesame user get web --detail", "[web/, web0)"),
@@ -148,7 +145,7 @@ def test_dkvctl_manages_the_same_roles(cluster: Cluster, root: GrpcClient) -> No
         {"key": b"k"},
         {"permType": 2, "key": b"l/", "range_end": b"l0"},
     ]
-    assert "limited to roles: app, logs" in cluster.ctl("access list a:b@c")
+    assert root("Auth.UserGet", name="a:b@c")["roles"] == ["app", "logs"]
     cluster.ctl("access test a:b@c put l/1")
     cluster.ctl("access role unassign logs a:b@c")
     cluster.ctl("access test a:b@c put l/1", code=Exit.FAILED)
@@ -156,7 +153,7 @@ def test_dkvctl_manages_the_same_roles(cluster: Cluster, root: GrpcClient) -> No
     assert [role["name"] for role in json.loads(cluster.ctl("-o json access list"))["roles"]] == [
         "app"
     ]
-    assert "sesame" not in cluster.ctl("access user bob:sesame --role reader", code=Exit.USAGE)
+    assert "sesame" not in cluster.ctl("access user add bob:sesame --role reader", code=Exit.USAGE)
 
 
 def test_insecure_node_refuses_auth_enable(shared_node: Cluster) -> None:

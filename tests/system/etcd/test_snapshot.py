@@ -136,27 +136,16 @@ def test_users_keep_their_passwords_and_permissions(tmp_path: Path) -> None:
         store.serve()
         check_permissions(store.etcd.address(), f"--cacert={store.etcd.ca}")
         etcdctl = Etcdctl(store.etcd.address(), f"--cacert={store.etcd.ca}")
-        store.ctl("access user auditor --role reader")
+        store.ctl("access user add auditor --role reader")
         etcdctl("--user=root:secret user passwd auditor --interactive=false", "sesame\n")
         save = f"snapshot save {tmp_path}/out.db"
         etcdctl(save, fails=True)
         assert "denied" in etcdctl(f"--user=auditor:sesame {save}", fails=True)
-        etcdctl(f"--user=root:secret {save}")
+        etcdctl("--user=root:secret user grant-role auditor backup")
+        etcdctl(f"--user=auditor:sesame {save}")
     with restored_etcd(tmp_path / "out.db") as address:
         check_permissions(address)
         auditor = Etcdctl(address, "--user=auditor:sesame")
         assert auditor("get app/key") == ["app/key", "value"]
         assert "denied" in auditor("put app/key other", fails=True)
         Etcdctl(address, "--user=root:secret")("user delete app")
-
-
-def test_an_open_port_does_not_give_away_password_hashes(tmp_path: Path) -> None:
-    with Cluster(tmp_path / "dkv", 1, etcd="https", options=["--etcd-open"]) as store:
-        etcdctl = Etcdctl(store.serve().etcd.address(), f"--cacert={store.etcd.ca}")
-        etcdctl("user add app:sesame")
-        etcdctl(f"snapshot save {tmp_path}/out.db")
-        store.ctl("access user boss --role admin --password", "secret\n")
-        assert "denied" in etcdctl(f"snapshot save {tmp_path}/out.db", fails=True)
-        etcdctl("role add any")
-        etcdctl("user grant-role boss any")
-        assert "denied" in etcdctl(f"snapshot save {tmp_path}/out.db", fails=True)

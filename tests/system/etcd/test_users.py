@@ -5,7 +5,7 @@ The tests share two nodes. Each test has its own user, and prefixes its keys wit
 `--etcd-open` allows etcd clients without credentials.
 
 A `pair` is a TLS certificate with its key. `gateway` is a client of etcd's JSON gateway, and
-`secured.ctl` runs `dkvctl`. A grant permits a user to read or write a key prefix.
+`secured.ctl` runs `dkvctl`.
 """
 
 import re
@@ -54,7 +54,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def name(secured: Cluster) -> str:
     """The name of a new user with the role writer and the password "sesame"."""
     username = f"user{next(_NUMBERS)}"
-    secured.ctl(f"access user {username} --role writer --password", "sesame\n")
+    secured.ctl(f"access user add {username} --role writer --password", "sesame\n")
     return username
 
 
@@ -82,6 +82,7 @@ def test_only_public_methods_work_without_credentials(
         "Cluster.MemberList",
         "Health.Check",
         "Health.Watch",
+        "Maintenance.Alarm",
     }
     with secured.etcd.json() as plain, pytest.raises(OSError, match=r"(?i)reset|closed"):
         json_put(plain)
@@ -116,7 +117,7 @@ def test_every_credential_type_identifies_the_user(secured: Cluster, name: str) 
 
 
 def test_failed_login_does_not_reveal_the_reason(secured: Cluster, name: str) -> None:
-    secured.ctl(f"access user {name}-b --role writer")
+    secured.ctl(f"access user add {name}-b --role writer")
     with secured.etcd.tls_grpc() as etcd:
         for username, password in (
             (name, "x"),
@@ -133,7 +134,7 @@ def test_failed_login_does_not_reveal_the_reason(secured: Cluster, name: str) ->
 
 
 def test_certificate_needs_trusted_issuer_and_valid_user(secured: Cluster, name: str) -> None:
-    secured.ctl("access user n2 --role admin")
+    secured.ctl("access user add n2 --role admin")
     for pair in (
         secured.etcd.certify("unregistered"),
         secured.etcd.other.issue("n2"),
@@ -160,25 +161,28 @@ def test_role_and_grant_changes_apply_to_next_call(secured: Cluster, name: str) 
         revision = etcd("KV.Put", key=b"k")["header"]["revision"]
         assert expect_error(etcd, "KV.Compact", revision=revision) == DENIED
         secured.ctl(f"access grant {name} --write {name}/")
+        etcd("KV.Put", key=b"k")
+        secured.ctl(f"access role unassign writer {name}")
         assert expect_error(etcd) == expect_error(etcd, "KV.Range") == DENIED
         etcd("KV.Put", key=granted_key)
-        secured.ctl(f"access user {name} --role reader")
+        secured.ctl(f"access remove {name}")
+        secured.ctl(f"access role assign reader {name}")
         assert expect_error(etcd, key=granted_key) == DENIED
         assert etcd("KV.Range", key=granted_key)["count"] == 1
 
 
-@pytest.mark.parametrize("change", ["--password", "--no-password", "--remove"])
+@pytest.mark.parametrize("change", ["password", "password --none", "delete"])
 def test_password_change_invalidates_token_and_its_streams(
     secured: Cluster, name: str, change: str
 ) -> None:
     with secured.etcd.tls_grpc(node="n2", token=secured.etcd.log_in(name)) as etcd:
         with open_watch(etcd, name.encode()) as watch:
-            secured.ctl(f"access user {name} {change}", "another\n")
+            secured.ctl(f"access user {change} {name}", "another\n")
             with pytest.raises(EtcdError, match=BAD_TOKEN.message):
                 list(watch)
         assert expect_error(etcd) == BAD_TOKEN
         assert expect_error(etcd, "Auth.Authenticate", name=name, password="sesame") == BAD_LOGIN
-        if change == "--password":
+        if change == "password":
             # Like real clients, log in again while the old token is still in the metadata.
             login = etcd("Auth.Authenticate", name=name, password="another")
             etcd.metadata["token"] = login["token"]
@@ -212,7 +216,7 @@ def test_revocation_applies_to_both_protocols_and_open_streams(secured: Cluster,
         assert expect_error(with_token) == BAD_TOKEN
         assert expect_error(etcd, "Auth.Authenticate", name=name, password="sesame") == BAD_LOGIN
 
-        secured.ctl(f"access user {name} --password", "sesame\n")
+        secured.ctl(f"access user password {name}", "sesame\n")
         with secured.etcd.tls_json(secured.etcd.certify(name)) as client:
             assert json_put(client) == OK
         with secured.etcd.tls_json(Authorization=secured.etcd.log_in(name)) as client:
@@ -223,6 +227,7 @@ def test_revocation_applies_to_both_protocols_and_open_streams(secured: Cluster,
 def test_removed_grant_cancels_watch_but_not_its_stream(secured: Cluster, name: str) -> None:
     revoked_key = f"{name}/a"
     granted_key = f"{name}/b"
+    secured.ctl(f"access role unassign writer {name}")
     secured.ctl(f"access grant {name} --read {revoked_key} --write {granted_key}")
     with (
         secured.etcd.tls_grpc(secured.etcd.certify(name)) as etcd,
@@ -231,7 +236,7 @@ def test_removed_grant_cancels_watch_but_not_its_stream(secured: Cluster, name: 
         for key, is_refused in ((name, True), (granted_key, False)):
             watch.send(create_request={"key": key.encode()})
             assert ("cancel_reason" in next(watch)) == is_refused
-        secured.ctl(f"access remove {name} --read {revoked_key}")
+        secured.ctl(f"access remove {name} {revoked_key}")
         assert next(watch)["cancel_reason"].endswith(DENIED.message)
         etcd("KV.Put", key=granted_key.encode())
         assert next(watch)["watch_id"] == 1
@@ -239,8 +244,9 @@ def test_removed_grant_cancels_watch_but_not_its_stream(secured: Cluster, name: 
 
 def test_auth_service_shows_non_admins_only_their_own_user(secured: Cluster, name: str) -> None:
     admin_name = f"{name}-admin"
-    role = f"writer:{name}"
-    secured.ctl(f"access user {admin_name} --role admin")
+    role = f"@{name}"
+    secured.ctl(f"access user add {admin_name} --role admin")
+    secured.ctl(f"access role unassign writer {name}")
     secured.ctl(f"access grant {name} --read a/ --write b/")
     permissions = [
         {"key": b"a/", "range_end": b"a0"},
@@ -274,7 +280,7 @@ def test_auth_service_shows_non_admins_only_their_own_user(secured: Cluster, nam
 
 
 def test_only_admins_change_users(secured: Cluster, name: str) -> None:
-    secured.ctl(f"access user {name} --role admin", code=Exit.DENIED, principal="writer")
+    secured.ctl(f"access role assign admin {name}", code=Exit.DENIED, principal="writer")
 
 
 def test_port_reloads_renewed_certificate(secured: Cluster) -> None:
@@ -299,39 +305,19 @@ def test_concurrent_users_are_limited(tmp_path: Path) -> None:
         # Each user has only one client, so the spare slots are available too.
         max_users = ETCD_MAX_USER_CLIENTS + ETCD_SPARE_CLIENTS
         for number in range(max_users + 1):
-            kv.access.user(f"u{number}", "writer", password_hash)
+            kv.access.user_add(f"u{number}", password_hash)
+            kv.access.assign(f"u{number}", "writer")
         for number in range(max_users):
             token = etcd("Auth.Authenticate", name=f"u{number}", password="sesame")["token"]
             client = stack.enter_context(cluster.etcd.tls_grpc(token=token))
             watches.append(stack.enter_context(open_watch(client, b"k", 600)))
         etcd.metadata["token"] = cluster.etcd.log_in(f"u{max_users}")
         assert expect_error(etcd) == (8, "etcdserver: too many requests")
-        kv.access.user("u0", "")
+        kv.access.user_delete("u0")
         with pytest.raises(EtcdError, match=BAD_TOKEN.message):
             list(watches[0])
         etcd("KV.Put", key=b"k")
         assert all(next(watch)["events"] for watch in watches[1:])
-
-
-def test_open_port_disables_login_until_a_user_exists(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path, 1, etcd="https", options=["--etcd-open"])
-    with (
-        cluster,
-        cluster.etcd.tls_grpc(cluster.etcd.certify("web")) as web,
-        cluster.etcd.tls_grpc() as anonymous,
-    ):
-        cluster.serve()
-        assert expect_error(web, "Auth.Authenticate", name="web") == NOT_ENABLED
-        assert "enabled" not in web("Auth.AuthStatus")
-        web("KV.Put", key=b"k")
-        cluster.ctl("access user anna --role reader --password", "sesame\n")
-        assert expect_error(web) == DENIED
-        web.metadata["token"] = cluster.etcd.log_in("anna")
-        assert (expect_error(web), web("KV.Range", key=b"k")["count"]) == (DENIED, 1)
-        anonymous("KV.Put", key=b"k")
-        with cluster.client() as kv:
-            # Writes without a user are attributed to the etcd port itself.
-            assert {event.author for event in kv.history("k")} == {"etcd port"}
 
 
 def test_insecure_node_disables_login(shared_node: Cluster) -> None:

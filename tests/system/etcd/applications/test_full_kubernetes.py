@@ -64,7 +64,7 @@ def test_pod_starts_after_dkv_failover(network: str, tmp_path: Path) -> None:
         with privileges():
             store.start()
         dkvctl(store, "certs", "etcd", "kubernetes", f"--dir={store.certs}")
-        dkvctl(store, "access", "user", "kubernetes", "--role=admin", "--timeout=60s")
+        dkvctl(store, "access", "user", "add", "kubernetes", "--role=admin", "--timeout=60s")
         options = (
             f"--etcd-servers={','.join(f'https://{store.etcd.address(n)}' for n in store.names)} "
             f"--etcd-cafile={store.certs}/etcd-ca.crt "

@@ -162,10 +162,13 @@ def negative_lease_id(case: Case) -> bool:
     return case.failed_with(message) and any(lease < 0 for lease in _used_leases(case.call))
 
 
-@_rule(REJECTIONS, "Only the user who created a lease, or an admin, can renew or revoke it")
-def foreign_lease(case: Case) -> bool:
+@_rule(REJECTIONS, "A lease without keys can be used only by its creator or an admin")
+def foreign_empty_lease(case: Case) -> bool:
     is_denied = case.actual == DENIED and case.call.method != "Lease.LeaseGrant"
-    return is_denied and any(map(case.is_foreign_lease, _used_leases(case.call)))
+    return is_denied and any(
+        case.is_foreign_lease(lease) and not _keys_of(case, lease)
+        for lease in _used_leases(case.call)
+    )
 
 
 @_rule(REJECTIONS, "A user without any write permission cannot create, renew or revoke leases")
@@ -189,7 +192,7 @@ def lease_with_unreadable_keys(case: Case) -> Call:
     return Call(call.method, call.request) if is_denied else call
 
 
-@_rule(RESPONSES, "`LeaseLeases` lists only their own leases")
+@_rule(RESPONSES, "`LeaseLeases` omits the leases of other users")
 def foreign_leases_hidden(case: Case, expected: Outcome) -> bool:
     if isinstance(expected, Status) or "leases" not in expected:
         return False
@@ -197,12 +200,11 @@ def foreign_leases_hidden(case: Case, expected: Outcome) -> bool:
     return case.actual == _with_field(expected, "leases", visible)
 
 
-@_rule(RESPONSES, "`LeaseTimeToLive` lists only the readable keys of their own leases")
+@_rule(RESPONSES, "`LeaseTimeToLive` lists only the readable keys")
 def lease_keys_hidden(case: Case, expected: Outcome) -> bool:
     if isinstance(expected, Status) or "keys" not in expected:
         return False
-    keys = [] if case.is_foreign_lease(expected["ID"]) else expected["keys"]
-    visible = [key for key in keys if not case.etcd_denies(_as_read({"key": key}))]
+    visible = [key for key in expected["keys"] if not case.etcd_denies(_as_read({"key": key}))]
     return case.actual == _with_field(expected, "keys", visible)
 
 
@@ -211,21 +213,17 @@ def _with_field(response: MessageDict, name: str, items: list[Any]) -> MessageDi
     return {field: value for field, value in (response | {name: items}).items() if value != []}
 
 
-@_rule(REWRITES, "The owner can use a lease even if it has keys that the owner cannot write")
-def own_lease_with_forbidden_keys(case: Case) -> Call:
-    call = case.call
-    if call.user == ROOT or call.method == "Lease.LeaseGrant" or case.actual in (DENIED, BAD_TOKEN):
-        return call
-    owners = case.state.lease_owners
-    own_leases = [lease for lease in _used_leases(call) if owners.get(lease) == call.user]
-    if not any(_has_forbidden_key(case, lease) for lease in own_leases):
-        return call
-    return _as_root_if_keys_are_permitted(case)
-
-
-def _has_forbidden_key(case: Case, lease: int) -> bool:
-    keys = case.etcd.clients[ROOT]("Lease.LeaseTimeToLive", ID=lease, keys=True).get("keys", [])
+@_rule(REJECTIONS, "Renewing a lease, or using it in a transaction, takes write permission")
+def lease_with_forbidden_keys(case: Case) -> bool:
+    is_denied = case.actual == DENIED and case.call.method in ("Lease.LeaseKeepAlive", "KV.Txn")
+    if not (is_denied and is_earlier_release()):
+        return False
+    keys = [key for lease in _used_leases(case.call) for key in _keys_of(case, lease)]
     return any(case.etcd_denies({"request_put": {"key": key}}) for key in keys)
+
+
+def _keys_of(case: Case, lease: int) -> list[bytes]:
+    return case.etcd.clients[ROOT]("Lease.LeaseTimeToLive", ID=lease, keys=True).get("keys", [])
 
 
 # -- Users and roles -----------------------------------------------------------------------------
@@ -303,6 +301,13 @@ def root_role_permissions(case: Case, expected: Outcome) -> bool:
         return False
     all_keys = {"permType": pb.Permission.READWRITE, "range_end": b"\0"}
     return case.actual == expected | {"perm": [all_keys]}
+
+
+@_rule(RESPONSES, "The role `root` always exists, so adding it")
+def root_role_added_again(case: Case, expected: Outcome) -> bool:
+    exists = isinstance(expected, Status) and "already exists" in expected.message
+    is_accepted = not isinstance(case.actual, Status)
+    return case.call[:2] == ("Auth.RoleAdd", {"name": ROOT}) and exists and is_accepted
 
 
 @_rule(REWRITES, "fails to log in as with a wrong password, and can be given a password later")

@@ -92,7 +92,7 @@ def running_stores() -> Iterator[tuple[Store, Store]]:
         admin = etcd.clients[ROOT]
         admin("Auth.UserAdd", name=ROOT, options={"no_password": True})
         cluster.serve()
-        cluster.ctl(f"access user {ROOT} --role admin")
+        cluster.ctl(f"access user add {ROOT} --role admin")
         dkv = connect("dkv", cluster.etcd.address())
         for store in dkv, etcd:
             store.clients[ROOT]("Auth.RoleAdd", name=ROOT)

@@ -58,13 +58,19 @@ def test_rare_calls_of_a_restricted_user() -> None:
         Call("Lease.LeaseTimeToLive", {"ID": 2, "keys": True}, "alice"),
         Call("Lease.LeaseLeases", {}, "alice"),
         Call("Lease.LeaseRevoke", {"ID": 2}, "alice"),
+        # Another user's lease becomes usable once it has a key that alice may write.
+        Call("KV.Put", {"key": b"a", "lease": 1}),
+        Call("Lease.LeaseKeepAlive", {"ID": 1}, "alice"),
+        Call("Lease.LeaseRevoke", {"ID": 1}, "alice"),
     ]
     with running_stores() as (dkv, etcd):
         comparison = Comparison(dkv, etcd)
         for call in calls:
             comparison.send(call)
-    assert comparison.counts["etcdserver: permission denied"] == 1
-    assert comparison.counts["etcdserver: lease already exists"] == 1
+    counts = comparison.counts
+    assert counts["etcdserver: permission denied"] + counts["lease_with_forbidden_keys"] == 5
+    assert counts["Lease.LeaseKeepAlive"] == counts["Lease.LeaseRevoke"] == 1
+    assert counts["etcdserver: lease already exists"] == 1
 
 
 @pytest.mark.parametrize(("key_count", "extra_revisions"), [(256, 0), (257, 1)])

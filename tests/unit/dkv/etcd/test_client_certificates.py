@@ -2,7 +2,6 @@
 
 import asyncio
 import ssl
-from typing import Any
 from unittest.mock import Mock, patch
 
 from dkv.etcd.auth.authenticator import PUBLIC_METHODS, Authenticator
@@ -11,16 +10,7 @@ from dkv.etcd.proto.methods import METHODS
 from dkv.protocol import ops
 from dkv.protocol.status import MemberInfo
 from tests.support.etcd.handlers import DENIED, PortFixture, expect_error, with_port
-
-EXPIRY = "Jan  1 00:00:00 2200 GMT"
-
-
-def certificate_for(name: str) -> dict[str, Any]:
-    return {
-        "subject": [[("commonName", name)]],
-        "notBefore": "Jan  1 00:00:01 1970 GMT",
-        "notAfter": EXPIRY,
-    }
+from tests.support.etcd.secured_port import EXPIRY, certificate_for
 
 
 def secure(port: PortFixture, shared_user: str = "") -> None:
@@ -31,7 +21,7 @@ async def expect_rejection(authenticator: Authenticator, name: str) -> str:
     """Make a call that must be denied, and return the warning that it logs."""
 
     async def call() -> None:
-        async with authenticator.authenticate("KV.Put", "", certificate_for(name)):
+        async with authenticator.authenticate("Watch.Watch", "", certificate_for(name)):
             pass
 
     with patch("dkv.etcd.auth.authenticator.logger") as logger:
@@ -45,7 +35,7 @@ async def test_rejection_is_explained_in_the_log(port: PortFixture) -> None:
     secure(port)
     port.node.cluster_info.members = [MemberInfo("n1")]
     for name, explanation in (
-        ("new", "create it with `dkvctl access user new --role ROLE`"),
+        ("new", "create it with `dkvctl access grant new --write PREFIX`"),
         ("n1", "the name belongs to a cluster member"),
         ("etcd port", "is not a valid user name"),
     ):
@@ -55,7 +45,7 @@ async def test_rejection_is_explained_in_the_log(port: PortFixture) -> None:
 @with_port
 async def test_expiry_ends_open_streams_and_denies_new_calls(port: PortFixture) -> None:
     secure(port)
-    await port.kv.access.user("web", "writer")
+    await port.kv.access.user_add("web")
     expiry_s = ssl.cert_time_to_seconds(EXPIRY)
     clock = Mock(return_value=expiry_s - 0.001)
     authenticator = Authenticator(port.node, clock)
@@ -74,7 +64,7 @@ async def test_expiry_ends_open_streams_and_denies_new_calls(port: PortFixture) 
 async def test_revoking_a_certificate_ends_every_kind_of_stream(port: PortFixture) -> None:
     """The node sees only the shared user, so the port must end these streams."""
     secure(port, shared_user="clients")
-    await port.kv.access.user("clients", "admin")
+    await port.kv.access.user_add("clients")
     authenticator = Authenticator(port.node)
 
     async def revoke_during(method: str) -> None:

@@ -248,7 +248,7 @@ async def test_invalid_request_fails_stream_after_earlier_responses(port: PortFi
 
 
 @with_port
-async def test_restricted_user_can_access_only_own_leases(port: PortFixture) -> None:
+async def test_empty_lease_belongs_to_its_creator(port: PortFixture) -> None:
     web = port.new_call(name="web", write=["web/"])
     await leases.grant(port.call, pb.LeaseGrantRequest(ID=1))
     await leases.grant(web, pb.LeaseGrantRequest(ID=2))

@@ -234,7 +234,7 @@ async def test_permissions_are_enforced_before_and_while_waiting(port: PortFixtu
     await port.kv.access.grant("web", write="a/")
     waiter = await contend(call, 3)
     await port.wait_for_watches(1)
-    await port.kv.access.remove("web", write="a/")
+    await port.kv.access.remove("web", "a/")
     assert await expect_error(waiter) == DENIED
 
 

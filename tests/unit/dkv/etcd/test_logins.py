@@ -21,7 +21,7 @@ from dkv.etcd.auth.passwords import _THREADS, Login, PasswordChecker, hash_passw
 from dkv.etcd.auth.tokens import Tokens
 from dkv.etcd.auth.user_clients import UserClients
 from dkv.etcd.errors import EtcdError
-from dkv.kv.access import Access, User
+from dkv.kv.access import Access, User, apply_change
 from dkv.limits import (
     ETCD_MAX_LOGINS,
     ETCD_MAX_TOKENS_IN_USE,
@@ -34,18 +34,15 @@ from dkv.limits import (
     MAX_PASSWORD_MEMORY_BYTES,
     MAX_PASSWORD_PASSES,
 )
+from dkv.messages.entries import TRUSTED_CALLER
+from dkv.protocol import ops
 from tests.support.etcd.handlers import PortFixture, expect_error, with_port
 from tests.support.etcd.passwords import cheap_hash
 
 KEY = SigningKey(bytes(32))
 PUBLIC_KEY = bytes(KEY.verify_key)
-WEB_USER = User("web.1", "writer", "a hash", 7, "admin", 7, PUBLIC_KEY)
-ACCESS = Access(
-    False,
-    {},
-    (),
-    [WEB_USER, WEB_USER._replace(name="root")],
-)
+WEB_USER = User("web.1", ("writer",), "a hash", 7, "admin", 7, PUBLIC_KEY)
+ACCESS = Access([WEB_USER, WEB_USER._replace(name="root")])
 
 
 def password_matches(password: str, password_hash: str) -> bool:
@@ -96,15 +93,17 @@ def test_too_many_concurrent_logins_are_rejected() -> None:
     asyncio.run(log_in())
 
 
+def after(change: ops.AccessUnassign | ops.AccessPassword) -> Access:
+    return apply_change(ACCESS, change, TRUSTED_CALLER, 7)
+
+
 def test_token_is_valid_only_for_its_user_and_password() -> None:
     token = Tokens().issue(WEB_USER, KEY, 0)
     other_issuer = Tokens()
     assert other_issuer.verify(token, ACCESS, 1) == WEB_USER
-    assert other_issuer.verify(token, ACCESS.set_user(WEB_USER.name, "reader", None, "admin", 8), 1)
+    assert other_issuer.verify(token, after(ops.AccessUnassign(WEB_USER.name, "writer")), 1)
     for password in ("another", ""):
-        assert not other_issuer.verify(
-            token, ACCESS.set_user(WEB_USER.name, "writer", password, "", 7), 1
-        )
+        assert not other_issuer.verify(token, after(ops.AccessPassword(WEB_USER.name, password)), 1)
     longer = token.replace(f".{ETCD_TOKEN_TTL_S}.", ".99999.")
     for forged in (
         token.replace(WEB_USER.name, "root"),
@@ -218,7 +217,7 @@ def test_a_user_with_many_certificates_leaves_clients_for_others_and_admins() ->
 @with_port
 async def test_failed_login_is_logged(port: PortFixture) -> None:
     port.node.settings = port.node.settings._replace(keys=("", "", ""))
-    await port.kv.access.user("web", "writer", cheap_hash("sesame"))
+    await port.kv.access.user_add("web", cheap_hash("sesame"))
     with patch("dkv.etcd.auth.authenticator.logger") as logger:
         await expect_error(Authenticator(port.node).log_in("web", "wrong", "10.0.0.7"))
     template, *arguments = logger.warning.call_args.args

@@ -16,7 +16,7 @@ from dkv.etcd.snapshot.access_rules import EtcdAuth, export_access, import_acces
 from dkv.etcd.snapshot.bolt import BoltReader, BoltWriter
 from dkv.etcd.snapshot.detection import open_backup
 from dkv.etcd.snapshot.writer import SnapshotWriter
-from dkv.kv.access import UNRESTRICTED, Grant, Revocation, unpack_access
+from dkv.kv.access import Access, RangePermission, Revocation, User, unpack_access
 from dkv.kv.version import Version, id_at
 from dkv.limits import MAX_LEASE_ID, MAX_SUB_REVISIONS, MIB
 from dkv.protocol.results import BackupLease
@@ -26,13 +26,15 @@ from tests.support.sample_backup import SEED
 
 PAGE = 4_096
 BCRYPT = "$2a$10$" + "." * 53
-ACCESS = (
-    UNRESTRICTED.set_user("web", "writer", BCRYPT, "anna", 1)
-    .set_user("boss", "admin", "$argon2id$", "anna", 2)
-    .set_user("revoked", "admin", BCRYPT, "anna", 3)
-    .grant("web", Grant(b"web/", True, "anna", 4))
-    .grant("native", Grant(b"native/", False, "anna", 5))
-    .revoke(Revocation("revoked", 6, 2**40, b"", "anna", 6))
+ACCESS = Access(
+    users=[
+        User("web", ("@web",), BCRYPT, 1, "anna", 1),
+        User("boss", ("admin",), "$argon2id$", 2, "anna", 2),
+        User("revoked", ("admin",), BCRYPT, 3, "anna", 3),
+        User("native", ("backup", "reader"), "", 4, "anna", 4),
+    ],
+    roles={"@web": (RangePermission(b"web/", b"web0", True, "anna", 5),)},
+    revoked=(Revocation("revoked", 6, 2**40, b"", "anna", 6),),
 )
 VERSIONS = [
     Version(id_at(1, 0), b"a", b"", 1, 1, 8, "anna", 10, 1_000),
@@ -146,8 +148,9 @@ def test_export_withholds_what_etcd_cannot_restrict() -> None:
     assert auth.is_enabled
     assert [(user.name, user.password, list(user.roles)) for user in auth.users] == [
         (b"boss", b"", ["root"]),
+        (b"native", b"", ["reader"]),
         (b"revoked", b"", []),
-        (b"web", BCRYPT.encode(), ["writer:web"]),
+        (b"web", BCRYPT.encode(), ["@web"]),
     ]
     assert [text.split(": ")[1] for text in warnings] == [
         "boss, revoked",
@@ -161,9 +164,26 @@ def test_access_that_was_removed_in_etcd_does_not_come_back() -> None:
     auth = export_access(ACCESS, True, [])._replace(users=[pb.StoredUser(name=b"web")])
     access = unpack_access(import_access(auth, ACCESS.pack(), []))
     assert list(access.users) == ["web"]
-    assert access.user_roles["web"] == access.principals["web"].grants == ()
+    assert (access.users["web"].roles, access.roles) == ((), {})
     assert access.revoked == ACCESS.revoked
-    assert access.grants_of("native") == ACCESS.grants_of("native")
+
+
+def test_reserved_role_names_from_etcd_never_widen_access() -> None:
+    auth = export_access(ACCESS, True, [])
+    for name in (b"admin", b"writer"):
+        auth.roles.append(pb.StoredRole(name=name, keyPermission=[pb.Permission(key=b"a")]))
+    auth.users.append(pb.StoredUser(name=b"x", roles=["@web", "admin", "backup", "writer"]))
+    warnings: list[str] = []
+    access = unpack_access(import_access(auth, b"", warnings))
+    assert {user.name: user.roles for user in access.users.values()} == {
+        "boss": ("admin",),
+        "native": ("reader",),
+        "revoked": (),
+        "web": ("@web",),
+        "x": ("admin-custom", "writer-custom"),
+    }
+    assert sorted(access.roles) == ["@web", "admin-custom", "writer-custom"]
+    assert len(warnings) == 3
 
 
 def test_import_omits_and_names_what_dkv_cannot_express() -> None:
@@ -179,7 +199,8 @@ def test_import_omits_and_names_what_dkv_cannot_express() -> None:
     warnings: list[str] = []
     auth = EtcdAuth(True, users, [pb.StoredRole(name=b"r", keyPermission=permissions)])
     access = unpack_access(import_access(auth, b"", warnings))
-    assert (access.roles, access.user_roles) == ({"r": ()}, {"slow": ("r",)})
+    assert (access.roles, access.users["slow"].roles) == ({"r": ()}, ("r",))
+    assert list(access.users) == ["slow"]
     assert not access.users["slow"].password
     assert len(warnings) == 5
     assert 'role r loses its write-only permission on "a"' in "\n".join(warnings)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dkv.etcd.auth.authenticator import PUBLIC_METHODS, Authenticator
+from dkv.etcd.auth.authenticator import ALARM_METHOD, PUBLIC_METHODS, Authenticator
 from dkv.etcd.dispatcher import CallMetadata, Dispatcher
 from dkv.etcd.errors import RESOURCE_EXHAUSTED
 from dkv.etcd.proto import etcd_pb2 as pb
@@ -30,7 +30,7 @@ from tests.support.etcd.passwords import cheap_hash
 async def make_secured_dispatcher(port: PortFixture) -> Dispatcher:
     # A port counts as secured if it has keys for its node. Dummy values suffice.
     port.node.settings = port.node.settings._replace(keys=("", "", ""))
-    await port.kv.access.user("web", "writer", cheap_hash("sesame"))
+    await port.kv.access.user_add("web", cheap_hash("sesame"))
     return Dispatcher(port.node)
 
 
@@ -59,7 +59,7 @@ async def log_in(
 async def test_no_request_is_read_before_its_sender_is_authenticated(port: PortFixture) -> None:
     dispatcher = await make_secured_dispatcher(port)
     connection = make_connections(dispatcher.budgets).open()
-    for method in METHODS.keys() - PUBLIC_METHODS:
+    for method in METHODS.keys() - PUBLIC_METHODS - {ALARM_METHOD}:
         for token in ("", "wrong"):
             exchange = FakeExchange(METHODS[method].request())
             await expect_error(serve(dispatcher, connection, method, exchange, token))
@@ -83,7 +83,7 @@ async def test_login_flood_does_not_block_other_connections_from_same_host(
     port: PortFixture,
 ) -> None:
     dispatcher = await make_secured_dispatcher(port)
-    await port.kv.access.user("web", "writer", cheap_hash("sesame", 1, 1 << 20))
+    await port.kv.access.set_password("web", cheap_hash("sesame", 1, 1 << 20))
     attacker = make_connections(dispatcher.budgets).open("10.0.0.1")
     flood = [
         expect_error(log_in(dispatcher, "", "x", attacker)) for _ in range(2 * ETCD_MAX_LOGINS)

@@ -300,7 +300,7 @@ async def test_revoked_grant_cancels_only_affected_watch(port: WatchFixture) -> 
     stream = port.stream("app", read=["a/", "b/"])
     await stream.create(b"a/k")
     await stream.create(b"b/k")
-    await port.kv.execute(ops.AccessRemove(name="app", prefix=b"a/"))
+    await port.kv.access.remove("app", b"a/")
     message = await stream.read()
     assert message == {"revision": 0, "watch_id": 0, "canceled": True, "cancel_reason": DENIED}
     await port.kv.txn(then=[Do.put("a/k", "secret"), Do.put("b/k", "v")])
@@ -317,7 +317,7 @@ async def test_many_watches_are_reauthorized_with_few_requests(port: WatchFixtur
     await stream.create(b"b/k")
     before = stream.call.request_count
     for prefix, number in ((b"b/", 101), (b"a0", 100)):
-        await port.kv.execute(ops.AccessRemove(name="app", prefix=prefix))
+        await port.kv.access.remove("app", prefix)
         assert await stream.read() == {
             "revision": 0,
             "watch_id": number,
@@ -351,7 +351,7 @@ async def test_poll_with_access_version_returns_when_permissions_change(port: Wa
     poll = asyncio.create_task(kv.execute(ops.Watch(revision=2, wait_ms=60_000, access=version)))
     while not await port.count_polls():
         pass
-    await port.kv.execute(ops.AccessGrant(name="app", prefix=b"a/"))
+    await port.kv.access.grant("app", read=b"a/")
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         late = (await kv.execute(ops.Watch(revision=2, wait_ms=60_000, access=version))).result
         assert (await poll).result[4] == late[4] == (await kv.access.rules()).version != version

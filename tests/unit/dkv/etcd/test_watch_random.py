@@ -16,7 +16,6 @@ import pytest
 
 from dkv.client import Do
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.protocol import ops
 from tests.support.etcd.messages import MessageDict
 from tests.support.etcd.watch_streams import WatchFixture, with_watch_port
 from tests.support.seeds import seed_ranges
@@ -72,11 +71,11 @@ class Store:
     async def toggle_grant(self) -> None:
         prefix = self.rng.choice([*self.revoked_at, *self.revoked_at, *PREFIXES[1:]])
         if self.revoked_at.pop(prefix, 0):
-            await self.port.kv.execute(ops.AccessGrant(name="app", prefix=prefix))
+            await self.port.kv.access.grant("app", read=prefix)
         else:
             self.revoked_at[prefix] = self.revision
             self.ever_revoked.add(prefix)
-            await self.port.kv.execute(ops.AccessRemove(name="app", prefix=prefix))
+            await self.port.kv.access.remove("app", prefix)
 
 
 @dataclass
