@@ -273,8 +273,8 @@ def simulate_command(
     actually run. Exits with code 0 if allowed, and 4 if denied. Only admins can test the
     permissions of other clients.
 
-    A revoked NAME is reported as denied, because the cluster does not know about certificates
-    issued since the revocation. Add --renewed to test such a certificate.
+    A revoked NAME is reported as denied, unless the CA directory has a newer certificate or you add
+    --renewed.
     """
     if prefix:
         command += " --prefix"
@@ -294,7 +294,9 @@ def simulate_command(
             renewed = True
         else:
             rules = read_all_rules(client, "testing another user's permissions")
-            role = certificate_role or known_certificate_role(global_options, rules, name) or ""
+            known_role = known_certificate_role(global_options, rules, name)
+            role = certificate_role or known_role or ""
+            renewed |= known_role is not None
         role = role if role in BUILT_IN_ROLES else ""
         operations = spec.build_operations(*keys)
         decision = check_access(
