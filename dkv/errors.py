@@ -323,8 +323,8 @@ class ObsoleteDirectoryError(FatalError):
             f"{directory} was written by dkv 0.5 or older, and this version cannot use it. To keep "
             "its data, start the cluster with dkv 0.5 and run `dkvctl snapshot save backup.dkv` "
             "with that version. Then stop the cluster, move the directory aside, and run "
-            f"`{restore_command}` with this version (see docs/operations/upgrade.md). To start "
-            "empty instead, only move the directory aside",
+            f"`{restore_command}` with this version and new certificates (see "
+            "docs/operations/upgrade.md). To start empty instead, only move the directory aside",
         )
 
 

@@ -27,7 +27,6 @@ from dkv.security.errors import (
 )
 from dkv.security.files import MAX_FILE_BYTES
 
-USER_ROLES = ("admin", "writer", "reader")  # The roles that a user of the etcd API can have.
 NO_ROLE = "client"  # Marks a client certificate that carries no built-in role.
 CLIENT_ROLES = (NO_ROLE, "reader", "writer", "backup", "admin")
 ROLES = ("node", "server", *CLIENT_ROLES)

@@ -159,7 +159,18 @@ class Trust(NamedTuple):
         Raises:
             CertificateError: The certificate is missing, invalid, expired or for another key.
         """
-        certificate = self.verify_certificate(text, "the server certificate", now_s, ("server",))
+        try:
+            certificate = self.verify_certificate(
+                text, "the server certificate", now_s, ("server",)
+            )
+        except NotYetValidError:
+            raise
+        except CertificateError as error:
+            if error.code is Code.CERTIFICATE_EXPIRED:
+                remedy = "run `dkvctl certs renew`, and copy the renewed files to the nodes"
+            else:
+                remedy = "check that the node and this client have the CA directory's current files"
+            raise CertificateError(f"{error}; {remedy}", error.code) from error
         if certificate.curve_key != key:
             raise CertificateError("the server certificate does not match the connection's key")
         return certificate

@@ -26,7 +26,7 @@ _OTHER_BUNDLES = (
 _INSTRUCTIONS = {
     "start": "Back up the CA directory, and copy trust to every node.",
     "clients": f"Give every client its bundle, or NAME.cert, NAME.key and trust.\n{_OTHER_BUNDLES}",
-    "nodes": "Give every node server.cert, server.key, all nodes' .cert files and its own .key file.",
+    "nodes": "Give every node server.cert, server.key, all nodes' .cert files and its own key.",
     "finish": "Copy trust to every node, and give every client its bundle or trust. Until then, "
     f"they still accept the old CA.\n{_OTHER_BUNDLES}",
 }

@@ -220,7 +220,8 @@ def test_expiry_error_includes_renewal_command(
 def test_ca_that_is_not_yet_valid_points_to_the_clock(certs: CertsCli) -> None:
     certs.run_ok(*WRITE_BUNDLE)
     bundle = load_bundle(BUNDLE)
-    trust = bundle.trust._replace(not_before=now() + 86_400)
+    authority = bundle.trust.authorities[0]._replace(not_before=now() + 86_400)
+    trust = bundle.trust._replace(authorities=(authority,))
     message = "not valid before [^;]*; check the clocks [^;]*$"
     with pytest.raises(CertificateError, match=message):
         bundle._replace(trust=trust).check(now())
@@ -230,8 +231,8 @@ def test_ca_that_is_not_yet_valid_points_to_the_clock(certs: CertsCli) -> None:
 
 def test_renewal_mentions_outdated_bundles(certs: CertsCli) -> None:
     certs.run_ok(*WRITE_BUNDLE, "--role=reader")
-    assert "`dkvctl certs client web --role reader " in certs.run("renew", "web").stderr
-    assert "All existing bundles" in certs.run("renew", "server").stderr
+    assert "`dkvctl certs client web --dir " in certs.run("renew", "web").stderr
+    assert not certs.run("renew", "server").stderr
     assert not certs.run("renew").stderr
 
 

@@ -61,8 +61,8 @@ def test_keys_are_private_and_ca_has_no_separate_key_file(
 
 
 def test_output_explains_how_to_create_the_user(certs: CertsCli) -> None:
-    assert "`dkvctl access user admin --role admin`" in certs.run("cluster", "n1", "--etcd").stderr
-    assert "`dkvctl access user web --role ROLE`" in certs.run("etcd", "web").stderr
+    assert "`dkvctl access role assign admin admin`" in certs.run("cluster", "n1", "--etcd").stderr
+    assert "`dkvctl access grant web --write PREFIX`" in certs.run("etcd", "web").stderr
 
 
 def test_node_keeps_its_hosts_until_new_ones_are_given(certs: CertsCli) -> None:
@@ -109,17 +109,15 @@ def test_expiring_certificates_are_renewed_and_ca_keeps_its_key(
     assert files_changed_by(certs, "renew") == {"web.etcd.crt", "web.etcd.key"}
 
 
-@pytest.mark.parametrize("args", [("etcd", "admin"), ("renew",)])
-def test_reissued_certificate_starts_after_revocation(
-    certs: CertsCli, args: tuple[str, ...]
-) -> None:
+def test_reissued_certificate_starts_after_revocation(certs: CertsCli) -> None:
     # A certificate's serial number is its issue time in milliseconds. A revocation covers all of a
     # user's certificates up to the given serial number.
     serial = time.time_ns() // 1_000_000 - 5_000
     append_revocations(certs.path, [RevocationRecord("admin", serial, None)])
-    assert files_changed_by(certs, *args) == {"admin.etcd.crt", "admin.etcd.key"}
+    assert files_changed_by(certs, "renew") == set()
+    assert files_changed_by(certs, "etcd", "admin") == {"admin.etcd.crt", "admin.etcd.key"}
     assert load_certificate(certs, "admin").not_valid_before_utc.timestamp() * 1_000 > serial
-    assert files_changed_by(certs, *args) == set()
+    assert files_changed_by(certs, "etcd", "admin") == set()
 
 
 def test_interrupted_renewal_is_completed(certs: CertsCli) -> None:

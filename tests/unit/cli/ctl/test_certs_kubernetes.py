@@ -54,14 +54,14 @@ def test_output_is_stable_until_a_renewal(
     assert parse_secrets(certs.run(*args)) == expected
 
 
-def test_secret_type_depends_only_on_ca(certs: CertsCli, tmp_path: Path) -> None:
+def test_secret_type_depends_only_on_trust_domain(certs: CertsCli, tmp_path: Path) -> None:
     """A Secret's type is immutable, so another CA's Secrets cannot replace the cluster's."""
 
     def secret_types(cli: CertsCli, *args: str) -> set[str]:
         return set(re.findall(r"^type: (.+)", cli.run("kubernetes", *args).stdout, re.MULTILINE))
 
     [original_type] = secret_types(certs)
-    certs.run_ok("renew", "--new-key", "server")
+    certs.run_ok("rotate", "start")
     assert secret_types(certs) == secret_types(certs, "--client=app") == {original_type}
     [other_type] = secret_types(CertsCli(tmp_path / "wrong"))
     assert other_type != original_type
