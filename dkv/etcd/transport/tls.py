@@ -276,7 +276,7 @@ def _describe(
         issuer = authority_fingerprint(_common_name(chain[0].issuer))
         yield CertificateInfo("etcd-server", "", issuer, min(map(_expiry_s, chain)) * 1_000)
     external = []
-    for authority in authorities:
+    for authority in sorted(authorities, key=lambda ca: ca.not_valid_before_utc, reverse=True):
         if issuer := authority_fingerprint(_common_name(authority.subject)):
             yield CertificateInfo("etcd-ca", "", issuer, _expiry_s(authority) * 1_000)
         else:
