@@ -377,7 +377,7 @@ def test_unapplied_access_rules_are_recovered(tmp_path: Path) -> None:
     create_directory(old, SHORT_LOG._replace(nonce=b"n" * 8, admin_ops=ops))
     cluster_options = "--name=n1", "--initial-cluster=n1=h:1", "--insecure"
     assert (
-        "access      1 grant, 1 revocation"
+        "access      1 user, 1 role, 1 revocation"
         in run_recover(old, "--save", file, "--new-data-dir", new, *cluster_options).output
     )
     assert file.read_bytes().startswith(b"dkv-backup 5\n")
