@@ -5,6 +5,7 @@ import shutil
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 from dkv.security.certificate import Certificate
 from dkv.security.identity import load_identity
@@ -56,9 +57,10 @@ def run_until_crash(crash_point: int, work: Callable[[], object]) -> bool:
     if not child:
         operation_count = 0
 
-        def count(name: str, _arguments: object) -> None:
+        def count(name: str, arguments: tuple[Any, ...]) -> None:
             nonlocal operation_count
-            operation_count += name in ("open", "os.rename", "os.remove", "os.mkdir")
+            is_write = name == "open" and bool(arguments[2] & (os.O_WRONLY | os.O_RDWR))
+            operation_count += is_write or name in ("os.link", "os.rename", "os.remove", "os.mkdir")
             if operation_count == crash_point:
                 os._exit(9)
 
@@ -79,7 +81,7 @@ def iter_crash_states(directory: Path, work: Callable[[CaFixture], object]) -> I
         if directory.exists():
             shutil.copytree(directory, certs.path)
         if not run_until_crash(crash_point, lambda certs=certs: work(certs)):  # type: ignore[misc]
-            assert crash_point > 10
+            assert crash_point > 5
             return
         yield certs
         crash_point += 1

@@ -20,6 +20,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from dkv.host.output_files import remove_abandoned_temp_files
 from dkv.security.certificate import CLIENT_ROLES, Certificate, fingerprint, read_certificate
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
@@ -81,6 +82,8 @@ def rotate(
     """
     if check_order(directory, step) == Progress(step):
         return
+    # An interrupted run may have left a second copy of a key.
+    remove_abandoned_temp_files(str(directory.path), lambda _name: True)
     rotation = _Rotation(directory, revoked, get_new_passphrase)
     if step == "start":
         lines = rotation.start(rotation.prepare_authority(lock=lock))
@@ -191,7 +194,6 @@ class _Rotation:
         directory = self._directory
         for new in pending:
             self._install_key(directory.key_path(new.name))
-            directory.retire(directory.cert_path(new.name))
             replace_file(directory.cert_path(new.name), new.text, 0o644)
             yield describe_result(directory, IssueResult(new, "created with a new key"))
         for name, old in directory.newest_by_name().items():

@@ -61,6 +61,7 @@ def test_secret_type_depends_only_on_trust_domain(certs: CertsCli, tmp_path: Pat
         return set(re.findall(r"^type: (.+)", cli.run("kubernetes", *args).stdout, re.MULTILINE))
 
     [original_type] = secret_types(certs)
+    certs.run_ok("client", "app")
     certs.run_ok("rotate", "start")
     assert secret_types(certs) == secret_types(certs, "--client=app") == {original_type}
     [other_type] = secret_types(CertsCli(tmp_path / "wrong"))
