@@ -178,10 +178,9 @@ def test_one_grant_suffices_for_commands_within_its_prefix(ctl: InProcessCtl, na
     ):
         assert expected_text in ctl.output(line, principal=name), line
     assert "dkvctl df PREFIX" in ctl.output("df", Exit.DENIED, name)
-    assert "current grants: write" in ctl.output("list", Exit.DENIED, name)
+    assert "current roles: @NAME" in ctl.output("list", Exit.DENIED, name)
     assert "admin role" in ctl.output("access list other", Exit.DENIED, name)
-    # `certs client` refuses to change the role of an existing name.
-    assert "certs client NEW_NAME --role admin" in ctl.output("compact 1", Exit.DENIED, name)
+    assert "access role assign admin NAME" in ctl.output("compact 1", Exit.DENIED, name)
 
 
 def test_one_grant_suffices_for_lock_and_watch(

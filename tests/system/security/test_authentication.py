@@ -221,7 +221,7 @@ def test_role_allows_only_its_operations(cluster: Cluster, role: str) -> None:
 def test_denied_error_includes_role(cluster: Cluster) -> None:
     with cluster.client(principal="reader") as kv:
         assert kv.count() >= 0
-        with pytest.raises(Denied, match="reader role"):
+        with pytest.raises(Denied, match="current roles: reader"):
             kv.put("k", "v")
 
 

@@ -370,7 +370,7 @@ def test_joining_node_without_data_cannot_be_recovered(tmp_path: Path) -> None:
 
 
 def test_unapplied_access_rules_are_recovered(tmp_path: Path) -> None:
-    ops = ("access_grant", "web", b"a/"), ("access_revoke", "old", 5, 9), ("access_require", True)
+    ops = ("access_role_grant", "@web", b"a/", b"a0"), ("access_revoke", "old", 5, 9)
     old = tmp_path / "old"
     new = tmp_path / "new"
     file = tmp_path / "a.dkv"
@@ -383,7 +383,7 @@ def test_unapplied_access_rules_are_recovered(tmp_path: Path) -> None:
     assert file.read_bytes().startswith(b"dkv-backup 5\n")
     for command, args in ((cli, ["snapshot", "inspect", str(file)]), (inspect, [str(new)])):
         report = json.loads(CliRunner().invoke(command, [*args, "-o", "json"]).stdout)
-        assert (report["grants"], report["grants_required"], report["revocations"]) == (1, True, 1)
+        assert (report["users"], report["roles"], report["revocations"]) == (1, 1, 1)
 
 
 def test_member_that_still_waits_for_a_restored_state_is_not_recovered(tmp_path: Path) -> None:
