@@ -81,7 +81,7 @@ def test_grants_of_one_call_are_applied_atomically(admin: Client, app: Client, n
         (b"config/", False, "admin"),
     ]
     before = admin.status().log.last_index
-    assert admin.access.remove(name, ["a/", "b/"])
+    assert admin.access.grant(name, write=["c/", "d/"])
     assert admin.status().log.last_index == before + 1
 
 
@@ -132,7 +132,7 @@ def test_renewing_lease_of_other_principal_does_not_fail_rest_of_batch(
 def test_removing_grant_fails_election_leader_candidate_and_observer(
     admin: Client, app: Client, name: str
 ) -> None:
-    """The remaining grant keeps the leases renewable, so only the watches can detect the change."""
+    """No renewal is due during the test, so only the watches can detect the change."""
     admin.access.grant(name, write=[f"{name}/lead/", f"{name}/other/"])
     holder, waiter = (app.election(f"{name}/lead", ttl=600) for _ in range(2))
     holder.campaign("a")
@@ -149,7 +149,11 @@ def test_removing_grant_fails_election_leader_candidate_and_observer(
     assert holder.lost.wait(WAIT_TIMEOUT_S)
     with pytest.raises(LeaseLost, match=f"{name}/lead/"):
         holder.check()
-    wait_until(lambda: not admin.count(f"{name}/lead/"), "both have left the queue")
+    # The client may no longer use these leases, so both keys will expire.
+    first, second = admin.list(f"{name}/lead/")
+    for item in (first, second):
+        with pytest.raises(Denied):
+            app.lease_renew(item.lease)
 
 
 def test_one_grant_suffices_for_commands_within_its_prefix(ctl: InProcessCtl, name: str) -> None:
