@@ -19,9 +19,10 @@ from dkv.client.concurrency.forks import keep_for_parent
 from dkv.client.concurrency.gevent_compat import start_thread
 from dkv.client.config.credentials import CredentialFiles, CurveKeys
 from dkv.client.engine.node_socket import NodeSocket
+from dkv.errors import Code
 from dkv.host.resolver import Resolver
 from dkv.security.certificate import Certificate
-from dkv.security.errors import CertificateError
+from dkv.security.errors import CertificateError, NotYetValidError
 
 T = TypeVar("T")
 Context = zmq.Context[zmq.Socket[bytes]]
@@ -96,7 +97,10 @@ class NodeSockets(dict[int, NodeSocket]):
         try:
             self.presented.add(self._files.trust.verify_server(text, key, int(time.time())))
         except CertificateError as error:
-            raise CertificateError(f"node {connection.address}: {error}", error.code) from error
+            message = f"node {connection.address}: {error}"
+            if error.code is Code.CERTIFICATE_EXPIRED and not isinstance(error, NotYetValidError):
+                message += "; run `dkvctl certs renew` and update the node's files"
+            raise CertificateError(message, error.code) from error
 
     def reload_credentials(self) -> bytes | None:
         """Reload the credential files, and reconnect where a key in use was replaced.
