@@ -1,14 +1,17 @@
 """The options and the question that `dkvctl access reset` shares with `dkv restore`."""
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 import click
 
-from dkv.admin.access_reset import ResetPlan
 from dkv.host.text import printable
 from dkv_cli.output import print_note
 from dkv_cli.parameter_types import FILE
 from dkv_cli.prompts import confirm
+
+if TYPE_CHECKING:
+    from dkv.admin.access_reset import ResetPlan
 
 revocations_option = click.option(
     "--revocations",
@@ -19,7 +22,7 @@ revocations_option = click.option(
 yes_option = click.option("--yes", is_flag=True, help="Reset without asking for confirmation.")
 
 
-def confirm_reset(plan: ResetPlan, *, yes: bool) -> None:
+def confirm_reset(plan: "ResetPlan", *, yes: bool) -> None:
     """List what a reset changes, and ask unless `yes` is set. Raise `CommandError` if declined."""
     _print_names("Users to delete, with their passwords", plan.users)
     _print_names("Roles to delete", plan.roles)

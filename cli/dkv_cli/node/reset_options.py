@@ -6,7 +6,6 @@ from typing import Any, NamedTuple
 
 import click
 
-from dkv.admin.access_reset import build_reset_rules, plan_reset
 from dkv.errors import Misconfigured
 from dkv.kv.access import unpack_access
 from dkv.security.identity import AUTHORITY_KEY_FILE
@@ -42,6 +41,9 @@ class AccessReset(NamedTuple):
 
     def confirm_and_apply(self, backup: VerifiedBackup) -> VerifiedBackup:
         """Return the backup with its rules reset. Raise `CommandError` if the user declines."""
+        # This loads the client, which would slow down --help.
+        from dkv.admin.access_reset import build_reset_rules, plan_reset
+
         plan = plan_reset(unpack_access(backup.summary.header.access), self.records)
         confirm_reset(plan, yes=self.yes)
         return backup.with_access(build_reset_rules(self.records))
