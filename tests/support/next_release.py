@@ -99,9 +99,10 @@ def import_patched_assembly() -> ModuleType:
 
     All other modules, such as those that define messages and errors, are shared by both releases.
     """
-    originals = {name: sys.modules[name] for name in _find_affected_modules()}
+    # A package is unloaded after its modules, and restored before them.
+    originals = {name: sys.modules[name] for name in sorted(_find_affected_modules())}
     finder = _PatchingFinder()
-    for name in originals:
+    for name in reversed(originals):
         _unload(name)
     sys.meta_path.insert(0, finder)
     try:
