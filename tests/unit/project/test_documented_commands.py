@@ -19,7 +19,7 @@ COMMAND = re.compile(
 )
 NOT_COMMANDS = (
     "dkvctl exists",  # CONTRIBUTING.md shows how to add this command.
-    "dkv certificate 1",  # These two are string constants in the protocol.
+    "dkv certificate 2",  # These two are string constants in the protocol.
     "dkv authority 1",
 )
 QUOTED = re.compile(r"""'[^']*'|"[^"]*\"""")

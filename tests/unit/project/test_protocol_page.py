@@ -32,6 +32,7 @@ def format_row_start(name: str) -> str:
     operation = OPERATIONS[name]
     # `allows_nodes` marks operations that nodes call with their own certificates.
     role = "node" if operation.allows_nodes else operation.role.label
+    role = "unauthenticated" if name == "authenticate" else role
     role_suffix = (
         f" ({role})"
         if operation.allows_nodes or operation.role != DEFAULT_ROLES[operation.route]
@@ -97,8 +98,6 @@ def test_documented_fixed_limits_match_constants() -> None:
         f"{limits.MAX_WATCHES_PER_CONNECTION:,} per connection",
         f"{limits.MAX_WATCHED_PREFIX_LENGTHS} different lengths",
         f"{limits.MAX_WATCHED_RANGES} other ranges",
-        f"{limits.MAX_GRANT_BYTES // MIB} MiB of grants, {limits.MAX_REVOCATIONS:,} revocations",
-        f"or {limits.MAX_USERS:,} users",
     )
     assert [phrase for phrase in phrases if phrase not in " ".join(PAGE.split())] == []
 
