@@ -48,7 +48,7 @@ def test_flood_of_denials_is_counted_and_does_not_hide_admin_actions(
     lines = capsys.readouterr().err.splitlines()
     reasons = [line.split()[3] for line in lines]
     assert reasons == ["denied:"] * MAX_DENIED_LINES_PER_S + ["admin:", "admin:", "denied:"]
-    assert lines[-1].endswith("--role writer` (5 similar messages suppressed)")
+    assert lines[-1].endswith("--write PREFIX` (5 similar messages suppressed)")
     assert max(map(len, lines)) < 500
     counts = harness.counters.as_dict()
     assert (counts["denied"], counts["admin_actions"]) == (MAX_DENIED_LINES_PER_S + 6, 2)
