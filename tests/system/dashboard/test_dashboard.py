@@ -224,7 +224,9 @@ def test_roles_and_revocations_update_live_and_are_escaped(page: Page, cluster: 
     with cluster.client() as kv:
         kv.access.grant("app", read=[malicious_prefix], write=["k" * 1_000, b"\xff"])
         kv.access.revoke("attacker", serial=1_700_000_000_000, until=2**40, key=b"k" * 32)
-        expect(role_cells).to_contain_text(["app", "read", "onerror=alert(1)>\\u202e\\n", "admin, "])
+        expect(role_cells).to_contain_text(
+            ["app", "read", "onerror=alert(1)>\\u202e\\n", "admin, "]
+        )
         expect(page.locator("#roles tr", has_text="\\xff").locator("td")).to_contain_text(
             ["app", "write", "\\xff", "admin, "]
         )
