@@ -336,7 +336,7 @@ class Node:
         return MetricsCollector(sources)
 
     def _certificate_expiries(self) -> dict[str, int]:
-        return self._credentials.keys.expiries | self._certificate_monitor.etcd_expiries()
+        return {**self._credentials.keys.expiries, **self._certificate_monitor.etcd_expiries()}
 
     def _etcd_certificates(self) -> UsageReport | None:
         if self._etcd is None:

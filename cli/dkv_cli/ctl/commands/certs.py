@@ -53,7 +53,7 @@ from dkv.security.secrets import is_encrypted
 from dkv.security.trust_file import Trust, describe_key, load_trust
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.entry_point import CommandGroup, LazyCommand
-from dkv_cli.parameter_types import DIRECTORY, FILE
+from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER
 from dkv_cli.prompts import prompt_passphrase
 
 _KEY_STATUS_TEXT = {
@@ -289,7 +289,7 @@ def node(names: tuple[str, ...], directory: Path, days: int | None) -> None:
 
 
 @certs.command()
-@click.argument("name")
+@click.argument("name", type=IDENTIFIER)
 @dir_option
 @_days_option
 @_role_option
@@ -340,7 +340,7 @@ def client(
 
 
 @certs.command(name="etcd")
-@click.argument("users", nargs=-1)
+@click.argument("users", nargs=-1, type=IDENTIFIER)
 @click.option(
     "--node",
     "nodes",
