@@ -92,7 +92,7 @@ PERMISSIONS = (
         "stale_denial",
         "A lagging node denies a write that a new role permits.",
         lambda _seed: test_revocation.test_lagging_follower_does_not_deny_new_writer(),
-        (Edit(gateway, "_needs_barrier", "request.was_denied", "False"),),
+        (Edit(gateway, "_needs_barrier", "return True", "return False"),),
     ),
     Mutant(
         "read_role_writes",
