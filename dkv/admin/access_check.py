@@ -31,7 +31,8 @@ class CommandSpec(NamedTuple):
 def _build_lock_operations(name: bytes) -> list[ops.Operation]:
     # A contender for a lock creates the key NAME/LEASE_ID, and lists the other contenders.
     prefix = name + b"/"
-    return [ops.Put(contender_key(name, 1), b""), ops.List(prefix, end_of_prefix(prefix))]
+    example_key = contender_key(name, 0x1234_5678_9ABC_DEF0)
+    return [ops.Put(example_key, b""), ops.List(prefix, end_of_prefix(prefix))]
 
 
 COMMAND_SPECS = {

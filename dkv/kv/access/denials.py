@@ -11,6 +11,8 @@ from dkv.protocol.schema import OperationKind
 from dkv.protocol.txn import TARGETS
 
 _SHELL_SAFE = re.compile(rb"[\w./:-]+")
+# A lock's key ends with a lease ID, so granting that key would not help the next attempt.
+_ENDS_WITH_LEASE_ID = re.compile(rb"/[0-9a-f]{12,16}\Z")
 # Client libraries open a session before their first write, unknown to the user.
 _ACTIONS = {"open_session": "writing", **dict.fromkeys(TARGETS, "a transaction condition")}
 
@@ -115,6 +117,8 @@ def _suggest_prefix(start: bytes, end: bytes) -> str:
 
     An admin may paste the result into a shell, so it must not contain any special character.
     """
+    if _ENDS_WITH_LEASE_ID.search(start):
+        return "PREFIX"
     is_key_or_prefix = end in (start + b"\0", end_of_prefix(start))
     if is_key_or_prefix and len(start) <= MAX_SHOWN_KEY_BYTES and _SHELL_SAFE.fullmatch(start):
         return start.decode()

@@ -137,8 +137,9 @@ def _require_granted(rules: AccessList, name: str, prefixes: Prefixes) -> None:
     if missing or not granted:
         subject = ", ".join(map(quote_key, missing)) or "any prefix"
         raise CommandError(
-            f"nothing was removed: {name} was not granted {subject}; "
-            f"see `dkvctl access list {name}`",
+            f"nothing was removed: {name} was not granted {subject} directly; "
+            f"see `dkvctl access list {name}`. To take away a role, run "
+            f"`dkvctl access role unassign ROLE {name}`",
             Exit.NOT_FOUND,
         )
 
@@ -176,7 +177,9 @@ def list_access(global_options: GlobalOptions, name: str | None) -> None:
         print_rows(global_options.output_format, rows, _COLUMNS)
     else:
         print_note("No users, roles or revocations.")
-    print_note("Roles that certificates carry apply in addition; see `dkvctl certs show`.")
+    print_note(
+        "Roles that certificates carry apply in addition; see `dkvctl certs show CA_DIR/*.cert`."
+    )
     if rules.auth_enabled:
         print_note(describe_auth(is_enabled=True))
 

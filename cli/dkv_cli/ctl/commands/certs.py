@@ -523,8 +523,8 @@ def _print_authority(directory: CertificateDirectory, action: str) -> None:
 def _print_user_reminder(name: str) -> None:
     command = f"role assign admin {name}" if name == ADMIN else f"grant {name} --write PREFIX"
     click.echo(
-        f"The etcd certificate has only what user {name} is given. Once the cluster is running, "
-        f"run `dkvctl access {command}`.",
+        f"The etcd certificate has only what user {name} is given. If that is nothing yet, "
+        f"run `dkvctl access {command}` once the cluster is running.",
         err=True,
     )
 

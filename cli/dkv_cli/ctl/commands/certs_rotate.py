@@ -144,7 +144,8 @@ def _check_ready(
         reasons = "".join(f"  {blocker}\n" for blocker in blockers)
         raise PreconditionError(
             f"the cluster is not ready for the step {step}:\n{reasons}"
-            "Distribute the previous step's files, wait a few seconds, and try again. To leave a "
+            "Distribute the previous step's files, wait a few seconds, and try again. A client is "
+            "listed until it connects with its new files, even if it has stopped. To leave a "
             "member or client behind, add --skip NAME."
         )
 

@@ -44,7 +44,10 @@ def test_rejected_write(
     assert str(caught.value).startswith(message)
 
 
-@pytest.mark.parametrize(("key", "prefix"), [("db/host", "db/host"), ("$(reboot)", "PREFIX")])
+@pytest.mark.parametrize(
+    ("key", "prefix"),
+    [("db/host", "db/host"), ("$(reboot)", "PREFIX"), ("lock/666dfa81380c8814", "PREFIX")],
+)
 def test_denial_suggests_a_safe_command(store: MemoryCluster, key: str, prefix: str) -> None:
     with pytest.raises(Denied) as caught:
         store.client(name="web", read=["web/"]).get(key)
