@@ -13,7 +13,15 @@ from dkv.etcd.settings import CurveKeys, PortSettings
 from dkv.etcd.version import check_version
 from dkv.host.extras import require_etcd_extra
 from dkv.host.files import open_input
-from dkv.ids import WILDCARD_HOSTS, Address, check_name, is_loopback, parse_address, split_addresses
+from dkv.ids import (
+    WILDCARD_HOSTS,
+    Address,
+    check_name,
+    check_user_name,
+    is_loopback,
+    parse_address,
+    split_addresses,
+)
 from dkv.security.errors import CertificateError
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.child import ChildSpec
@@ -116,7 +124,7 @@ def _parse_shared_user(params: dict[str, Any]) -> str:
         return ""
     if not params["etcd_client_cert_auth"]:
         raise Misconfigured("--etcd-shared-user requires --etcd-client-cert-auth")
-    return check_name(name, "--etcd-shared-user")
+    return check_user_name(name, "--etcd-shared-user")
 
 
 def _check_port_conflicts(listen: Address, settings: Settings) -> None:

@@ -137,6 +137,11 @@ def test_invalid_options_are_rejected(args: str, message: str) -> None:
         parse_options(f"--listen-etcd=:1 {args}")
 
 
+def test_shared_user_may_have_any_user_name() -> None:
+    args = "--certs=certs --listen-etcd=:1 --etcd-client-cert-auth --etcd-shared-user=system:a@b"
+    assert parse_port_settings(args).shared_user == "system:a@b"
+
+
 def test_loopback_is_not_advertised_if_there_is_another_address() -> None:
     port_settings = parse_port_settings("--insecure --listen-etcd=127.0.0.1:1,a:1,a:1")
     assert port_settings.listen == Address("a", 1)
