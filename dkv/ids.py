@@ -46,7 +46,7 @@ def is_valid_name(text: object) -> bool:
 
 
 def is_valid_user_name(text: str) -> bool:
-    """Return whether `text` can name an etcd user or a role, which may also contain ':' and '@'."""
+    """Return whether `text` can name a user or a role, which may also contain ':' and '@'."""
     return is_valid_name(text.replace(":", "-").replace("@", "-"))
 
 

@@ -110,7 +110,7 @@ class TreeListing(TypedDict, total=False):
 
     rows: list[KeyRow | FolderRow]
     next: str | None  # The name of the next page's first row.
-    partial: bool  # Whether the certificate's grants may hide keys.
+    partial: bool  # Whether the user's permissions may hide keys.
     problem: str
 
 

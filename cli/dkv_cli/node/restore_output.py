@@ -136,6 +136,8 @@ def _print_converted_access(access: Access) -> None:
         "A certificate's role no longer caps this access, but adds to it, so reissue the\n"
         "certificates of restricted clients without --role. A dkv certificate and an etcd user\n"
         "with the same name now have the same roles.\n"
+        "Every listed name is now a user, even a deleted etcd user whose grants had remained.\n"
+        "Its X.509 certificates would work again, so run `dkvctl access user delete NAME`.\n"
     )
 
 

@@ -1,4 +1,4 @@
-"""Per-prefix permissions (grants) and revocation, through the client library and `dkvctl`.
+"""Roles and revocation, through the client library and `dkvctl`.
 
 All tests share one node, so each test uses its own principal and key prefix. In command lines, NAME
 stands for that principal and DIR for the directory of the certificate authority.
