@@ -112,6 +112,7 @@ def check_retired_key_is_cut_off(seed: int) -> None:
     members = world.call_admin(leader, "member_list").members
     assert [info.name for info in members if not info.alive] == [name]
     assert world.request_join(name, leader) is Code.CERTIFICATE_REFUSED
+    check_forgeries_are_ignored(world, *others, keys=(get_record(world, leader, name),))
 
     # Introductions neither pass the key on nor revive it.
     source, target = others
