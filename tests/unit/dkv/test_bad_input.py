@@ -44,7 +44,7 @@ from dkv_actors.consensus.consensus import Consensus
 from dkv_actors.process.logger import configure_logging, log_event
 from dkv_actors.raft.core import Raft
 from dkv_actors.raft.settings import RaftSettings
-from tests.support.gateway_harness import GatewayHarness
+from tests.support.gateway_harness import AutoReadHarness, GatewayHarness
 from tests.support.node_logging import configure_logging_with_clock
 from tests.support.raft_harness import (
     BOOTSTRAP_CHECKSUM,
@@ -527,7 +527,7 @@ def test_unauthenticated_client_must_present_valid_certificate() -> None:
     ("role", "is_allowed"), [("reader", False), ("writer", True), ("admin", True)]
 )
 def test_put_requires_writer_or_admin_role(role: str, is_allowed: bool) -> None:
-    gateway = GatewayHarness(secure=True)
+    gateway = AutoReadHarness(secure=True)
     gateway.authenticate("anna", role, "key")
     gateway.send(("put", b"k", b"v"), user="key")
     if is_allowed:
