@@ -434,7 +434,7 @@ void Engine::handle_reply(Connection& node, const Reply& reply) {
   if (reply.id == node.members_id) node.liveness.asked_at.reset();
   if (reply.id != 0 && reply.id == node.authentication.request_id) {
     handle_authentication(node, reply);
-  } else if (reply.id == node.members_id && !reply.responses.empty()) {
+  } else if (node.ready() && reply.id == node.members_id && !reply.responses.empty()) {
     const auto& members = reply.responses[0].result;
     node.name = field<std::string>(members, "node").value_or("");
     nodes_->update_members(node, members);
@@ -442,7 +442,8 @@ void Engine::handle_reply(Connection& node, const Reply& reply) {
     operation_bytes_max_ = field<std::size_t>(limits, "request_bytes_max").value_or(1);
   }
   const auto found = attempts_.find(reply.id);
-  if (found == attempts_.end()) return;
+  // A server that was not verified could guess the ID of a request to another node.
+  if (found == attempts_.end() || found->second.node != &node) return;
   const auto attempt = found->second;
   auto& message = *attempt.message;
   for (const auto& [index, failure] : reply.errors) {

@@ -191,7 +191,8 @@ class NodeSelector:
         """Return the ids of the connected endpoints."""
         return [i for i, endpoint in self.endpoints.items() if endpoint.connected]
 
-    def _usable(self) -> list[int]:
+    def usable(self) -> list[int]:
+        """Return the ids of the endpoints that are connected and authenticated."""
         return [i for i in self.connected() if i not in self.unauthenticated]
 
     def choose(self, group: CallGroup, now_us: int) -> int | None:
@@ -203,7 +204,7 @@ class NodeSelector:
         round-robin. Endpoints that have recently failed are used only if there is no alternative.
         """
         if group.pinned_endpoint is not None:
-            return group.pinned_endpoint if group.pinned_endpoint in self._usable() else None
+            return group.pinned_endpoint if group.pinned_endpoint in self.usable() else None
         prefers_leader = group.is_write or (
             group.pending_count == 1 and group.calls[0].prefers_leader
         )
@@ -221,7 +222,7 @@ class NodeSelector:
                 and leader.avoid_until_us <= now_us
             ):
                 return self._leader_endpoint
-        usable = self._usable()
+        usable = self.usable()
         candidates = [i for i in usable if i != group.avoid_endpoint] or usable
         candidates = [
             i for i in candidates if self.endpoints[i].avoid_until_us <= now_us

@@ -568,6 +568,9 @@ class RetryEngine:
             if group.location == PAUSED:
                 self._make_ready(group)
 
+    def _is_verified(self, endpoint: int) -> bool:
+        return not self._certificate or endpoint in self.nodes.usable()
+
     def _verify_server(self, endpoint: int, reply: Reply) -> ErrorFields | None:
         """Return the error for the certificate that a node has presented, unless it is valid."""
         try:
@@ -712,6 +715,8 @@ class RetryEngine:
                 continue
             if attempt is None:
                 self._handle_auth_reply(endpoint, reply, rejections)
+            elif attempt.group.location != endpoint and not self._is_verified(endpoint):
+                continue  # Message ids are easy to guess.
             elif None in rejections:
                 self._handle_rejection(attempt.group, reply.id, rejections[None])
             else:

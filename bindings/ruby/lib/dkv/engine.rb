@@ -381,6 +381,8 @@ module Dkv
 
       message = @sent[reply.id]
       return unless message && message.attempts[reply.id].equal?(node)
+      # After a reconnect, a server that was not verified could guess the ID of an earlier attempt.
+      return unless node.ready? || message.connection.equal?(node)
 
       failure = message.apply_reply(reply, node)
       return handle_failure(node, message, reply.id, failure) if failure

@@ -45,7 +45,8 @@ impl Engine {
         if connection.authentication.request_id == Some(id) {
             return self.handle_authentication(node, reply);
         }
-        if connection.members_request == Some(id) {
+        let is_verified = connection.authentication.is_accepted;
+        if is_verified && connection.members_request == Some(id) {
             connection.liveness.asked_at = None;
             if let Some(Ok(result)) = reply.into_single_result() {
                 self.handle_members(node, &result);
@@ -56,6 +57,10 @@ impl Engine {
             return;
         };
         let message = self.messages.get_mut(&message_id).expect("attempt should have a message");
+        // A server that was not verified could guess the ID of a request to another node.
+        if !is_verified && message.in_flight.is_none_or(|it| it.node != node) {
+            return;
+        }
         let refusal = message.apply_reply(reply, node);
         if message.is_settled() {
             self.remove_message(message_id);

@@ -681,6 +681,20 @@ def test_each_connection_carries_nothing_until_the_server_is_verified() -> None:
     assert (client.error.code, client.sent) == (Code.CERTIFICATE_EXPIRED, [])
 
 
+@pytest.mark.parametrize("state", ["unverified", "expired", "disconnected"])
+def test_unverified_server_cannot_answer_for_another_node(state: str) -> None:
+    client = ClientHarness(nodes=2, certificate=b"text")
+    impostor = 1 - client.authenticate().endpoint
+    request = client.take("authenticate")
+    if state == "expired":
+        client.respond(request, {"server_certificate": b"expired"})
+    elif state == "disconnected":
+        client.disconnect(impostor)
+    client.start("get")
+    client.send_replies(impostor, build_reply(client.take("get"), None))
+    assert client.outcomes == []
+
+
 def test_unanswered_authentication_is_repeated_and_a_late_reply_counts() -> None:
     client = ClientHarness(nodes=1, certificate=b"text")
     client.start("get")
