@@ -12,8 +12,9 @@ from typing import NamedTuple
 from zmq.utils import z85
 
 from dkv.client.config.bundle import BundleText, load_bundle, text_or_path
-from dkv.errors import DkvError, Misconfigured
+from dkv.errors import Code, DkvError, Misconfigured
 from dkv.security.certificate import CLIENT_ROLES, Certificate
+from dkv.security.errors import CertificateError
 from dkv.security.identity import load_identity
 from dkv.security.trust_file import Trust
 
@@ -110,6 +111,7 @@ class CredentialFiles:
         self._passphrase = passphrase
         self._roles = roles
         self._loaded_versions: list[_FileVersion] = []
+        self._refused_versions: list[_FileVersion] = []
         self.loaded = Credentials(None, b"")
         self.certificate: Certificate | None = None
         self.trust: Trust | None = None
@@ -160,8 +162,18 @@ class CredentialFiles:
     def reload_if_changed(self, now_s: int) -> Credentials | None:
         """Return new credentials if the files have changed and are valid, otherwise None."""
         versions = self._stat_files()
+        if not versions or versions in (self._loaded_versions, self._refused_versions):
+            return None
         try:
-            return self.load(now_s) if versions and versions != self._loaded_versions else None
+            return self.load(now_s)
+        except CertificateError as error:
+            # Decrypting a key stalls all calls, so do not repeat an attempt that must fail again.
+            is_transient = error.code is Code.CERTIFICATE_EXPIRED or isinstance(
+                error.__cause__, OSError
+            )
+            if self._passphrase and not is_transient:
+                self._refused_versions = versions
+            return None
         except (DkvError, OSError):
             return None
 
