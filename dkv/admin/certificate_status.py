@@ -43,12 +43,14 @@ class CertificateStatus(Struct):
         timestamp_ms: When the status was collected.
         members: All members, including unreachable ones.
         revoked: The highest revoked serial, by name.
+        revoked_keys: The public keys that are revoked whatever the serial, in hexadecimal.
     """
 
     trust_domain: str
     timestamp_ms: int
     members: list[MemberCertificates]
     revoked: dict[str, int]
+    revoked_keys: list[str] = field(default_factory=list)
 
 
 def fetch_certificate_status(client_options: dict[str, Any]) -> CertificateStatus:
@@ -70,7 +72,10 @@ def fetch_certificate_status(client_options: dict[str, Any]) -> CertificateStatu
     for revocation in rules.revoked:
         revoked[revocation.name] = max(revocation.serial, revoked.get(revocation.name, 0))
     reports = asyncio.run(collect_cluster_status(client_options))
-    return CertificateStatus(trust_domain, now_ms(), describe_members(members, reports), revoked)
+    keys = sorted({revocation.key.hex() for revocation in rules.revoked if revocation.key})
+    return CertificateStatus(
+        trust_domain, now_ms(), describe_members(members, reports), revoked, keys
+    )
 
 
 def describe_members(
@@ -100,7 +105,7 @@ def expiry_warnings(reports: Sequence[NodeReport], now_s: int) -> list[str]:
     for node, certificates in _certificates_by_node(reports).items():
         for certificate in certificates:
             expiry = describe_expiry(certificate.expires_at_ms // 1_000, now_s)
-            # Renewals do not update the Raft configuration, whose certificates may expire.
+            # The certificates in the Raft configuration keep working after they expire.
             if expiry and certificate.kind != "member":
                 nodes_by_warning[f"{certificate.description} {expiry}"].add(node)
     return [

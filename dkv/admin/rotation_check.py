@@ -4,13 +4,13 @@ Clients do not report what they trust. A client verifies its own certificate, so
 proves that the client has the new trust file, and therefore knows the next server key.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
 from dkv.admin.certificate_status import CertificateStatus, MemberCertificates
 from dkv.errors import Misconfigured
-from dkv.security.certificate import fingerprint
+from dkv.security.certificate import Certificate, fingerprint
 from dkv.security.trust_file import Trust
 
 _MAX_STATUS_AGE_MS = 10 * 60_000
@@ -44,6 +44,15 @@ def check_status(status: CertificateStatus, trust: Trust, now_ms: int) -> None:
         )
 
 
+def revoked_serials(status: CertificateStatus, issued: Iterable[Certificate]) -> dict[str, int]:
+    """Return the highest revoked serial by name, counting `issued` certificates of revoked keys."""
+    serials = dict(status.revoked)
+    for cert in issued:
+        if cert.curve_key.hex() in status.revoked_keys:
+            serials[cert.name] = max(cert.serial, serials.get(cert.name, 0))
+    return serials
+
+
 def find_blockers(
     step: str, trust: Trust, status: CertificateStatus, skip: Collection[str]
 ) -> list[str]:
@@ -63,7 +72,7 @@ def find_blockers(
     for member in status.members:
         # A skipped member's clients still count, because they can move to another member.
         if step != "clients":
-            blockers.extend(_find_old_clients(member, old, skip))
+            blockers.extend(_find_old_clients(member, old, skip, status.revoked))
         if member.name in skip:
             continue
         if member.error:
@@ -87,9 +96,12 @@ def _find_old_trust(member: MemberCertificates, old: str, new: str) -> Iterator[
             yield f"member {member.name} has not loaded the new {file}"
 
 
-def _find_old_clients(member: MemberCertificates, old: str, skip: Collection[str]) -> Iterator[str]:
+def _find_old_clients(
+    member: MemberCertificates, old: str, skip: Collection[str], revoked: Mapping[str, int]
+) -> Iterator[str]:
     for cert in member.certificates:
-        if cert.is_client and cert.issuer == old and cert.name not in skip:
+        is_revoked = cert.name in revoked and cert.serial <= revoked[cert.name]
+        if cert.is_client and cert.issuer == old and cert.name not in skip and not is_revoked:
             yield f"{cert.description} from the old CA is still in use"
     # The old CA's clients are listed first, so any other client shows that none was omitted.
     is_all_old = {old} in (_issuers(member, "client"), _issuers(member, "etcd-client"))

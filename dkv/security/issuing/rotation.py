@@ -22,6 +22,7 @@ from pathlib import Path
 
 from dkv.host.output_files import remove_abandoned_temp_files
 from dkv.security.certificate import CLIENT_ROLES, Certificate, fingerprint, read_certificate
+from dkv.security.dates import expires_soon
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND
@@ -192,7 +193,7 @@ class _Rotation:
 
     def nodes(self, pending: list[Certificate]) -> Iterator[str]:
         directory = self._directory
-        for new in pending:
+        for new in map(self._renew_if_due, pending):
             self._install_key(directory.key_path(new.name))
             replace_file(directory.cert_path(new.name), new.text, 0o644)
             yield describe_result(directory, IssueResult(new, "created with a new key"))
@@ -202,6 +203,16 @@ class _Rotation:
                 yield f"{directory.cert_path(name)}  not reissued: {reason}"
         if self._x509:
             yield from self._x509.rotate_nodes()
+
+    def _renew_if_due(self, announced: Certificate) -> Certificate:
+        """Return a certificate for an announced key. The step start may have been long ago."""
+        directory = self._directory
+        if not expires_soon(announced.not_before, announced.not_after, directory.now_s):
+            return announced
+        serial = directory.next_serial(announced.name)
+        return directory.authority().certify(
+            announced.name, announced.curve_key, announced.role, serial, lifetime_days(announced)
+        )
 
     def finish(self) -> Iterator[str]:
         directory = self._directory

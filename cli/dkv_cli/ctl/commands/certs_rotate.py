@@ -6,7 +6,7 @@ import click
 
 from dkv.admin.bundles import rebuild_bundles
 from dkv.admin.certificate_status import CertificateStatus, fetch_certificate_status
-from dkv.admin.rotation_check import check_status, find_blockers, parse_status
+from dkv.admin.rotation_check import check_status, find_blockers, parse_status, revoked_serials
 from dkv.errors import DkvError
 from dkv.host.clock import now_ms
 from dkv.host.files import open_input
@@ -100,7 +100,7 @@ def rotate(
             check_status(status, ca.trust(), now_ms())
         if progress.step != step and not force:
             _check_ready(ca, step, status, skip)
-        revoked = status.revoked if status else {}
+        revoked = revoked_serials(status, ca.newest_by_name().values()) if status else {}
         for line in rotation.rotate(ca, step, revoked, prompt_replacement_passphrase, lock=lock):
             click.echo(line)
         if step in ("clients", "finish"):
@@ -139,6 +139,11 @@ def _check_ready(
             raise PreconditionError(
                 f"{ca.path / AUTHORITY_KEY_FILE} does not exist; set --dir to the CA directory, or "
                 "add --force if the CA key is lost"
+            )
+        if any(cert.role == "server" for cert in ca.expiring()):
+            raise PreconditionError(
+                "the server certificate expires soon, and cannot be renewed during a rotation; "
+                f"first run `dkvctl certs renew --dir {ca.path}` and distribute its files"
             )
     elif status and (blockers := find_blockers(step, ca.trust(), status, skip)):
         reasons = "".join(f"  {blocker}\n" for blocker in blockers)

@@ -11,10 +11,11 @@ from dkv.client.config.bundle import load_bundle
 from dkv.host.clock import now_ms
 from dkv.protocol.status import CertificateInfo
 from dkv.security.certificate import fingerprint
-from dkv.security.issuing.authority import Authority
+from dkv.security.issuing.authority import DAY_S, Authority
 from dkv.security.secrets import is_encrypted
 from dkv.security.trust_file import Trust, load_trust
 from dkv_cli.exit_codes import Exit
+from tests.support.ca_directory import CaFixture
 from tests.support.certs_cli import CertsCli, CommandResult
 
 CHECKED_STEPS = ["clients", "nodes", "finish"]
@@ -54,6 +55,15 @@ def test_only_the_old_ca_blocks(kind: str, name: str, first_blocked: str) -> Non
         assert not blocked_steps(status, name)
 
 
+def test_revoked_client_does_not_block() -> None:
+    status = ready_status()
+    status.members[0].certificates.append(CertificateInfo("client", "web", OLD, serial=5))
+    status.revoked["web"] = 4
+    assert blocked_steps(status)
+    status.revoked["web"] = 5
+    assert not blocked_steps(status)
+
+
 def test_only_a_minority_can_be_skipped() -> None:
     status = ready_status()
     status.members.append(MemberCertificates("learner", False, "", status.members[0].certificates))
@@ -87,14 +97,18 @@ def rotate(certs: CertsCli, step: str, status: CertificateStatus) -> CommandResu
 
 
 @pytest.mark.ci
-def test_bundles_follow_the_rotation_unless_revoked(certs: CertsCli) -> None:
+@pytest.mark.parametrize("revoked_by", ["serial", "key"])
+def test_bundles_follow_the_rotation_unless_revoked(certs: CertsCli, revoked_by: str) -> None:
     for name in ("web", "gone"):
         bundle_option = f"--bundle={certs.file(name)}.dkvkey"
         certs.run_ok("client", name, "--role=reader", bundle_option, "--endpoint=db:1")
     before = certs.read_files()
     certs.run_ok("rotate", "start")
     status = ready_status(load_trust(certs.path / "trust"))
-    status.revoked["gone"] = now_ms()
+    if revoked_by == "serial":
+        status.revoked["gone"] = now_ms()
+    else:
+        status.revoked_keys = [load_bundle(certs.path / "gone.dkvkey").certificate.curve_key.hex()]
     for step in CHECKED_STEPS:
         assert rotate(certs, step, status).code == Exit.OK
         bundle = load_bundle(certs.path / "web.dkvkey")
@@ -116,6 +130,14 @@ def test_unready_foreign_or_stale_status_changes_nothing(certs: CertsCli) -> Non
     assert "not come from this CA directory" in rotate(certs, "clients", ready_status()).stderr
     assert "certs rotate clients" in certs.run("rotate", "finish", "--force").stderr
     assert certs.read_files() == before
+
+
+def test_start_needs_a_server_certificate_that_outlasts_the_rotation(tmp_path: Path) -> None:
+    certs = CertsCli(tmp_path / "certs")
+    CaFixture(certs.path).provision(now_ms() // 1_000 - 364 * DAY_S)
+    assert "certs renew" in certs.run("rotate", "start").stderr
+    certs.run_ok("renew")
+    certs.run_ok("rotate", "start")
 
 
 def test_start_without_the_ca_key_needs_force(certs: CertsCli) -> None:

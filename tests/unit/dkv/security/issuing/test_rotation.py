@@ -164,6 +164,17 @@ def test_new_ca_does_not_certify_a_leftover_key(certs: CaFixture, step_count: in
     assert certs.load("admin").curve_key != old.curve_key
 
 
+@pytest.mark.ci
+def test_delayed_step_installs_no_expired_certificate(certs: CaFixture) -> None:
+    run(certs, STEPS[:2])
+    late_s = LATER_S + 400 * DAY_S
+    with certs.open(late_s) as directory:
+        list(rotate(directory, "nodes", {}, lambda _: None))
+    trust = certs.trust()
+    for announced in (trust.server_certificates[0], *trust.node_certificates):
+        assert certs.load(announced.name, late_s).curve_key == announced.curve_key
+
+
 def test_lost_next_key_changes_nothing(certs: CaFixture) -> None:
     run(certs, STEPS[:2])
     (certs.path / "n2.key.next").unlink()
