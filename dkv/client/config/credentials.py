@@ -13,6 +13,7 @@ from zmq.utils import z85
 
 from dkv.client.config.bundle import BundleText, load_bundle, text_or_path
 from dkv.errors import Code, DkvError, Misconfigured
+from dkv.host.files import FileError
 from dkv.security.certificate import CLIENT_ROLES, Certificate
 from dkv.security.errors import CertificateError
 from dkv.security.identity import load_identity
@@ -168,10 +169,8 @@ class CredentialFiles:
             return self.load(now_s)
         except CertificateError as error:
             # Decrypting a key stalls all calls, so do not repeat an attempt that must fail again.
-            is_transient = error.code is Code.CERTIFICATE_EXPIRED or isinstance(
-                error.__cause__, OSError
-            )
-            if self._passphrase and not is_transient:
+            is_unreadable = isinstance(error.__cause__, FileError)
+            if self._passphrase and error.code is Code.CERTIFICATE_REFUSED and not is_unreadable:
                 self._refused_versions = versions
             return None
         except (DkvError, OSError):
