@@ -18,7 +18,8 @@ umask 077
 owner=10001:10001
 cd /authority
 
-if [ "${1:-}" = renew ] || [ "${1:-}" = rotate ]; then
+action=${1:-}
+if [ "$action" = renew ] || [ "$action" = rotate ]; then
     dkvctl certs "$@" --dir .
     set -- $(cat nodes)
 fi
@@ -28,11 +29,17 @@ hosts=$(for host in ${DKV_CERT_ETCD_HOSTS:-}; do echo "--host=$host"; done)
 dkvctl certs cluster "$@" $etcd $hosts --dir . --days "${DKV_CERT_DAYS:-365}"
 echo "$@" >nodes
 
+# issue ARGUMENT…: ensure a client's certificate, unless rotating, which must not undo a revocation.
+issue() {
+    [ "$action" = rotate ] || dkvctl certs "$@" --dir . --days "${DKV_CERT_DAYS:-365}"
+}
+
 # install_files NAME FILE…: copy files to /certs/NAME atomically, so nobody reads a partial file.
 install_files() {
     volume=/certs/$1
     shift
     for file; do
+        [ "$action" != rotate ] || [ -e "$file" ] || continue # It was not reissued.
         cmp -s "$file" "$volume/$file" && continue
         cp "$file" "$volume/.new"
         chown "$owner" "$volume/.new"
@@ -49,7 +56,7 @@ install_files admin trust admin.cert admin.key
 
 if [ -n "${DKV_CERT_DASHBOARD_ROLE:-}" ]; then
     name=dashboard-$DKV_CERT_DASHBOARD_ROLE
-    dkvctl certs client "$name" --role "$DKV_CERT_DASHBOARD_ROLE" --dir . --days "${DKV_CERT_DAYS:-365}"
+    issue client "$name" --role "$DKV_CERT_DASHBOARD_ROLE"
     # If the dashboard's role has changed, remove the key for its previous role.
     find /certs/dashboard -name 'dashboard-*' ! -name "$name.*" -delete
     install_files dashboard trust "$name.cert" "$name.key"
@@ -57,19 +64,19 @@ fi
 
 if [ -n "${DKV_CERT_BACKUP_AGENT:-}" ]; then
     name=$DKV_CERT_BACKUP_AGENT
-    dkvctl certs client "$name" --role backup --dir . --days "${DKV_CERT_DAYS:-365}"
+    issue client "$name" --role backup
     touch revoked # A restore reads it from this volume.
     install_files backup revoked trust "$name.cert" "$name.key"
 fi
 
 for name in ${DKV_CERT_CLIENTS:-}; do
-    dkvctl certs client "$name" --dir . --days "${DKV_CERT_DAYS:-365}"
+    issue client "$name"
     install_files "$name" trust "$name.cert" "$name.key"
 done
 
 [ -n "$etcd" ] || exit 0
 users=${DKV_CERT_ETCD_USERS:-}
-[ -z "$users" ] || dkvctl certs etcd $users --dir . --days "${DKV_CERT_DAYS:-365}"
+[ -z "$users" ] || issue etcd $users
 for name in "$@" admin $users; do
     install_files "$name" etcd-ca.crt "$name.etcd.key" "$name.etcd.crt"
 done
