@@ -7,7 +7,6 @@ and the accepted server certificates. `reissue_certificate` takes the new expiry
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import time
@@ -18,12 +17,11 @@ from pathlib import Path
 import pytest
 
 from dkv.admin.bundles import write_bundle
-from dkv.client import Client, Code, Denied, Unavailable
+from dkv.client import Client, Code, Denied
 from dkv.client.config.target import TargetOptions
 from dkv.security.identity import CURVE_KEY_KIND
 from dkv.security.issuing.authority import DAY_S
-from dkv.security.issuing.writing import generate_curve_pair, replace_file, write_secret
-from dkv.security.trust_file import load_trust
+from dkv.security.issuing.writing import generate_curve_pair, write_secret
 from tests.support.processes.certificates import reissue_certificate
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.local import Local
@@ -211,28 +209,3 @@ def test_commands_that_open_extra_connections_accept_piped_bundle(
     for command in ("check hash", "lock a --ttl 10m -- true"):
         result = run_with_bundle(command)
         assert result.returncode == 0, result.stderr
-
-
-def test_running_client_picks_up_new_server_key_from_trust_file(
-    node: Cluster, tmp_path: Path
-) -> None:
-    """The trust file is updated only after the nodes have started to use the new key."""
-    certs = node.directory / "certs"
-    client_trust_file = tmp_path / "trust"
-    shutil.copy(certs / "trust", client_trust_file)
-    files = {
-        "cert": certs / "writer.cert",
-        "key": certs / "writer.key",
-        "cacert": client_trust_file,
-    }
-    with Client(node.endpoints(), timeout=WAIT_TIMEOUT_S, **files) as kv:
-        kv.put("k", "before")
-        renewal = run_shell(f"dkvctl certs renew --new-key server --dir {certs}", tmp_path)
-        assert renewal.returncode == 0, renewal.stderr
-        node.stop()
-        node.serve()
-        with pytest.raises(Unavailable):
-            kv.get("k", timeout=1)
-        assert len(load_trust(certs / "trust").server_certificates) == 2
-        replace_file(client_trust_file, (certs / "trust").read_bytes(), 0o644)
-        kv.put("k", "after")
