@@ -49,6 +49,8 @@ def find_drivers() -> dict[str, list[str]]:
     probe = ["ruby", "-rffi-rzmq", "-rmsgpack", "-e", ""]
     if shutil.which("ruby") and not subprocess.run(probe, check=False).returncode:
         drivers["ruby"] = ["ruby", str(ROOT / "bindings/ruby/programs/driver.rb")]
+    if missing := sorted({"cpp", "ruby", "rust"} - drivers.keys()):
+        pytest.skip(f"needs the drivers for {', '.join(missing)}; run `make bindings`")
     return drivers
 
 
