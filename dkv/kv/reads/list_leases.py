@@ -1,7 +1,7 @@
 """The `leases` operation, which pages through all leases or through the keys of one lease.
 
 A caller sees only the keys that it may read. Unless it may read all keys, the list has only its own
-leases, and those without an owner that it may use.
+leases, and those without an owner that it may use. One that may write nothing has neither.
 
 A page token is the next lease id or key, followed by a random nonce that the cluster chose when it
 was created. If the cluster is recreated, the new incarnation has another nonce, and so rejects the
@@ -76,9 +76,11 @@ def _read_all_leases(state: State, caller: Caller, start_lease: int) -> LeasesRe
 
 
 def _is_own(state: State, name: str, permissions: Permissions, lease: int) -> bool:
+    if not permissions.may_write:
+        return False
     owner = state.leases.by_id[lease].owner
     if owner == NO_OWNER:
-        return permissions.may_write and state.may_use_lease(name, permissions, lease)
+        return state.may_use_lease(name, permissions, lease)
     return owner == name
 
 

@@ -112,7 +112,7 @@ class Rules(NamedTuple):
         """Return whether the caller sees a lease in the list of all leases."""
         owner = self.owners[lease]
         is_own = owner == caller.name if owner else self.may_use_lease(caller, lease)
-        return is_own or self.can_access_prefix(caller, b"")
+        return (is_own and self.may_write(caller)) or self.can_access_prefix(caller, b"")
 
     def can_access_key(self, caller: Identity, key: bytes, write: bool = False) -> bool:
         # The lowest key is a zero byte.

@@ -176,7 +176,12 @@ def lease_needs_write_permission(case: Case) -> bool:
     call = case.call
     if case.actual != DENIED or not call.method.startswith("Lease.") or not _used_leases(call):
         return False
-    return not case.state.is_admin(call.user) and not any(
+    return not _may_write(case)
+
+
+def _may_write(case: Case) -> bool:
+    call = case.call
+    return case.state.is_admin(call.user) or any(
         permission.get("permType") == pb.Permission.READWRITE
         for role in case.state.user_roles[call.user]
         for permission in case.etcd.clients[ROOT]("Auth.RoleGet", role=role).get("perm", ())
@@ -197,7 +202,7 @@ def foreign_leases_hidden(case: Case, expected: Outcome) -> bool:
     if isinstance(expected, Status) or "leases" not in expected:
         return False
     visible = [lease for lease in expected["leases"] if not case.is_foreign_lease(lease["ID"])]
-    return case.actual == _with_field(expected, "leases", visible)
+    return case.actual == _with_field(expected, "leases", visible if _may_write(case) else [])
 
 
 @_rule(RESPONSES, "`LeaseTimeToLive` lists only the readable keys")

@@ -259,6 +259,8 @@ async def test_empty_lease_belongs_to_its_creator(port: PortFixture) -> None:
     replies = leases.keep_alive(web, requests_for(2, 0, 1, 2))
     assert [(await anext(replies)).TTL for _ in range(2)] == [2, 0]
     assert await expect_error(anext(replies)) == DENIED
+    await port.kv.access.user_delete("web")
+    assert not (await leases.list_leases(web, pb.LeaseLeasesRequest())).leases
 
 
 @with_port
