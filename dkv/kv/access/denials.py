@@ -7,7 +7,6 @@ from dkv.host.text import MAX_SHOWN_KEY_BYTES, quote_key
 from dkv.kv.access.roles import ADMIN, BACKUP
 from dkv.messages.entries import Caller, Credential
 from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.schema import OperationKind
 from dkv.protocol.txn import TARGETS
 
 _SHELL_SAFE = re.compile(rb"[\w./:-]+")
@@ -56,13 +55,14 @@ class MissingRole(NamedTuple):
 
     name: str
     role_summary: str
-    kind: OperationKind
+    operation: str
+    allows_backup: bool
 
     def message(self) -> str:
         """Explain the denial to the client."""
-        roles = (BACKUP, ADMIN) if self.kind.allows_backup else (ADMIN,)
+        roles = (BACKUP, ADMIN) if self.allows_backup else (ADMIN,)
         return (
-            f"permission denied: {self.kind.name} requires the {' or '.join(roles)} role (roles of "
+            f"permission denied: {self.operation} requires the {' or '.join(roles)} role (roles of "
             f"{self.name}: {self.role_summary}). Use other credentials, or ask an admin to run "
             f"`dkvctl access role assign {roles[0]} {self.name}`"
         )

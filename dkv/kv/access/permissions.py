@@ -81,7 +81,7 @@ class Permissions:
             return None
         if kind.role is Role.WRITER:
             return MissingPermission(name, self._summary, kind.name, True, None)
-        return MissingRole(name, self._summary, kind)
+        return MissingRole(name, self._summary, kind.name, kind.allows_backup)
 
     def check(
         self, name: str, op: Operation | TxnBody, may_use_lease: LeaseCheck | None = None

@@ -84,7 +84,7 @@ def rotate(
     nodes    Give the nodes new keys and certificates.
     finish   Stop trusting the old CA.
 
-    The steps after start connect as an admin, and change nothing unless the previous step's files
+    The steps after start connect as an admin, and change nothing until the files issued so far
     are in use. If a step is interrupted, run it again.
     """
     if lock and step != "start":

@@ -54,7 +54,7 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
         ("access user add web:secret", "NAME:PASSWORD is not supported"),
         ("access test web copy a/", "copy PREFIX TO"),
         ("access test web get a --prefix", "only be used with delete and watch"),
-        ("certs revoke web --endpoint a:1 --insecure", "no certificates to revoke"),
+        ("certs revoke web --endpoint a:1 --insecure", "needs certificates"),
         ("member set a,b", "'a,b' is invalid"),
         ("certs kubernetes My_Store", "not a valid Kubernetes name"),
         ("certs kubernetes --namespace=", "not a valid Kubernetes name"),

@@ -76,7 +76,7 @@ def test_each_restore_creates_another_cluster(tmp_path: Path) -> None:
         file = str(tmp_path / "a/backup.dkv")
         run_restore(directory, UNTIL_SOON, file=file, DKV_CERTS=str(tmp_path / "certs"))
     first, second = map(read_seed, directories)
-    assert first.authority  # The public key of the CA.
+    assert first.trust_domain
     assert first.names == ("dkv-0", "dkv-1", "dkv-2")
     assert first.cluster_id() != second.cluster_id()
 
