@@ -11,6 +11,7 @@ import inspect
 from array import array
 from collections import deque
 from collections.abc import Generator, Iterator, Mapping
+from enum import EnumType
 from random import Random
 from types import NoneType, UnionType
 from typing import Any, get_args, get_origin, get_type_hints
@@ -175,7 +176,15 @@ def is_mutable(hint: Any) -> bool:
     is_frozen_struct = hasattr(hint, "__struct_config__") and hint.__struct_config__.frozen
     if is_frozen_struct or hasattr(hint, "_fields"):
         return any(map(is_mutable, get_type_hints(hint).values()))
-    return hint not in (int, bool, bytes, str, None, NoneType, ...)
+    return not isinstance(hint, EnumType) and hint not in (
+        int,
+        bool,
+        bytes,
+        str,
+        None,
+        NoneType,
+        ...,
+    )
 
 
 @pytest.mark.parametrize("kind", [State, LeasedKeys, Leases])
