@@ -9,7 +9,7 @@ from dkv.errors import Code
 from dkv.limits import MS, SECOND
 from dkv.messages.messages import IntroducedMember, MemberAddress
 from dkv_actors.cluster.key_rotation import CertificateChecks
-from tests.simulation.scenarios.test_peer_trust import (
+from tests.simulation.scenarios.stolen_keys import (
     check_forgeries_are_ignored,
     deliver_introduction,
     forge_introduction,

@@ -36,28 +36,17 @@ from dkv.release import CURRENT_RELEASE
 from dkv_actors.cluster.admin_requests import AdminRequest, pack_request
 from dkv_actors.raft.configuration import MemberRecord
 from tests.simulation.scenarios.helpers import get_exit_code, replace_disk
+from tests.simulation.scenarios.stolen_keys import (
+    check_forgeries_are_ignored,
+    deliver_introduction,
+    forge_introduction,
+    get_record,
+    to_introduced_members,
+)
 from tests.support.seeds import seeds
 from tests.support.simulator.admin import fake_certificate, fake_key
 from tests.support.simulator.forgery import send_forged_messages
 from tests.support.simulator.world import World, accept_all
-
-
-def check_forgeries_are_ignored(
-    world: World, *names: str, keys: tuple[MemberRecord, ...] = ()
-) -> None:
-    """Check that forged messages change neither the leader nor the terms nor the data.
-
-    The attacker has the keys of all former members, and those in `keys`.
-    """
-    leader = world.leader()
-    terms = {name: world.nodes[name].raft.term for name in names}
-    for _ in range(5):
-        assert send_forged_messages(world, world.rng, *keys)
-        world.run(300 * MS)
-    assert world.leader() == leader
-    assert {name: world.nodes[name].raft.term for name in names} == terms
-    assert not world.get(names[0], b"forged").item
-    assert world.put(names[0], b"k", b"v").ok
 
 
 # -- Former members --------------------------------------------------------------------------------
@@ -150,13 +139,6 @@ def rotate_key(world: World, leader: str, name: str) -> None:
     world.run_until(lambda: get_record(world, leader, name).key == fake_key(name, 1))
 
 
-def get_record(world: World, source: str, name: str) -> MemberRecord:
-    """Return the record of member `name` in the configuration of the node `source`."""
-    record = world.nodes[source].raft.config.record(name)
-    assert record is not None
-    return record
-
-
 @pytest.mark.parametrize("disk_is_lost", [False, True])
 @pytest.mark.parametrize("seed", seeds(3))
 def test_rotated_key_cannot_take_over_member(seed: int, disk_is_lost: bool) -> None:
@@ -231,24 +213,6 @@ def test_returning_node_follows_leader_that_joined_meanwhile(seed: int) -> None:
     assert world.nodes["n4"].raft.term == term  # No election was needed.
 
 
-def forge_introduction(
-    world: World, source: str, receiver: str, *members: IntroducedMember
-) -> FromPeer:
-    """Forge a `Hello` that introduces `members`, using the key and current state of `source`."""
-    compromised_node = world.nodes[source]
-    # A node's own `_peer_filter` authenticates incoming frames and builds outgoing envelopes. It is
-    # unrelated to `world.peer_filter`.
-    envelope = compromised_node.actors.consensus._peer_filter.make_envelope(Peer(receiver, 0, 0))  # type: ignore[union-attr]
-    return FromPeer(compromised_node.key, encode_frame(envelope, [Hello(2**40, members)]))
-
-
-def deliver_introduction(world: World, receiver: str, frame: FromPeer) -> None:
-    """Deliver a forged `Hello`. The node accepts it, because it carries a current member's key."""
-    node = world.nodes[receiver]
-    world.deliver(receiver, Local.CONSENSUS, frame)
-    world.run_until(lambda: bool(node.address_book.introductions))
-
-
 def test_introductions_are_dropped_when_introducer_is_removed() -> None:
     """Removing the compromised member must remove all of the attacker's access."""
     world = World(seed=6)
@@ -303,17 +267,6 @@ def forge_records(world: World, source: str) -> tuple[MemberRecord, ...]:
         for record in records
         if record.name != source
     )
-
-
-def to_introduced_members(records: tuple[MemberRecord, ...]) -> list[IntroducedMember]:
-    return [
-        IntroducedMember(
-            record.disk_id,
-            MemberAddress(record.name, record.peer_address, record.client_address),
-            record.key,
-        )
-        for record in records
-    ]
 
 
 def test_introduced_key_cannot_confirm_read() -> None:

@@ -379,7 +379,7 @@ def etcd_files(
 
 
 @certs.command()
-@click.argument("names", nargs=-1)
+@click.argument("names", nargs=-1, type=IDENTIFIER)
 @dir_option
 @_days_option
 @click.option(
