@@ -19,10 +19,9 @@ from dkv.client.concurrency.forks import keep_for_parent
 from dkv.client.concurrency.gevent_compat import start_thread
 from dkv.client.config.credentials import CredentialFiles, CurveKeys
 from dkv.client.engine.node_socket import NodeSocket
-from dkv.errors import Code
 from dkv.host.resolver import Resolver
 from dkv.security.certificate import Certificate
-from dkv.security.errors import CertificateError, NotYetValidError
+from dkv.security.errors import CertificateError
 
 T = TypeVar("T")
 Context = zmq.Context[zmq.Socket[bytes]]
@@ -98,8 +97,6 @@ class NodeSockets(dict[int, NodeSocket]):
             self.presented.add(self._files.trust.verify_server(text, key, int(time.time())))
         except CertificateError as error:
             message = f"node {connection.address}: {error}"
-            if error.code is Code.CERTIFICATE_EXPIRED and not isinstance(error, NotYetValidError):
-                message += "; run `dkvctl certs renew` and update the node's files"
             raise CertificateError(message, error.code) from error
 
     def reload_credentials(self) -> bytes | None:

@@ -301,7 +301,8 @@ def test_client_ignores_replies_that_do_not_match_its_request(harness: AttackHar
     server.set(zmq.CURVE_SERVER, 1)
     server.set(zmq.CURVE_SECRETKEY, z85.encode(read_key_pair(harness.cluster, "server").secret))
     server.bind(f"tcp://127.0.0.1:{port}")
-    server_thread = threading.Thread(target=_serve_invalid_replies, args=(server,))
+    certificate = (harness.cluster.certs / "server.cert").read_bytes()
+    server_thread = threading.Thread(target=_serve_invalid_replies, args=(server, certificate))
     server_thread.start()
     try:
         options = harness.cluster.client_options()
@@ -314,7 +315,7 @@ def test_client_ignores_replies_that_do_not_match_its_request(harness: AttackHar
         context.destroy(500)
 
 
-def _serve_invalid_replies(server: "zmq.Socket[bytes]") -> None:
+def _serve_invalid_replies(server: "zmq.Socket[bytes]", certificate: bytes) -> None:
     def build_get_reply(
         message_id: Any, value: bytes, *, op_index: int = 0, version: int = PROTOCOL_VERSION
     ) -> bytes:
@@ -325,6 +326,9 @@ def _serve_invalid_replies(server: "zmq.Socket[bytes]") -> None:
         client, frame = server.recv_multipart()
         message_id, message = read_message(frame)
         assert isinstance(message, RequestMessage)
+        if message.ops[0][0] == "authenticate":
+            reply = message_id, 0, None, 1, ({"server_certificate": certificate},)
+            server.send_multipart([client, pack((PROTOCOL_VERSION, reply))])
         if message.ops[0][0] != "get":
             continue
         for wrong_id in (message_id + 1, -1, 2**63, None, b"", "x", (message_id,)):

@@ -65,7 +65,6 @@ def test_local_starts_with_incomplete_or_expired_certificates(tmp_path: Path) ->
     for name, role in (("n2", "node"), ("admin", "admin")):
         reissue_certificate(certs, name, role, yesterday_s)
     (certs / "n1.cert").unlink()
-    (certs / "trust").unlink()
     local = Local(tmp_path)
     try:
         local.start()
@@ -113,6 +112,7 @@ def test_command_suggested_for_expired_certificate_fixes_it(tmp_path: Path) -> N
         for output in (failure.stderr, cluster.read_log("n1")):
             (advice,) = re.findall(r"run `(dkvctl certs renew [^`]*)`", output)
             assert run_shell(advice, tmp_path).returncode == 0, output
+        cluster.wait_for_log("n1", "reloaded certificates")
         result = run_shell(put_command, tmp_path)
         assert result.returncode == 0, result.stderr
 
