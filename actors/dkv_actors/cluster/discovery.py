@@ -83,9 +83,9 @@ class Adopt(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """Change nothing. `obstacle` tells the operator what is wrong, if anything is known to be."""
+    """Change nothing. `reason` tells the operator what is wrong, if anything is known to be."""
 
-    obstacle: str = ""
+    reason: str = ""
 
 
 def decide(me: NodeInfo, peers: Sequence[NodeInfo], *, is_joining: bool) -> Join | Adopt | Wait:

@@ -18,14 +18,14 @@ class Availability:
     Attributes:
         is_available: Whether the cluster is bootstrapped and this node knows a leader.
         is_starting: Whether the node has never been available since it started.
-        bootstrap_obstacle: What keeps the bootstrap from finishing, or "" if nothing is known to.
+        bootstrap_wait_reason: Why the bootstrap cannot finish, or "" if no reason is known.
     """
 
     def __init__(self, context: GatewayContext, node: str) -> None:
         self._node = node
         self.is_available = False
         self.is_starting = True
-        self.bootstrap_obstacle = ""
+        self.bootstrap_wait_reason = ""
         self._context = context
         self._outage_start_us = 0
         self._outage_log_backoff: BackoffTimer | None = None
@@ -50,8 +50,8 @@ class Availability:
         # `cluster` is the latest `LeaderChanged` message from the consensus actor.
         missing_members = ", ".join(self._context.cluster.waiting_for)
         if not self._context.cluster.is_bootstrapped:
-            if self.bootstrap_obstacle:
-                return f"cannot bootstrap the cluster: {self.bootstrap_obstacle}"
+            if self.bootstrap_wait_reason:
+                return f"cannot bootstrap the cluster: {self.bootstrap_wait_reason}"
             return f"is waiting for {missing_members or 'a leader'} to bootstrap the cluster"
         if missing_members:
             return f"has no leader (no contact with {missing_members})"

@@ -287,9 +287,9 @@ class Gateway:
             counters=self.counters.as_dict(),
         )
 
-    def set_bootstrap_obstacle(self, obstacle: str) -> None:
+    def set_bootstrap_wait_reason(self, reason: str) -> None:
         """Tell clients, probes and the log what keeps the bootstrap from finishing. Thread-safe."""
-        self._availability.bootstrap_obstacle = obstacle
+        self._availability.bootstrap_wait_reason = reason
 
     def _collect_status(self) -> NodeStatus:
         return replace(self._get_node_status(), gateway=self.status())

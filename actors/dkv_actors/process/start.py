@@ -179,7 +179,7 @@ def _join(
     peers, errors = join_client.discover()
     decision = decide(me, peers, is_joining=True)
     if isinstance(decision, Wait):
-        raise JoinPendingError(decision.obstacle or "; ".join((_NO_CLUSTER, *errors)))
+        raise JoinPendingError(decision.reason or "; ".join((_NO_CLUSTER, *errors)))
     seed = decision.seed
     if seed.trust_domain != me.seed.trust_domain:
         raise FatalError(
@@ -215,6 +215,6 @@ def watch_bootstrap(
                 message = _OTHER_RESTORE if isinstance(decision, Adopt) else _UNKNOWN_DIRECTORY
                 on_evicted(EvictedError(ExitCode.DISK_REPLACED, message))
                 return
-            actors.gateway.set_bootstrap_obstacle(decision.obstacle)
+            actors.gateway.set_bootstrap_wait_reason(decision.reason)
         time.sleep(_DISCOVERY_INTERVAL_S)
-    actors.gateway.set_bootstrap_obstacle("")
+    actors.gateway.set_bootstrap_wait_reason("")

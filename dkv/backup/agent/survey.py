@@ -17,7 +17,7 @@ class Survey:
         timeline: The objects of the cluster's history.
         is_forked: Whether there are other objects.
         missing_links: The links of recent terms that are not stored. Even those before all objects
-            are needed, because another agent's first upload may still be under way.
+            are needed, because another agent's first upload may still be in flight.
         unused_links: The stored links that precede all objects and all recent terms.
 
     Raises:

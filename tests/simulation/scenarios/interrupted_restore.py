@@ -135,7 +135,7 @@ class InterruptedRestore:
                 assert name not in self._unfinished, f"{name} hides its failed restore"
                 world.start_node(name, node.spec._replace(seed=decision.seed))
         elif isinstance(decision, Wait):
-            node.actors.gateway.set_bootstrap_obstacle(decision.obstacle)
+            node.actors.gateway.set_bootstrap_wait_reason(decision.reason)
         else:
             assert me.stage is Stage.EMPTY, f"{name} drops data"
             world.wipe(name)

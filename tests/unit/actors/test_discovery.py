@@ -23,7 +23,7 @@ SURVIVOR = NodeInfo("n3", Stage.BOOTSTRAPPED, CONFIGURED)
 def test_offer_must_match_the_options(name: str, seed: ClusterSeed, reason: str) -> None:
     decision = decide(NodeInfo(name, Stage.EMPTY, seed), [HOLDER], is_joining=True)
     assert isinstance(decision, Wait)
-    assert reason in decision.obstacle
+    assert reason in decision.reason
 
 
 @pytest.mark.parametrize("is_joining", [False, True])

@@ -75,7 +75,7 @@ module Dkv
       @avoid_until = 0
       @liveness = Liveness.unknown
       @failed = false
-      @failed_keys = [] # The server keys that were tried in vain since the last backoff.
+      @failed_keys = [] # The server keys that have failed since the last backoff.
       reset_authentication
     end
 

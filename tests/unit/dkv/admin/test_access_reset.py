@@ -19,9 +19,9 @@ from dkv.tool_errors import PreconditionError
 
 NOW_MS = now_ms()
 OPERATOR = Caller("admin", ADMIN, NOW_MS, b"a" * 32)
-THIEF = Caller("thief", ADMIN, NOW_MS - 9, b"t" * 32)
-RECORD = RevocationRecord("thief", NOW_MS - 5, None)
-GENUINE = Revocation("thief", RECORD.serial, revocation_expiry_s(RECORD.serial), b"", "admin", 1)
+ATTACKER = Caller("attacker", ADMIN, NOW_MS - 9, b"t" * 32)
+RECORD = RevocationRecord("attacker", NOW_MS - 5, None)
+GENUINE = Revocation("attacker", RECORD.serial, revocation_expiry_s(RECORD.serial), b"", "admin", 1)
 
 
 def run_reset(
@@ -44,9 +44,9 @@ def run_reset(
 
 
 def add_back_door(access: Access) -> Access:
-    if access.is_revoked(THIEF):
+    if access.is_revoked(ATTACKER):
         return access
-    return apply_change(access, ops.AccessRoleGrant("@mole", b"", b"", True), THIEF, NOW_MS)
+    return apply_change(access, ops.AccessRoleGrant("@mole", b"", b"", True), ATTACKER, NOW_MS)
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def add_back_door(access: Access) -> Access:
 )
 def test_forged_revocations_are_replaced_without_a_gap(entries: tuple[Revocation, ...]) -> None:
     def assert_revoked(access: Access) -> Access:
-        assert access.is_revoked(THIEF)
+        assert access.is_revoked(ATTACKER)
         return access
 
     (entry,) = run_reset(Access(revoked=entries), [RECORD], assert_revoked).revoked
@@ -79,5 +79,5 @@ def test_reset_fails_while_an_unrevoked_admin_interferes() -> None:
 def test_restored_rules_omit_expired_records_and_need_no_further_reset() -> None:
     records = [RevocationRecord("ancient", 1, None), RECORD, RECORD]
     access = build_reset_rules(records)
-    assert [entry.name for entry in access.revoked] == ["thief"]
+    assert [entry.name for entry in access.revoked] == ["attacker"]
     assert plan_reset(access, records).is_empty
