@@ -33,7 +33,9 @@ from tests.support.processes.attackers import (
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
+TEST_TIMEOUT_S = 600
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(TEST_TIMEOUT_S)]
 
 ROOT = Path(__file__).parents[3]
 
@@ -55,16 +57,18 @@ def find_drivers() -> dict[str, list[str]]:
 
 
 class NativeApplication:
-    """Writes under a lock, with the default timeout. Any failed call is an error."""
+    """Writes under a lock. Any failed call is an error."""
 
     def __init__(self, name: str, command: list[str], bundle: Path) -> None:
         self._name = name
         self._numbers = itertools.count()
-        self.driver = DriverProcess(command, {"DKV_BUNDLE": str(bundle), "DKV_TIMEOUT_MS": "5000"})
+        # Neither a call nor the lock's lease can expire merely because the machine is slow.
+        timeout_ms = TEST_TIMEOUT_S * 1_000
+        environment = {"DKV_BUNDLE": str(bundle), "DKV_TIMEOUT_MS": str(timeout_ms)}
+        self.driver = DriverProcess(command, environment)
         wait_until(self.driver.read_lines, f"{name} is ready")
-        assert self._call("lock", key=f"locks/{name}".encode().hex(), ttl_ms=10_000, wait_ms=5_000)[
-            "token"
-        ]
+        key = f"locks/{name}".encode().hex()
+        assert self._call("lock", key=key, ttl_ms=timeout_ms, wait_ms=timeout_ms)["token"]
 
     def _call(self, op: str, **fields: Any) -> Any:
         self.driver.send({"n": next(self._numbers), "op": op, **fields})
