@@ -22,6 +22,7 @@ from dkv.errors import RULES, Code, DkvError, ExitCode
 from dkv.etcd.metrics import ETCD_METRICS
 from dkv.messages.messages import Reason
 from dkv.protocol.ops import OPERATIONS
+from dkv.protocol.schema import OperationKind, Role
 from dkv.protocol.status import NodeStatus
 from dkv_actors.process import metrics
 from dkv_actors.process.logger import configure_logging, log_event
@@ -77,11 +78,17 @@ def describe_log_lines() -> Iterator[str]:
     yield from (f"reason {reason}" for reason in get_args(Reason))
 
 
+def _describe_callers(operation: OperationKind) -> str:
+    """Name who may call it: a holder of a node certificate, anyone, or a minimum role."""
+    if operation.allows_nodes:
+        return "node"
+    return "anyone" if operation.role is Role.NONE else operation.role.label
+
+
 def describe_protocol() -> Iterator[str]:
     """Yield the operations, with arguments and results in their order, and the error codes."""
     for name, operation in OPERATIONS.items():
-        # The line names who may call it: a holder of a node certificate, or a minimum role.
-        yield f"{name}, for {'node' if operation.allows_nodes else operation.role.label}"
+        yield f"{name}, for {_describe_callers(operation)}"
         for position, argument in enumerate(operation.arguments, 1):
             default = "required" if argument.required else f"default {argument.default!r}"
             yield f"{name} argument {position}: {argument.name} {argument.type.__name__}, {default}"
