@@ -81,6 +81,28 @@ def is_converted_access(packed: bytes) -> bool:
     return bool(packed) and _CONVERTED in unpack(packed)
 
 
+class WidenedAccess(NamedTuple):
+    """The names for which some credential permits more after the conversion than it did in 0.5.
+
+    A backup does not record which certificates exist, so only the operator can tell who gains.
+
+    Attributes:
+        on_etcd_port: Names that had grants, but no etcd user, or a deleted one. The grants applied
+            only to dkv certificates, and now apply to X.509 certificates too.
+        by_user_roles: etcd users whose roles now apply to dkv certificates too.
+        by_grants: Names whose grants are no longer capped by a certificate's role `reader`.
+    """
+
+    on_etcd_port: list[str]
+    by_user_roles: list[str]
+    by_grants: list[str]
+
+
+def read_widened_access(packed: bytes) -> WidenedAccess:
+    """Return who may have gained access, given serialized rules that `is_converted_access`."""
+    return msgspec.convert(unpack(packed)[_CONVERTED], WidenedAccess)
+
+
 class _OldGrant(NamedTuple):
     prefix: bytes
     write: bool
@@ -149,7 +171,18 @@ def _convert_access(packed: bytes) -> bytes:
             )
         )
     access = Access(users=users, roles=roles, revoked=old.revoked, auth_enabled=old.auth_enabled)
-    return pack(access.to_dict() | {_CONVERTED: True})
+    return pack(access.to_dict() | {_CONVERTED: _find_widened(old, access)})
+
+
+def _find_widened(old: _OldAccess, new: Access) -> WidenedAccess:
+    etcd_users = {user.name for user in (*old.users, *old.role_users)}
+    with_roles = {name for name, user in new.users.items() if user.roles}
+    added = sorted(with_roles - etcd_users)
+    return WidenedAccess(
+        on_etcd_port=added,
+        by_user_roles=sorted(with_roles & etcd_users),
+        by_grants=[name for name in added if any(grant.write for grant in old.names[name])],
+    )
 
 
 def _free_reserved_role_names(old: _OldAccess) -> None:

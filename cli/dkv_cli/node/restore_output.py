@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from dkv.backup.file_format import BackupSummary
-from dkv.backup.legacy import is_converted_access
+from dkv.backup.legacy import WidenedAccess, is_converted_access, read_widened_access
 from dkv.formatting.text import format_count, format_size, format_timestamp_ms
 from dkv.host.clock import now_ms
 from dkv.host.text import printable
@@ -119,6 +119,7 @@ def _print_access(result: RestoreResult, *, is_reset: bool) -> None:
         )
     if is_converted_access(packed):
         _print_converted_access(access)
+        _warn_about_widened_access(read_widened_access(packed))
     if access.auth_enabled and not result.seed.trust_domain:
         print_note(
             "warning: the backup has authentication enabled, but a node with --insecure cannot "
@@ -134,10 +135,30 @@ def _print_converted_access(access: Access) -> None:
     click.echo(
         "  any name not listed: no access\n"
         "A certificate's role no longer caps this access, but adds to it, so reissue the\n"
-        "certificates of restricted clients without --role. A dkv certificate and an etcd user\n"
-        "with the same name now have the same roles.\n"
-        "Every listed name is now a user, even a deleted etcd user whose grants had remained.\n"
-        "Its X.509 certificates would work again, so run `dkvctl access user delete NAME`.\n"
+        "certificates of restricted clients without --role.\n"
+    )
+
+
+def _warn_about_widened_access(widened: WidenedAccess) -> None:
+    def warn(names: list[str], explanation: str) -> None:
+        if names:
+            print_note(printable(f"warning: wider access for {', '.join(names)}: {explanation}"))
+
+    warn(
+        widened.on_etcd_port,
+        "0.5 refused these names on the etcd port, because their user was deleted or never "
+        "existed. An X.509 certificate from your own CA now gets their grants. Before you open "
+        "that port, run `dkvctl access user delete NAME` for each that is no longer a dkv client",
+    )
+    warn(
+        widened.by_grants,
+        "their write grants now apply even if their certificate was a reader's. Narrow those with "
+        "`dkvctl access remove` and `dkvctl access grant` before you reissue it",
+    )
+    warn(
+        widened.by_user_roles,
+        "the roles of these etcd users now also apply to a dkv certificate with the same name. If "
+        "that belongs to someone else, reissue it under another name",
     )
 
 

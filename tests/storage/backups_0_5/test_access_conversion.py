@@ -8,7 +8,12 @@ from typing import Any
 import pytest
 
 from dkv.backup.file_format import BackupHeader, BackupSummary
-from dkv.backup.legacy import convert_segment_header, is_converted_access
+from dkv.backup.legacy import (
+    WidenedAccess,
+    convert_segment_header,
+    is_converted_access,
+    read_widened_access,
+)
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.access import unpack_access
@@ -55,6 +60,21 @@ def test_user_keeps_exactly_its_access(bound: str) -> None:
             is_granted = any(key.startswith(start) and level >= write for start, level in rows)
             was_allowed = is_granted and not (write and bound == "reader")
             assert permissions.covers(key, key + b"\0", write) == was_allowed
+
+
+def test_names_that_may_gain_access_are_reported() -> None:
+    packed = _convert(
+        names=[
+            ("deleted", [(b"a", False, "admin", 1)]),
+            ("web", [(b"a", True, "admin", 1)]),
+            ("former", []),
+            ("idle", []),
+        ],
+        users=[(name, "writer", "", 1, "admin", 1) for name in ("idle", "pg")],
+    )
+    assert read_widened_access(packed) == WidenedAccess(
+        on_etcd_port=["deleted", "web"], by_user_roles=["pg"], by_grants=["web"]
+    )
 
 
 def test_anonymous_leases_lose_their_owner() -> None:

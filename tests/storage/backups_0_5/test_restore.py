@@ -1,6 +1,7 @@
 """Backups of dkv 0.5.0 restore the keys, history, leases and permissions that it reported."""
 
 import json
+import re
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from itertools import takewhile
@@ -46,6 +47,7 @@ def _restored(directory: Path, name: str, *options: str) -> Iterator[Client]:
         if name in ("format-4.dkv", "etcd.db"):
             assert 'viewer: @viewer (write the prefix "web/")' in result.stdout
             assert "former: no access" in result.stdout
+            assert re.search("wider access for .*viewer.* on the etcd port", result.stderr)
         cluster.start()
         with cluster.client() as kv:
             yield kv
