@@ -3,6 +3,7 @@
 #                                   copy each container's files to its volume.
 # dkv-certs renew [OPTION] NAME…    Renew these certificates (nodes, server or admin) first. Takes
 #                                   the options of `dkvctl certs renew`, such as --new-key.
+# dkv-certs client|node|etcd NAME…  Run that `dkvctl certs` command first, to readmit a revoked name.
 # dkv-certs rotate STEP [OPTION]…   Run `dkvctl certs rotate` first. `make compose-rotate` uses this.
 #
 # /authority holds all files, including the CA's private key, and no other container mounts it.
@@ -19,19 +20,31 @@ owner=10001:10001
 cd /authority
 
 action=${1:-}
-if [ "$action" = renew ] || [ "$action" = rotate ]; then
+case $action in renew | rotate | client | node | etcd)
     dkvctl certs "$@" --dir .
     set -- $(cat nodes)
-fi
+esac
 [ $# -gt 0 ] || { echo "usage: dkv-certs NODE... (for example: dkv-certs n1 n2 n3)" >&2; exit 2; }
 etcd=${DKV_CERT_ETCD_HOSTS+--etcd}
 hosts=$(for host in ${DKV_CERT_ETCD_HOSTS:-}; do echo "--host=$host"; done)
 dkvctl certs cluster "$@" $etcd $hosts --dir . --days "${DKV_CERT_DAYS:-365}"
 echo "$@" >nodes
 
-# issue ARGUMENT…: ensure a client's certificate, unless rotating, which must not undo a revocation.
+# was_revoked NAME: succeed if NAME was ever revoked, even if it has a new certificate by now.
+was_revoked() {
+    [ -e revoked ] && cut -d ' ' -f 1 revoked | grep -qxF "$1"
+}
+
+# issue client|etcd NAME [OPTION]…: ensure a client's certificate. A revoked client must not get a
+# new one, because its container would load it.
 issue() {
-    [ "$action" = rotate ] || dkvctl certs "$@" --dir . --days "${DKV_CERT_DAYS:-365}"
+    [ "$action" != rotate ] || return 0
+    if was_revoked "$2"; then
+        echo "$2 was once revoked. If it needs a new key, run: docker compose run --rm certs $*"
+        dkvctl certs renew --dir . # Renews its replacement, if there is one.
+    else
+        dkvctl certs "$@" --dir . --days "${DKV_CERT_DAYS:-365}"
+    fi
 }
 
 # install_files NAME FILE…: copy files to /certs/NAME atomically, so nobody reads a partial file.
@@ -39,7 +52,9 @@ install_files() {
     volume=/certs/$1
     shift
     for file; do
-        [ "$action" != rotate ] || [ -e "$file" ] || continue # It was not reissued.
+        if [ "$action" = rotate ] || was_revoked "${file%.*}" || was_revoked "${file%.etcd.*}"; then
+            [ -e "$file" ] || continue # It was not reissued.
+        fi
         cmp -s "$file" "$volume/$file" && continue
         cp "$file" "$volume/.new"
         chown "$owner" "$volume/.new"
@@ -50,6 +65,10 @@ install_files() {
 
 member_certs=$(for node; do echo "$node.cert"; done)
 for node; do
+    # A revoked node must not learn the server key that replaces the one it knows.
+    if was_revoked "$node" && ! dkvctl certs verify "$node.cert" >/dev/null 2>&1; then
+        continue
+    fi
     install_files "$node" trust server.cert server.key $member_certs "$node.key"
 done
 install_files admin trust admin.cert admin.key
@@ -76,7 +95,9 @@ done
 
 [ -n "$etcd" ] || exit 0
 users=${DKV_CERT_ETCD_USERS:-}
-[ -z "$users" ] || issue etcd $users
+for name in $users; do
+    issue etcd "$name"
+done
 for name in "$@" admin $users; do
     install_files "$name" etcd-ca.crt "$name.etcd.key" "$name.etcd.crt"
 done

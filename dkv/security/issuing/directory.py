@@ -307,6 +307,15 @@ class CertificateDirectory:
         """Return whether the directory records a revocation of the certificate."""
         return any(record.covers(certificate) for record in read_revocations(self.path))
 
+    def is_name_revoked(self, name: str) -> bool:
+        """Return whether `name` was revoked, and has been issued no certificate since.
+
+        This holds even if the revoked certificate is gone, as it is after a CA rotation.
+        """
+        if newest := self.newest(name):
+            return self.is_revoked(newest)
+        return any(record.name == name for record in read_revocations(self.path))
+
     def has_old_issuer(self, certificate: Certificate) -> bool:
         """Return whether the certificate's CA is being replaced."""
         return certificate.issuer != self.trust().authority_keys[0]
@@ -544,12 +553,18 @@ def lifetime_days(certificate: Certificate | AuthorityCertificate) -> int:
 def ensure_cluster_certificates(
     directory: CertificateDirectory, nodes: Iterable[str], days: int | None = None
 ) -> Iterator[IssueResult]:
-    """Ensure that the CA, server, node and admin certificates exist, yielding each result."""
+    """Ensure that the CA, server, node and admin certificates exist, yielding each result.
+
+    Revoked names are skipped. Deployments run this routinely, and would deliver the new key to
+    the holder of the revoked one.
+    """
     directory.ensure_authority()
     yield directory.certify(SERVER, SERVER, days)
     for name in nodes:
-        yield directory.certify(name, "node", days)
-    yield directory.certify(ADMIN, ADMIN, days)
+        if not directory.is_name_revoked(name):
+            yield directory.certify(name, "node", days)
+    if not directory.is_name_revoked(ADMIN):
+        yield directory.certify(ADMIN, ADMIN, days)
 
 
 def _is_corrupt(key: Path, kind: str) -> bool:

@@ -20,6 +20,7 @@ from dkv.limits import MAX_MEMBERS
 from dkv.security.certificate import fingerprint
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
+from dkv.security.issuing.revocation_file import read_revocations
 from dkv.security.secrets import is_encrypted
 from dkv.security.trust_file import MAX_TRUST_FILE_BYTES, load_trust
 
@@ -90,6 +91,13 @@ def _render_secret(
 ) -> str:
     """Render a Secret. `files` lists file names, or maps the Secret's keys to file names."""
     file_by_key = files if isinstance(files, dict) else {file: file for file in files}
+    # A CA rotation leaves no files for a revoked name.
+    revoked = {record.name for record in read_revocations(directory)}
+    file_by_key = {
+        key: file
+        for key, file in file_by_key.items()
+        if (directory / file).exists() or file.partition(".")[0] not in revoked
+    }
     # Names are quoted, because YAML would parse some of them as numbers or booleans.
     lines = [
         "---",

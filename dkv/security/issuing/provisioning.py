@@ -17,6 +17,7 @@ from dkv.security.issuing.directory import (
     IssueResult,
     ensure_cluster_certificates,
 )
+from dkv.security.issuing.revocation_file import describe_skipped
 
 if TYPE_CHECKING:
     from dkv.security.issuing.x509_files import X509Issuer
@@ -46,9 +47,11 @@ def provision_cluster(
         for result in ensure_cluster_certificates(directory, nodes):
             if result.action:
                 report(describe_result(directory, result))
+        for line in describe_revoked(directory, nodes):
+            report(line)
         if etcd:
             issuer = create_x509_issuer(directory)
-            status = issuer.ensure_all([ADMIN], nodes, hosts=(), days=None)
+            status = issuer.ensure_cluster(nodes, hosts=(), days=None)
             if issuer.is_changed:
                 report(status)
 
@@ -124,6 +127,13 @@ def create_x509_issuer(directory: CertificateDirectory) -> "X509Issuer":
         message = missing_extra("creating certificates for the etcd port", "etcd")
         raise CertificateError(message) from error
     return X509Issuer(directory)
+
+
+def describe_revoked(directory: CertificateDirectory, nodes: Sequence[str]) -> Iterator[str]:
+    """Yield a status line for each name that `ensure_cluster_certificates` skips."""
+    for name in filter(directory.is_name_revoked, (*nodes, ADMIN)):
+        subcommand = f"client {ADMIN} --role admin" if name == ADMIN else f"node {name}"
+        yield describe_skipped(directory.cert_path(name), subcommand)
 
 
 def describe_result(directory: CertificateDirectory, result: IssueResult) -> str:

@@ -74,3 +74,9 @@ def append_revocations(directory: Path, records: Iterable[RevocationRecord]) -> 
         for name, serial, key in (*read_revocations(directory), *records)
     ]
     replace_file(directory / _FILE_NAME, "".join((_HEADER, *lines)).encode(), 0o644)
+
+
+def describe_skipped(path: Path, subcommand: str) -> str:
+    """Return the status line of a revoked certificate, with the subcommand that replaces it."""
+    command = f"dkvctl certs {subcommand} --dir {path.parent}"
+    return f"{path}  not reissued: revoked; to restore access with a new key, run `{command}`"

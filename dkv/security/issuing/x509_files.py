@@ -32,8 +32,8 @@ from dkv.security.errors import CertificateError
 from dkv.security.files import file_stem, read_file
 from dkv.security.identity import AUTHORITY_KEY_FILE
 from dkv.security.issuing.authority import AUTHORITY_DAYS, BACKDATE_S, CERTIFICATE_DAYS, DAY_S
-from dkv.security.issuing.directory import CertificateDirectory
-from dkv.security.issuing.revocation_file import read_revocations
+from dkv.security.issuing.directory import ADMIN, CertificateDirectory
+from dkv.security.issuing.revocation_file import describe_skipped, read_revocations
 from dkv.security.issuing.writing import replace_file
 
 _CERT_SUFFIX = ".etcd.crt"
@@ -68,6 +68,16 @@ class X509Issuer:
         lines += [self.ensure_node(name, hosts, days) for name in nodes]
         lines += [self.ensure_user(name, days) for name in users]
         return "\n".join(lines)
+
+    def ensure_cluster(self, nodes: Iterable[str], hosts: Sequence[str], days: int | None) -> str:
+        """Like `ensure_all` for the admin and the nodes, but skip those that are revoked."""
+        nodes = [name for name in nodes if not self._directory.is_name_revoked(name)]
+        old = _load_certificate(self._cert_path(ADMIN))
+        is_revoked = self._is_revoked(ADMIN, old) if old else self._last_revocation_ms(ADMIN) > 0
+        if not is_revoked:
+            return self.ensure_all([ADMIN], nodes, hosts, days)
+        note = describe_skipped(self._cert_path(ADMIN), f"etcd {ADMIN}")
+        return f"{self.ensure_all([], nodes, hosts, days)}\n{note}"
 
     def ensure_authority(self) -> str:
         """Create or renew etcd-ca.crt. The key never changes, so issued certificates stay valid."""
@@ -108,8 +118,10 @@ class X509Issuer:
                 yield self._ensure_certificate(name, [], None, renew=True)
 
     def rotate_nodes(self) -> Iterator[str]:
-        """Replace the old CA's server certificates."""
+        """Replace the old CA's server certificates, except those of revoked nodes."""
         for name, old in self._issued_certificates():
+            if self._directory.is_name_revoked(name):
+                continue
             if (hosts := _subject_alt_names(old)) and self._has_old_issuer(old):
                 yield self._ensure_certificate(name, hosts, None, renew=True)
 

@@ -47,8 +47,10 @@ from dkv.security.issuing.provisioning import (
     create_x509_issuer,
     describe_certificate,
     describe_result,
+    describe_revoked,
     renew_certificates,
 )
+from dkv.security.issuing.revocation_file import describe_skipped
 from dkv.security.secrets import is_encrypted
 from dkv.security.trust_file import Trust, describe_key, load_trust
 from dkv_cli.ctl.options import GlobalOptions
@@ -140,7 +142,7 @@ def cluster(
     """Create all certificates for a new cluster.
 
     Creates a CA, a certificate for each name in NODES, the server certificate that all nodes
-    present to clients, and an admin certificate.
+    present to clients, and an admin certificate. Revoked names are skipped.
     """
     if hosts and not etcd:
         raise click.UsageError("--host requires --etcd")
@@ -150,8 +152,10 @@ def cluster(
         )
         for result in ensure_cluster_certificates(ca, nodes, days):
             _print_issued(ca, result)
+        for line in describe_revoked(ca, nodes):
+            click.echo(line)
         if etcd:
-            click.echo(create_x509_issuer(ca).ensure_all([ADMIN], nodes, hosts, days))
+            click.echo(create_x509_issuer(ca).ensure_cluster(nodes, hosts, days))
             _print_user_reminder(ADMIN)
 
 
@@ -228,18 +232,29 @@ def kubernetes(
             _print_authority(
                 ca, ca.ensure_authority(new_passphrase=lambda: _prompt_new_passphrase(lock))
             )
-            results = list(ensure_cluster_certificates(ca, pod_names(name), days))
-            results.append(ca.certify(BACKUP_AGENT, "backup", days))
-            for result in results:
-                if result.action:  # Empty if the certificate is unchanged.
-                    _print_issued(ca, result)
+            _ensure_release_certificates(ca, name, days)
             secrets = render_cluster_secrets(directory, name, namespace)
             if etcd and namespace:
                 hosts = (*service_hosts(name, namespace), *hosts)
-                click.echo(create_x509_issuer(ca).ensure_all([ADMIN], [name], hosts, days))
+                click.echo(create_x509_issuer(ca).ensure_cluster([name], hosts, days))
                 secrets += render_etcd_secret(directory, name, namespace, "etcd", name)
                 secrets += render_etcd_secret(directory, name, namespace, "etcd-admin", ADMIN)
     click.echo(secrets, nl=False)
+
+
+def _ensure_release_certificates(ca: CertificateDirectory, release: str, days: int | None) -> None:
+    results = list(ensure_cluster_certificates(ca, pod_names(release), days))
+    skipped = list(describe_revoked(ca, pod_names(release)))
+    if ca.is_name_revoked(BACKUP_AGENT):
+        subcommand = f"client {BACKUP_AGENT} --role backup"
+        skipped.append(describe_skipped(ca.cert_path(BACKUP_AGENT), subcommand))
+    else:
+        results.append(ca.certify(BACKUP_AGENT, "backup", days))
+    for result in results:
+        if result.action:  # Empty if the certificate is unchanged.
+            _print_issued(ca, result)
+    for line in skipped:
+        click.echo(line)
 
 
 @certs.command()

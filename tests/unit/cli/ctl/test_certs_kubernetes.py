@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from dkv.host.clock import now_ms
+from dkv.security.issuing.revocation_file import RevocationRecord, append_revocations
 from dkv_cli.exit_codes import Exit
 from tests.support.certs_cli import CertsCli, parse_secrets
 
@@ -37,6 +39,34 @@ def test_secrets_contain_all_files_except_ca_key(
     assert "name backup-agent, role backup" in result.stderr
     assert "namespace" not in result.stdout
     assert "authority.key  CA private key" in result.stderr
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("has_files", [True, False], ids=["with_files", "after_rotation"])
+@pytest.mark.parametrize("name", ["dkv-2", "admin", "backup-agent"])
+def test_revoked_name_is_reissued_only_on_request(
+    certs: CertsCli, name: str, has_files: bool
+) -> None:
+    commands = [("cluster", "dkv-2", "--etcd"), ("kubernetes", "--etcd", "--namespace=a")]
+
+    def provision() -> str:
+        results = [certs.run(*command) for command in commands]
+        assert {result.code for result in results} == {Exit.OK}
+        return results[-1].stderr
+
+    provision()
+    append_revocations(certs.path, [RevocationRecord(name, now_ms(), None)])
+    if not has_files:
+        for path in certs.path.glob(f"{name}.*"):
+            path.unlink()
+    before = certs.read_files()
+    output = provision()
+    assert certs.read_files() == before
+
+    for suggestion in re.findall("`dkvctl certs (.+) --dir", output):
+        certs.run_ok(*suggestion.split())
+    certs.run_ok("verify", certs.file(f"{name}.cert"))
+    assert "not reissued" not in provision()
 
 
 def test_output_is_stable_until_a_renewal(

@@ -7,6 +7,7 @@ milliseconds. The action "" means that a certificate was left unchanged.
 
 import pytest
 
+from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
 from dkv.security.issuing.authority import DAY_S, load_authority
 from dkv.security.issuing.revocation_file import RevocationRecord
@@ -55,6 +56,12 @@ def test_interrupted_rekey_never_reuses_old_key(certs: CaFixture) -> None:
         assert archived_key.read_bytes() == certs.files()["n1.key"]
 
 
+def reissue_admin(certs: CaFixture) -> Certificate:
+    with certs.open() as directory:
+        directory.certify("admin", "admin")
+    return certs.load("admin")
+
+
 def revoke_admin(certs: CaFixture, *, knows_key: bool = True) -> RevocationRecord:
     """Revoke the admin certificate as if from a machine whose clock is a minute ahead."""
     key = certs.load("admin").curve_key if knows_key else None
@@ -79,8 +86,7 @@ def test_revoked_key_is_replaced_exactly_once_despite_crash(
     old = certs.load("admin")
     record = revoke_admin(certs, knows_key=knows_key)
     for interrupted in iter_crash_states(certs.path, renew):
-        interrupted.provision()
-        new = interrupted.load("admin")
+        new = reissue_admin(interrupted)
         assert new.curve_key != old.curve_key
         assert new.serial > record.serial
         assert interrupted.files()[f"admin-{old.serial}.key"] == certs.files()["admin.key"]
@@ -91,8 +97,7 @@ def test_revoked_key_is_not_reused_after_certificate_is_deleted(certs: CaFixture
     certs.provision()
     record = revoke_admin(certs)
     (certs.path / "admin.cert").unlink()
-    certs.provision()
-    assert not record.covers(certs.load("admin"))
+    assert not record.covers(reissue_admin(certs))
 
 
 def test_revoked_key_is_not_reused_if_certificate_was_already_missing(certs: CaFixture) -> None:
@@ -101,8 +106,7 @@ def test_revoked_key_is_not_reused_if_certificate_was_already_missing(certs: CaF
     (certs.path / "admin.cert").unlink()
     with certs.open() as directory:
         directory.revoke([RevocationRecord("admin", stolen.serial, None)])
-    certs.provision()
-    assert certs.load("admin").curve_key != stolen.curve_key
+    assert reissue_admin(certs).curve_key != stolen.curve_key
 
 
 def test_revoked_key_is_replaced_without_its_passphrase(certs: CaFixture) -> None:

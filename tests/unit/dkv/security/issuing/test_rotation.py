@@ -199,3 +199,10 @@ def test_external_ca_and_other_files_are_kept(certs: CaFixture, is_appended: boo
     assert certs.files("other*") == before
     assert certs.files()["etcd-ca.crt"].endswith(authority)
     assert certs.files()["etcd-ca.crt"].count(b"BEGIN") == 1 + is_appended
+
+
+def test_revoked_node_gets_no_new_certificate_of_either_kind(certs: CaFixture) -> None:
+    with certs.open() as directory:
+        directory.revoke([RevocationRecord("n1", directory.require_newest("n1").serial, None)])
+    run(certs, ("start", "clients", "nodes", "finish"))
+    assert not list(certs.path.glob("n1.*"))
