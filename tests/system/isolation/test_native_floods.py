@@ -64,7 +64,7 @@ def test_flood_of_permitted_operations(node: Cluster, names: list[str]) -> None:
 def test_flood_of_all_operations_on_forbidden_keys(node: Cluster) -> None:
     attackers = [Attacker(authenticated=True, reads=True, connections=1_000)]
     messages = cycle(build_messages(OPERATIONS, VICTIM_PREFIX))
-    arrivals = ["rejected_denied", "put denied", "members ok"]
+    arrivals = ["compact denied", "put denied", "members ok"]
     assert_isolated(node, flood(node, messages, attackers), arrivals)
 
 
