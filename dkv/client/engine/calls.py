@@ -10,7 +10,8 @@ from functools import partial
 from numbers import Real
 from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
 
-from msgspec.structs import astuple
+from msgspec import Struct
+from msgspec.structs import astuple, replace
 
 from dkv.client.engine.grouping import ACCESS, UNBATCHED, CallResult
 from dkv.client.results import (
@@ -93,7 +94,7 @@ class RowPage(NamedTuple, Generic[T]):
     token: bytes
 
 
-class CallSpec(NamedTuple, Generic[T]):
+class CallSpec(Struct, Generic[T], frozen=True):
     """An operation to send, and how to parse its result.
 
     Attributes:
@@ -120,7 +121,7 @@ class CallSpec(NamedTuple, Generic[T]):
                 "None for the client's timeout"
             )
             raise Invalid(Code.BAD_REQUEST, message)
-        return self._replace(timeout=timeout)
+        return replace(self, timeout=timeout)
 
 
 # -- arguments -----------------------------------------------------------------------------------
@@ -151,7 +152,7 @@ def as_bytes(text: Key) -> bytes:
 
 def as_seconds(name: str, value: Any) -> float:
     """Convert the argument `name` to a float. Raise `TypeError` if it is not a number."""
-    if isinstance(value, Real):
+    if isinstance(value, (float, Real)):  # Checking for the abstract class is slow.
         return float(value)
     raise TypeError(f"`{name}` must be a number of seconds, not {redact(repr(value))}")
 

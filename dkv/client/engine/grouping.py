@@ -8,7 +8,9 @@ deduplicates retries (Raft thesis §6.3).
 """
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
+
+from msgspec import Struct
 
 from dkv.errors import RequestError
 from dkv.limits import (
@@ -70,7 +72,7 @@ _SERIALIZABLE_POSITIONS = {
 ErrorFields = dict[str, Any]
 
 
-class CallResult(NamedTuple):
+class CallResult(Struct, frozen=True):
     """A node's response to one successful call.
 
     Attributes:
