@@ -35,7 +35,6 @@ class Call:
         kv: A client with the caller's permissions; the port's admin client for a public method.
         user: The authenticated user, or "" for an anonymous call.
         authority: The HOST:PORT that the caller connected to, from the request headers.
-        is_tls: Whether the connection uses TLS.
         timeout: Timeout in seconds for each request to the node.
         account: Where the handler charges the memory that it keeps (see `budgets`).
         connection: The caller's connection.
@@ -46,7 +45,6 @@ class Call:
         "account",
         "authority",
         "connection",
-        "is_tls",
         "kv",
         "node",
         "timeout",
@@ -59,19 +57,18 @@ class Call:
         kv: AsyncClient,
         user: str = "",
         authority: str = "",
-        is_tls: bool = False,
         timeout: float = 5.0,
         account: ResourceAccount | None = None,
+        connection: Connection | None = None,
     ) -> None:
         self.node = node
         self.kv = kv
         self.user = user
         self.authority = authority
-        self.is_tls = is_tls
         self.timeout = timeout
         # `Budgets` holds each user's usage and limits, and has one instance per process.
         self.account = account or ResourceAccount(node.singleton(Budgets).for_user(user))
-        self.connection: Connection | None = None
+        self.connection = connection
         self._has_partial_result = False
 
     async def execute(self, op: ops.Operation | TxnBody) -> Response:

@@ -2,7 +2,8 @@
 
 The dispatcher authenticates the caller from the headers before it reads the request, and then runs
 the handler. It aborts a call when the deadline passes, the call is evicted for exceeding a memory
-budget (see `budgets`), the leader is lost, or the process shuts down.
+budget (see `budgets`), its credential becomes invalid, the leader is lost, or the process shuts
+down.
 
 To enforce the memory limits, each user has a `Budget`, which also covers event loop time. Every
 call and connection has a `ResourceAccount`, through which it charges its memory to that budget.
@@ -11,19 +12,19 @@ call and connection has a `ResourceAccount`, through which it charges its memory
 import asyncio
 import re
 import traceback
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import aclosing
-from functools import partial
+from dataclasses import dataclass, field
 from time import monotonic
-from typing import NamedTuple, Protocol
+from typing import Protocol, TypeVar
 
 from google.protobuf.message import Message
 
 from dkv.client import RequestError
-from dkv.etcd.auth.authenticator import Authenticator
+from dkv.etcd.auth.authenticator import LONG_LIVED_METHODS, Authenticator
+from dkv.etcd.auth.caller import Caller
 from dkv.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv.etcd.call import Call
-from dkv.etcd.deadlines import Deadlines
 from dkv.etcd.errors import (
     CANCELLED,
     DEADLINE_EXCEEDED,
@@ -55,6 +56,8 @@ from dkv.limits import (
     MAX_REQUEST_TTL_MS,
 )
 
+T = TypeVar("T")
+
 _LEADER_CHECK_INTERVAL_S = 0.5
 _EVENT_STREAMS = ("Watch.Watch", "Election.Observe")
 # A read has no effect, so it can safely be aborted with "no leader". The same error would be
@@ -63,6 +66,7 @@ _RANGE_METHOD = "KV.Range"
 _KEEP_ALIVE_METHOD = "Lease.LeaseKeepAlive"
 # A request is in memory as a protobuf message, as Python values, and encoded for the node.
 _REQUEST_COPIES = 3
+_SMALL_REQUEST_BYTES = 3 * KIB  # The flat charge for every call, CALL_BYTES, covers such a request.
 _MESSAGES_PER_STEP = 32  # A stream yields to other tasks after this many messages.
 _TIMED_OUT = "etcdserver: request timed out"  # Clients know that the write may have been applied.
 _STOPPED = "etcdserver: server stopped"
@@ -72,7 +76,8 @@ _TIMEOUT = re.compile(r"([0-9]{1,18})([HMSmun])")
 _UNITS_S = {"H": 3_600, "M": 60, "S": 1, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 
 
-class CallMetadata(NamedTuple):
+@dataclass(slots=True)
+class CallMetadata:
     """A call's connection and parsed headers.
 
     Attributes:
@@ -84,18 +89,10 @@ class CallMetadata(NamedTuple):
     """
 
     connection: Connection
-    token: str
+    token: str = field(repr=False)
     authority: str
     timeout: float | None
     needs_leader: bool
-
-    def __repr__(self) -> str:
-        return f"<CallMetadata on {self.connection!r}>"  # Omits the token.
-
-
-class _RunningCall(NamedTuple):
-    method: Method
-    metadata: CallMetadata
 
 
 class Exchange(Protocol):
@@ -151,21 +148,61 @@ def parse_metadata(
     return CallMetadata(connection, token, authority, timeout, needs_leader)
 
 
+class _RunningCall:
+    """A call in progress.
+
+    Attributes:
+        deadline: Surrounds all of the call's work. Every abort makes it expire.
+        abort_error: Why the call was aborted before its deadline, or None.
+        needs_leader: Whether the call is aborted with "no leader" when the leader is lost.
+    """
+
+    __slots__ = ("abort_error", "account", "deadline", "metadata", "method", "needs_leader")
+
+    def __init__(self, method: Method, metadata: CallMetadata) -> None:
+        self.method = method
+        self.metadata = metadata
+        self.account = ResourceAccount(metadata.connection.account.budget, self._evict)
+        self.deadline = asyncio.timeout(metadata.timeout)
+        self.abort_error: EtcdError | None = None
+        self.needs_leader = metadata.needs_leader and (
+            method.streams_responses or method.name == _RANGE_METHOD
+        )
+
+    def request_timeout_s(self) -> float:
+        """Return the timeout for each of the call's requests to the node."""
+        timeout = self.metadata.timeout
+        if timeout is None or self.method.streams_responses:
+            return DEFAULT_REQUEST_TTL_MS / 1000
+        return min(max(timeout, 0.001), MAX_REQUEST_TTL_MS / 1000)
+
+    def abort(self, error: EtcdError) -> None:
+        """Cancel the call's work, and make it fail with `error`."""
+        if not self.deadline.expired():
+            self.abort_error = error
+            self.deadline.reschedule(0)
+
+    def _evict(self, reason: str) -> None:
+        throttled_logger.warning("aborted a %s request: %s", self.method.name, reason)
+        if self.method.streams_responses:  # Clients reopen a stream after UNAVAILABLE.
+            self.abort(EtcdError(UNAVAILABLE, f"etcdserver: dkv: {reason}; try again"))
+        elif self.method.name == _RANGE_METHOD:
+            self.abort(too_many_requests())
+        else:
+            self.abort(EtcdError(UNAVAILABLE, _TIMED_OUT))
+
+
 class Dispatcher:
     """Runs the port's calls. `abort_calls_without_leader` must run as a background task."""
 
     def __init__(self, node: NodeView) -> None:
         self.node = node
         self._authenticator = node.singleton(Authenticator)
-        self._is_tls = bool(node.settings.cert)
         self._is_stopping = False
         self.budgets = node.singleton(Budgets)
         self._budgets_with_abandoned_bytes: set[Budget] = set()
         self._last_poll_count = node.poll_count
-        self._deadlines = Deadlines()
-        # Calls are keyed by their timeout, because expiring the timeout is what aborts a call.
-        self._running: dict[asyncio.Timeout, _RunningCall] = {}
-        self._abort_errors: dict[asyncio.Timeout, EtcdError] = {}
+        self._running: set[_RunningCall] = set()
 
     async def serve(self, method: Method, metadata: CallMetadata, exchange: Exchange) -> None:
         """Serve one call.
@@ -176,17 +213,44 @@ class Dispatcher:
         """
         stats = self.node.call_stats.start(method.name)
         start_s = monotonic()
-        code = CANCELLED  # Any other exception means that the client has cancelled or disconnected.
+        code = CANCELLED  # Unless it gets a status, the client has cancelled or disconnected.
+        running = _RunningCall(method, metadata)
+        self._running.add(running)
+        # Schedule this task, and the tasks that it starts, within the account's budget.
+        previous_owner = TASK_OWNER.set(running.account)
         try:
-            await self._serve(method, metadata, exchange)
+            async with running.deadline:
+                await self._run(running, exchange)
             code = OK
-        except EtcdError as error:
-            code = error.code
-            if self._is_stream_to_retry(method) and error.message == no_leader().message:
-                raise EtcdError(UNAVAILABLE, _STARTING) from None
+        except ConnectionError:
             raise
+        except Exception as error:
+            # Raise a new exception. One that this frame refers to would form a reference cycle with
+            # its traceback, and keep the handler's data until the next garbage collection.
+            code, message = self._status_of(running, error)
+            raise EtcdError(code, message) from None
         finally:
+            TASK_OWNER.reset(previous_owner)
+            self._running.remove(running)
+            running.account.close()
             stats.finish(code, monotonic() - start_s)
+
+    def _status_of(self, running: _RunningCall, error: Exception) -> tuple[int, str]:
+        """Return the gRPC status code and message of a call that has failed."""
+        if isinstance(error, EtcdError):
+            status = error
+        elif isinstance(error, RequestError):
+            status = to_etcd_error(error)
+        elif running.deadline.expired():
+            status = running.abort_error or EtcdError(
+                DEADLINE_EXCEEDED, "context deadline exceeded"
+            )
+        else:
+            _log_internal_error(running.method, error)
+            status = EtcdError(INTERNAL, "etcdserver: dkv: internal error; see the node's log")
+        if self._is_stream_to_retry(running.method) and status.message == no_leader().message:
+            return UNAVAILABLE, _STARTING
+        return status.code, status.message
 
     def _is_stream_to_retry(self, method: Method) -> bool:
         """Return whether a call that failed with "no leader" must get a retryable error instead.
@@ -201,81 +265,58 @@ class Dispatcher:
         """
         return method.streams_responses and (self.node.awaits_first_leader or self.node.has_leader)
 
-    async def _serve(self, method: Method, metadata: CallMetadata, exchange: Exchange) -> None:
+    async def _run(self, running: _RunningCall, exchange: Exchange) -> None:
+        metadata = running.metadata
+        connection = metadata.connection
+        self._check_available(running.method, metadata)
+        caller = await _pause_if_unauthenticated(connection, self._authenticate(running))
+        with self._authenticator.client_for(caller) as kv:
+            timeout_s = running.request_timeout_s()
+            call = Call(
+                self.node,
+                kv,
+                caller.user,
+                metadata.authority,
+                timeout_s,
+                running.account,
+                connection,
+            )
+            if running.method.name in LONG_LIVED_METHODS:
+                with self._authenticator.monitor(caller, running.abort):
+                    await self._handle(running, call, exchange)
+            else:
+                await self._handle(running, call, exchange)
+
+    def _check_available(self, method: Method, metadata: CallMetadata) -> None:
         if method.name not in HANDLERS:
             raise unsupported_method_error(method.name)
         if self._is_stopping:
             raise EtcdError(UNAVAILABLE, _STOPPED)
-        timeout = DEFAULT_REQUEST_TTL_MS / 1000
-        if metadata.timeout is not None and not method.streams_responses:
-            timeout = min(max(metadata.timeout, 0.001), MAX_REQUEST_TTL_MS / 1000)
-        deadline = self._deadlines.create(metadata.timeout)
-        connection = metadata.connection
-        account = ResourceAccount(connection.account.budget, partial(self._evict, deadline, method))
-        # Schedule this task, and the tasks that it starts, within the account's budget.
-        previous_owner = TASK_OWNER.set(account)
-        self._running[deadline] = _RunningCall(method, metadata)
-        try:
-            async with deadline:
-                # Do not reject a stream here if the client will retry it. Some clients reopen a
-                # stream without any backoff, so an immediate error would cause a busy loop. The
-                # stream's handler reports the error after a delay instead.
-                may_proceed = self.node.has_leader or self._is_stream_to_retry(method)
-                if metadata.needs_leader and not may_proceed:
-                    raise no_leader()
-                authentication = self._authenticator.authenticate(
-                    method.name, metadata.token, connection.certificate
-                )
-                with _InputPause(connection) as pause:
-                    # `kv` is the dkv client through which the handler acts for this user.
-                    async with authentication as (user, kv):
-                        self._assign_budget(connection, account, user)
-                        pause.resume()
-                        # Lease renewals are scheduled first and evicted last.
-                        account.is_urgent = method.name == _KEEP_ALIVE_METHOD
-                        call = Call(
-                            self.node, kv, user, metadata.authority, self._is_tls, timeout, account
-                        )
-                        call.connection = connection
-                        await self._handle(deadline, call, exchange)
-        except RequestError as error:
-            raise to_etcd_error(error) from None
-        except (EtcdError, ConnectionError):
-            raise
-        except Exception as error:
-            if deadline.expired():
-                # Raise the error without assigning it to a local variable. Its traceback refers to
-                # this frame, so the variable would form a reference cycle. The handler's data would
-                # then stay in memory until the next garbage collection.
-                raise self._abort_errors.get(deadline) or _deadline_exceeded() from None
-            throttled_logger.warning(
-                "internal error in %s (please report this bug): %s",
-                method.name,
-                _describe_exception(error),
-            )
-            text = "etcdserver: dkv: internal error; see the node's log"
-            raise EtcdError(INTERNAL, text) from None
-        finally:
-            del self._running[deadline]
-            self._deadlines.discard(deadline)
-            self._abort_errors.pop(deadline, None)
-            account.close()
-            TASK_OWNER.reset(previous_owner)
+        # Do not reject a stream here if the client will retry it. Some clients reopen a stream
+        # without any backoff, so an immediate error would cause a busy loop. The stream's handler
+        # reports the error after a delay instead.
+        if metadata.needs_leader and not (self.node.has_leader or self._is_stream_to_retry(method)):
+            raise no_leader()
 
-    def _assign_budget(self, connection: Connection, account: ResourceAccount, user: str) -> None:
-        """Charge a call to its user's budget, or to its connection's budget if it has no user."""
+    async def _authenticate(self, running: _RunningCall) -> Caller:
+        """Identify the caller, and charge the call and its connection to the caller's budget."""
+        name = running.method.name
+        connection = running.metadata.connection
+        caller = await self._authenticator.authenticate(name, running.metadata.token, connection)
         # If anonymous calls are allowed, they share the budget of the empty user name.
-        if user or (
-            self.node.singleton(Authenticator).allows_anonymous
-            and not connection.account.budget.user
+        if caller.user or (
+            self._authenticator.allows_anonymous and not connection.account.budget.user
         ):
-            connection.assign(self.budgets.for_user(user))
-        account.move_to(connection.account.budget)
+            connection.assign(self.budgets.for_user(caller.user))
+        running.account.move_to(connection.account.budget)
+        # Lease renewals are scheduled first and evicted last.
+        running.account.is_urgent = name == _KEEP_ALIVE_METHOD
+        return caller
 
-    async def _handle(self, deadline: asyncio.Timeout, call: Call, exchange: Exchange) -> None:
+    async def _handle(self, running: _RunningCall, call: Call, exchange: Exchange) -> None:
         """Read the request of an authenticated call, run its handler, and send the responses."""
-        method, metadata = self._running[deadline]
-        connection = metadata.connection
+        method = running.method
+        connection = running.metadata.connection
         account = call.account
         request: Message | AsyncIterator[Message]
         size = 0
@@ -284,21 +325,20 @@ class Dispatcher:
         else:
             request = await _receive_unary(exchange, call)
             size = estimate_message_bytes(request)
-            account.charge(_REQUEST_COPIES * size)
+            if size > _SMALL_REQUEST_BYTES:
+                account.charge(_REQUEST_COPIES * size)
             if account.is_closed or self._has_abandoned_too_much(account.budget):
                 raise too_many_requests()
             if isinstance(request, pb.RangeRequest) and not request.serializable:
-                self._running[deadline] = _RunningCall(method, metadata._replace(needs_leader=True))
-                if not self.node.has_leader:
-                    raise no_leader()
+                running.needs_leader = True
         connection.begin_call()
         try:
             if method.streams_responses:
                 async with aclosing(HANDLERS[method.name](call, request)) as responses:
                     await _send_all(responses, exchange, account)
             else:
-                with _InputPause(connection):
-                    response = await HANDLERS[method.name](call, request)
+                work = HANDLERS[method.name](call, request)
+                response = await _pause_if_unauthenticated(connection, work)
                 body = await exchange.encode(response, account)
                 del response  # Only the body is charged from here on.
                 await exchange.send(body)
@@ -325,14 +365,12 @@ class Dispatcher:
         """
         while True:
             await self.node.wait_until_leaderless()
-            for deadline, (method, metadata) in self._running.items():
-                if metadata.needs_leader and (
-                    method.streams_responses or method.name == _RANGE_METHOD
-                ):
-                    self._abort(deadline, no_leader())
-                elif method.name in _EVENT_STREAMS:
-                    self._abort(
-                        deadline, EtcdError(UNAVAILABLE, "etcdserver: no leader; restart the watch")
+            for running in self._running:
+                if running.needs_leader:
+                    running.abort(no_leader())
+                elif running.method.name in _EVENT_STREAMS:
+                    running.abort(
+                        EtcdError(UNAVAILABLE, "etcdserver: no leader; restart the watch")
                     )
             await asyncio.sleep(_LEADER_CHECK_INTERVAL_S)
 
@@ -342,11 +380,11 @@ class Dispatcher:
         clock = asyncio.get_running_loop().time
         drain_until_s = clock() + wait_timeout_s
         while self._running:
-            for deadline, (method, _) in self._running.items():
-                if method.streams_responses:
-                    self._abort(deadline, EtcdError(UNAVAILABLE, _STOPPED))
+            for running in self._running:
+                if running.method.streams_responses:
+                    running.abort(EtcdError(UNAVAILABLE, _STOPPED))
                 elif clock() > drain_until_s:  # The outcome is unknown.
-                    self._abort(deadline, EtcdError(UNAVAILABLE, _TIMED_OUT))
+                    running.abort(EtcdError(UNAVAILABLE, _TIMED_OUT))
             await asyncio.sleep(0.01)
 
     def _abandon(self, budget: Budget, size: int) -> None:
@@ -370,44 +408,22 @@ class Dispatcher:
             and self._last_poll_count == self.node.poll_count
         )
 
-    def _evict(self, deadline: asyncio.Timeout, method: Method, reason: str) -> None:
-        throttled_logger.warning("aborted a %s request: %s", method.name, reason)
-        if method.streams_responses:  # Clients reopen a stream after UNAVAILABLE.
-            self._abort(deadline, EtcdError(UNAVAILABLE, f"etcdserver: dkv: {reason}; try again"))
-        elif method.name == _RANGE_METHOD:
-            self._abort(deadline, too_many_requests())
-        else:
-            self._abort(deadline, EtcdError(UNAVAILABLE, _TIMED_OUT))
 
-    def _abort(self, deadline: asyncio.Timeout, error: EtcdError) -> None:
-        if not deadline.expired():
-            self._abort_errors[deadline] = error
-            deadline.reschedule(0)
-
-
-class _InputPause:
-    """A context manager that suspends parsing on an unauthenticated connection.
+def _pause_if_unauthenticated(connection: Connection, work: Awaitable[T]) -> Awaitable[T]:
+    """Suspend parsing on an unauthenticated connection while `work` is awaited.
 
     This limits the connection to a few concurrent calls, and leaves request bodies in the socket
     until their sender is authenticated.
     """
+    return work if connection.account.budget.is_authenticated else _pause_input(connection, work)
 
-    def __init__(self, connection: Connection) -> None:
-        self._connection = connection
-        self._is_paused = not connection.account.budget.is_authenticated
 
-    def __enter__(self) -> "_InputPause":
-        if self._is_paused:
-            self._connection.suspend_input()
-        return self
-
-    def __exit__(self, *_exception: object) -> None:
-        self.resume()
-
-    def resume(self) -> None:
-        if self._is_paused:
-            self._is_paused = False
-            self._connection.resume_input()
+async def _pause_input(connection: Connection, work: Awaitable[T]) -> T:
+    connection.suspend_input()
+    try:
+        return await work
+    finally:
+        connection.resume_input()
 
 
 async def _receive_unary(exchange: Exchange, call: Call) -> Message:
@@ -460,13 +476,12 @@ async def _send_all(
             await asyncio.sleep(0)
 
 
-def _deadline_exceeded() -> EtcdError:
-    return EtcdError(DEADLINE_EXCEEDED, "context deadline exceeded")
-
-
-def _describe_exception(error: Exception) -> str:
-    """Return an exception's type and location, but not its message, which may quote a value."""
+def _log_internal_error(method: Method, error: Exception) -> None:
+    """Log an exception's type and location, but not its message, which may quote a value."""
     frames = traceback.extract_tb(error.__traceback__)[-3:]
-    return f"{type(error).__name__} at " + ", ".join(
-        f"{frame.filename}:{frame.lineno}" for frame in frames
+    throttled_logger.warning(
+        "internal error in %s (please report this bug): %s at %s",
+        method.name,
+        type(error).__name__,
+        ", ".join(f"{frame.filename}:{frame.lineno}" for frame in frames),
     )

@@ -12,13 +12,13 @@ import asyncio
 import logging
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager, suppress
-from functools import lru_cache
-from math import isfinite
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from hmac import compare_digest
+from typing import Any
 
 from dkv.client import AsyncClient, Code, RequestError
+from dkv.etcd.auth.caller import Caller, Credential, Identity
 from dkv.etcd.auth.passwords import Login, PasswordChecker
 from dkv.etcd.auth.tokens import Tokens
 from dkv.etcd.auth.user_clients import UserClients
@@ -28,14 +28,14 @@ from dkv.etcd.errors import (
     UNAUTHENTICATED,
     EtcdError,
     permission_denied,
-    to_etcd_error,
 )
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.scheduler import create_shared_task
+from dkv.etcd.transport.connection import Connection
 from dkv.ids import ETCD_PORT_NAME, NOBODY, is_valid_user_name
 from dkv.kv.access import ADMIN, NO_RULES, SHARED_PASSWORD_ID, User, access_from_dict
-from dkv.limits import ETCD_MAX_CONNECTIONS, MAX_NAME_BYTES
+from dkv.limits import MAX_NAME_BYTES
 from dkv.protocol import ops
 from dkv.protocol.results import UNKNOWN_ACCESS_VERSION, WatchResult
 
@@ -50,42 +50,30 @@ ALARM_METHOD = "Maintenance.Alarm"
 # These calls can last indefinitely, so they are aborted when their credential becomes invalid.
 # That includes every stream, because a client can keep one open by not reading it.
 # Other calls may finish, because an auth error would wrongly imply that a write was not applied.
-_LONG_LIVED_METHODS = frozenset(
+LONG_LIVED_METHODS = frozenset(
     method.name for method in METHODS.values() if method.streams_responses
 ) | {"Lock.Lock", "Election.Campaign"}
 _LONG_POLL_S = 20
 _RETRY_S = 0.2
 _READ_TIMEOUT_S = 1.5  # Clients must learn within two seconds that there is no leader.
 _IDLE_S = 60  # A per-user client is closed after one to two such intervals without a call.
-
-
-class _Credential(NamedTuple):
-    """A verified token or client certificate.
-
-    Attributes:
-        name: The user's name.
-        serial: When the password or certificate was issued, in Unix milliseconds.
-        password_id: Identifies the password behind a token. Empty for a certificate.
-        expiry_s: When a certificate expires, in Unix seconds.
-        subject: The common name of a certificate that acts as the shared user. Otherwise None.
-    """
-
-    name: str
-    serial: int
-    password_id: bytes = b""
-    expiry_s: float = float("inf")
-    subject: str | None = None
-
+# Verifying a credential again keeps a token from expiring, and notices changes of the members.
+_REUSE_S = 1.0
 
 # The node treats this name as an admin, but only until authentication is enabled.
-_ANONYMOUS = _Credential(ETCD_PORT_NAME, 0)
+_ANONYMOUS = Credential(ETCD_PORT_NAME, 0)
 # All valid certificates without a user share this name, which has no roles. That suffices for a
 # health check, and keeps them to one budget and one client however many there are.
-_NOBODY = _Credential(NOBODY, 0)
+_NOBODY = Credential(NOBODY, 0)
+_UNVERIFIED = Caller()
 
 
 class Authenticator:
     """Authenticates the port's calls. `run` must run as a background task.
+
+    A connection remembers its latest `Caller`. Further calls reuse it only while they carry the
+    same token, the access rules are unchanged, and the certificate has not expired. A connection
+    whose CA is no longer trusted is closed (see `Connections.drop_untrusted`).
 
     Args:
         node: The port's view of its node.
@@ -104,7 +92,8 @@ class Authenticator:
         self._tokens = Tokens()
         self._passwords = PasswordChecker()
         self._clients = UserClients(node.kv)
-        self._long_lived_calls: dict[asyncio.Timeout, _Credential] = {}
+        # Each key aborts a call.
+        self._long_lived_calls: dict[Callable[[], None], Credential] = {}
 
     async def is_enabled(self) -> bool:
         """Return whether clients can log in.
@@ -172,7 +161,7 @@ class Authenticator:
 
     async def _issue_token(self, user: User, password: str, login: Login) -> str | None:
         """Return None if the password is wrong, revoked, or was changed during the check."""
-        credential = _Credential(user.name, user.serial, user.password_id)
+        credential = Credential(user.name, user.serial, user.password_id)
         key = await self._passwords.derive_signing_key(password, user, login)
         if key is None or not self._is_valid(credential):
             return None
@@ -189,69 +178,99 @@ class Authenticator:
             await self._refresh()
         return self._tokens.issue(user, key, self._clock())
 
-    @asynccontextmanager
-    async def authenticate(
-        self, method: str, token: str, certificate: Mapping[str, Any] | None
-    ) -> AsyncIterator[tuple[str, AsyncClient]]:
-        """Authenticate a call. The call must run inside this context.
+    async def authenticate(self, method: str, token: str, connection: Connection) -> Caller:
+        """Return who makes a call.
 
         Args:
             method: The name of the RPC, such as "KV.Put".
             token: The auth token, or "".
-            certificate: The client certificate, if TLS has verified one.
-
-        Yields:
-            The user's name and a client that impersonates the user. The name is empty for an
-            anonymous call.
+            connection: The call's connection, with the client certificate that TLS has verified.
 
         Raises:
-            EtcdError: Authentication failed, or a long-lived call's credential became invalid.
+            EtcdError: Authentication failed.
+            RequestError: The users could not be read from the node.
         """
-        credential = None
+        if not self._is_secured or method in PUBLIC_METHODS:
+            return _UNVERIFIED
         token = token.removeprefix("Bearer ")
-        if self._is_secured and method not in PUBLIC_METHODS:
-            try:
-                credential = await self._identify(method, token, certificate)
-            except RequestError as error:
-                raise to_etcd_error(error) from error
+        caller = connection.caller
+        if (
+            caller is None
+            or caller.access_version != self._version
+            or self._clock() >= caller.reusable_until_s
+            or not _is_same_token(caller.token, token)
+        ):
+            credential = await self._identify(method, token, connection.certificate)
+            caller = self._create_caller(credential, token, bool(token or connection.certificate))
+            connection.caller = caller
+        return caller
+
+    def client_for(self, caller: Caller) -> AbstractContextManager[AsyncClient]:
+        """Provide a client that acts for the caller, for the duration of a `with` block.
+
+        Raises:
+            EtcdError: Too many users have calls in progress.
+        """
+        if caller.identity is None:
+            return nullcontext(self._node.kv)
+        return self._clients.acquire(caller.identity, caller.is_admin)
+
+    @contextmanager
+    def monitor(self, caller: Caller, abort: Callable[[EtcdError], None]) -> Iterator[None]:
+        """Call `abort` if the caller's credential becomes invalid during a `with` block.
+
+        Enter the block directly after `authenticate`, so that no change of the rules is missed.
+        """
+        credential = caller.credential
         if credential is None:
-            yield "", self._node.kv
+            yield
             return
-        user = credential.name if (token or certificate) and credential is not _ANONYMOUS else ""
+
+        def deny() -> None:
+            abort(_invalid_token() if caller.token else permission_denied())
+
+        timer = asyncio.get_running_loop().call_later(credential.expiry_s - self._clock(), deny)
+        self._long_lived_calls[deny] = credential
+        try:
+            yield
+        finally:
+            timer.cancel()
+            del self._long_lived_calls[deny]
+            # A token stays valid while it is in use. Count the end of this call as a use, so
+            # that the client can reopen its stream with the same token.
+            if credential.password_id:
+                self._tokens.record_use(caller.token, self._clock())
+
+    def _create_caller(self, credential: Credential, token: str, claims_user: bool) -> Caller:
+        """`claims_user` tells whether the call came with a token or a certificate."""
         record = self._access.users.get(credential.name)
-        is_admin = ADMIN in record.roles if record else credential is _ANONYMOUS
-        serial = credential.serial
-        password_id = credential.password_id
-        if credential.subject is not None:
-            # The pool has one client per serial, and thousands of certificates may share this
-            # user. The lowest valid serial stands for them all.
-            serial = self._access.lowest_valid_serial(credential.name)
-            password_id = SHARED_PASSWORD_ID  # Makes the node deny the call after `auth enable`.
-        with self._clients.acquire(credential.name, serial, password_id, is_admin) as kv:
-            if method not in _LONG_LIVED_METHODS:
-                yield user, kv
-                return
-            # `_abort_invalid_calls` aborts the call by making this timeout expire early.
-            expires = isfinite(credential.expiry_s)
-            deadline = asyncio.timeout(credential.expiry_s - self._clock() if expires else None)
-            try:
-                async with deadline:
-                    self._long_lived_calls[deadline] = credential
-                    yield user, kv
-            except TimeoutError:
-                if not deadline.expired():
-                    raise
-                raise (_invalid_token() if token else permission_denied()) from None
-            finally:
-                self._long_lived_calls.pop(deadline, None)
-                # A token stays valid while it is in use. Count the end of this call as a use, so
-                # that the client can reopen its stream with the same token.
-                if credential.password_id:
-                    self._tokens.record_use(token, self._clock())
+        is_anonymous = credential is _ANONYMOUS
+        # A credential that proves no user may do so after a change that the port has not seen yet.
+        is_reusable = record is not None or (is_anonymous and not claims_user)
+        return Caller(
+            user=credential.name if claims_user and not is_anonymous else "",
+            credential=credential,
+            identity=self._identity_of(credential),
+            is_admin=ADMIN in record.roles if record else is_anonymous,
+            token=token,
+            access_version=self._version,
+            reusable_until_s=min(self._clock() + _REUSE_S, credential.expiry_s)
+            if is_reusable
+            else 0,
+        )
+
+    def _identity_of(self, credential: Credential) -> Identity:
+        if credential.subject is None:
+            return Identity(credential.name, credential.serial, credential.password_id)
+        # The pool has one client per serial, and thousands of certificates may share this user.
+        # The lowest valid serial stands for them all. The password id makes the node deny the
+        # call after `auth enable`.
+        serial = self._access.lowest_valid_serial(credential.name)
+        return Identity(credential.name, serial, SHARED_PASSWORD_ID)
 
     async def _identify(
         self, method: str, token: str, certificate: Mapping[str, Any] | None
-    ) -> _Credential:
+    ) -> Credential:
         if not token and not certificate:
             if self._node.settings.is_open and (self._access.auth_enabled or not self._version):
                 await self._refresh()  # The port's copy may be outdated, or not loaded yet.
@@ -272,7 +291,7 @@ class Authenticator:
         assert certificate is not None
         return self._identify_without_user(method, certificate)
 
-    def _identify_without_user(self, method: str, certificate: Mapping[str, Any]) -> _Credential:
+    def _identify_without_user(self, method: str, certificate: Mapping[str, Any]) -> Credential:
         """Log why a certificate proves no user. Deny the call, unless it can run as `_NOBODY`."""
         name = common_name(certificate)
         defect = self._find_defect(certificate)
@@ -282,7 +301,7 @@ class Authenticator:
             defect or self._explain_missing_user(name),
         )
         # A long-lived call would outlast the certificate, because `_NOBODY` is never revoked.
-        if defect or method in _LONG_LIVED_METHODS:
+        if defect or method in LONG_LIVED_METHODS:
             raise permission_denied()
         return _NOBODY
 
@@ -313,7 +332,7 @@ class Authenticator:
 
     def _verify_credential(
         self, token: str, certificate: Mapping[str, Any] | None
-    ) -> _Credential | None:
+    ) -> Credential | None:
         """Return the credential if valid. As in etcd, a token overrides a certificate."""
         if self.allows_anonymous:
             return None
@@ -324,7 +343,7 @@ class Authenticator:
             credential = credential._replace(subject=common_name(certificate))
         elif token:
             if user := self._tokens.verify(token, self._access, self._clock()):
-                credential = _Credential(user.name, user.serial, user.password_id)
+                credential = Credential(user.name, user.serial, user.password_id)
         elif certificate:
             name = common_name(certificate)
             # An external CA may issue server certificates that are also valid for clients. Reject
@@ -333,7 +352,7 @@ class Authenticator:
                 credential = _certificate_credential(certificate, name)
         return credential if credential and self._is_valid(credential) else None
 
-    def _is_valid(self, credential: _Credential) -> bool:
+    def _is_valid(self, credential: Credential) -> bool:
         if credential is _ANONYMOUS:
             return self.allows_anonymous
         if credential.subject is not None:
@@ -423,9 +442,9 @@ class Authenticator:
         self._abort_invalid_calls()
 
     def _abort_invalid_calls(self) -> None:
-        for deadline, credential in self._long_lived_calls.items():
-            if not self._is_valid(credential) and not deadline.expired():
-                deadline.reschedule(0)
+        for deny, credential in self._long_lived_calls.items():
+            if not self._is_valid(credential):
+                deny()
 
 
 def common_name(certificate: Mapping[str, Any]) -> str:
@@ -435,15 +454,15 @@ def common_name(certificate: Mapping[str, Any]) -> str:
     return names[0] if len(names) == 1 else ""
 
 
-def _certificate_credential(certificate: Mapping[str, Any], user: str) -> _Credential:
-    start_s = _parse_certificate_time(certificate["notBefore"])
-    expiry_s = _parse_certificate_time(certificate["notAfter"])
-    return _Credential(user, max(start_s, 0) * 1_000, expiry_s=expiry_s)
+def _certificate_credential(certificate: Mapping[str, Any], user: str) -> Credential:
+    start_s = ssl.cert_time_to_seconds(certificate["notBefore"])
+    expiry_s = ssl.cert_time_to_seconds(certificate["notAfter"])
+    return Credential(user, max(start_s, 0) * 1_000, expiry_s=expiry_s)
 
 
-@lru_cache(maxsize=2 * ETCD_MAX_CONNECTIONS)  # Every call needs two dates, and parsing is slow.
-def _parse_certificate_time(text: str) -> int:
-    return ssl.cert_time_to_seconds(text)
+def _is_same_token(known: str, given: str) -> bool:
+    """Compare in constant time, because a proxy sends many clients' calls on one connection."""
+    return known.isascii() and given.isascii() and compare_digest(known, given)
 
 
 def _invalid_token() -> EtcdError:

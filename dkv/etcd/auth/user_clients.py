@@ -2,20 +2,13 @@
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from dkv.client import AsyncClient
+from dkv.etcd.auth.caller import Identity
 from dkv.etcd.errors import too_many_requests
 from dkv.limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
-
-
-class _ClientKey(NamedTuple):
-    name: str
-    serial: int
-    password_id: bytes
 
 
 @dataclass(slots=True)
@@ -23,6 +16,14 @@ class _PoolEntry:
     kv: AsyncClient
     active_calls: int = 0
     was_used: bool = True  # Since the last `close_idle`.
+
+    def __enter__(self) -> AsyncClient:
+        self.active_calls += 1
+        return self.kv
+
+    def __exit__(self, *_exception: object) -> None:
+        self.active_calls -= 1
+        self.was_used = True
 
 
 class UserClients:
@@ -34,37 +35,28 @@ class UserClients:
 
     def __init__(self, kv: AsyncClient) -> None:
         self._kv = kv
-        self._entries: OrderedDict[_ClientKey, _PoolEntry] = OrderedDict()  # In LRU order.
+        self._entries: OrderedDict[Identity, _PoolEntry] = OrderedDict()  # In LRU order.
         self._close_tasks: set[asyncio.Task[None]] = set()
 
-    @contextmanager
     def acquire(
-        self, name: str, serial: int, password_id: bytes = b"", is_admin: bool = False
-    ) -> Iterator[AsyncClient]:
-        """Provide a client that stays open for the duration of the block.
+        self, identity: Identity, is_admin: bool = False
+    ) -> AbstractContextManager[AsyncClient]:
+        """Provide a client that stays open for the duration of a `with` block.
 
         Args:
-            name: The user's name.
-            serial: When the credential was issued, in Unix milliseconds.
-            password_id: Identifies the password with which the user obtained its auth token. Empty
-                if the user authenticated with a certificate.
+            identity: The user that the client impersonates.
             is_admin: Whether the user may use the capacity that is reserved for admins.
 
         Raises:
             EtcdError: The pool is full, and no client is idle.
         """
-        key = _ClientKey(name, serial, password_id)
-        if key not in self._entries:
-            self._ensure_capacity(name, is_admin)
-            self._entries[key] = _PoolEntry(self._kv.acting_for(name, serial, password_id))
-        entry = self._entries[key]
-        entry.active_calls += 1
-        try:
-            yield entry.kv
-        finally:
-            entry.active_calls -= 1
-            entry.was_used = True
-            self._entries.move_to_end(key)
+        entry = self._entries.get(identity)
+        if entry is None:
+            self._ensure_capacity(identity.name, is_admin)
+            entry = _PoolEntry(self._kv.acting_for(*identity))
+            self._entries[identity] = entry
+        self._entries.move_to_end(identity)
+        return entry
 
     def close_idle(self) -> None:
         """Close the clients that have not been used since this method last ran."""
@@ -88,7 +80,7 @@ class UserClients:
         if has_client or len(self._entries) >= ETCD_MAX_USER_CLIENTS + spare_slots:
             raise too_many_requests()
 
-    def _close(self, key: _ClientKey) -> None:
+    def _close(self, key: Identity) -> None:
         task = asyncio.create_task(self._entries.pop(key).kv.close())
         self._close_tasks.add(task)
         task.add_done_callback(self._close_tasks.discard)

@@ -1,15 +1,12 @@
 """Helpers that inspect protobuf messages of any type."""
 
-from typing import Any
-
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from dkv.etcd.proto import etcd_pb2 as pb
 
 _ARENA_BYTES = 1_000  # Protobuf allocates a memory pool (arena) for each top-level message.
-_CONTAINER_BYTES = 200  # Generous estimate for a nested message or a repeated field.
-_SCALAR_BYTES = 8
+_TXN_PART_BYTES = 400  # Generous estimate for a compare or an operation, without its data.
 
 # Messages nested in a response that can contain long lists. The codecs encode them field by field.
 LARGE_NESTED_TYPES = frozenset(
@@ -39,15 +36,16 @@ def count_list_elements(message: Message, limit: int) -> int:
 
 
 def estimate_message_bytes(message: Message) -> int:
-    """Estimate a message's size in memory, which can be 100 times its size on the wire."""
-    return _ARENA_BYTES + _estimate_value_bytes(message)
+    """Estimate the memory of a request, or of a response without repeated fields.
+
+    Only a transaction can take much more memory than its size on the wire.
+    """
+    parts = _count_txn_parts(message) if type(message) is pb.TxnRequest else 0
+    return _ARENA_BYTES + message.ByteSize() + parts * _TXN_PART_BYTES
 
 
-def _estimate_value_bytes(value: Any) -> int:
-    if isinstance(value, (bytes, str)):
-        return len(value)
-    if isinstance(value, int):
-        return _SCALAR_BYTES
-    if isinstance(value, Message):
-        value = [field_value for _field, field_value in value.ListFields()]
-    return _CONTAINER_BYTES + sum(map(_estimate_value_bytes, value))
+def _count_txn_parts(txn: pb.TxnRequest) -> int:
+    count = len(txn.compare)
+    for op in txn.success[:] + txn.failure[:]:
+        count += 1 + (_count_txn_parts(op.request_txn) if op.HasField("request_txn") else 0)
+    return count

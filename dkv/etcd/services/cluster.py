@@ -44,7 +44,7 @@ def describe_members(
     call: Call, members: Sequence[MemberInfo], roles: dict[str, str]
 ) -> list[pb.Member]:
     """Convert members to etcd's format. `roles` has their roles by name, as far as known."""
-    scheme = "https" if call.is_tls else "http"
+    scheme = "https" if call.node.settings.cert else "http"
     urls = client_urls(call.node.settings, members, scheme, call.authority)
     descriptions = []
     for member in members:

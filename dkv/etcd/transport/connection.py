@@ -19,6 +19,7 @@ from ssl import SSLContext, SSLError
 from time import monotonic, perf_counter
 from typing import Any, cast
 
+from dkv.etcd.auth.caller import Caller
 from dkv.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from dkv.etcd.logging_config import throttled_logger
@@ -178,6 +179,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
     Attributes:
         account: Tracks the memory of the connection and of its HTTP protocol.
         certificate: The client's certificate, if TLS has verified one.
+        caller: Who made the latest authenticated call (see `Authenticator`).
         login_attempts: The number of failed or pending logins on this connection.
         turns: How many times the scheduler has called `parse_input`.
         virtual_time_s: The parsing time by which the scheduler orders a user's connections.
@@ -188,6 +190,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         self.account = ResourceAccount(connections.budgets.unauthenticated, self.drop)
         self.account.waiting_since_s = monotonic()  # Waiting for the first complete request.
         self.certificate: dict[str, Any] | None = None
+        self.caller: Caller | None = None
         self.login_attempts = 0
         self.turns = 0
         self.virtual_time_s = 0.0

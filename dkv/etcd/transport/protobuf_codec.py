@@ -8,7 +8,6 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
 from dkv.etcd.errors import invalid_argument
-from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.reflection import LARGE_NESTED_TYPES, count_list_elements, is_repeated
 from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import ETCD_MAX_REQUEST_PARTS, MIB
@@ -41,18 +40,9 @@ def decode_request(message_type: type[MessageT], data: bytes) -> MessageT:
     # includes discarded unknown fields, and the earlier values of a field that was sent twice. A
     # client could use these to hold memory that does not count against its limit. So if the data
     # contained anything superfluous, decode a clean copy into a new arena.
-    _discard_unknown_fields(request)
+    request.DiscardUnknownFields()
     canonical = request.SerializeToString()
     return request if canonical == data else message_type.FromString(canonical)
-
-
-def _discard_unknown_fields(request: Message) -> None:
-    request.DiscardUnknownFields()
-    # That method silently stops at a depth of 64, which only nested transactions can exceed.
-    if isinstance(request, pb.TxnRequest):
-        for op in (*request.success, *request.failure):
-            if op.HasField("request_txn"):
-                _discard_unknown_fields(op.request_txn)
 
 
 async def write_protobuf(response: Message, body: ResponseBody) -> None:

@@ -16,6 +16,7 @@ from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.call import Call
 from dkv.etcd.errors import NOT_FOUND, PERMISSION_DENIED, EtcdError, to_etcd_error
 from dkv.etcd.node_view import NodeView
+from dkv.etcd.scheduler import FairLoop
 from dkv.etcd.settings import PortSettings
 from dkv.etcd.transport.connection import Connections
 from dkv.etcd.transport.response_body import ResponseBody
@@ -105,8 +106,8 @@ def with_port(test: Callable[[PortFixture], Awaitable[None]]) -> Callable[[], No
         assert asyncio.all_tasks() == {asyncio.current_task()}
 
     def run() -> None:
-        with MemoryCluster() as cluster:
-            asyncio.run(main(cluster))
+        with MemoryCluster() as cluster, asyncio.Runner(loop_factory=FairLoop) as runner:
+            runner.run(main(cluster))
 
     run.__dict__.update(test.__dict__)  # Keep the pytest marks.
     return run

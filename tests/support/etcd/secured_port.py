@@ -9,10 +9,12 @@ from unittest.mock import patch
 from google.protobuf.message import Message
 
 from dkv.client import AsyncClient
+from dkv.etcd.budgets import Budgets
 from dkv.etcd.dispatcher import CallMetadata, Dispatcher
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.settings import CurveKeys
+from dkv.etcd.transport.connection import Connection
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
 from tests.support.etcd.handlers import FakeExchange, PortFixture, make_connections
 
@@ -26,6 +28,13 @@ def certificate_for(name: str) -> dict[str, Any]:
         "notBefore": "Jan  1 00:00:01 1970 GMT",
         "notAfter": EXPIRY,
     }
+
+
+def connect(common_name: str = "", budgets: Budgets | None = None) -> Connection:
+    """Return a connection without a socket. An empty `common_name` means no certificate."""
+    connection = make_connections(budgets or Budgets()).open()
+    connection.certificate = certificate_for(common_name) if common_name else None
+    return connection
 
 
 class _SingleRequest(FakeExchange):
@@ -46,8 +55,7 @@ class SecuredPort:
         self, common_name: str, method: str, /, token: str = "", **request: Any
     ) -> Any:
         """Return a call's first response. An empty `common_name` means no certificate."""
-        connection = make_connections(self._dispatcher.budgets).open()
-        connection.certificate = certificate_for(common_name) if common_name else None
+        connection = connect(common_name, self._dispatcher.budgets)
         metadata = CallMetadata(connection, token, "", None, False)
         exchange = _SingleRequest(METHODS[method].request(**request))
         call = asyncio.create_task(self._dispatcher.serve(METHODS[method], metadata, exchange))

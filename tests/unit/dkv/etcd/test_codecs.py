@@ -11,7 +11,7 @@ from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.errors import INVALID_ARGUMENT, EtcdError
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import METHODS
-from dkv.etcd.proto.reflection import is_repeated
+from dkv.etcd.proto.reflection import estimate_message_bytes, is_repeated
 from dkv.etcd.services.registry import HANDLERS
 from dkv.etcd.transport.json_codec import dump, from_json, to_json, write_json
 from dkv.etcd.transport.protobuf_codec import decode_request, write_protobuf
@@ -45,16 +45,17 @@ def test_unknown_protobuf_fields_are_dropped() -> None:
 
 
 @pytest.mark.parametrize("branch", ["success", "failure"])
-def test_unknown_fields_are_dropped_from_deeply_nested_transactions(branch: str) -> None:
+def test_size_estimate_covers_deeply_nested_transactions(branch: str) -> None:
+    """Protobuf keeps unknown fields below a depth of 64."""
     request = pb.TxnRequest()
     innermost = request
     for _ in range(49):
         innermost = getattr(innermost, branch).add().request_txn
     innermost.SetInParent()
-    expected = request.SerializeToString()
+    empty_bytes = estimate_message_bytes(request)
+    assert empty_bytes > 49 * 200
     innermost.MergeFromString(pb.Compare(range_end=bytes(1_000)).SerializeToString())
-    decoded = decode_request(pb.TxnRequest, request.SerializeToString())
-    assert decoded.SerializeToString() == expected
+    assert estimate_message_bytes(request) > empty_bytes + 1_000
 
 
 def test_json_encodes_int64_and_enums_as_strings() -> None:

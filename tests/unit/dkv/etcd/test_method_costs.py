@@ -48,7 +48,8 @@ def test_work_of_call_is_charged_to_its_user(name: str) -> None:
     is_serving = False
 
     def is_uncharged(frame: FrameType) -> bool:
-        is_port = frame.f_globals.get("__name__", "").startswith("dkv.etcd.")
+        module = frame.f_globals.get("__name__", "")
+        is_port = module.startswith("dkv.etcd.") and module != "dkv.etcd.scheduler"
         return is_serving and is_port and TASK_OWNER.get(None) is None
 
     @with_port

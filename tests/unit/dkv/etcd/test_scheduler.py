@@ -8,7 +8,12 @@ from unittest.mock import patch
 import pytest
 
 from dkv.etcd.budgets import Budgets, ResourceAccount
+from dkv.etcd.call import Call
+from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.scheduler import SLICE_S, TASK_OWNER, FairLoop, RunQueue
+from dkv.etcd.services.registry import HANDLERS
+from tests.support.etcd.handlers import PortFixture, with_port
+from tests.support.etcd.secured_port import secured_port
 
 
 @dataclass
@@ -73,3 +78,41 @@ def test_a_backlog_of_tasks_delays_new_input_but_does_not_starve_it(is_urgent: b
         asyncio.Runner(loop_factory=FairLoop) as runner,
     ):
         assert 1 < runner.run(count_steps_before_input()) < 20
+
+
+@pytest.mark.parametrize(
+    ("user", "method"), [("other", "KV.Put"), ("busy", "Lease.LeaseKeepAlive")]
+)
+def test_other_users_and_lease_renewals_overtake_a_backlog_of_calls(user: str, method: str) -> None:
+    backlog = 100
+    slow_steps = 0
+
+    async def slow_range(_call: Call, _request: object) -> pb.RangeResponse:
+        nonlocal slow_steps
+        for _ in range(2):
+            await asyncio.sleep(0)
+            slow_steps += 1
+            clock.return_value += SLICE_S
+        return pb.RangeResponse()
+
+    @with_port
+    async def check(port: PortFixture) -> None:
+        for name in {user, "busy"}:
+            await port.kv.access.grant(name, write="k")
+        request = {"key": b"k"} if method == "KV.Put" else {"ID": 1}
+        async with secured_port(port) as send:
+            await send(user, method, **request)  # Connects to the node.
+            flood = [asyncio.create_task(send("busy", "KV.Range")) for _ in range(backlog)]
+            while not slow_steps:
+                await asyncio.sleep(0)
+            await send(user, method, **request)
+            # Without the scheduler, each step of that call would wait for the whole backlog.
+            steps_waited = slow_steps
+            await asyncio.gather(*flood)
+        assert steps_waited < backlog
+
+    with (
+        patch("dkv.etcd.scheduler.perf_counter", return_value=0.0) as clock,
+        patch.dict(HANDLERS, {"KV.Range": slow_range}),
+    ):
+        check()

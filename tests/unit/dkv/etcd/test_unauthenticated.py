@@ -7,6 +7,7 @@ unauthenticated connections share. An exchange supplies a call's request and col
 import asyncio
 import time
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,7 +17,7 @@ from dkv.etcd.errors import RESOURCE_EXHAUSTED
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.transport.connection import Connection
-from dkv.limits import ETCD_MAX_LOGINS, ETCD_TOKEN_TTL_S
+from dkv.limits import ETCD_MAX_LOGINS, ETCD_TOKEN_IDLE_S, ETCD_TOKEN_TTL_S
 from tests.support.etcd.handlers import (
     FakeExchange,
     PortFixture,
@@ -25,6 +26,7 @@ from tests.support.etcd.handlers import (
     with_port,
 )
 from tests.support.etcd.passwords import cheap_hash
+from tests.support.etcd.secured_port import connect
 
 
 async def make_secured_dispatcher(port: PortFixture) -> Dispatcher:
@@ -99,8 +101,32 @@ async def test_token_does_not_expire_while_its_stream_is_open(port: PortFixture)
     token = await log_in(await make_secured_dispatcher(port), "10.0.0.1", "sesame")
     now_s = [time.time()]
     authenticator = Authenticator(port.node, lambda: now_s[0])
+    connection = connect()
     for _ in range(2):
-        async with authenticator.authenticate("Watch.Watch", token, None) as (name, kv):
-            port.clients.append(kv)
+        caller = await authenticator.authenticate("Watch.Watch", token, connection)
+        with authenticator.monitor(caller, Mock()):
             now_s[0] += 2 * ETCD_TOKEN_TTL_S
-        assert name == "web"
+        assert caller.user == "web"
+
+
+@with_port
+async def test_a_call_does_not_inherit_the_token_of_an_earlier_call(port: PortFixture) -> None:
+    token = await log_in(await make_secured_dispatcher(port), "10.0.0.1", "sesame")
+    authenticator = Authenticator(port.node, Mock(return_value=time.time()))
+    connection = connect()
+    for other_token in ("", token[:-1], "é"):
+        await authenticator.authenticate("KV.Put", token, connection)
+        await expect_error(authenticator.authenticate("KV.Put", other_token, connection))
+
+
+@with_port
+async def test_token_on_an_open_connection_expires_only_when_idle(port: PortFixture) -> None:
+    token = await log_in(await make_secured_dispatcher(port), "10.0.0.1", "sesame")
+    clock = Mock(return_value=time.time())
+    authenticator = Authenticator(port.node, clock)
+    connection = connect()
+    for _ in range(4 * ETCD_TOKEN_TTL_S // ETCD_TOKEN_IDLE_S):
+        await authenticator.authenticate("KV.Put", token, connection)
+        clock.return_value += ETCD_TOKEN_IDLE_S / 2
+    clock.return_value += ETCD_TOKEN_IDLE_S
+    await expect_error(authenticator.authenticate("KV.Put", token, connection))

@@ -1,0 +1,53 @@
+"""The result of authenticating an etcd call."""
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+
+class Credential(NamedTuple):
+    """A verified token or client certificate.
+
+    Attributes:
+        name: The user's name.
+        serial: When the password or certificate was issued, in Unix milliseconds.
+        password_id: Identifies the password behind a token. Empty for a certificate.
+        expiry_s: When a certificate expires, in Unix seconds.
+        subject: The common name of a certificate that acts as the shared user. Otherwise None.
+    """
+
+    name: str
+    serial: int
+    password_id: bytes = b""
+    expiry_s: float = float("inf")
+    subject: str | None = None
+
+
+class Identity(NamedTuple):
+    """The fields of a `Credential` that the node receives and checks with every request."""
+
+    name: str
+    serial: int
+    password_id: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """Who makes a call. The defaults describe a call that needs no authentication.
+
+    Attributes:
+        user: The user's name, or "" for an anonymous call.
+        credential: What the caller has proved.
+        identity: On whose behalf the port sends requests to the node, or None for its own.
+        is_admin: Whether the user has the admin role.
+        token: The auth token that the call carried, or "".
+        access_version: The version of the access rules against which it was verified.
+        reusable_until_s: Until when the connection's calls may reuse this result, in Unix seconds.
+    """
+
+    user: str = ""
+    credential: Credential | None = None
+    identity: Identity | None = None
+    is_admin: bool = False
+    token: str = field(default="", repr=False)
+    access_version: int = 0
+    reusable_until_s: float = 0.0
