@@ -12,6 +12,7 @@ from contextlib import (
     contextmanager,
 )
 from pathlib import Path
+from typing import Literal
 
 from benchmarks.clients.interface import LEASE_TTL_S, PAGE_KEYS, KeyRange, in_background, require
 from benchmarks.harness import machine
@@ -87,8 +88,10 @@ class AsyncDkvClient:
 
 
 class DkvStore:
-    def __init__(self, directory: Path, size: int = 3) -> None:
-        self._cluster = Cluster(directory, size, options=["--quota=0"])
+    def __init__(
+        self, directory: Path, size: int = 3, etcd: Literal["https"] | None = None
+    ) -> None:
+        self._cluster = Cluster(directory, size, etcd=etcd, options=["--quota=0"])
         self._credentials = self._cluster.client_options("writer")
 
     @staticmethod

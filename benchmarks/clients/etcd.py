@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 
@@ -203,7 +203,8 @@ class AsyncEtcdClient:
 
 
 class EtcdStore:
-    def __init__(self, directory: Path, size: int = 3) -> None:
+    def __init__(self, directory: Path, size: int = 3, options: Sequence[str] = ()) -> None:
+        self._options = [*_TLS_OPTIONS, *_ELECTION_OPTIONS, *options]
         self._processes = Processes(directory)
         self._addresses: dict[str, str] = {}
         self._peer_urls: dict[str, str] = {}
@@ -232,7 +233,7 @@ class EtcdStore:
     def start(self, *nodes: str) -> None:
         for node in nodes or self._addresses:
             command = node_command(node, f"https://{self._addresses[node]}", self._peer_urls)
-            self._processes.start(node, [*command, *_TLS_OPTIONS, *_ELECTION_OPTIONS])
+            self._processes.start(node, [*command, *self._options])
         self._processes.wait_until(lambda: all(map(self._serves, self._addresses)), "etcd serves")
 
     def kill(self, node: str) -> None:

@@ -115,16 +115,21 @@ def build_row(name: str, description: str, metric: Metric, all_series: Iterable[
 
 def _summarize(series: Series) -> Summary:
     # The samples are pooled, because a median of each round's p99 would hide rare stalls.
-    latencies_ms = sorted(latency for run in series.runs for latency in run.latencies_ms)
+    latencies_ms = [latency for run in series.runs for latency in run.latencies_ms]
     return Summary(
         client=series.client,
         values=[run.value for run in series.runs],
         samples=len(latencies_ms),
-        p99_ms=percentile(latencies_ms, 0.99) if len(latencies_ms) >= MIN_P99_SAMPLES else None,
+        p99_ms=p99_ms(latencies_ms),
         cpu_us=_median_if_measured([run.cpu_us for run in series.runs]),
         client_cpu_us=_median_if_measured([run.client_cpu_us for run in series.runs]),
         idle_cpu_percent=series.idle_cpu_percent,
     )
+
+
+def p99_ms(latencies_ms: list[float]) -> float | None:
+    """Return the 99th percentile, or None if there are too few samples."""
+    return percentile(sorted(latencies_ms), 0.99) if len(latencies_ms) >= MIN_P99_SAMPLES else None
 
 
 def _median_if_measured(values: list[float | None]) -> float | None:
@@ -135,7 +140,7 @@ def format_comparison(rows: Iterable[Row], system: str, baseline: str) -> str:
     """Format the rows that `system` has run as a Markdown table, with its losses in bold."""
     labels = [SYSTEM_LABELS[system], SYSTEM_LABELS[baseline]]
     header = ["Workload", "Unit", *labels, "Cost ratio", *(f"{label} p99 (ms)" for label in labels)]
-    lines = [header, ["---", "---", *["--:"] * 5]]
+    lines = []
     for row in rows:
         if system not in row.systems:
             continue
@@ -153,6 +158,12 @@ def format_comparison(rows: Iterable[Row], system: str, baseline: str) -> str:
                 format_number(other.p99_ms if other else None),
             ]
         )
+    return format_markdown(header, lines)
+
+
+def format_markdown(header: list[str], rows: list[list[str]]) -> str:
+    """Format a Markdown table with two columns of text, followed by columns of numbers."""
+    lines = [header, ["---", "---", *["--:"] * (len(header) - 2)], *rows]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 

@@ -5,7 +5,7 @@ import ssl
 import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
-from http.client import HTTPSConnection
+from http.client import HTTPResponse, HTTPSConnection
 from pathlib import Path
 from secrets import token_hex
 from typing import Any
@@ -20,6 +20,27 @@ _PROGRAMS = ("kube-apiserver", "kube-controller-manager", "kubectl")
 _TIMEOUT_S = 60
 
 
+class Connection:
+    """A connection to an API server. After `close`, the next request connects again."""
+
+    def __init__(self, port: int, token: str) -> None:
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.check_hostname = False
+        tls.verify_mode = ssl.CERT_NONE
+        self._http = HTTPSConnection("127.0.0.1", port, timeout=_TIMEOUT_S, context=tls)
+        self._token = token
+
+    def open(self, path: str, method: str = "GET", document: Any = None) -> HTTPResponse:
+        """Send a request, and return the response unread."""
+        content_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
+        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": content_type}
+        self._http.request(method, path, document and json.dumps(document), headers)
+        return self._http.getresponse()
+
+    def close(self) -> None:
+        self._http.close()
+
+
 class ApiServer:
     """An API server that stores its data at the etcd `urls`, and a client for that server.
 
@@ -31,22 +52,18 @@ class ApiServer:
         self._paths = {name: find_program(name, "KUBE_BIN", _INSTALL_HINT) for name in _PROGRAMS}
         self._directory = directory
         self._urls = urls
-        token = token_hex(16)
-        self._headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+        self._token = token_hex(16)
         [self._port] = free_ports(1)
-        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self._tls.check_hostname = False
-        self._tls.verify_mode = ssl.CERT_NONE
         self.processes: list[subprocess.Popen[bytes]] = []
         server = {"server": f"https://127.0.0.1:{self._port}", "insecure-skip-tls-verify": True}
         kubeconfig = {
             "current-context": "c",
             "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u", "namespace": "t"}}],
             "clusters": [{"name": "c", "cluster": server}],
-            "users": [{"name": "u", "user": {"token": token}}],
+            "users": [{"name": "u", "user": {"token": self._token}}],
         }
         (directory / "kubeconfig").write_text(json.dumps(kubeconfig))
-        (directory / "tokens").write_text(f"{token},admin,1,system:masters\n")
+        (directory / "tokens").write_text(f"{self._token},admin,1,system:masters\n")
         run("openssl", "genrsa", "-out", "accounts.key", "2048", cwd=directory)
 
     # -- processes -------------------------------------------------------------------------------
@@ -107,6 +124,9 @@ class ApiServer:
         command = (self._paths["kubectl"], *options, *args)
         return run(*command, cwd=self._directory, input=json.dumps(document).encode())
 
+    def connect(self) -> Connection:
+        return Connection(self._port, self._token)
+
     def request(self, path: str, method: str = "GET", document: Any = None) -> tuple[int, bytes]:
         """Return the status and the body of the response."""
         with self._open(path, method, document) as response:
@@ -120,12 +140,9 @@ class ApiServer:
 
     def create_all(self, kind: str, objects: Iterable[Any]) -> None:
         """Create the objects one by one, on one connection."""
-        with closing(self._connection()) as connection:
+        with closing(self.connect()) as connection:
             for resource in objects:
-                connection.request(
-                    "POST", f"{NAMESPACE}/{kind}", json.dumps(resource), self._headers
-                )
-                response = connection.getresponse()
+                response = connection.open(f"{NAMESPACE}/{kind}", "POST", resource)
                 body = response.read()
                 assert response.status == 201, body[:500]
 
@@ -144,10 +161,8 @@ class ApiServer:
 
     @contextmanager
     def _open(self, path: str, method: str = "GET", document: Any = None) -> Iterator[Any]:
-        with closing(self._connection()) as connection:
-            connection.request(method, path, document and json.dumps(document), self._headers)
-            with connection.getresponse() as response:
-                yield response
-
-    def _connection(self) -> HTTPSConnection:
-        return HTTPSConnection("127.0.0.1", self._port, timeout=_TIMEOUT_S, context=self._tls)
+        with (
+            closing(self.connect()) as connection,
+            connection.open(path, method, document) as response,
+        ):
+            yield response
