@@ -251,12 +251,15 @@ $(VENV)/bin/pip:
 
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --use-pep517
 
-# pyrage has no wheels for some platforms, such as Alpine Linux, where building it needs Rust.
+# Without a wheel for the platform, pyrage would need Rust to build, and ngh2 a C compiler.
 $(INSTALLED)-runtime: requirements/runtime.txt pyproject.toml | $(VENV)/bin/pip
-	@grep -v '^pyrage==' $< >$(VENV)/required.txt
+	@grep -Ev '^(ngh2|pyrage)==' $< >$(VENV)/required.txt
 	@$(PIP_INSTALL) --requirement $(VENV)/required.txt --editable .
 	@$(PIP_INSTALL) --constraint $< --only-binary pyrage pyrage || \
 		echo "warning: backups cannot be encrypted until you run \`$(BIN)/pip install pyrage\`" >&2
+	@$(PIP_INSTALL) --constraint $< --only-binary ngh2 ngh2 || \
+		echo "warning: the etcd port is disabled until you run \`$(BIN)/pip install -c $< ngh2\`," \
+			"which needs a C compiler" >&2
 	@$(BIN)/python -m compileall -q -j 0 actors cli dkv
 	@touch $@
 

@@ -5,12 +5,18 @@ from importlib.util import find_spec
 from dkv.errors import Misconfigured
 
 # A package must precede its submodules, because `find_spec` raises if the parent is missing.
-_ETCD_MODULES = ("h2", "hpack", "hyperframe", "aiohttp", "google", "google.protobuf")
+_PROTOBUF_MODULES = ("google", "google.protobuf")
 
 
-def require_etcd_extra(feature: str = "the etcd port") -> None:
+def require_etcd_extra() -> None:
     """Raise `Misconfigured` unless the libraries for serving etcd's API are installed."""
-    if not all(map(find_spec, _ETCD_MODULES)):
+    if not all(map(find_spec, ("ngh2", "aiohttp", *_PROTOBUF_MODULES))):
+        raise Misconfigured(missing_extra("the etcd port", "etcd"))
+
+
+def require_protobuf(feature: str) -> None:
+    """Raise `Misconfigured` unless protobuf, of the etcd extra, is installed for `feature`."""
+    if not all(map(find_spec, _PROTOBUF_MODULES)):
         raise Misconfigured(missing_extra(feature, "etcd"))
 
 

@@ -4,7 +4,7 @@ from typing import IO
 
 from dkv.backup.file_format import BackupReader, BackupSource
 from dkv.etcd.snapshot.bolt import has_bolt_magic
-from dkv.host.extras import require_etcd_extra
+from dkv.host.extras import require_protobuf
 
 
 def open_backup(file: IO[bytes], name: str, skip_hash_check: bool = False) -> BackupSource:
@@ -20,7 +20,7 @@ def open_backup(file: IO[bytes], name: str, skip_hash_check: bool = False) -> Ba
     """
     if not (file.seekable() and has_bolt_magic(file)):
         return BackupReader(file, name)
-    require_etcd_extra("reading an etcd snapshot")
+    require_protobuf("reading an etcd snapshot")
     from dkv.etcd.snapshot.reader import SnapshotReader
 
     return SnapshotReader(file, name, skip_hash_check)

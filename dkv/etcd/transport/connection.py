@@ -36,7 +36,6 @@ CALL_BYTES = 20 * KIB  # Memory overhead of a call: its task, stream and headers
 _PARSE_BYTES = 4 * KIB
 _UNAUTHENTICATED_PARSE_BYTES = 512
 _UNAUTHENTICATED_READ_BYTES = 4 * KIB
-_RECORD_BYTES = 16 * KIB  # Encrypt one TLS record at a time, as OpenSSL's buffers never shrink.
 _TLS_BYTES = 32 * KIB  # OpenSSL's memory per connection.
 _HANDSHAKE_TIMEOUT_S = 10.0
 _MAX_UNPARSED_BYTES = 8 * IO_CHUNK_BYTES
@@ -244,6 +243,10 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         self._unparsed_bytes -= count
         self.account.charge(-count)
 
+    def limit_unparsed(self, max_bytes: int) -> None:
+        """Record that the HTTP protocol buffers at most `max_bytes` of its input."""
+        self.mark_parsed(max(self._unparsed_bytes - max_bytes, 0))
+
     def begin_call(self) -> None:
         """Record that a call has started."""
         self.account.calls += 1
@@ -429,7 +432,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         if not self._output:
             self._loop.call_soon(self._flush)
         self._output += data
-        if len(self._output) > _WRITE_BYTES - _RECORD_BYTES and not self._is_writing_paused:
+        if len(self._output) >= _WRITE_BYTES and not self._is_writing_paused:
             assert self._protocol is not None
             self._is_writing_paused = True
             self._protocol.pause_writing()
@@ -438,7 +441,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         if self._socket is None or self._is_closed:
             return
         while self._output and not self._is_stalled and not self._socket.is_closing():
-            chunk = self._output[: _RECORD_BYTES if self._tls else _WRITE_BYTES]
+            chunk = self._output[:_WRITE_BYTES]
             del self._output[: len(chunk)]
             self.account.charge(-len(chunk))
             try:

@@ -9,8 +9,7 @@ from dkv.etcd.dispatcher import Dispatcher, parse_metadata
 from dkv.etcd.errors import INVALID_ARGUMENT, UNIMPLEMENTED, EtcdError, message_too_large
 from dkv.etcd.proto.methods import METHODS, Method
 from dkv.etcd.services.registry import unsupported_method_error
-from dkv.etcd.transport.http2 import Stream
-from dkv.etcd.transport.http2_session import Headers
+from dkv.etcd.transport.http2 import Headers, Stream
 from dkv.etcd.transport.protobuf_codec import decode_request, write_protobuf
 from dkv.etcd.transport.response_body import ResponseBody
 
@@ -43,7 +42,7 @@ async def serve_grpc(dispatcher: Dispatcher, stream: Stream) -> None:
     except EtcdError as error:
         text = quote(error.message, safe=_UNESCAPED).encode()
         trailers = ((b"grpc-status", b"%d" % error.code), (b"grpc-message", text))
-    stream.finish(trailers if stream.has_sent_headers else response_headers + trailers)
+    await stream.finish(trailers if stream.has_sent_headers else response_headers + trailers)
 
 
 def _find_method(path: str) -> Method:

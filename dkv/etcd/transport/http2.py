@@ -1,45 +1,64 @@
 """An HTTP/2 server that runs a task for each stream, with flow control and flood protection.
 
+This is the only module that uses ngh2, the binding of libnghttp2.
+
 The memory that each user can occupy is limited (see `dkv.etcd.budgets`). Each stream is charged to
 its connection's `ResourceAccount`: CALL_BYTES for its task and headers, plus its buffered input.
 """
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from time import monotonic
 
-from h2 import events
-from h2.errors import ErrorCodes
-from h2.exceptions import ProtocolError
+import ngh2
 
 from dkv.etcd.budgets import ResourceAccount
 from dkv.etcd.errors import too_many_requests
+from dkv.etcd.logging_config import throttled_logger
 from dkv.etcd.transport.connection import CALL_BYTES, IO_CHUNK_BYTES, Connection
-from dkv.etcd.transport.http2_session import Headers, Http2Session
 from dkv.etcd.transport.response_body import ResponseBody
-from dkv.limits import ETCD_MAX_STREAMS, ETCD_STALL_S, MAX_REQUEST_BYTES
+from dkv.limits import ETCD_MAX_HEADER_BYTES, ETCD_STALL_S, KIB, MAX_REQUEST_BYTES, MIB
+
+Headers = tuple[tuple[bytes, bytes], ...]
 
 _MAX_UNREAD_BYTES = 2 * MAX_REQUEST_BYTES
 _CANCEL_RETRY_S = 0.1
-
-# Control frames are rate-limited by a token bucket, which refills over time. A well-behaved client
-# sends more such frames the more responses it gets: it pings when data arrives, and may reset each
-# stream when it is done. Each response therefore adds tokens too.
-_FRAME_COSTS: dict[type, int] = {
-    events.StreamReset: 1,
-    events.PingReceived: 1,
-    events.PriorityUpdated: 1,
-    events.UnknownFrameReceived: 1,
-    events.RemoteSettingsChanged: 100,
+_FRAME_BYTES = 16 * KIB  # HTTP/2's default for the largest frame.
+_WINDOW_BYTES = 4 * MIB  # A request of the default maximum size never waits for a round trip.
+# As in etcd, the number of streams is not limited. Their memory is.
+_SETTINGS = {
+    ngh2.Setting.MAX_HEADER_LIST_SIZE: ETCD_MAX_HEADER_BYTES,
+    ngh2.Setting.INITIAL_WINDOW_SIZE: _WINDOW_BYTES,
 }
-_MAX_TOKENS = 4 * ETCD_MAX_STREAMS
+_CONFIG = ngh2.Configuration(
+    max_inbound_header_list_size=ETCD_MAX_HEADER_BYTES,
+    max_inbound_header_count=128,
+    # A client may cancel all of its calls. Rapid resets (CVE-2023-44487) evade no limit, because a
+    # stream is charged until its task has ended.
+    stream_reset_rate_limit=(2**32, 2**32),
+)
+_MAX_HEADER_BLOCK_BYTES = (1 + _CONFIG.max_continuations) * _FRAME_BYTES
+_IDLE_STREAM_BYTES = 512  # libnghttp2 keeps the priority of a stream that may never be opened.
+
+# libnghttp2 limits the rate of useless frames, except for PING and SETTINGS. A token bucket limits
+# those. Sending adds tokens, because gRPC clients ping when data arrives, to measure the bandwidth.
+_MAX_TOKENS = 4_096
 _TOKENS_PER_S = 100
-_TOKENS_PER_RESPONSE = 4
-_MAX_SETTINGS = 32  # h2 also stores unknown settings, so their number must be limited.
+_TOKENS_PER_SENT_FRAME = 4
+_PING_TOKENS = 1
+_SETTINGS_TOKENS = 100  # It can change the window of every stream.
 
 
 class Http2Server(asyncio.Protocol):
     """Serves one HTTP/2 connection.
+
+    Invariants:
+
+    - The session holds no output: it gets only what flow control permits, and is flushed at once.
+      Unsent data thus stays with its call, which is charged for it and can discard it.
+    - A stream with unsent output is in `send_queue`, unless its own window is exhausted.
+    - The queue is served as soon as there is capacity, so no stream can overtake it.
 
     Args:
         connection: The client's connection.
@@ -47,8 +66,7 @@ class Http2Server(asyncio.Protocol):
             disconnects. If it returns without having finished the stream, the stream is reset.
 
     Attributes:
-        blocked: The streams that wait for flow control or for the socket, by id.
-        sent_frames: The number of DATA frames that all streams have sent.
+        send_queue: The streams that wait for `capacity`, in round-robin order.
         last_sent_s: Monotonic time at which any stream last sent data.
     """
 
@@ -56,94 +74,111 @@ class Http2Server(asyncio.Protocol):
         self, connection: Connection, serve: Callable[["Stream"], Awaitable[None]]
     ) -> None:
         self.connection = connection
-        self.session = Http2Session()
-        self.blocked: dict[int, asyncio.Future[None]] = {}
-        self.is_writable = True
-        self.sent_frames = 0
+        self.session = ngh2.Connection(ngh2.Role.SERVER, _CONFIG)
+        self.send_queue: OrderedDict[Stream, None] = OrderedDict()
         self.last_sent_s = 0.0
         self._serve = serve
         self._loop = asyncio.get_running_loop()
         self._streams: dict[int, Stream] = {}
+        self._is_writable = True
         self._tokens = float(_MAX_TOKENS)
         self._refilled_s = monotonic()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Announce the server's settings."""
+        self.session.initiate_connection(_SETTINGS)
+        self.session.set_local_window_size(_WINDOW_BYTES)
         self.flush()
 
     def data_received(self, data: bytes) -> None:
         """Process incoming frames. Close the connection on a protocol error or a frame flood."""
         try:
-            received = self.session.receive_data(data)
-            for event in received:
-                self._handle_event(event)
-        except ProtocolError:  # h2 has queued a GOAWAY frame with the reason.
-            self._close()
+            self.session.receive_data(data)
+        except ngh2.NGH2Error as error:  # The session cannot even send a GOAWAY frame any more.
+            self.connection.drop(str(error))
             return
-        output = self.session.data_to_send()
-        if received or output:  # Data for a reset stream produces output but no event.
-            # h2 has consumed its buffered input, so stop charging for it.
-            self.connection.mark_parsed()
-        self.connection.write(output)
+        # Without an event, the session has either buffered the input or ignored it.
+        self.connection.limit_unparsed(0 if self.flush() else _MAX_HEADER_BLOCK_BYTES)
+        if self._tokens < 0 and not self.connection.is_closing():
+            self.session.terminate_connection(ngh2.ErrorCode.ENHANCE_YOUR_CALM)
+            self.flush()
+        self._serve_send_queue()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel all streams."""
         for stream in self._streams.values():
-            stream.cancel()
+            stream.mark_closed()
 
     def pause_writing(self) -> None:
         """Make streams wait before they send more data."""
-        self.is_writable = False
+        self._is_writable = False
 
     def resume_writing(self) -> None:
         """Let streams send data again."""
-        self.is_writable = True
-        self._wake_senders()
+        self._is_writable = True
+        self._serve_send_queue()
 
-    def flush(self) -> None:
-        """Pass the frames that the session has queued to the connection."""
+    def capacity(self) -> int:
+        """Return how many bytes the socket and the connection's window permit to send."""
+        if self._is_writable and not self.connection.is_closing():
+            return self.session.remote_window_size
+        return 0
+
+    def flush(self) -> bool:
+        """Write the session's output, and handle its events. Return whether there were events."""
         self.connection.write(self.session.data_to_send())
+        events = self.session.events()
+        for event in events:
+            self._handle_event(event)
+        return bool(events)
 
-    def record_response(self, size: int) -> None:
-        """Add tokens for the control frames that a response of `size` bytes may trigger."""
-        self._tokens += _TOKENS_PER_RESPONSE * (1 + size // CALL_BYTES)
+    def send_data(self, stream_id: int, data: memoryview) -> None:
+        """Pass data to the session. It must fit both `capacity` and the stream's window."""
+        self.session.send_data(stream_id, data)
+        self.last_sent_s = monotonic()
+        self._tokens += _TOKENS_PER_SENT_FRAME * (1 + len(data) // _FRAME_BYTES)
 
-    def _handle_event(self, event: events.Event) -> None:
-        if cost := _FRAME_COSTS.get(type(event)):
-            self._spend_tokens(cost)
+    def _handle_event(self, event: ngh2.Event) -> None:
+        """Handle an event without using the session, whose state may be ahead of the event."""
         match event:
-            case events.RequestReceived():
+            case ngh2.RequestReceived():
                 self._open_stream(event)
-            case events.DataReceived():
-                # All streams share the connection's flow-control window. Reopen it immediately, or
-                # the unread data of one stream could use it up and block the others.
-                size = event.flow_controlled_length
-                self.session.acknowledge_received_data(size, event.stream_id)
-                if stream := self._streams.get(event.stream_id):
-                    stream.feed_data(event.data)
-            case events.StreamEnded() if stream := self._streams.get(event.stream_id):
-                stream.feed_eof()
-            case events.StreamReset() if stream := self._streams.get(event.stream_id):
-                stream.cancel()
-            case events.WindowUpdated() if event.stream_id:
-                _wake(self.blocked.pop(event.stream_id, None))
-            case events.WindowUpdated() | events.RemoteSettingsChanged():
-                self._wake_senders()
-            case events.ConnectionTerminated():
-                self._close()
+            case ngh2.DataReceived() if stream := self._streams.get(event.stream_id):
+                stream.feed(event.data, event.end_stream)
+            case ngh2.StreamClosed() if stream := self._streams.get(event.stream_id):
+                stream.mark_closed()
+            case ngh2.StreamClosed(error_code=ngh2.ErrorCode.PROTOCOL_ERROR):
+                throttled_logger.warning(
+                    "rejected a request from %s: invalid HTTP/2 headers; if the client is etcdctl "
+                    "or uses etcd's Go library, upgrade it to 3.5.1 or later",
+                    self.connection.host or "a client",
+                )
+            case ngh2.TrailersReceived() if stream := self._streams.get(event.stream_id):
+                stream.feed(b"", at_eof=True)
+            case ngh2.WindowUpdated() if stream := self._streams.get(event.stream_id):
+                stream.queue_unsent()
+            case ngh2.PingReceived():
+                self._spend_tokens(_PING_TOKENS)
+            case ngh2.SettingsReceived():
+                self._spend_tokens(_SETTINGS_TOKENS)
+                for stream in self._streams.values():
+                    stream.queue_unsent()
+            case ngh2.PriorityUpdateReceived() if event.prioritized_stream_id not in self._streams:
+                self.connection.account.charge(_IDLE_STREAM_BYTES)
+            case ngh2.ConnectionClosed():
+                self.connection.close()
+                self.connection_lost(None)
 
     def _spend_tokens(self, cost: int) -> None:
         now_s = monotonic()
         tokens = self._tokens + (now_s - self._refilled_s) * _TOKENS_PER_S
         self._tokens = min(tokens, _MAX_TOKENS) - cost
         self._refilled_s = now_s
-        if self._tokens < 0 or len(self.session.remote_settings) > _MAX_SETTINGS:
-            self.session.close_connection(ErrorCodes.ENHANCE_YOUR_CALM)
-            raise ProtocolError
 
-    def _open_stream(self, event: events.RequestReceived) -> None:
+    def _open_stream(self, event: ngh2.RequestReceived) -> None:
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in event.headers}
         stream = Stream(self, event.stream_id, headers)
+        stream.at_eof = event.end_stream
         self._streams[stream.id] = stream
         stream.task = self._loop.create_task(self._run(stream))
 
@@ -160,17 +195,10 @@ class Http2Server(asyncio.Protocol):
             del self._streams[stream.id]
             stream.release()
 
-    def _wake_senders(self) -> None:
-        # The first stream may use all the capacity. Streams therefore take turns, or a large
-        # response would hold up all others until it ends.
-        for stream_id in sorted(self.blocked, key=lambda other: self._streams[other].last_turn):
-            _wake(self.blocked[stream_id])
-        self.blocked.clear()
-
-    def _close(self) -> None:
-        self.flush()
-        self.connection.close()
-        self.connection_lost(None)
+    def _serve_send_queue(self) -> None:
+        while self.send_queue and self.capacity():
+            stream, _ = self.send_queue.popitem(last=False)
+            stream.send_some()
 
 
 class Stream:
@@ -182,7 +210,6 @@ class Stream:
         unread: The part of the request's body that has arrived and has not been taken.
         at_eof: Whether the whole body has arrived.
         has_sent_headers: Whether the response has begun.
-        last_turn: The server's `sent_frames` when this stream was opened or last sent data.
     """
 
     def __init__(self, server: Http2Server, stream_id: int, headers: dict[str, str]) -> None:
@@ -192,7 +219,6 @@ class Stream:
         self.unread = bytearray()
         self.at_eof = False
         self.has_sent_headers = False
-        self.last_turn = server.sent_frames
         self.task: asyncio.Task[None] | None = None
         self.has_started = False
         self.is_cancelled = False
@@ -200,7 +226,11 @@ class Stream:
         self._session = server.session
         self._is_overrun = False
         self._is_finished = False
+        self._is_closed = False
+        self._unsent_data: memoryview | None = None
+        self._unsent_trailers: Headers | None = None
         self._data_waiter: asyncio.Future[None] | None = None
+        self._send_waiter: asyncio.Future[None] | None = None
         self.connection.account.charge(CALL_BYTES)
 
     # -- The request -----------------------------------------------------------------------------
@@ -231,88 +261,112 @@ class Stream:
         The body's account is evicted if the client does not read.
         """
         self._check_open()
-        self._server.record_response(body.size)
         if not self.has_sent_headers:
             self.has_sent_headers = True
-            self._session.send_headers(self.id, headers)
+            self._session.send_response(self.id, headers)
         for chunk in body.chunks():
-            if unsent := self._send_some(memoryview(chunk)):
-                await self._send_when_unblocked(unsent, body.account)
+            self._unsent_data = memoryview(chunk)
+            self.send_some()
+            if self._unsent_data:
+                await self._drain(body.account)
 
     def send_continue(self) -> None:
         """Ask for the body of a request that has the header `Expect: 100-continue`."""
         self._check_open()
-        self._session.send_headers(self.id, ((b":status", b"100"),))
+        self._session.send_informational_response(self.id, ((b":status", b"100"),))
         self._server.flush()
 
-    def finish(self, headers: Headers = ()) -> None:
-        """End the response. `headers` are its trailers, or its headers if it has not begun."""
+    async def finish(self, headers: Headers = ()) -> None:
+        """End the response. `headers` are its trailers, or its headers if it has not begun.
+
+        libnghttp2 applies flow control to trailers too. The wait needs no timeout, because the
+        call has released its response, and the stream costs no more than an idle one.
+        """
         self._check_open()
-        self._is_finished = True
-        if headers:
-            self._session.send_headers(self.id, headers, end_stream=True)
-        else:
-            self._session.end_stream(self.id)
-        self._server.flush()
+        if not self.has_sent_headers:
+            self._is_finished = True
+            self._session.send_response(self.id, headers, end_stream=True)
+            self._server.flush()
+            return
+        self._unsent_trailers = headers
+        self.send_some()
+        while not self._is_finished:
+            await self._wait_for_progress()
 
-    def _send_some(self, data: memoryview) -> memoryview:
-        """Send as much as flow control and the socket allow, and return the rest."""
-        session = self._session
-        while data and self._server.is_writable:
-            size = min(session.local_flow_control_window(self.id), session.max_outbound_frame_size)
-            if size <= 0:
-                break
-            session.send_data(self.id, data[:size])
-            data = data[size:]
-            self._server.last_sent_s = monotonic()
-            self._server.sent_frames += 1
-            self.last_turn = self._server.sent_frames
-        self._server.flush()
-        return data
-
-    async def _send_when_unblocked(self, data: memoryview, account: ResourceAccount) -> None:
+    async def _drain(self, account: ResourceAccount) -> None:
         try:
-            while data:
+            while self._unsent_data:
                 # Reading a byte at a time must not extend the timeout.
                 account.begin_stall(self._is_waiting_for_others)
-                target = max(len(data) - IO_CHUNK_BYTES, 0)
-                while len(data) > target:
-                    waiter = asyncio.get_running_loop().create_future()
-                    self._server.blocked[self.id] = waiter
-                    await waiter
-                    self._check_open()
-                    data = self._send_some(data)
+                target = len(self._unsent_data) - IO_CHUNK_BYTES
+                while self._unsent_data and len(self._unsent_data) > target:
+                    await self._wait_for_progress()
         finally:
-            self._server.blocked.pop(self.id, None)
+            self._unsent_data = None
             account.end_stall()
+
+    async def _wait_for_progress(self) -> None:
+        self._check_open()
+        self._send_waiter = asyncio.get_running_loop().create_future()
+        await self._send_waiter
 
     def _is_waiting_for_others(self) -> bool:
         """Return whether the stream waits only because others are using a slow connection."""
-        state = self._session.streams.get(self.id)
-        has_window = state is not None and state.outbound_flow_control_window > 0
+        has_window = self._is_open() and self._session.stream_remote_window_size(self.id) > 0
         return has_window and monotonic() - self._server.last_sent_s < ETCD_STALL_S
 
     def _is_open(self) -> bool:
-        state = self._session.streams.get(self.id)
-        return state is not None and not state.closed and not self.connection.is_closing()
+        return not self._is_closed and not self.connection.is_closing()
 
     def _check_open(self) -> None:
         if not self._is_open():
             raise ConnectionResetError
 
     # -- Called by the server --------------------------------------------------------------------
-    def feed_data(self, data: bytes) -> None:
+    def send_some(self) -> None:
+        """Send as much as flow control and the socket allow, and queue the stream for the rest."""
+        if not self._is_open():
+            return
+        window = self._session.stream_remote_window_size(self.id)
+        size = min(window, self._server.capacity())
+        if size > 0:
+            self._submit(size)
+            _wake(self._send_waiter)
+        if window > size:
+            self.queue_unsent()
+        self._server.flush()
+
+    def _submit(self, max_bytes: int) -> None:
+        if data := self._unsent_data:
+            self._server.send_data(self.id, data[:max_bytes])
+            self._unsent_data = data[max_bytes:] or None  # An empty view would retain the buffer.
+        elif (trailers := self._unsent_trailers) is not None:
+            self._unsent_trailers = None
+            self._is_finished = True
+            if trailers:
+                self._session.send_trailers(self.id, trailers)
+            else:
+                self._session.end_stream(self.id)
+
+    def queue_unsent(self) -> None:
+        """Join the server's send queue, if there is anything to send."""
+        if self._unsent_data or self._unsent_trailers is not None:
+            self._server.send_queue[self] = None
+
+    def feed(self, data: bytes, at_eof: bool) -> None:
         """Buffer a part of the request's body."""
+        self.at_eof = at_eof
         self._is_overrun |= len(self.unread) > _MAX_UNREAD_BYTES
         if not self._is_overrun:
             self.connection.account.charge(len(data))
             self.unread += data
         _wake(self._data_waiter)
 
-    def feed_eof(self) -> None:
-        """Record the end of the request's body."""
-        self.at_eof = True
-        _wake(self._data_waiter)
+    def mark_closed(self) -> None:
+        """Record that the session has closed the stream, and cancel an unfinished call."""
+        self._is_closed = True
+        if not self._is_finished:
+            self.cancel()
 
     def cancel(self) -> None:
         """Cancel the stream's task, but only once, so as not to interrupt its cleanup."""
@@ -335,9 +389,10 @@ class Stream:
         self.task = None
         self.connection.account.charge(-CALL_BYTES - len(self.unread))
         self.unread.clear()
-        if not (self._is_finished and self.at_eof) and self._is_open():
+        self._server.send_queue.pop(self, None)
+        if self._is_open():
             # After a complete response, this only asks the client to stop sending (RFC 9113 §8.1).
-            code = ErrorCodes.NO_ERROR if self._is_finished else ErrorCodes.INTERNAL_ERROR
+            code = ngh2.ErrorCode.NO_ERROR if self._is_finished else ngh2.ErrorCode.INTERNAL_ERROR
             self._session.reset_stream(self.id, code)
             self._server.flush()
 

@@ -9,8 +9,7 @@ from dkv.etcd.dispatcher import Dispatcher, is_browser_request, parse_metadata
 from dkv.etcd.endpoints import HttpEndpoints
 from dkv.etcd.errors import EtcdError, message_too_large
 from dkv.etcd.proto.methods import Method
-from dkv.etcd.transport.http2 import Stream
-from dkv.etcd.transport.http2_session import Headers
+from dkv.etcd.transport.http2 import Headers, Stream
 from dkv.etcd.transport.json_calls import METHODS_BY_PATH, JsonExchange, encode_error, http_status
 from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import KIB
@@ -34,7 +33,7 @@ async def serve_json(dispatcher: Dispatcher, stream: Stream) -> None:
     else:
         stream.headers.clear()
         await _wait_for_request_end(stream)
-        stream.finish(((b":status", b"405"), (b"allow", b"POST")))
+        await stream.finish(((b":status", b"405"), (b"allow", b"POST")))
 
 
 async def _serve_endpoint(dispatcher: Dispatcher, stream: Stream, path: str, query: str) -> None:
@@ -51,7 +50,7 @@ async def _serve_endpoint(dispatcher: Dispatcher, stream: Stream, path: str, que
         connection.account.charge(-query_bytes)
     headers = _headers(response.status, response.content_type)
     if http_method == "HEAD":
-        stream.finish(headers)
+        await stream.finish(headers)
     else:
         await _finish_with(stream, headers, response.body)
 
@@ -63,7 +62,7 @@ async def _serve_call(dispatcher: Dispatcher, stream: Stream, method: Method) ->
         metadata = parse_metadata(stream.connection, method, stream.headers)
         stream.headers.clear()
         await dispatcher.serve(method, metadata, exchange)
-        stream.finish(() if stream.has_sent_headers else _headers(200, _JSON))
+        await stream.finish(() if stream.has_sent_headers else _headers(200, _JSON))
         return
     except EtcdError as error:
         is_valid = metadata is not None and not exchange.is_request_invalid
@@ -85,7 +84,7 @@ async def _finish_with(stream: Stream, headers: Headers, content: bytes) -> None
         body.append(content)
         await _wait_for_request_end(stream)
         await stream.send(headers, body)
-        stream.finish()
+        await stream.finish()
     finally:
         account.close()
 

@@ -11,7 +11,7 @@ from typing import Any
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 
-from dkv.limits import MAX_NAME_BYTES, MIB
+from dkv.limits import KIB, MAX_NAME_BYTES, MIB
 from dkv.protocol.status import CertificateInfo
 from dkv.security.dates import describe_expiry
 from dkv.security.errors import CertificateError
@@ -19,6 +19,7 @@ from dkv.security.files import read_file
 
 logger = logging.getLogger(__name__)
 
+_RECORD_BYTES = 16 * KIB
 _DKV_AUTHORITY_NAME = re.compile(r"dkv authority ([0-9a-f]{16})")
 # OpenSSL's X509_V_ERR_* codes, for which the ssl module has no constants.
 _NOT_YET_VALID = 9
@@ -195,8 +196,12 @@ class TlsSession:
 
     def encrypt(self, data: bytes | bytearray) -> bytes:
         """Return the TLS records for `data`."""
-        self._ssl.write(data)
-        return self.take_output()
+        records = []
+        # Encrypt one record at a time, because OpenSSL's buffers never shrink.
+        for start in range(0, len(data), _RECORD_BYTES):
+            self._ssl.write(data[start : start + _RECORD_BYTES])
+            records.append(self.take_output())
+        return b"".join(records)
 
     def take_output(self) -> bytes:
         """Return the records that must be sent, such as those of the handshake."""

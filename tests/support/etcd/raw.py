@@ -2,6 +2,7 @@
 
 import socket
 from collections.abc import Iterator
+from random import Random
 from typing import NamedTuple
 
 from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
@@ -11,6 +12,7 @@ from tests.support.etcd.messages import MessageDict, encode
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)
+PRIORITY_UPDATE = 16
 END_STREAM = 1
 ACK = 1
 END_HEADERS = 4
@@ -30,9 +32,9 @@ def frame(kind: int, flags: int = 0, stream: int = 0, payload: bytes = b"") -> b
     return len(payload).to_bytes(3) + bytes((kind, flags)) + stream.to_bytes(4) + payload
 
 
-PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS) + 2 * frame(SETTINGS, ACK)
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS) + frame(SETTINGS, ACK)
 
-# Frames for flow control. With a window of zero, the server can send headers but no data.
+# Frames for flow control. With a window of zero, the server can send neither data nor trailers.
 _INITIAL_WINDOW_SIZE = b"\0\4"  # the identifier of this setting
 _LARGE_WINDOW = (2**30).to_bytes(4)
 ZERO_STREAM_WINDOW = frame(SETTINGS, payload=_INITIAL_WINDOW_SIZE + bytes(4))
@@ -45,7 +47,8 @@ OPEN_WINDOWS = (
 def header_block(method: str, **extra_headers: str) -> bytes:
     """Encode a call's headers without HPACK indexing, so they are valid on any connection."""
     headers = {":method": "POST", ":scheme": "http", ":path": METHODS[method].grpc_path}
-    headers |= {"content-type": "application/grpc", "te": "trailers", **extra_headers}
+    headers |= {":authority": "h", "content-type": "application/grpc", "te": "trailers"}
+    headers |= extra_headers
     return Encoder().encode(
         [NeverIndexedHeaderTuple(*header) for header in headers.items()], huffman=False
     )
@@ -62,6 +65,29 @@ def call(stream: int, block: bytes, body: bytes, flags: int = END_STREAM) -> byt
     frames = [frame(DATA, 0, stream, piece) for piece in pieces[:-1]]
     last = frame(DATA, flags, stream, pieces[-1])
     return b"".join([frame(HEADERS, END_HEADERS, stream, block), *frames, last])
+
+
+def reset(stream: int) -> bytes:
+    return frame(RESET, 0, stream, bytes(4))
+
+
+def mutate(valid: bytes, random: Random) -> bytes:
+    data = bytearray(valid)
+    for _ in range(random.choice((1, 1, 1, 2, 5))):
+        offset = random.randrange(len(data))
+        length = random.randint(1, 9)
+        match random.randrange(6):
+            case 0 | 1:
+                data[offset] ^= 1 << random.randrange(8)
+            case 2:
+                data[offset : offset + 1] = b"\xff" * length + b"\1"
+            case 3:
+                data[offset:offset] = random.randbytes(length)
+            case 4:
+                data[offset:offset] = data[offset : offset + length] * random.choice((1, 2, 50))
+            case _:
+                data[offset : offset + length] = b"\0"
+    return bytes(data)
 
 
 def connect(address: str, initial_data: bytes = b"") -> socket.socket:

@@ -17,6 +17,7 @@ from dkv.client import AsyncClient
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.transport.json_codec import to_json
 from tests.support.etcd import raw
+from tests.support.etcd.raw import mutate
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.memory import MemoryMonitor
 
@@ -92,25 +93,6 @@ class SeedRequest:
 
 UNARY_SEEDS = [SeedRequest(*seed) for seed in _UNARY_REQUESTS]
 ALL_SEEDS = UNARY_SEEDS + [SeedRequest(*seed) for seed in _LONG_LIVED_REQUESTS]
-
-
-def mutate(valid: bytes, random: Random) -> bytes:
-    data = bytearray(valid)
-    for _ in range(random.choice((1, 1, 1, 2, 5))):
-        offset = random.randrange(len(data))
-        length = random.randint(1, 9)
-        match random.randrange(6):
-            case 0 | 1:
-                data[offset] ^= 1 << random.randrange(8)
-            case 2:
-                data[offset : offset + 1] = b"\xff" * length + b"\1"
-            case 3:
-                data[offset:offset] = random.randbytes(length)
-            case 4:
-                data[offset:offset] = data[offset : offset + length] * random.choice((1, 2, 50))
-            case _:
-                data[offset : offset + length] = b"\0"
-    return bytes(data)
 
 
 async def fuzz_http2(reader: asyncio.StreamReader, send, random: Random, counts: Counter) -> None:

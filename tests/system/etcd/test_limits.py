@@ -21,7 +21,6 @@ from dkv.limits import (
     ETCD_MAX_HEADER_BYTES,
     ETCD_MAX_REPLY_BYTES,
     ETCD_MAX_REQUEST_PARTS,
-    ETCD_MAX_STREAMS,
     ETCD_MAX_USER_BYTES,
     MAX_REQUEST_BYTES,
     MIB,
@@ -40,9 +39,7 @@ PUT_HEADERS = raw.header_block("KV.Put")
 WATCH_HEADERS = raw.header_block("Watch.Watch")
 RANGE_BODY = raw.encode_request("KV.Range", {"key": b"k"})
 PING = frame(raw.PING, payload=bytes(8))
-# HTTP/2 error codes
-PROTOCOL_ERROR = 1
-ENHANCE_YOUR_CALM = 11
+ENHANCE_YOUR_CALM = 11  # An HTTP/2 error code.
 
 
 @pytest.fixture(scope="module")
@@ -169,14 +166,17 @@ def test_header_size_is_limited(node: Cluster) -> None:
     # An HPACK bomb: each one-byte index repeats the long header.
     bomb = RANGE_HEADERS + b"\x40\1a\x7f\xb1\x16" + b"x" * 2_992 + b"\xbe" * 6
     with raw.connect(node.etcd.address(), PREFACE + raw.call(1, bomb, RANGE_BODY)) as connection:
-        assert read_goaway_code(connection) == ENHANCE_YOUR_CALM
+        assert not list(raw.read_trailers(connection))
 
 
 @pytest.mark.parametrize(
     ("opening", "filler"),
     [
         (b"GET /version HTTP/1.1\r\n", b"a: " + b"x" * 16_000 + b"\r\n"),
-        (PREFACE + frame(raw.HEADERS, 0, 1), frame(raw.CONTINUATION, 0, 1, bytes(16_000))),
+        (
+            PREFACE + frame(raw.HEADERS, 0, 1, RANGE_HEADERS),
+            frame(raw.CONTINUATION, 0, 1, 3_200 * b"\0\1a\1b"),
+        ),
         (PREFACE + frame(raw.HEADERS, 0, 1), 4 * frame(raw.CONTINUATION, 0, 1)),
         (
             b"POST /v3/watch HTTP/1.1\r\nHost: h\r\n\r\n",
@@ -194,38 +194,37 @@ def test_endless_headers_close_connection(node: Cluster, opening: bytes, filler:
 
 
 # -- one HTTP/2 connection ------------------------------------------------------------------------
-def test_streams_per_connection_are_limited(node: Cluster) -> None:
-    open_calls = b"".join(
-        raw.call(2 * i + 1, RANGE_HEADERS, b"", 0) for i in range(ETCD_MAX_STREAMS - 1)
-    )
-    last = 2 * ETCD_MAX_STREAMS
-    with raw.connect(
-        node.etcd.address(), PREFACE + open_calls + raw.call(last + 1, RANGE_HEADERS, RANGE_BODY)
-    ) as client:
-        assert next(raw.read_trailers(client))["grpc-status"] == "0"
-        client.sendall(
-            raw.call(last + 3, RANGE_HEADERS, b"", 0) + raw.call(last + 5, RANGE_HEADERS, b"", 0)
-        )
-        assert read_goaway_code(client) == PROTOCOL_ERROR
+def test_open_streams_do_not_block_their_connection(node: Cluster) -> None:
+    """Some clients open a stream for each watch or lease."""
+    create = raw.encode_request("Watch.Watch", {"create_request": {"key": b"k"}})
+    watches = [raw.call(stream, WATCH_HEADERS, create, 0) for stream in range(1, 2_200, 2)]
+    opening = PREFACE + raw.OPEN_WINDOWS + b"".join(watches)
+    with raw.connect(node.etcd.address(), opening) as connection:
+        responses = (reply for reply in raw.read_frames(connection) if reply.kind == raw.DATA)
+        assert len({reply.stream for reply in islice(responses, len(watches))}) == len(watches)
+        connection.sendall(raw.call(2_201, RANGE_HEADERS, RANGE_BODY))
+        assert next(responses).stream == 2_201
 
 
-def _resets(count: int) -> bytes:
-    streams = range(1, 2 * count, 2)
-    return b"".join(
-        raw.call(i, RANGE_HEADERS, RANGE_BODY) + frame(raw.RESET, 0, i, bytes(4)) for i in streams
+def test_client_may_cancel_any_number_of_calls(node: Cluster) -> None:
+    cancelled = b"".join(
+        raw.call(stream, RANGE_HEADERS, b"\0", 0) + raw.reset(stream)
+        for stream in range(1, 10_000, 2)
     )
+    opening = PREFACE + cancelled + raw.call(10_001, RANGE_HEADERS, RANGE_BODY)
+    with raw.connect(node.etcd.address(), opening) as connection:
+        assert next(raw.read_trailers(connection))["grpc-status"] == "0"
 
 
 @pytest.mark.parametrize(
     "frames",
     [
-        _resets(8_000),
         20_000 * frame(raw.PRIORITY, 0, 1, bytes(5)),
         20_000 * frame(0xEE),
         200 * frame(raw.SETTINGS),
         frame(raw.SETTINGS, payload=b"".join(i.to_bytes(2) + bytes(4) for i in range(100, 200))),
     ],
-    ids=["rapid reset", "priorities", "unknown frames", "settings", "unknown settings"],
+    ids=["priorities", "unknown frames", "settings", "unknown settings"],
 )
 def test_frame_flood_closes_connection(node: Cluster, frames: bytes) -> None:
     with raw.connect(node.etcd.address(), PREFACE) as connection:
@@ -238,12 +237,12 @@ def test_ping_flood_closes_connection(node: Cluster) -> None:
     with raw.connect(node.etcd.address(), PREFACE) as connection:
         flood(connection, 20_000 * PING, 1)
         acks = sum(kind == raw.PING for kind, *_ in raw.read_frames(connection))
-    assert acks < 20_000
+    assert 0 < acks < 20_000
 
 
 def test_extension_frames_are_ignored(node: Cluster) -> None:
-    # The payload is well-formed for ALTSVC, ORIGIN and PRIORITY_UPDATE.
-    frames = b"".join(frame(kind, payload=b"\0\2ab") for kind in range(10, 256))
+    # For PRIORITY_UPDATE, the payload must be a client's stream id.
+    frames = b"".join(frame(kind, payload=(1).to_bytes(4)) for kind in range(10, 256))
     with raw.connect(
         node.etcd.address(), PREFACE + frames + raw.call(1, RANGE_HEADERS, RANGE_BODY)
     ) as connection:
@@ -296,7 +295,7 @@ def test_client_that_does_not_read_gets_backpressure(node: Cluster) -> None:
 @pytest.mark.nightly
 def test_request_trailers_are_not_retained(fresh_node: Cluster) -> None:
     """One byte of HPACK repeats a header, and each decoded copy would be a Python object."""
-    trailers = b"\x40\2aa\2bb" + b"\xbe" * 440
+    trailers = b"\x40\2aa\2bb" + b"\xbe" * 120
     headers = raw.header_block("Cluster.MemberList")
     memory = MemoryMonitor(fresh_node.etcd.pid())
     with raw.connect(fresh_node.etcd.address(), PREFACE + raw.ZERO_STREAM_WINDOW) as connection:
@@ -371,10 +370,12 @@ def test_unread_responses_fail_when_memory_budget_is_full(node: Cluster) -> None
 
 
 @pytest.mark.nightly
-def test_unread_stream_times_out(node: Cluster) -> None:
+def test_unread_stream_times_out(fresh_node: Cluster) -> None:
     create = raw.encode_request("Watch.Watch", {"create_request": {"key": b"k"}})
     opening = PREFACE + raw.ZERO_STREAM_WINDOW + raw.call(1, WATCH_HEADERS, create, 0)
-    with raw.connect(node.etcd.address(), opening) as connection:
+    with raw.connect(fresh_node.etcd.address(), opening) as connection:
+        fresh_node.wait_for_log("n1", "the client has not read")
+        connection.sendall(raw.OPEN_WINDOWS)
         trailer = next(raw.read_trailers(connection))
     assert trailer["grpc-status"] == "14"
 

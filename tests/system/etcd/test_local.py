@@ -5,6 +5,7 @@ import shutil
 import socket
 import ssl
 import subprocess
+import sys
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from threading import Thread
@@ -89,6 +90,15 @@ def test_port_in_use_is_only_a_warning(tmp_path: Path) -> None:
             assert local.stop() == 0
     assert re.search(f"warning: .*:{first_port + 4}.*--etcd-port", local.output)
     assert "etcdctl" not in local.output
+
+
+def test_missing_http2_library_is_only_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "ngh2", None)  # Makes the module appear missing.
+    console = MagicMock()
+    assert LocalEtcd(tmp_path, ["n1"], *free_ports(1), set(), console).options("n1") == {}
+    assert re.search("without the etcd API: .*pip install", console.warn.call_args.args[0])
 
 
 def test_etcd_port_is_disabled_if_its_address_is_taken_later(tmp_path: Path) -> None:

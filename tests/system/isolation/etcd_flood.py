@@ -19,12 +19,22 @@ from google.protobuf.descriptor import Descriptor
 from dkv.etcd.proto.methods import Method
 from dkv.etcd.proto.reflection import is_repeated
 from dkv.etcd.transport.json_codec import dump, to_json
-from dkv.limits import ETCD_MAX_REQUEST_PARTS, ETCD_MAX_STREAMS
+from dkv.limits import ETCD_MAX_REQUEST_PARTS
 from tests.support.etcd import raw
 from tests.support.etcd.costly_requests import costly_request
 from tests.support.etcd.messages import MessageDict
 
 _MESSAGES_PER_STREAM = 200
+_UNREAD_CALLS = 1_024
+# The port's metrics do not tell gRPC from JSON. gRPC floods therefore include calls of a method
+# that JSON lacks. Their count shows that the port accepts the flood's frames.
+GRPC_ARRIVAL = "Check started"
+_CALLS_PER_MARKER = 16
+
+
+def marker_call(stream: int) -> bytes:
+    """Return a call that is counted as `GRPC_ARRIVAL`."""
+    return raw.call(stream, raw.header_block("Health.Check"), bytes(5))
 
 
 def _inflating_request(descriptor: Descriptor) -> MessageDict:
@@ -44,10 +54,11 @@ def _grpc_calls(method: Method, request: MessageDict, token: str, reads: bool) -
         body *= _MESSAGES_PER_STREAM
         flags = 0
     yield raw.PREFACE + (raw.OPEN_WINDOWS if reads else raw.ZERO_STREAM_WINDOW)
-    # Stay within the stream limit, or the port would end the attack by closing the connection.
-    streams = count(1, 2) if reads else range(1, 2 * ETCD_MAX_STREAMS, 2)
-    for stream in streams:
-        yield raw.call(stream, headers, body, flags)
+    # With endless unread calls, the port would end the attack by closing the connection.
+    streams = count(1, 2) if reads else range(1, 2 * _UNREAD_CALLS, 2)
+    for number, stream in enumerate(streams):
+        is_marker = number % _CALLS_PER_MARKER == 1
+        yield marker_call(stream) if is_marker else raw.call(stream, headers, body, flags)
 
 
 def _json_calls(method: Method, request: MessageDict, token: str) -> Iterator[bytes]:

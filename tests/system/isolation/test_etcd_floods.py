@@ -5,7 +5,7 @@
 
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from itertools import chain, cycle, product, repeat
+from itertools import chain, count, cycle, product, repeat
 
 import pytest
 
@@ -17,7 +17,13 @@ from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.costly_requests import ADMIN, ATTACKER_LEASE, LARGE_PREFIX
 from tests.support.processes.cluster import Cluster
 from tests.system.isolation import native_flood
-from tests.system.isolation.etcd_flood import Sender, create_senders, flood
+from tests.system.isolation.etcd_flood import (
+    GRPC_ARRIVAL,
+    Sender,
+    create_senders,
+    flood,
+    marker_call,
+)
 from tests.system.isolation.harness import (
     ATTACKER,
     FLOOD_S,
@@ -120,7 +126,8 @@ def test_mixed_flood(node: Cluster) -> None:
         unauthenticated=callers("KV.Txn", token="wrong"),
         unprivileged=callers("KV.Put", "KV.Range") + callers("KV.Range", reads=False),
     )
-    assert_harmless(node, attack, ["Txn Unauthenticated", "Put OK", "Range started"], SHORT_FLOOD_S)
+    arrivals = ["Txn Unauthenticated", "Put OK", "Range started", GRPC_ARRIVAL]
+    assert_harmless(node, attack, arrivals, SHORT_FLOOD_S)
 
 
 @pytest.mark.nightly
@@ -134,7 +141,8 @@ def test_mixed_flood(node: Cluster) -> None:
     ],
 )
 def test_flood_of_permitted_calls(node: Cluster, methods: list[str], arrivals: list[str]) -> None:
-    assert_harmless(node, flood_port(node, unprivileged=_COPIES * callers(*methods)), arrivals)
+    attack = flood_port(node, unprivileged=_COPIES * callers(*methods))
+    assert_harmless(node, attack, [*arrivals, GRPC_ARRIVAL])
 
 
 @pytest.mark.nightly
@@ -150,7 +158,7 @@ def test_flood_of_all_methods(node: Cluster) -> None:
 def test_flood_of_logins(node: Cluster) -> None:
     senders = _COPIES * callers("Auth.Authenticate")
     attack = flood_port(node, unauthenticated=senders, unprivileged=senders)
-    assert_harmless(node, attack, ["Authenticate InvalidArgument"])
+    assert_harmless(node, attack, ["Authenticate InvalidArgument", GRPC_ARRIVAL])
 
 
 @pytest.mark.nightly
@@ -167,20 +175,37 @@ def test_flood_of_tiny_frames(node: Cluster) -> None:
     headers = raw.header_block("Maintenance.Status")
     calls = b"".join(raw.call(stream, headers, bytes(5), 0) for stream in range(1, 400, 2))
     # No metric counts frames. This call shows that the port has accepted those before it.
-    marker = raw.call(401, raw.header_block("Health.Check"), bytes(5))
+    marker = marker_call(401)
 
     def repeating(frame: bytes) -> Sender:
         opening = raw.PREFACE + raw.ZERO_STREAM_WINDOW + calls + 20 * frame + marker
         return Sender(lambda: chain([opening], repeat(20 * frame)), reads=True)
 
     senders = 4 * [
-        repeating(raw.frame(raw.WINDOW, payload=(1).to_bytes(4))),  # each wakes all streams
+        repeating(raw.frame(raw.WINDOW, payload=(1).to_bytes(4))),
         repeating(raw.frame(raw.DATA, 0, 1)),
         repeating(raw.frame(raw.PING, raw.ACK, payload=bytes(8))),
         repeating(raw.ZERO_STREAM_WINDOW),
     ]
     attack = flood_port(node, unauthenticated=senders, unprivileged=senders)
-    assert_harmless(node, attack, ["Check started"])
+    assert_harmless(node, attack, [GRPC_ARRIVAL])
+
+
+@pytest.mark.nightly
+def test_flood_of_resets(node: Cluster) -> None:
+    """The rapid reset attack (CVE-2023-44487)."""
+    headers = raw.header_block("Maintenance.Status")
+
+    def generate_data() -> Iterator[bytes]:
+        yield raw.PREFACE + raw.OPEN_WINDOWS
+        for marker in count(201, 202):
+            for stream in range(marker - 200, marker, 2):
+                yield raw.call(stream, headers, bytes(5)) + raw.reset(stream)
+            yield marker_call(marker)
+
+    senders = _COPIES * [Sender(generate_data, reads=True)]
+    attack = flood_port(node, unauthenticated=senders, unprivileged=senders)
+    assert_harmless(node, attack, [GRPC_ARRIVAL])
 
 
 @pytest.mark.nightly
@@ -196,4 +221,4 @@ def test_flood_of_unread_responses_over_both_protocols(node: Cluster) -> None:
         with native_flood.flood(node, messages, attackers), flood_port(node, unprivileged=senders):
             yield
 
-    assert_harmless(node, attack(), ["get ok", "Range started", "Watch started"])
+    assert_harmless(node, attack(), ["get ok", "Range started", "Watch started", GRPC_ARRIVAL])

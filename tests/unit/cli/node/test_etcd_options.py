@@ -154,6 +154,6 @@ def test_etcd_option_requires_listen_etcd() -> None:
 
 
 def test_missing_library_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "hpack", None)  # Makes the module appear missing.
+    monkeypatch.setitem(sys.modules, "ngh2", None)  # Makes the module appear missing.
     with pytest.raises(DkvError, match=r"pip install '\.\[etcd\]'"):
         parse_options("--insecure --listen-etcd=:1")

@@ -6,6 +6,7 @@ import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from random import Random
 from unittest.mock import Mock
 
 import pytest
@@ -21,6 +22,7 @@ from dkv.etcd.transport.http2 import Http2Server, Stream
 from dkv.etcd.transport.json_http2 import serve_json
 from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import KIB, MIB
+from tests.support.etcd import raw
 from tests.support.etcd.handlers import PortFixture, with_port
 from tests.support.waiting import async_wait_until
 
@@ -41,9 +43,11 @@ class Client:
     def _receive(self, data: bytes) -> None:
         self.events += self.h2.receive_data(bytes(data))
 
-    def request(self, method: str = "GET", path: str = "/", body: bytes | None = b"") -> int:
+    def request(
+        self, method: str = "GET", path: str = "/", body: bytes | None = b"", authority: str = "h"
+    ) -> int:
         stream_id = self.h2.get_next_available_stream_id()
-        headers = {":method": method, ":path": path, ":scheme": "http", ":authority": "h"}
+        headers = {":method": method, ":path": path, ":scheme": "http", ":authority": authority}
         self.h2.send_headers(stream_id, list(headers.items()))
         if body is not None:
             self.h2.send_data(stream_id, body, end_stream=True)
@@ -62,7 +66,14 @@ class Client:
 
 
 async def respond_empty(stream: Stream) -> None:
-    stream.finish(((b":status", b"204"),))
+    await stream.finish(((b":status", b"204"),))
+
+
+async def respond_with_size_in_path(stream: Stream) -> None:
+    body = ResponseBody(ResourceAccount(stream.connection.account.budget))
+    body.append(bytes(int(stream.headers[":path"][1:])))
+    await stream.send(((b":status", b"200"),), body)
+    await stream.finish(((b"grpc-status", b"0"),))
 
 
 def test_stream_that_is_reset_before_it_starts_is_released_and_not_served() -> None:
@@ -102,33 +113,13 @@ def test_cancelled_stream_is_freed_without_a_garbage_collection() -> None:
         gc.enable()
 
 
-@pytest.mark.ci
-def test_finished_streams_are_forgotten() -> None:
-    async def scenario() -> None:
-        client = Client(Budgets(), respond_empty)
-        for _ in range(200):
-            client.request()
-            client.flush()
-            await asyncio.sleep(0)
-        await client.wait_for(events.StreamEnded, 200)
-        assert len(client.server.session.streams) < 50
-
-    asyncio.run(scenario())
-
-
 def test_small_response_does_not_wait_for_the_end_of_a_large_one() -> None:
-    async def respond(stream: Stream) -> None:
-        body = ResponseBody(ResourceAccount(stream.connection.account.budget))
-        body.append(bytes(MIB if stream.headers[":path"] == "/large" else 1))
-        await stream.send(((b":status", b"200"),), body)
-        stream.finish()
-
     async def scenario() -> None:
-        client = Client(Budgets(), respond)
+        client = Client(Budgets(), respond_with_size_in_path)
         await client.wait_for(events.SettingsAcknowledged)
         client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: MIB})
-        client.request(path="/large")
-        small = client.request(path="/small")
+        client.request(path=f"/{MIB}")
+        small = client.request(path="/1")
         await client.wait_for(events.ResponseReceived, 2)
         frames = await client.wait_for(events.DataReceived)
         for _ in range(2):
@@ -137,6 +128,80 @@ def test_small_response_does_not_wait_for_the_end_of_a_large_one() -> None:
         assert small in [frame.stream_id for frame in frames]
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_responses_are_complete_however_the_windows_open(seed: int) -> None:
+    """All sizes are multiples of one unit, so windows often close just before the trailers."""
+    random = Random(seed)
+    unit = 65_535 // 15
+
+    def size() -> int:
+        return unit * random.randint(1, 4)
+
+    async def scenario() -> None:
+        client = Client(Budgets(), respond_with_size_in_path)
+        await client.wait_for(events.SettingsAcknowledged)
+        client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
+        sizes = [size() for _ in range(12)]
+        missing = {client.request(path=f"/{length}"): length for length in sizes}
+        for _ in range(1_000):
+            match random.randrange(4):
+                case 0:
+                    client.h2.increment_flow_control_window(unit)
+                case 1:
+                    random.choice((client.server.pause_writing, client.server.resume_writing))()
+                case _:
+                    client.h2.increment_flow_control_window(size(), random.choice(list(missing)))
+            client.flush()
+            await asyncio.sleep(0)
+            for event in client.events:
+                if isinstance(event, events.DataReceived):
+                    missing[event.stream_id] -= len(event.data)
+                elif isinstance(event, events.TrailersReceived):
+                    assert missing.pop(event.stream_id) == 0
+            client.events.clear()
+            if not missing:
+                break
+        assert not missing
+
+    asyncio.run(scenario())
+
+
+def test_streams_are_not_limited() -> None:
+    async def scenario() -> None:
+        [event] = await Client(Budgets(), respond_empty).wait_for(events.RemoteSettingsChanged)
+        assert SettingCodes.MAX_CONCURRENT_STREAMS not in event.changed_settings
+
+    asyncio.run(scenario())
+
+
+def test_priorities_of_idle_streams_are_charged() -> None:
+    async def scenario() -> None:
+        client = Client(Budgets(), respond_empty)
+        await client.wait_for(events.SettingsAcknowledged)
+        before = client.connection.account.used_bytes
+        client.server.data_received(raw.frame(raw.PRIORITY_UPDATE, payload=b"\0\0\0\1u=1"))
+        assert client.connection.account.used_bytes > before
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("authority", ["http://127.0.0.1:2379", "#initially=[127.0.0.1:2379]"])
+def test_invalid_authority_of_old_go_clients_is_logged(
+    authority: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    logger = Mock()
+    monkeypatch.setattr("dkv.etcd.transport.http2.throttled_logger", logger)
+
+    async def scenario() -> None:
+        client = Client(Budgets(), respond_empty)
+        client.request(authority=authority)
+        [reset] = await client.wait_for(events.StreamReset)
+        assert reset.error_code == ErrorCodes.PROTOCOL_ERROR
+
+    asyncio.run(scenario())
+    assert "upgrade it" in logger.warning.call_args.args[0]
 
 
 def test_stream_is_cancelled_if_it_is_reset_while_its_handler_times_out() -> None:
