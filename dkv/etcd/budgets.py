@@ -1,55 +1,43 @@
-"""Per-user resource limits of the etcd port.
+"""Resource limits of the etcd port.
 
-The port translates the calls of all its users into requests to its dkv node. The limits keep one
-user from starving the others.
+Each connection and each call has a `ResourceAccount`, to which it charges the memory that it keeps.
+All users share one `MemoryPool` of --etcd-memory-max bytes. Unauthenticated connections have a
+separate pool, so they cannot take memory from users.
 
-Every user has a `Budget`, and all unauthenticated connections share another. If the port does not
-require authentication, its anonymous callers count as one user. A budget covers:
+Every user also has a `Budget`, and all unauthenticated connections share another. If the port does
+not require authentication, its anonymous callers count as one user. A budget covers:
 
     resource               at the limit
     event-loop time        the user's tasks wait (scheduler.py)
-    requests to the node   the user's requests wait for a slot in a `RequestLimiter`
-    memory                 the user's stalled or largest calls and connections are evicted
+    requests to the node   the user's requests wait
     connections            the user with the most connections loses one (transport/connection.py)
     watches                new watches are rejected (services/watch_feed.py)
     lease renewals         streams read fewer requests ahead (services/leases.py)
-
-Each connection and each call has a `ResourceAccount`, to which it charges memory before keeping it.
-The size of a response from the node is not known in advance, so each request in flight counts as a
-maximum-size response. When the whole port is short of memory, eviction starts with the user who
-uses the most.
 """
 
 import asyncio
 import gc
-from collections import Counter, deque
 from collections.abc import Callable
-from contextlib import suppress
 from enum import IntEnum, auto
 from time import monotonic
-from typing import NamedTuple
 
 from dkv import limits
-from dkv.etcd.errors import too_many_requests
+from dkv.etcd.errors import ResponseTooLargeError
+from dkv.etcd.node_view import NodeView
 from dkv.etcd.scheduler import RunQueue
 from dkv.host.heap import trim_heap
 
-_CONTAINER_BYTES = 200  # Approximate size of a small dict, list or tuple.
+# Fractions of a pool's limit. See `MemoryPool`.
+_PRESSURE_FRACTION = 1 / 4
+_READS_FRACTION = 3 / 4
+_EVENTS_FRACTION = 7 / 8
+# Eviction sorts all accounts, so it frees a little extra in order to run less often.
+_AFTER_EVICTION_FRACTION = 31 / 32
+
+_MAX_PROTOBUF_BYTES = 2**31 - 1
 _LOGIN_BYTES = 128 * limits.KIB  # A connection that only logs in stays below this.
-_RESPONSE_BYTES = 2 * limits.MAX_LIST_BYTES  # One page from the node, both encoded and decoded.
 _GC_THRESHOLD_BYTES = 128 * limits.MIB
 _TRIM_THRESHOLD_BYTES = 32 * limits.MIB
-# Eviction sorts all accounts, so it frees a little extra in order to run less often.
-_SPARE_FRACTION = 1 / 32
-
-
-class BudgetLimits(NamedTuple):
-    """Memory limits, and how long a client may leave responses unread. See `dkv.limits`."""
-
-    port_bytes: int = limits.ETCD_MAX_PORT_BYTES
-    user_bytes: int = limits.ETCD_MAX_USER_BYTES
-    unauthenticated_bytes: int = limits.ETCD_MAX_UNAUTHENTICATED_BYTES
-    stall_s: float = limits.ETCD_STALL_S
 
 
 class RequestKind(IntEnum):
@@ -71,123 +59,229 @@ _MAX_IN_FLIGHT = {
 }
 
 
-class Budgets:
-    """All budgets of the port.
+class MemoryPool:
+    """Memory that calls and connections share.
 
-    `NodeView.singleton(Budgets)` creates the only instance, and passes the unused `_node`.
-    `clean_up_forever` must run as a background task.
+    The size of a response is unknown until its last page has been read. If all calls kept reading,
+    they could fill the pool with partial responses, none of which could finish. So, by usage:
+
+        above 1/4   large responses are read one at a time, in order; other large reads wait
+        above 3/4   that one read also waits, as long as any response is being sent
+        above 7/8   watches queue no events, and read them from history later
+        above all   accounts are evicted, because incoming requests cannot wait
+
+    Invariants:
+
+    - Reads do not cause evictions. Waiting reads have reserved at most a quarter of the pool
+      together, and one response may take at most half.
+    - There is no deadlock. Reads wait for `exclusive_reader`, which waits only for responses that
+      are being sent. Those wait only for their clients, and `evict_stalled` limits that time.
+    - Only `reserve` waits, so writes, lease renewals and small reads never do.
 
     Attributes:
-        used_bytes: Memory charged by all authenticated users.
-        dropped_bytes: Memory evicted or released in bulk since the last garbage collection.
-        in_flight: All users' requests to the node that await a response.
+        limit_bytes: The size of the pool.
+        used_bytes: The sum over all accounts.
+        evicted_bytes: Memory evicted since the last periodic cleanup.
+        accounts: The open accounts, oldest first.
         stalled: Accounts that wait for their client to read; see `ResourceAccount.begin_stall`.
+        exclusive_reader: The only account that may reserve memory above the first quarter.
     """
 
-    def __init__(self, _node: object = None) -> None:
-        self.limits = BudgetLimits()
+    def __init__(self, limit_bytes: int, eviction_reason: str) -> None:
+        self.limit_bytes = limit_bytes
         self.used_bytes = 0
-        self.dropped_bytes = 0
-        self.in_flight = Counter[RequestKind]()
+        self.evicted_bytes = 0
+        self.accounts: dict[ResourceAccount, None] = {}
         self.stalled: dict[ResourceAccount, Callable[[], bool] | None] = {}
-        self.unauthenticated = Budget(self, None)
+        self.exclusive_reader: ResourceAccount | None = None
+        self._eviction_reason = eviction_reason
+        # Unlike a lock, a semaphore stays `locked` while it is passed to the next waiter.
+        self._exclusive_slot = asyncio.Semaphore()
+        self._senders: set[ResourceAccount] = set()
+        self._response_sent = asyncio.Event()
+        self._blocked_since_s: float | None = None  # Set while `exclusive_reader` waits.
+
+    @property
+    def max_response_bytes(self) -> int:
+        """The most memory that one response may take."""
+        size = int(self.limit_bytes * (_READS_FRACTION - _PRESSURE_FRACTION))
+        return min(size, _MAX_PROTOBUF_BYTES)
+
+    def is_under_pressure(self, size: int = 0) -> bool:
+        """Return whether memory is short, or would be with `size` more bytes."""
+        return self.used_bytes + size > self.limit_bytes * _PRESSURE_FRACTION
+
+    def has_room_for_events(self) -> bool:
+        """Return whether watches may queue events."""
+        return self.used_bytes < self.limit_bytes * _EVENTS_FRACTION
+
+    def would_wait(self, account: "ResourceAccount", size: int) -> bool:
+        """Return whether `reserve` would wait, if called now with the same arguments."""
+        if not self._needs_exclusive_slot(account, size):
+            return False
+        is_taken = account is not self.exclusive_reader and self._exclusive_slot.locked()
+        return is_taken or self._must_wait_for_senders(size)
+
+    async def reserve(self, account: "ResourceAccount", size: int) -> None:
+        """Wait until a response may grow by `size` bytes, and charge them.
+
+        From then until `begin_sending` or `end_response`, the caller must wait for nothing but the
+        node and further reservations.
+
+        Raises:
+            ResponseTooLargeError: The response would exceed `max_response_bytes`.
+        """
+        if account.response_bytes + size > self.max_response_bytes:
+            raise ResponseTooLargeError(self.max_response_bytes)
+        if self._needs_exclusive_slot(account, size):
+            await self._wait_as_exclusive_reader(account, size)
+        account.resize_response(account.response_bytes + size)
+
+    def begin_sending(self, account: "ResourceAccount") -> None:
+        """Record that a response is complete, so that only its client can delay its release."""
+        if not account.is_closed:
+            self._senders.add(account)
+            self._release_exclusive_slot(account)
+
+    def end_response(self, account: "ResourceAccount") -> None:
+        """Record that a response has been sent or discarded."""
+        self._senders.discard(account)
+        self._response_sent.set()
+        self._release_exclusive_slot(account)
+
+    def evict_excess(self) -> None:
+        """Evict accounts until the pool is below its limit."""
+        now_s = monotonic()
+        by_priority = sorted(
+            self.accounts, key=lambda account: account.eviction_priority(now_s), reverse=True
+        )
+        for account in by_priority:
+            if self.used_bytes <= self.limit_bytes * _AFTER_EVICTION_FRACTION:
+                break
+            if account.used_bytes:
+                account.evict(self._eviction_reason)
+
+    def evict_stalled(self, now_s: float) -> None:
+        """Evict the accounts whose client reads too slowly. `now_s` is monotonic."""
+        stall_s = limits.ETCD_STALL_S
+        for account, is_exempt in list(self.stalled.items()):
+            if account.waited_s(now_s) > stall_s and not (is_exempt and is_exempt()):
+                account.evict(f"the client has not read any responses for {stall_s:g}s")
+        # A client that reads a little now and then never stalls, but must not block all others.
+        blocked_s = now_s - (self._blocked_since_s or now_s)
+        if blocked_s > limits.ETCD_MAX_MEMORY_WAIT_S and self._senders:
+            max(self._senders, key=lambda account: account.used_bytes).evict(self._eviction_reason)
+
+    async def _wait_as_exclusive_reader(self, account: "ResourceAccount", size: int) -> None:
+        if account is not self.exclusive_reader:
+            await self._exclusive_slot.acquire()
+            self.exclusive_reader = account
+        self._blocked_since_s = monotonic()
+        while self._must_wait_for_senders(size) and not account.is_closed:
+            self._response_sent.clear()
+            await self._response_sent.wait()
+        if account.is_closed:  # Evicted while it waited, but not cancelled yet.
+            self._release_exclusive_slot(account)
+        else:
+            self._blocked_since_s = None
+
+    def _needs_exclusive_slot(self, account: "ResourceAccount", size: int) -> bool:
+        is_large = account.response_bytes + size > limits.ETCD_SMALL_RESPONSE_BYTES
+        return is_large and self.is_under_pressure(size)
+
+    def _must_wait_for_senders(self, size: int) -> bool:
+        return bool(self._senders) and self.used_bytes + size > self.limit_bytes * _READS_FRACTION
+
+    def _release_exclusive_slot(self, account: "ResourceAccount") -> None:
+        if account is self.exclusive_reader:
+            self.exclusive_reader = None
+            self._blocked_since_s = None
+            self._exclusive_slot.release()
+
+
+class Budgets:
+    """All budgets of the port. `clean_up_forever` must run as a background task.
+
+    Args:
+        node: Has the port's settings. None selects the default memory limit.
+
+    Attributes:
+        memory: The pool of all users.
+        unauthenticated: The budget of unauthenticated connections.
+    """
+
+    def __init__(self, node: NodeView | None = None) -> None:
+        self.memory = MemoryPool(
+            node.settings.memory_bytes if node else limits.ETCD_DEFAULT_MEMORY_BYTES,
+            "pending requests and responses need more memory than --etcd-memory-max allows",
+        )
+        unauthenticated_memory = MemoryPool(
+            limits.ETCD_MAX_UNAUTHENTICATED_BYTES,
+            "unauthenticated clients exceeded their memory limit",
+        )
+        self.unauthenticated = Budget(unauthenticated_memory, None)
         self._users: dict[str, Budget] = {}
 
     def for_user(self, user: str) -> "Budget":
         """Return a user's budget. The empty name stands for all anonymous callers."""
         if user not in self._users:
-            self._users[user] = Budget(self, user)
+            self._users[user] = Budget(self.memory, user)
         return self._users[user]
-
-    def reclaim(self) -> None:
-        """Bring the port below its memory limit, evicting from the largest budgets first."""
-        for budget in sorted(self._users.values(), key=lambda budget: -budget.used_bytes):
-            excess = self.used_bytes - self.limits.port_bytes
-            if excess <= 0:
-                break
-            budget.shrink_to(budget.used_bytes - excess)
-
-    def evict_stalled(self, now_s: float) -> None:
-        """Evict the accounts whose client has not read for too long. `now_s` is monotonic."""
-        for account, is_exempt in list(self.stalled.items()):
-            if account.waited_s(now_s) > self.limits.stall_s and not (is_exempt and is_exempt()):
-                account.evict(f"the client has not read any responses for {self.limits.stall_s:g}s")
 
     async def clean_up_forever(self) -> None:
         """Evict stalled accounts, and free the garbage that finished calls leave behind."""
+        memory = self.memory
+        pools = (memory, self.unauthenticated.memory)
+        dropped_bytes = 0
         next_collection_s = 0.0
         while True:
-            previous_bytes = self.used_bytes
+            previous_bytes = memory.used_bytes
             await asyncio.sleep(1)
-            self.dropped_bytes += max(previous_bytes - self.used_bytes, 0)
+            dropped_bytes += max(previous_bytes - memory.used_bytes, 0)
+            for pool in pools:
+                dropped_bytes += pool.evicted_bytes
+                pool.evicted_bytes = 0
+                pool.evict_stalled(monotonic())
             # Cancelled tasks leave reference cycles, which keep their responses in memory although
-            # no budget counts them any more. Python triggers collections by object count, not by
+            # no account counts them any more. Python triggers collections by object count, not by
             # size, so a lot of such memory could pile up. Force a collection instead.
-            if self.dropped_bytes > _GC_THRESHOLD_BYTES and monotonic() > next_collection_s:
-                self.dropped_bytes = 0
+            if dropped_bytes > _GC_THRESHOLD_BYTES and monotonic() > next_collection_s:
+                dropped_bytes = 0
                 start_s = monotonic()
                 gc.collect()
                 # A collection pauses all users, so limit collections to a tenth of the time.
                 next_collection_s = start_s + 10 * (monotonic() - start_s)
             # Python allocates small objects outside the malloc heap, so they cannot reuse the
             # memory that large objects have freed. Return that memory to the operating system.
-            if max(previous_bytes, self.used_bytes) > _TRIM_THRESHOLD_BYTES:
+            if max(previous_bytes, memory.used_bytes) > _TRIM_THRESHOLD_BYTES:
                 trim_heap()
-            self.evict_stalled(monotonic())
 
 
 class Budget:
     """The resources that one user consumes.
 
     Attributes:
-        pool: All users' budgets, with the port-wide totals and limits.
+        memory: The pool that the user's accounts charge.
         user: The user's name, or None for the budget of unauthenticated connections.
-        used_bytes: The sum over the user's accounts.
-        queued_event_bytes: The part of `used_bytes` that is queued watch events.
-        abandoned_bytes: Size of cancelled or failed requests that the node may not have read yet.
+        limiters: Limit the user's requests that are in flight at the node.
         watches: The number of watches, weighted by key length (`watch_feed.watch_weight`).
         running_renewals: The number of unfinished tasks that renew the user's leases.
     """
 
-    def __init__(self, pool: Budgets, user: str | None) -> None:
-        self.pool = pool
+    def __init__(self, memory: MemoryPool, user: str | None) -> None:
+        self.memory = memory
         self.user = user
         self.is_authenticated = user is not None
         # The user's tasks wait here for event-loop time, and so do connections with unparsed input,
         # which the queue calls sources. All unauthenticated connections share one queue. It prefers
         # new connections, so that a client can log in while others flood the port.
         self.run_queue = RunQueue(prefers_new_sources=not self.is_authenticated)
-        self.limiters = {kind: RequestLimiter(kind, self) for kind in RequestKind}
-        self.accounts: dict[ResourceAccount, None] = {}  # An ordered set, oldest first.
-        self.used_bytes = 0
-        self.queued_event_bytes = 0
-        self.abandoned_bytes = 0
+        self.limiters = {
+            kind: asyncio.Semaphore(size if self.is_authenticated else max(size // 16, 1))
+            for kind, size in _MAX_IN_FLIGHT.items()
+        }
         self.watches = 0
         self.running_renewals = 0
-
-    def shrink_to(self, size: int) -> None:
-        """Evict accounts until the budget uses at most `size` bytes."""
-        now_s = monotonic()
-
-        def eviction_priority(account: ResourceAccount) -> tuple[bool, float]:
-            if not self.is_authenticated:
-                # First evict accounts that are larger than a login needs, then the oldest ones. If
-                # the largest always went first, an attacker could fill the budget with tiny
-                # connections. Every real login would then be the largest account, and be evicted.
-                return account.used_bytes > _LOGIN_BYTES, 0
-            waited_s = account.waited_s(now_s)
-            is_protected = account.is_urgent and waited_s < 1
-            # Prefer large accounts whose client is slow, and whose eviction aborts few calls.
-            return not is_protected, account.used_bytes * (1 + 10 * waited_s) / (1 + account.calls)
-
-        owner = f"user {self.user}" if self.user else "unauthenticated clients"
-        for account in sorted(self.accounts, key=eviction_priority, reverse=True):
-            if self.used_bytes <= size * (1 - _SPARE_FRACTION):
-                break
-            if account.used_bytes:
-                account.evict(
-                    f"pending requests and responses of {owner} exceeded the memory limit"
-                )
 
 
 class ResourceAccount:
@@ -226,27 +320,17 @@ class ResourceAccount:
         self.is_urgent = False
         self.is_closed = False
         self._on_evict = on_evict
-        budget.accounts[self] = None
+        budget.memory.accounts[self] = None
 
     def charge(self, size: int) -> None:
         """Add `size` bytes, which may be negative. May evict any account, including this one."""
         if self.is_closed:
             return
-        budget = self.budget
-        pool = budget.pool
+        memory = self.budget.memory
         self.used_bytes += size
-        budget.used_bytes += size
-        if not budget.is_authenticated:
-            # This memory stays out of the port's total, so that it cannot get a user evicted.
-            if size > 0 and budget.used_bytes > pool.limits.unauthenticated_bytes:
-                budget.shrink_to(pool.limits.unauthenticated_bytes)
-            return
-        pool.used_bytes += size
-        if size > 0:
-            if budget.used_bytes > pool.limits.user_bytes:
-                budget.shrink_to(pool.limits.user_bytes)
-            if pool.used_bytes > pool.limits.port_bytes:
-                pool.reclaim()
+        memory.used_bytes += size
+        if size > 0 and memory.used_bytes > memory.limit_bytes:
+            memory.evict_excess()
 
     def resize_response(self, size: int) -> None:
         """Set the bytes that are held for the next response."""
@@ -254,16 +338,23 @@ class ResourceAccount:
         self.response_bytes = size
         self.charge(change)
 
+    def end_response(self) -> None:
+        """Release a response that has been sent or discarded."""
+        self.resize_response(0)
+        self.budget.memory.end_response(self)
+
     def move_to(self, budget: Budget) -> None:
         """Transfer the account's current and future charges to another budget."""
         if budget is self.budget or self.is_closed:
             return
         size = self.used_bytes
         self.charge(-size)
-        del self.budget.accounts[self]
+        if self in self.budget.memory.stalled:
+            budget.memory.stalled[self] = self.budget.memory.stalled.pop(self)
+        del self.budget.memory.accounts[self]
         self.budget = budget
         self.run_queue = budget.run_queue
-        budget.accounts[self] = None
+        budget.memory.accounts[self] = None
         self.charge(size)
 
     def begin_stall(self, is_exempt: Callable[[], bool] | None = None) -> None:
@@ -274,21 +365,32 @@ class ResourceAccount:
         """
         if not self.is_closed:
             self.waiting_since_s = monotonic()
-            self.budget.pool.stalled[self] = is_exempt
+            self.budget.memory.stalled[self] = is_exempt
 
     def end_stall(self) -> None:
         """Cancel the timeout of `begin_stall`."""
         self.waiting_since_s = 0
-        self.budget.pool.stalled.pop(self, None)
+        self.budget.memory.stalled.pop(self, None)
 
     def waited_s(self, now_s: float) -> float:
         """Return how long the account has been waiting for its client."""
         return now_s - self.waiting_since_s if self.waiting_since_s else 0
 
+    def eviction_priority(self, now_s: float) -> tuple[bool, float]:
+        """Return a sort key. The highest is evicted first, and of equal ones the oldest."""
+        if not self.budget.is_authenticated:
+            # If the largest always went first, an attacker could fill the pool with tiny
+            # connections. Every real login would then be the largest account, and be evicted.
+            return self.used_bytes > _LOGIN_BYTES, 0
+        waited_s = self.waited_s(now_s)
+        is_protected = self.is_urgent and waited_s < 1
+        # Prefer large accounts whose client is slow, and whose eviction aborts few calls.
+        return not is_protected, self.used_bytes * (1 + 10 * waited_s) / (1 + self.calls)
+
     def evict(self, reason: str) -> None:
         """Close the account, and abort its connection or call."""
         on_evict = self._on_evict
-        self.budget.pool.dropped_bytes += self.used_bytes
+        self.budget.memory.evicted_bytes += self.used_bytes
         self.close()
         # The account's tasks must free their memory before other queued tasks allocate more.
         self.is_urgent = True
@@ -300,106 +402,7 @@ class ResourceAccount:
         if not self.is_closed:
             self.charge(-self.used_bytes)
             self.end_stall()
+            self.budget.memory.end_response(self)
             self.is_closed = True
             self._on_evict = None
-            del self.budget.accounts[self]
-
-
-class RequestLimiter:
-    """Limits one user's requests of one kind that are in flight at the node.
-
-    A sixteenth of the user's limit is always available. A further request needs all of these:
-
-    - The user is authenticated.
-    - All users together have fewer requests of this kind in flight than twice the per-user limit.
-    - If the request reads values, both the user and the port have memory left for the responses.
-    """
-
-    def __init__(self, kind: RequestKind, budget: Budget) -> None:
-        self._kind = kind
-        self._budget = budget
-        self._port_in_flight = budget.pool.in_flight
-        self._guaranteed_slots = max(_MAX_IN_FLIGHT[kind] // 16, 1)
-        self._size = _MAX_IN_FLIGHT[kind] if budget.is_authenticated else self._guaranteed_slots
-        self._in_flight = 0
-        self._priority_waiters: deque[asyncio.Future[None]] = deque()
-        self._normal_waiters: deque[asyncio.Future[None]] = deque()
-
-    async def acquire(
-        self, timeout_s: float | None = None, has_partial_result: bool = False
-    ) -> None:
-        """Wait for a slot, which the caller must `release`.
-
-        Args:
-            timeout_s: How long to wait, or None for no limit.
-            has_partial_result: Whether the call already holds some data, such as its first page.
-                Such calls have priority, so that few partial results are in memory at once.
-
-        Raises:
-            EtcdError: The timeout has passed.
-        """
-        if not (self._priority_waiters or self._normal_waiters) and self._try_acquire():
-            return
-        waiters = self._priority_waiters if has_partial_result else self._normal_waiters
-        waiter = asyncio.get_running_loop().create_future()
-        waiters.append(waiter)
-        try:
-            async with asyncio.timeout(timeout_s):
-                await waiter
-        except (TimeoutError, asyncio.CancelledError) as error:
-            if waiter.cancelled():
-                with suppress(ValueError):
-                    waiters.remove(waiter)
-            else:
-                self.release()
-            if isinstance(error, TimeoutError):
-                raise too_many_requests() from None
-            raise
-
-    def release(self) -> None:
-        """Free a slot, and wake the waiters that can now get one."""
-        self._in_flight -= 1
-        self._port_in_flight[self._kind] -= 1
-        while waiters := self._priority_waiters or self._normal_waiters:
-            if waiters[0].cancelled():
-                waiters.popleft()
-            elif self._try_acquire():
-                waiters.popleft().set_result(None)
-            else:
-                break
-
-    async def __aenter__(self) -> None:
-        await self.acquire()
-
-    async def __aexit__(self, *_exception: object) -> None:
-        self.release()
-
-    def _try_acquire(self) -> bool:
-        if self._in_flight >= self._guaranteed_slots and not self._has_spare_slot():
-            return False
-        self._in_flight += 1
-        self._port_in_flight[self._kind] += 1
-        return True
-
-    def _has_spare_slot(self) -> bool:
-        if self._in_flight >= self._size or self._port_in_flight[self._kind] >= 2 * self._size:
-            return False
-        if self._kind not in (RequestKind.READ, RequestKind.READ_WRITE):
-            return True
-        pool = self._budget.pool
-        port_reads = pool.in_flight[RequestKind.READ] + pool.in_flight[RequestKind.READ_WRITE]
-        return (
-            self._budget.used_bytes + self._in_flight * _RESPONSE_BYTES < pool.limits.user_bytes
-            and pool.used_bytes + port_reads * _RESPONSE_BYTES < pool.limits.port_bytes
-        )
-
-
-def estimate_result_bytes(value: object) -> int:
-    """Estimate the memory of a decoded result, which can be 100 times its size on the wire."""
-    if isinstance(value, (bytes, str)):
-        return len(value)
-    if isinstance(value, dict):
-        return _CONTAINER_BYTES + sum(map(estimate_result_bytes, value.values()))
-    if isinstance(value, (list, tuple)):
-        return _CONTAINER_BYTES + sum(map(estimate_result_bytes, value))
-    return 8
+            del self.budget.memory.accounts[self]

@@ -1,18 +1,14 @@
 """The context that a handler receives with each etcd call.
 
-Handlers run in the etcd port. All users share that process, so each has a memory limit (see
-`dkv.etcd.budgets`). A handler charges the data that it keeps to the call's `ResourceAccount`, which
-counts it against that limit.
+A handler charges the data that it keeps to the call's `ResourceAccount`, which counts it against
+the port's memory limit (see `dkv.etcd.budgets`).
 """
 
+import asyncio
+from typing import Any
+
 from dkv.client import AsyncClient, Response
-from dkv.etcd.budgets import (
-    Budgets,
-    RequestKind,
-    RequestLimiter,
-    ResourceAccount,
-    estimate_result_bytes,
-)
+from dkv.etcd.budgets import Budgets, RequestKind, ResourceAccount
 from dkv.etcd.errors import no_leader
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
@@ -21,10 +17,7 @@ from dkv.protocol import ops
 from dkv.protocol.txn import TxnBody, classify_txn
 
 _LEADERLESS_OPERATIONS = (ops.Members, ops.Status)
-# `Call.execute` charges the results of these operations, because handlers keep them while they wait
-# for further responses. A handler may keep only part of a `list` or `watch` result, so it charges
-# those itself.
-_CHARGED_OPERATIONS = (TxnBody, ops.ReadTxn, ops.Leases)
+ITEM_OVERHEAD_BYTES = 512  # Approximate memory of an item, excluding its key and value.
 
 
 class Call:
@@ -41,7 +34,6 @@ class Call:
     """
 
     __slots__ = (
-        "_has_partial_result",
         "account",
         "authority",
         "connection",
@@ -69,7 +61,6 @@ class Call:
         # `Budgets` holds each user's usage and limits, and has one instance per process.
         self.account = account or ResourceAccount(node.singleton(Budgets).for_user(user))
         self.connection = connection
-        self._has_partial_result = False
 
     async def execute(self, op: ops.Operation | TxnBody) -> Response:
         """Send an operation to the node as the user, within the user's in-flight limit.
@@ -78,24 +69,34 @@ class Call:
             The operation's result and the store's revision.
 
         Raises:
-            EtcdError: The operation needs a leader and there is none, or the user has too many
-                requests in flight.
+            EtcdError: The operation needs a leader and there is none.
             RequestError: The request failed.
         """
         is_local = getattr(op, "serializable", False) or isinstance(op, _LEADERLESS_OPERATIONS)
         await self.ensure_ready(needs_leader=not is_local)
-        limiter = self.limiter(_classify_request(op))
-        await limiter.acquire(self.timeout, self._has_partial_result)
-        try:
-            reply = await self.kv.execute(op, timeout=self.timeout)
-        finally:
-            limiter.release()
-        # A call may need several requests, for example one per page, and keeps the earlier results
-        # in memory. Its further requests get priority, so that it finishes and frees them soon.
-        # Watch streams are excluded, because they may never finish.
-        self._has_partial_result = not isinstance(op, ops.Watch)
-        if isinstance(op, _CHARGED_OPERATIONS):
-            self.charge_response(estimate_result_bytes(reply.result))
+        if self.account is self.account.budget.memory.exclusive_reader:
+            # All other large reads wait for this call, so it skips its user's queue.
+            return await self.kv.execute(op, timeout=self.timeout)
+        async with self.limiter(_classify_request(op)):
+            return await self.kv.execute(op, timeout=self.timeout)
+
+    async def read(self, op: ops.Get | ops.List | ops.ReadTxn | ops.Leases) -> Response:
+        """Like `execute`, but charge the result to the response, waiting for memory if necessary.
+
+        Raises:
+            ResponseTooLargeError: The response can never fit.
+        """
+        memory = self.account.budget.memory
+        estimate = _estimate_page_bytes if isinstance(op, ops.List) else estimate_result_bytes
+        reply = await self.execute(op)
+        size = estimate(reply.result)
+        if not memory.would_wait(self.account, size):
+            await memory.reserve(self.account, size)
+            return reply
+        del reply  # Any number of calls may be waiting, so they must not keep their results.
+        await memory.reserve(self.account, size)
+        reply = await self.execute(op)
+        self.charge_response(estimate(reply.result) - size)
         return reply
 
     async def ensure_ready(self, *, needs_leader: bool = True) -> None:
@@ -113,7 +114,7 @@ class Call:
         if not node.is_initialized and node.has_leader:
             await node.initialize()
 
-    def limiter(self, kind: RequestKind) -> RequestLimiter:
+    def limiter(self, kind: RequestKind) -> asyncio.Semaphore:
         """Return the user's in-flight limiter. Acquire it when using `kv` directly."""
         return self.account.budget.limiters[kind]
 
@@ -132,3 +133,20 @@ def _classify_request(op: ops.Operation | TxnBody) -> RequestKind:
     if isinstance(op, ops.LeaseRenew):
         return RequestKind.RENEWAL
     return RequestKind.WRITE if op.kind.is_mutation else RequestKind.READ
+
+
+def estimate_result_bytes(value: object) -> int:
+    """Estimate the memory of a decoded result, which can be 100 times its size on the wire."""
+    if isinstance(value, (bytes, str)):
+        return len(value)
+    if isinstance(value, dict):
+        value = list(value.values())
+    if isinstance(value, (list, tuple)):
+        return ITEM_OVERHEAD_BYTES + sum(map(estimate_result_bytes, value))
+    return 8
+
+
+def _estimate_page_bytes(page: Any) -> int:
+    """Estimate a `ListResult` in wire form, which is too slow with `estimate_result_bytes`."""
+    items, *_ = page
+    return sum(len(key) + len(value or b"") + ITEM_OVERHEAD_BYTES for key, value, *_ in items)

@@ -25,6 +25,7 @@ class MethodStats(msgspec.Struct, array_like=True):
         handled: The number of finished calls, by gRPC status code.
         duration_counts: The `Histogram.counts` of the finished calls' durations.
         duration_sum_us: The sum of these durations.
+        oversized: The number of calls that failed because their response could not fit in memory.
     """
 
     grpc_path: str
@@ -33,6 +34,7 @@ class MethodStats(msgspec.Struct, array_like=True):
     handled: dict[int, int] = msgspec.field(default_factory=lambda: {0: 0})
     duration_counts: list[int] = msgspec.field(default_factory=lambda: Histogram().counts)
     duration_sum_us: int = 0
+    oversized: int = 0
 
     def finish(self, code: int, duration_s: float) -> None:
         """Record that a call has ended with a gRPC status code."""

@@ -2,11 +2,8 @@
 
 The dispatcher authenticates the caller from the headers before it reads the request, and then runs
 the handler. It aborts a call when the deadline passes, the call is evicted for exceeding a memory
-budget (see `budgets`), its credential becomes invalid, the leader is lost, or the process shuts
+limit (see `budgets`), its credential becomes invalid, the leader is lost, or the process shuts
 down.
-
-To enforce the memory limits, each user has a `Budget`, which also covers event loop time. Every
-call and connection has a `ResourceAccount`, through which it charges its memory to that budget.
 """
 
 import asyncio
@@ -34,6 +31,7 @@ from dkv.etcd.errors import (
     PERMISSION_DENIED,
     UNAVAILABLE,
     EtcdError,
+    ResponseTooLargeError,
     no_leader,
     to_etcd_error,
     too_many_requests,
@@ -200,7 +198,7 @@ class Dispatcher:
         self._authenticator = node.singleton(Authenticator)
         self._is_stopping = False
         self.budgets = node.singleton(Budgets)
-        self._budgets_with_abandoned_bytes: set[Budget] = set()
+        self._abandoned_bytes = 0
         self._last_poll_count = node.poll_count
         self._running: set[_RunningCall] = set()
 
@@ -225,6 +223,10 @@ class Dispatcher:
         except ConnectionError:
             raise
         except Exception as error:
+            if isinstance(error, ResponseTooLargeError):
+                stats.oversized += 1
+                host = metadata.connection.host
+                throttled_logger.warning("%s from %s failed: %s", method.name, host, error.message)
             # Raise a new exception. One that this frame refers to would form a reference cycle with
             # its traceback, and keep the handler's data until the next garbage collection.
             code, message = self._status_of(running, error)
@@ -327,7 +329,7 @@ class Dispatcher:
             size = estimate_message_bytes(request)
             if size > _SMALL_REQUEST_BYTES:
                 account.charge(_REQUEST_COPIES * size)
-            if account.is_closed or self._has_abandoned_too_much(account.budget):
+            if account.is_closed or self._has_abandoned_too_much():
                 raise too_many_requests()
             if isinstance(request, pb.RangeRequest) and not request.serializable:
                 running.needs_leader = True
@@ -345,7 +347,7 @@ class Dispatcher:
         except (asyncio.CancelledError, RequestError) as error:
             # Only authenticated callers' requests are forwarded to the node.
             if account.budget.is_authenticated:
-                self._abandon(account.budget, size + KIB)
+                self._abandon(size + KIB)
             # A task or future keeps this exception, in a reference cycle. Its traceback would keep
             # the request and the response in memory after the account has released them.
             error.__traceback__ = None
@@ -387,24 +389,22 @@ class Dispatcher:
                     running.abort(EtcdError(UNAVAILABLE, _TIMED_OUT))
             await asyncio.sleep(0.01)
 
-    def _abandon(self, budget: Budget, size: int) -> None:
+    def _abandon(self, size: int) -> None:
         """Count a cancelled or failed request that may still be queued in libzmq.
 
         If the node stops reading its socket, such requests pile up in the send queue although their
-        calls have ended. A user who has abandoned too many bytes therefore has new calls rejected.
+        calls have ended. Above a limit, new calls are therefore rejected.
         `NodeView` polls the node periodically. A completed poll proves that the node is reading
-        again, so it resets all counts.
+        again, so it resets the count.
         """
         if self._last_poll_count != self.node.poll_count:
             self._last_poll_count = self.node.poll_count
-            while self._budgets_with_abandoned_bytes:
-                self._budgets_with_abandoned_bytes.pop().abandoned_bytes = 0
-        budget.abandoned_bytes += size
-        self._budgets_with_abandoned_bytes.add(budget)
+            self._abandoned_bytes = 0
+        self._abandoned_bytes += size
 
-    def _has_abandoned_too_much(self, budget: Budget) -> bool:
+    def _has_abandoned_too_much(self) -> bool:
         return (
-            budget.abandoned_bytes > ETCD_MAX_ABANDONED_BYTES
+            self._abandoned_bytes > ETCD_MAX_ABANDONED_BYTES
             and self._last_poll_count == self.node.poll_count
         )
 
@@ -470,7 +470,7 @@ async def _send_all(
         body = await exchange.encode(response, account)
         del response  # Only the body is charged from here on.
         await exchange.send(body)
-        account.resize_response(0)
+        account.end_response()
         count += 1
         if count % _MESSAGES_PER_STEP == 0:
             await asyncio.sleep(0)

@@ -1,14 +1,16 @@
 """The etcd port's HTTP endpoints other than the JSON gateway: /version, /metrics and the probes."""
 
 import json
+import os
 
-from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client import CollectorRegistry, generate_latest
 
 from dkv.etcd.health import PROBE_PATHS, HealthEndpoints, SharedCheck
 from dkv.etcd.metrics import EtcdCollector, Measurements
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.probes import HttpResponse, ProbeQuery
 from dkv.etcd.version import cluster_version
+from dkv.metric_families import NodeProcessCollector
 from dkv.protocol.status import redact_status
 
 _PATHS = frozenset(("/version", "/metrics", *PROBE_PATHS))
@@ -69,7 +71,5 @@ class HttpEndpoints:
         measurements = Measurements(status, calls, self._node.settings.version)
         registry = CollectorRegistry()
         registry.register(EtcdCollector(lambda: measurements))
-        # Describe the node's process, which holds the data, as --metrics-address does.
-        node_pid = status.node.pid
-        ProcessCollector(pid=lambda: node_pid, registry=registry)
+        registry.register(NodeProcessCollector(status.node.pid, os.getpid))
         return generate_latest(registry)

@@ -6,6 +6,7 @@ etcd clients recognize an error by its exact message, so these messages must not
 from typing import NamedTuple
 
 from dkv.client import Code, RequestError
+from dkv.limits import MIB
 
 # gRPC's status codes
 OK = 0
@@ -73,6 +74,19 @@ _GRPC_CODES = {
     Code.LEASE_LIMIT_EXCEEDED: RESOURCE_EXHAUSTED,
     Code.UNSUPPORTED: UNIMPLEMENTED,
 }
+
+
+class ResponseTooLargeError(EtcdError):
+    """A response needs more than `max_bytes` of memory, so waiting would not help."""
+
+    def __init__(self, max_bytes: int, is_after_write: bool = False) -> None:
+        self.max_bytes = max_bytes
+        outcome = "the write was applied, but " if is_after_write else ""
+        super().__init__(
+            RESOURCE_EXHAUSTED,
+            f"etcdserver: {outcome}the response exceeds dkv's limit of {max_bytes / MIB:.0f} MiB; "
+            "request fewer keys, or raise --etcd-memory-max, of which a response may take half",
+        )
 
 
 def no_leader() -> EtcdError:

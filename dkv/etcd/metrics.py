@@ -255,6 +255,15 @@ ETCD_METRICS = (
         ),
         _call_durations,
     ),
+    EtcdMetric(
+        MetricDescription(
+            "dkv_etcd_oversized_responses_total",
+            "counter",
+            "Number of calls that failed because the response needed more than half of "
+            "--etcd-memory-max. etcd has no such metric.",
+        ),
+        lambda measurements: [_Sample([], sum(stats.oversized for stats in measurements.calls))],
+    ),
 )
 
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from dkv.etcd.version import DEFAULT_VERSION
 from dkv.ids import Address
+from dkv.limits import ETCD_DEFAULT_MEMORY_BYTES
 
 
 class CurveKeys(NamedTuple):
@@ -40,6 +41,7 @@ class PortSettings(NamedTuple):
             empty, a certificate's common name is always its user.
         version: The etcd version to report to clients.
         data_dir: The node's data directory, where snapshots are built.
+        memory_bytes: The memory for all users' requests, responses and events.
     """
 
     node: str
@@ -56,6 +58,7 @@ class PortSettings(NamedTuple):
     shared_user: str = ""
     version: str = DEFAULT_VERSION
     data_dir: str = ""
+    memory_bytes: int = ETCD_DEFAULT_MEMORY_BYTES
 
     def __repr__(self) -> str:
         return f"<PortSettings of {self.node} at {self.listen}>"  # Omits the keys.

@@ -178,6 +178,16 @@ groups:
             minutes. Its clients were disconnected.
           runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvetcdportrestarts'
 
+      - alert: DkvEtcdResponseTooLarge
+        expr: increase(dkv_etcd_oversized_responses_total[15m]) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: An etcd client requested more data than dkv can return at once.
+          description: >-
+            In the last 15 minutes, a response of {{ $labels.instance }} did not fit in memory. Raise
+            --etcd-memory-max, or make the client read smaller pages.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvetcdresponsetoolarge'
+
       - alert: DkvCertificateExpiring
         expr: dkv_certificate_expiry_timestamp_seconds < time() + 14 * 86400
         labels: {severity: ticket}

@@ -68,9 +68,10 @@ storage:
 
 # Resource requests and limits of each dkv node. The memory limit and storage.size suit the default
 # quota of 768MiB. Raise them with env.DKV_QUOTA (see docs/operations/tuning.md).
+# Half of the memory limit is for the process that serves the etcd API, if that is enabled.
 resources:
   requests: {cpu: 100m, memory: 256Mi}
-  limits: {memory: 1Gi}
+  limits: {memory: 2Gi}
 
 # Pod anti-affinity. With "preferred", members may share a host if no other host is available.
 # With "required", a pod stays pending until it gets its own host. Use "required" in production.
@@ -128,6 +129,8 @@ etcd:
   clientCertAuth: false
   # Treat every certificate as this user until `etcdctl auth enable`. Requires clientCertAuth.
   sharedUser: ""
+  # Memory for etcd clients, of which one response may take half. Raise resources.limits with it.
+  memoryMax: 512MiB
 
 # Web dashboard. Generate its Secret with `dkvctl certs kubernetes --client dashboard --role reader`.
 dashboard:

@@ -77,6 +77,7 @@ class ChildSupervisor(threading.Thread):
 
     Attributes:
         restarts: How often the child has failed.
+        pid: The ID of the child's process, if it is running.
         heartbeat_due_us: The monotonic time at which the next heartbeat is expected.
     """
 
@@ -85,6 +86,7 @@ class ChildSupervisor(threading.Thread):
     ) -> None:
         super().__init__(name="child", daemon=True)
         self.restarts = 0
+        self.pid: int | None = None
         self._module = module
         self._report = report
         self._config: bytes | None = config  # None means that the child should stop.
@@ -139,6 +141,7 @@ class ChildSupervisor(threading.Thread):
             )
         except OSError as error:
             return f"failed to start ({error.strerror})"
+        self.pid = process.pid
         watchdog = ParentWatchdog()
         watchdog.register(process.pid)
         assert process.stdin is not None
@@ -158,6 +161,7 @@ class ChildSupervisor(threading.Thread):
             self._warn(f"{_PROCESS_NAME} did not exit within {_GRACE_S:g}s; killing it")
             process.kill()
             code = process.wait()
+        self.pid = None
         watchdog.close()
         reader.join()
         return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"

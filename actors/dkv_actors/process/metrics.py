@@ -6,13 +6,14 @@ succeeds while an actor hangs. File sizes and free space are omitted while the d
 respond. Metrics never contain keys or values.
 """
 
+import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from os import statvfs
 from pathlib import Path
 from threading import Thread
 from typing import NamedTuple
 
-from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
@@ -22,7 +23,7 @@ from dkv.etcd.metrics import EtcdCollector, Measurements
 from dkv.health import PARTS
 from dkv.limits import SECOND
 from dkv.messages.address import ACTOR_NAMES
-from dkv.metric_families import MetricDescription, create_family, to_buckets
+from dkv.metric_families import MetricDescription, NodeProcessCollector, create_family, to_buckets
 from dkv.protocol.status import NodeStatus, actor_counters
 from dkv_actors.gateway.request_stats import RequestStats
 
@@ -374,6 +375,7 @@ class MetricSources(NamedTuple):
         certificate_expiries: Returns each certificate's expiry in Unix seconds.
         directory: The data directory.
         etcd_restarts: Returns how often the etcd port has failed.
+        etcd_pid: Returns the ID of the etcd port's process, if it is running.
         stalled: Returns the node's stalled parts.
         client_expiries: Returns the earliest expiry of a connected client's certificate, by port.
         cluster_id: Returns the cluster's id, which is empty until it has bootstrapped.
@@ -388,6 +390,7 @@ class MetricSources(NamedTuple):
     certificate_expiries: Callable[[], dict[str, int]]
     directory: Path
     etcd_restarts: Callable[[], int] = int
+    etcd_pid: Callable[[], int | None] = lambda: None
     stalled: Callable[[], list[str]] = list
     client_expiries: Callable[[], dict[str, int]] = dict
     cluster_id: Callable[[], bytes] = bytes
@@ -404,7 +407,7 @@ class MetricsCollector(Collector):
         self._registry.register(self)
         if sources.etcd is not None:
             self._registry.register(EtcdCollector(sources.etcd))
-        ProcessCollector(registry=self._registry)
+        self._registry.register(NodeProcessCollector(os.getpid(), sources.etcd_pid))
 
     def text(self) -> bytes:
         """Return the current metrics in Prometheus' text format."""

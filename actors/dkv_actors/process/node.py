@@ -329,6 +329,7 @@ class Node:
             client_expiries=self._certificate_monitor.client_expiries,
             directory=directory.path,
             etcd_restarts=lambda: self._child.restarts if self._child else 0,
+            etcd_pid=lambda: self._child.pid if self._child else None,
             stalled=self._check_health,
             cluster_id=lambda: gateway.cluster_id,
             etcd=measure_etcd if self._etcd else None,

@@ -22,6 +22,7 @@ from dkv.ids import (
     parse_address,
     split_addresses,
 )
+from dkv.limits import ETCD_MIN_MEMORY_BYTES, MIB
 from dkv.security.errors import CertificateError
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.child import ChildSpec
@@ -67,6 +68,7 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
         is_open=is_open,
         advertised=_parse_advertised_urls(params["advertise_etcd"]),
         version=check_version(params["etcd_version"]),
+        memory_bytes=_check_memory_limit(params["etcd_memory_max"]),
     )
 
     def encode_config(credentials: NodeCredentials) -> bytes:
@@ -116,6 +118,15 @@ def _reject_client_cert_options(params: dict[str, Any]) -> None:
                 f"nobody else, remove {option} and use --etcd-client-cert-auth with "
                 f"--etcd-shared-user NAME. To allow unauthenticated access, remove {other}"
             )
+
+
+def _check_memory_limit(size: int) -> int:
+    if size < ETCD_MIN_MEMORY_BYTES:
+        raise Misconfigured(
+            f"--etcd-memory-max must be at least {ETCD_MIN_MEMORY_BYTES // MIB}MiB, "
+            f"got {size} bytes"
+        )
+    return size
 
 
 def _parse_shared_user(params: dict[str, Any]) -> str:

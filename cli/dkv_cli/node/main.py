@@ -20,7 +20,7 @@ from dkv.host.files import open_input
 from dkv.host.platforms import require_posix
 from dkv.host.text import printable_lines
 from dkv.kv.retention import StorageLimits
-from dkv.limits import INT_MAX, MIB, MS, RETENTION, RequestLimits, Timing
+from dkv.limits import ETCD_DEFAULT_MEMORY_BYTES, INT_MAX, MIB, MS, RETENTION, RequestLimits, Timing
 from dkv.redaction import redact
 from dkv_cli.entry_point import LazyCommand, Program, restore_default_signals, run
 from dkv_cli.exclusive_options import resolve_exclusive_options
@@ -308,6 +308,15 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     help="Client URLs to advertise in the etcd member list. Leave the URL empty for a member "
     "that does not serve the etcd API. By default, every member is assumed to use the same URL "
     "scheme and port as this node.",
+)
+@click.option(
+    "--etcd-memory-max",
+    type=SIZE,
+    default=f"{ETCD_DEFAULT_MEMORY_BYTES // MIB}MiB",
+    show_default=True,
+    metavar="SIZE",
+    help="Memory for the requests, responses and watch events of etcd clients. Large reads wait "
+    "for it, and one response may take half.",
 )
 @click.option(
     "--etcd-version",

@@ -38,7 +38,7 @@ async def range_(call: Call, request: pb.RangeRequest) -> pb.RangeResponse:
     key = request.key
     plain_get = pb.RangeRequest(key=key, limit=request.limit, serializable=request.serializable)
     if request == plain_get and len(key) <= call.node.max_key_bytes:
-        reply = await call.execute(ops.Get(key=key, serializable=request.serializable))
+        reply = await call.read(ops.Get(key=key, serializable=request.serializable))
         response = pb.RangeResponse()
         call.node.fill_header(response.header, reply.revision)
         if reply.result:
@@ -54,7 +54,7 @@ async def range_(call: Call, request: pb.RangeRequest) -> pb.RangeResponse:
                 raise
             # The store was compacted between two pages. Start over at the latest revision.
             # `account` tracks the memory that this call holds, so release the discarded pages.
-            call.account.resize_response(0)
+            call.account.end_response()
     return await reader.read(call)
 
 

@@ -21,8 +21,8 @@ from dkv.limits import (
 from dkv.protocol import ops
 from dkv.protocol.results import LeasesResult, LeaseStatus
 
-# Each user has a memory budget, to which `call.account` charges this much per pending renewal. It
-# is twice the size of the renewal's task and request, to allow for fragmentation: a few surviving
+# The memory that is charged for each pending renewal.
+# It is twice the size of the task and request, to allow for fragmentation: a few surviving
 # small objects keep Python from reusing a whole block.
 _RENEWAL_BYTES = 12 * KIB
 # A lease ID is 52 bits of Unix microseconds, which last until 2112, followed by random bits.
@@ -95,7 +95,7 @@ async def keep_alive(
     running_count = 0  # Those of them whose task has not ended.
 
     def has_capacity() -> bool:
-        # The memory budget alone does not bound the tasks. An evicted stream's charges are released
+        # The memory limit alone does not bound the tasks. An evicted stream's charges are released
         # at once, but its tasks end later, and meanwhile other streams would keep creating more.
         # So a stream's limit shrinks as the tasks of the user's other streams fill a shared limit.
         # Finished tasks do not count, or clients that stop reading would slow down all others.
@@ -151,7 +151,7 @@ async def time_to_live(
     keys: list[bytes] = []
     token = b""
     while True:
-        result, revision = await call.execute(ops.Leases(lease=lease, token=token))
+        result, revision = await call.read(ops.Leases(lease=lease, token=token))
         page = LeasesResult.from_wire(result)
         token = page.token
         header = call.header(revision)
@@ -174,7 +174,7 @@ async def list_leases(call: Call, _request: pb.LeaseLeasesRequest) -> pb.LeaseLe
     leases: list[LeaseStatus] = []
     token = b""
     while True:
-        result, revision = await call.execute(ops.Leases(token=token))
+        result, revision = await call.read(ops.Leases(token=token))
         page = LeasesResult.from_wire(result)
         token = page.token
         leases += page.leases

@@ -5,7 +5,7 @@ the lock. etcd's client libraries and `dkv.client` use the same keys, so they ex
 All requests run as the caller, who only needs write permission for NAME/.
 
 A call may wait for a long time, so it must stay within its user's limits. Values that it keeps are
-charged to the user's memory budget, and `call.limiter` bounds the user's concurrent requests to the
+charged to the call's account, and `call.limiter` bounds the user's concurrent requests to the
 node.
 """
 
@@ -147,7 +147,7 @@ async def observe(call: Call, request: pb.LeaderRequest) -> AsyncGenerator[pb.Le
     """Stream each value of the current leader, and then those of each following leader."""
     prefix = request.name + b"/"
     sent_revision = 0
-    # Values are only charged to the user's memory budget until they are sent, so no local variable
+    # Values are only charged to the call's account until they are sent, so no local variable
     # may keep one alive while this generator waits.
     while True:
         item, revision = await _read_leader(call, prefix)
@@ -179,8 +179,8 @@ async def _watch_prefix(
 ) -> AsyncGenerator[pb.Event, None]:
     """Yield the events under a prefix. Stop if the next events have been compacted.
 
-    This uses the Watch service, which charges the events to the user. The dkv client's watch would
-    buffer whole revisions outside the user's budget.
+    This uses the Watch service, which charges the events to the call. The dkv client's watch would
+    buffer whole revisions outside the memory limit.
     """
 
     async def requests() -> AsyncGenerator[pb.WatchRequest, None]:
@@ -196,7 +196,7 @@ async def _watch_prefix(
                 raise EtcdError(UNAVAILABLE, response.cancel_reason)
             if response.canceled:
                 return
-            # The memory budget stops counting a response when the next one is requested, so it must
+            # The account stops counting a response when the next one is requested, so it must
             # be freed by then. A reference to one event keeps the whole response alive. Iterate by
             # index, so that no loop variable holds such a reference.
             for index in range(len(response.events)):
@@ -236,7 +236,7 @@ async def _acquire(
     # slot here, where aborting the call frees its memory, and not in the shielded task.
     await call.ensure_ready()
     limiter = call.limiter(RequestKind.READ_WRITE)
-    await limiter.acquire(put_call.timeout)
+    await limiter.acquire()
     enqueue_task = asyncio.create_task(_enqueue(put_call, key, lease, value))
     enqueue_task.add_done_callback(lambda _task: limiter.release())
     has_waited = False
@@ -393,10 +393,7 @@ async def _read_leader(call: Call, prefix: bytes) -> tuple[Item | None, int]:
 
 
 async def _find_oldest_key(call: Call, prefix: bytes) -> tuple[bytes | None, int]:
-    charged_bytes = call.account.response_bytes
     queue = await _look_up_queue(call.execute, prefix)
-    # The reply is not part of the response, and an observer may wait for long before it sends one.
-    call.account.resize_response(charged_bytes)
     if queue is not None:
         return queue.first, queue.revision
     oldest: Item | None = None

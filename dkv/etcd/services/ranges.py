@@ -3,24 +3,25 @@
 The node returns pages, which all show the store at the revision of the first page. This module
 collects these pages. With a limit, it keeps only the items that can still be part of the response.
 
-The collected items can be large, so their size is charged to the calling user's memory budget.
-`call.account` holds the amount that this call has been charged.
+`Call.read` charges each page to the call's memory, and waits if memory is short.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import aclosing
+from itertools import filterfalse
 from operator import attrgetter
-from typing import Protocol
+from typing import NamedTuple, Protocol, cast
 
 from msgspec.structs import replace
 
 from dkv.client import Item
-from dkv.etcd.call import Call
-from dkv.etcd.errors import RESOURCE_EXHAUSTED, UNIMPLEMENTED, EtcdError
+from dkv.etcd.call import ITEM_OVERHEAD_BYTES, Call
+from dkv.etcd.errors import UNIMPLEMENTED, EtcdError
 from dkv.etcd.key_values import fill_key_value
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.range_tree import KeyRange
-from dkv.limits import ETCD_MAX_RANGES_BYTES, MAX_LIST_LIMIT, MIB
+from dkv.limits import MAX_LIST_LIMIT, MIB
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.results import ListResult
@@ -32,18 +33,20 @@ _SORT_KEYS = {
     pb.RangeRequest.MOD: attrgetter("mod_revision"),
     pb.RangeRequest.VALUE: attrgetter("value"),
 }
-_ITEM_OVERHEAD_BYTES = 512  # Approximate memory of an item, excluding its key and value.
 _COPY_BYTES_PER_STEP = MIB
-_TOO_LARGE = (
-    f"etcdserver: the response exceeds dkv's limit of {ETCD_MAX_RANGES_BYTES // MIB} MiB; "
-    "set a limit and read the range in pages"
-)
 
 
 class _KeyValues(Protocol):
     """A repeated field of `KeyValue`. protobuf has no public type for it."""
 
     def add(self) -> pb.KeyValue: ...
+
+
+class _Page(NamedTuple):
+    """A part of a range. Its consumer empties `items`, which frees them."""
+
+    items: list[Item]
+    is_last: bool
 
 
 def clamp_range(key: bytes, range_end: bytes, max_key_bytes: int) -> KeyRange | None:
@@ -119,69 +122,66 @@ class RangeReader:
         if self._is_filtered:
             raise EtcdError(UNIMPLEMENTED, "RangeStream does not support revision filters")
         page, header = await self._read_first_page(call)
-        total = 0 if self._is_empty else page.total
-        has_more = 0 < self._limit < total and not self._request.count_only
-        summary = pb.RangeResponse(header=header, more=has_more, count=total)
-        item_count = 0
-        while True:
-            items = list(page.items)
-            item_count += len(items)
-            token = page.token
-            # While the client reads, only the encoded response is charged. No variable may
-            # therefore keep the page or the response alive.
-            del page
-            if not token or item_count == (self._limit or total):
-                break
-            yield await _build_stream_response(call, items)
-            page = await self._read_next_page(call, token, item_count)
-        yield await _build_stream_response(call, items, summary)
+        summary = pb.RangeResponse(header=header)
+        self._fill_counts(page, summary)
+        async with aclosing(self._pages(call, page)) as pages:
+            async for items, is_last in pages:
+                yield await _build_stream_response(items, summary if is_last else None)
 
     async def fill_response(
         self, call: Call, first_page: ListResult, response: pb.RangeResponse
     ) -> None:
         """Read the remaining pages, and set all fields of `response` except its header."""
-        items, has_more = await self.read_items(call, first_page)
+        self._fill_counts(first_page, response)
+        if not (self._needs_sort or self._is_filtered):
+            async with aclosing(self._pages(call, first_page)) as pages:
+                async for page in pages:
+                    await move_items(page.items, response.kvs)
+            return
+        items, response.more = await self.read_items(call, first_page)
         if self._request.keys_only and not self.first_op.keys_only:
             items = [replace(item, value=None) for item in items]  # Only read for sorting.
         await move_items(items, response.kvs)
-        response.more = has_more
-        response.count = 0 if self._is_empty else first_page.total
 
     async def read_items(self, call: Call, first_page: ListResult) -> tuple[list[Item], bool]:
         """Read the remaining pages. Return the items, and whether the limit has cut off others."""
-        page = first_page
         items: list[Item] = []
-        limit = self._limit
         has_more = False
-        while True:
-            new_items = list(page.items)
-            if self._is_filtered:
-                new_items = [item for item in new_items if self._matches(item)]
-            token = page.token
-            # Free the rows that were filtered out, because the memory budget does not count them.
-            del page
-            call.charge_response(sum(map(_item_bytes, new_items)))
-            if call.account.response_bytes > ETCD_MAX_RANGES_BYTES:
-                raise EtcdError(RESOURCE_EXHAUSTED, _TOO_LARGE)
-            items += new_items
-            if limit and len(items) > limit:
-                self._sort(items)
-                call.charge_response(-sum(map(_item_bytes, items[limit:])))
-                del items[limit:]
-                has_more = True
-            if self._node_applies_limit and len(items) == limit:
-                # The node may return a page token even if none of the remaining keys existed at
-                # this revision. Only the total shows whether there are more.
-                has_more = first_page.total > limit
-                break
-            if not token or (has_more and not self._needs_sort):
-                break
-            page = await self._read_next_page(call, token, len(items))
+        async with aclosing(self._pages(call, first_page)) as pages:
+            async for page in pages:
+                items += filter(self._matches, page.items)
+                _release(call, filterfalse(self._matches, page.items))
+                page.items.clear()
+                if 0 < self._limit < len(items):
+                    self._sort(items)
+                    _release(call, items[self._limit :])
+                    del items[self._limit :]
+                    has_more = True
+                    if not self._needs_sort:
+                        break
         self._sort(items)
         return items, has_more
 
+    def _fill_counts(self, first_page: ListResult, response: pb.RangeResponse) -> None:
+        response.count = 0 if self._is_empty else first_page.total
+        response.more = 0 < self._limit < response.count and not self._request.count_only
+
+    async def _pages(self, call: Call, result: ListResult) -> AsyncGenerator[_Page, None]:
+        """Yield the first page, which is `result`, and then read and yield the others."""
+        # The node may return a token even if none of the remaining keys existed at this revision.
+        wanted = min(self._limit, result.total) if self._node_applies_limit else result.total
+        count = 0
+        while True:
+            token = result.token
+            count += len(result.items)
+            page = _Page(cast(list[Item], result.items), is_last=not token or count == wanted)
+            yield page
+            if page.is_last:
+                return
+            result = await self._read_next_page(call, token, count)
+
     async def _read_first_page(self, call: Call) -> tuple[ListResult, pb.ResponseHeader]:
-        reply = await call.execute(replace(self.first_op, serializable=self._request.serializable))
+        reply = await call.read(replace(self.first_op, serializable=self._request.serializable))
         page = ListResult.from_wire(reply.result)
         # Clients start watches from the header's revision, so unless the request is for a specific
         # revision, the header must have exactly the revision that was read.
@@ -192,7 +192,7 @@ class RangeReader:
         limit = self._page_limit(item_count)
         # This node served the first page, so it has the revision without asking the leader.
         op = replace(self.first_op, token=token, total=False, limit=limit, serializable=True)
-        return ListResult.from_wire((await call.execute(op)).result)
+        return ListResult.from_wire((await call.read(op)).result)
 
     def _page_limit(self, item_count: int) -> int:
         if self._node_applies_limit:
@@ -214,9 +214,8 @@ class RangeReader:
 
 
 async def _build_stream_response(
-    call: Call, items: list[Item], summary: pb.RangeResponse | None = None
+    items: list[Item], summary: pb.RangeResponse | None
 ) -> pb.RangeStreamResponse:
-    call.account.resize_response(sum(map(_item_bytes, items)))
     response = pb.RangeStreamResponse(range_response=summary)
     await move_items(items, response.range_response.kvs)
     return response
@@ -228,7 +227,7 @@ async def read_previous_items(
     """Return the items that were in a range just before the write at `revision`."""
     request = pb.RangeRequest(key=key, range_end=range_end, revision=revision - 1)
     reader = RangeReader(request, call.node.max_key_bytes)
-    reply = await call.execute(replace(reader.first_op, serializable=True))
+    reply = await call.read(replace(reader.first_op, serializable=True))
     items, _has_more = await reader.read_items(call, ListResult.from_wire(reply.result))
     return items
 
@@ -249,5 +248,9 @@ async def move_items(items: list[Item], destination: _KeyValues) -> None:
         fill_key_value(destination.add(), item)
 
 
+def _release(call: Call, items: Iterable[Item]) -> None:
+    call.charge_response(-sum(map(_item_bytes, items)))
+
+
 def _item_bytes(item: Item) -> int:
-    return len(item.key) + len(item.value or b"") + _ITEM_OVERHEAD_BYTES
+    return len(item.key) + len(item.value or b"") + ITEM_OVERHEAD_BYTES

@@ -13,8 +13,14 @@ from operator import eq, gt, lt, ne
 from typing import Any
 
 from dkv.errors import Code, Rejected, RequestError
-from dkv.etcd.call import Call
-from dkv.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, EtcdError, invalid_argument
+from dkv.etcd.call import Call, estimate_result_bytes
+from dkv.etcd.errors import (
+    INVALID_ARGUMENT,
+    UNAVAILABLE,
+    EtcdError,
+    ResponseTooLargeError,
+    invalid_argument,
+)
 from dkv.etcd.key_values import to_key_value
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.range_tree import KeyRange
@@ -77,9 +83,8 @@ def translate_put(request: pb.PutRequest, expected_revision: int | None = None) 
 
 def error_after_write(error: RequestError | EtcdError) -> EtcdError:
     """Translate a failure that followed a write, so that it does not look like a rejection."""
-    if isinstance(error, EtcdError) and "dkv's limit" in error.message:
-        reason = error.message.removeprefix("etcdserver: ")
-        return EtcdError(error.code, f"etcdserver: the write was applied, but {reason}")
+    if isinstance(error, ResponseTooLargeError):
+        return ResponseTooLargeError(error.max_bytes, is_after_write=True)
     return EtcdError(UNAVAILABLE, "etcdserver: request timed out")
 
 
@@ -108,9 +113,11 @@ async def commit_txn(call: Call, request: pb.TxnRequest) -> TxnResult:
     try:
         if classify_txn(body).writes:
             reply = await call.execute(body)
+            # A write cannot be repeated, so its result cannot wait for memory.
+            call.charge_response(estimate_result_bytes(reply.result))
         else:
             # A read-only transaction bypasses the Raft log.
-            reply = await call.execute(
+            reply = await call.read(
                 ops.ReadTxn(pack_txn(body), serializable=_is_serializable(request))
             )
     except Rejected as error:

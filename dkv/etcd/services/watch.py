@@ -1,7 +1,7 @@
 """etcd's Watch service. Each stream multiplexes many watches.
 
 All responses of a stream pass through one queue, so a progress notification cannot overtake an
-event. Queued responses are charged to the user's memory budget, through `call.account`.
+event. Queued responses are charged to `call.account`.
 
 As in etcd, a watch is synced if it has caught up with the store. Synced watches get their events
 from the feed, a single long poll of all keys that all streams share (see `watch_feed`). Unsynced
@@ -22,8 +22,8 @@ from time import monotonic
 from typing import Any, NamedTuple
 
 from dkv.client import Compacted, Denied, Invalid, RequestError, Response
-from dkv.etcd.budgets import RequestKind, estimate_result_bytes
-from dkv.etcd.call import Call
+from dkv.etcd.budgets import RequestKind
+from dkv.etcd.call import Call, estimate_result_bytes
 from dkv.etcd.errors import UNAVAILABLE, EtcdError, to_etcd_error, too_many_requests
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.range_tree import KeyRange
@@ -38,7 +38,7 @@ from dkv.etcd.services.watch_history import (
     read_current_position,
 )
 from dkv.etcd.services.watch_permissions import authorize_ranges
-from dkv.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS, MIB
+from dkv.limits import ETCD_STALL_S, MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS, MIB
 from dkv.protocol import ops
 from dkv.protocol.results import UNKNOWN_ACCESS_VERSION
 
@@ -49,6 +49,9 @@ _MAX_SEPARATE_RESPONSES = 16
 _MAX_INDIVIDUAL_AUTH_CHECKS = 4  # More watches than this are reauthorized in bulk.
 _RETRY_S = 0.1
 _COPY_BYTES_PER_STEP = MIB
+# A queued response reserves this multiple of its size for its encoding, which is larger in JSON.
+# Otherwise a change that many streams have queued could exceed the memory limit when they send it.
+_ENCODING_FACTOR = 2
 
 # Cancel reasons. Clients recognize etcd's reasons by their exact text.
 _DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
@@ -58,10 +61,7 @@ _NEGATIVE_REVISION = "etcdserver: mvcc: required revision has been compacted"
 _TOO_MANY_WATCHES = (
     "etcdserver: dkv: too many watches for this stream, user or node; cancel unused watches"
 )
-_QUEUES_FULL = (
-    "etcdserver: dkv: watch cancelled because this user's other watch streams have too many "
-    "unread events"
-)
+_OUT_OF_MEMORY = "etcdserver: dkv: no memory for watch events within --etcd-memory-max"
 
 
 async def watch(
@@ -96,7 +96,7 @@ class _QueuedResponse(NamedTuple):
         encoded: The serialized response without events. A message object would take over a KiB.
         changes: The changes to send as events.
         prev_kv: Whether the events include the previous values.
-        size: The bytes that are charged to the user's memory budget.
+        size: The estimated memory of the response, in bytes.
     """
 
     encoded: bytes
@@ -205,21 +205,16 @@ class _Stream:
     def has_capacity(self) -> bool:
         """Return whether a watch may queue another batch.
 
-        All streams of a user may together queue `total_bytes`. Above `shared_bytes`, only streams
-        with an empty queue may add more, so that slow streams do not starve the others.
+        If memory is short, only streams with an empty queue may, so that slow streams do not
+        starve the others.
         """
-        limits = self.feed.limits
-        budget = self.call.account.budget
-        user_bytes = budget.queued_event_bytes
-        # `budget.pool` counts the memory of all users of this process (the etcd port). At
-        # `port_bytes`, the process evicts (aborts) calls. Stop queuing well before that, because
-        # the events can still be read from the node's history later.
-        is_port_full = budget.pool.used_bytes > budget.pool.limits.port_bytes // 2
-        if self.call.account.is_closed or (is_port_full and user_bytes >= limits.stream_bytes):
+        account = self.call.account
+        memory = account.budget.memory
+        if account.is_closed:
             return False
         if not self._queued_bytes:
-            return user_bytes < limits.total_bytes
-        return self._queued_bytes < limits.stream_bytes and user_bytes < limits.shared_bytes
+            return memory.has_room_for_events()
+        return self._queued_bytes < self.feed.limits.stream_bytes and not memory.is_under_pressure()
 
     def enqueue(
         self,
@@ -233,6 +228,7 @@ class _Stream:
         self.call.node.fill_header(response.header, revision)
         size = event_bytes + OVERHEAD_BYTES
         self._charge(size)
+        self.call.account.charge(_ENCODING_FACTOR * size)
         encoded = response.SerializeToString()
         self._queue.append(_QueuedResponse(encoded, list(changes), prev_kv, size))
         self._highest_revision = max(self._highest_revision, revision)
@@ -258,14 +254,14 @@ class _Stream:
                 await self._has_work.wait()
             elif self.has_capacity():
                 await asyncio.sleep(0)
-            # This stream's queue is empty, so the user's other streams have used up the capacity.
-            # They are evicted if their clients read nothing for `stall_s`, which frees it. Wait
+            # This stream's queue is empty, so other calls have used up the memory.
+            # They are evicted if their clients read nothing for ETCD_STALL_S, which frees it. Wait
             # longer than that before giving up.
-            elif monotonic() - last_capacity_s < 2 * self.call.account.budget.pool.limits.stall_s:
+            elif monotonic() - last_capacity_s < 2 * ETCD_STALL_S:
                 await asyncio.sleep(_RETRY_S)
                 continue
             else:
-                self.fail(EtcdError(UNAVAILABLE, _QUEUES_FULL))
+                self.fail(EtcdError(UNAVAILABLE, _OUT_OF_MEMORY))
             last_capacity_s = monotonic()
         await asyncio.sleep(_RETRY_S)  # Some clients reopen the stream without any backoff.
         raise self._error
@@ -284,6 +280,7 @@ class _Stream:
                 await asyncio.sleep(0)
             step_bytes += entry.changes[-1].size(entry.prev_kv)
             entry.changes.pop().add_to(response, entry.prev_kv)
+        self.call.account.charge(-_ENCODING_FACTOR * entry.size)
         return response
 
     def mark_sent(self) -> None:
@@ -292,7 +289,6 @@ class _Stream:
 
     def _charge(self, size: int) -> None:
         self._queued_bytes += size
-        self.call.account.budget.queued_event_bytes += size
         self.call.account.charge(size)
 
     # -- Failure and cleanup ---------------------------------------------------------------------
@@ -323,6 +319,7 @@ class _Stream:
         self._remove_all()
         self.feed.progress_waiters.discard(self._has_work)
         self._charge(-self._queued_bytes)
+        self.call.account.charge(-_ENCODING_FACTOR * sum(entry.size for entry in self._queue))
         self._queue.clear()
 
     def _remove_all(self) -> None:
@@ -471,7 +468,8 @@ class _Stream:
         finally:
             # Release the memory that was charged for the node's reply.
             self.call.account.resize_response(0)  # The queue charges the events that are kept.
-        if batch is None or not self._is_active(watch):
+        has_room = self.call.account.budget.memory.has_room_for_events()
+        if batch is None or not has_room or not self._is_active(watch):
             return
         if changes := watch.filter_changes(batch.changes):
             watch.enqueue_events(changes, batch.position.revision)

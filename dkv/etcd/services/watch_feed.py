@@ -61,8 +61,6 @@ class WatchLimits(NamedTuple):
 
     Attributes:
         stream_bytes: The limit on one stream's queued events.
-        shared_bytes: Once a user has queued this much, only streams with an empty queue get events.
-        total_bytes: The limit on the queued events of all streams of a user.
         recent_bytes: The size of the feed's cache of recent events.
         revision_bytes: The limit on the events of one revision.
         fragment_bytes: Larger responses are fragmented, if the watch allows that.
@@ -73,8 +71,6 @@ class WatchLimits(NamedTuple):
     watches_per_user: int = limits.MAX_WATCHES_PER_PRINCIPAL
     watches_per_stream: int = limits.MAX_WATCHES_PER_CONNECTION
     stream_bytes: int = limits.ETCD_STREAM_QUEUE_BYTES
-    shared_bytes: int = limits.ETCD_QUEUES_SHARED_BYTES
-    total_bytes: int = limits.ETCD_MAX_QUEUES_BYTES
     recent_bytes: int = limits.ETCD_RECENT_BYTES
     revision_bytes: int = limits.ETCD_MAX_REVISION_BYTES
     fragment_bytes: int = limits.ETCD_FRAGMENT_BYTES

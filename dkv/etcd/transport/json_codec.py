@@ -60,11 +60,7 @@ def dump(document: object) -> bytes:
 
 
 async def write_json(response: Message, body: ResponseBody) -> None:
-    """Append a response to `body`. The response must not change until the body has been sent.
-
-    Raises:
-        EtcdError: The response is too large.
-    """
+    """Append a response to `body`. The response must not change until the body is sent."""
     # A large response is encoded field by field, so that other tasks can run in between.
     if body.estimated_bytes <= _MAX_SINGLE_STEP_BYTES:
         body.append(dump(to_json(response)))

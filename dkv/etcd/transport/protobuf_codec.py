@@ -46,11 +46,7 @@ def decode_request(message_type: type[MessageT], data: bytes) -> MessageT:
 
 
 async def write_protobuf(response: Message, body: ResponseBody) -> None:
-    """Append a response to `body`. The response must not change until the body has been sent.
-
-    Raises:
-        EtcdError: The response is too large.
-    """
+    """Append a response to `body`. The response must not change until the body is sent."""
     if body.estimated_bytes <= _MAX_SINGLE_STEP_BYTES:
         body.append(response.SerializeToString())
         return

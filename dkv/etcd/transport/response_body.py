@@ -15,13 +15,12 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from dkv.etcd.budgets import ResourceAccount
-from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
-from dkv.limits import ETCD_MAX_REPLY_BYTES, KIB, MIB
+from dkv.limits import KIB
 
 _CHUNK_BYTES = 32 * KIB  # How much is encoded at once.
 _SEND_BYTES = 256 * KIB  # How much is handed to the transport at once.
 # Smaller elements are buffered instead of deferred. The RPC handler that built the response has
-# already counted a fixed overhead per element against the user's memory limit. That overhead is
+# already counted a fixed overhead per element against the port's memory limit. That overhead is
 # enough to cover an encoded copy of this size.
 _MIN_DEFERRED_ELEMENT_BYTES = 256
 
@@ -38,7 +37,7 @@ class ResponseBody:
     """The bytes of one response, which are charged to the call's account until they are sent.
 
     Args:
-        account: Counts the memory that the call holds against its user's limit (see `budgets`).
+        account: Counts the memory that the call holds (see `budgets`).
         may_defer: False if the body will be sent in one piece, so deferring would save nothing.
 
     Attributes:
@@ -55,14 +54,15 @@ class ResponseBody:
         self._pieces: deque[bytes | bytearray | _DeferredElements] = deque()
         self._deferred_count = 0
         self._size_at_last_yield = 0
+        self._buffered_bytes = 0
+        account.budget.memory.begin_sending(account)
 
     def append(self, piece: bytes) -> None:
-        """Append encoded bytes.
-
-        Raises:
-            EtcdError: The response is too large.
-        """
-        self._grow(len(piece))
+        """Append encoded bytes."""
+        self.size += len(piece)
+        self._buffered_bytes += len(piece)
+        if self._buffered_bytes > self.account.response_bytes:
+            self.account.resize_response(self._buffered_bytes)
         self._pieces.append(piece)
 
     async def append_list(self, length: int, encode_element: Callable[[int], bytes]) -> None:
@@ -71,9 +71,6 @@ class ResponseBody:
         Args:
             length: The number of elements.
             encode_element: Encodes the element at an index. May be called again while sending.
-
-        Raises:
-            EtcdError: The response is too large.
         """
         batch = bytearray()
         batch_start = 0
@@ -83,7 +80,7 @@ class ResponseBody:
                 continue
             indexes = range(batch_start, index + 1)
             if self._may_defer and len(batch) >= len(indexes) * _MIN_DEFERRED_ELEMENT_BYTES:
-                self._grow(len(batch))
+                self.size += len(batch)
                 self._pieces.append(_DeferredElements(indexes, encode_element))
                 self._deferred_count += 1
             else:
@@ -140,11 +137,3 @@ class ResponseBody:
             self._deferred_count -= 1
             return piece.encode()
         return piece
-
-    def _grow(self, size: int) -> None:
-        self.size += size
-        if self.size > ETCD_MAX_REPLY_BYTES:
-            text = f"response exceeds {ETCD_MAX_REPLY_BYTES // MIB} MiB; request fewer keys"
-            raise EtcdError(RESOURCE_EXHAUSTED, f"etcdserver: dkv: {text}")
-        if self.size > self.account.response_bytes:
-            self.account.resize_response(self.size)

@@ -119,6 +119,9 @@ env:
   {{- end }}
   - {name: DKV_ETCD_CLIENT_CERT_AUTH, value: "true"}
   {{- end }}
+  {{- with .Values.etcd.memoryMax }}
+  - {name: DKV_ETCD_MEMORY_MAX, value: {{ quote . }}}
+  {{- end }}
   {{- with .Values.etcd.sharedUser }}
   - {name: DKV_ETCD_SHARED_USER, value: {{ quote . }}}
   {{- end }}

@@ -1,6 +1,6 @@
 """Runs the etcd port's handlers against a `MemoryCluster`, without a network server.
 
-An etcd port's `Budgets` limit the memory of each user, and its `NodeView` holds the state that all
+An etcd port's `Budgets` limit its memory, and its `NodeView` holds the state that all
 calls share.
 """
 

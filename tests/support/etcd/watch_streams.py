@@ -1,6 +1,6 @@
 """Runs Watch streams against a `MemoryCluster`, without a network server.
 
-An etcd port's `Budgets` limit the memory of each user, and its `NodeView` holds the state that all
+An etcd port's `Budgets` limit its memory, and its `NodeView` holds the state that all
 calls share. Its `Feed` long-polls the node for changes on behalf of all watches.
 """
 
@@ -145,7 +145,7 @@ def with_watch_port(test: Callable[[WatchFixture], Awaitable[None]]) -> Callable
                 await port.node.initialize()
                 await test(port)
             # The feed's position is 0 when it serves no watch.
-            assert (port.budgets.used_bytes, port.feed.position.revision) == (0, 0)
+            assert (port.budgets.memory.used_bytes, port.feed.position.revision) == (0, 0)
 
     @wraps(test, assigned=("__module__", "__name__", "__qualname__", "__doc__"))
     def wrapped() -> None:

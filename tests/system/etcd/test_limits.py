@@ -19,9 +19,8 @@ from dkv.etcd.errors import EtcdError
 from dkv.limits import (
     ETCD_MAX_ABANDONED_BYTES,
     ETCD_MAX_HEADER_BYTES,
-    ETCD_MAX_REPLY_BYTES,
     ETCD_MAX_REQUEST_PARTS,
-    ETCD_MAX_USER_BYTES,
+    ETCD_MIN_MEMORY_BYTES,
     MAX_REQUEST_BYTES,
     MIB,
     RequestLimits,
@@ -44,7 +43,9 @@ ENHANCE_YOUR_CALM = 11  # An HTTP/2 error code.
 
 @pytest.fixture(scope="module")
 def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("bounds"), 1, secure=False, etcd="http") as cluster:
+    options = [f"--etcd-memory-max={ETCD_MIN_MEMORY_BYTES}"]
+    directory = tmp_path_factory.mktemp("bounds")
+    with Cluster(directory, 1, secure=False, etcd="http", options=options) as cluster:
         yield cluster.serve()
 
 
@@ -145,17 +146,6 @@ def test_malformed_call_gets_specific_error(
     with raw.connect(node.etcd.address(), PREFACE + raw.call(1, block, body)) as connection:
         trailer = next(raw.read_trailers(connection))
     assert (trailer["grpc-status"], message in trailer["grpc-message"]) == (status, True)
-
-
-@pytest.mark.nightly
-def test_oversized_response_is_rejected(node: Cluster) -> None:
-    with node.etcd.grpc() as etcd, node.etcd.json() as gateway:
-        for number in range(ETCD_MAX_REPLY_BYTES // 1_000_000 + 1):
-            etcd("KV.Put", key=b"big/%d" % number, value=bytes(1_000_000))
-        with pytest.raises(EtcdError, match="response exceeds"):
-            etcd("KV.Range", key=b"big/", range_end=b"big0")
-        assert gateway("/v3/kv/range", {"key": "YmlnLw==", "range_end": "YmlnMA=="})[0] == 429
-        assert len(etcd("KV.Range", key=b"big/", range_end=b"big0", limit=20)["kvs"]) == 20
 
 
 def test_header_size_is_limited(node: Cluster) -> None:
@@ -343,30 +333,18 @@ def test_partial_requests_use_bounded_memory_and_block_no_client(node: Cluster) 
     partial_json = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
     with ExitStack() as stack, node.etcd.json() as bystander:
         assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
-        # Send twice as much as the port will buffer for one user.
-        for _ in range(ETCD_MAX_USER_BYTES // MIB):
+        # Send twice as much as the port will buffer.
+        for _ in range(ETCD_MIN_MEMORY_BYTES // MIB):
             stack.enter_context(raw.connect(node.etcd.address(), partial_json + bytes(MIB)))
             last = stack.enter_context(raw.connect(node.etcd.address(), partial_grpc + PING))
             # The ping's acknowledgement shows that the server has read the partial request.
             assert any(reply.kind == raw.PING for reply in raw.read_frames(last))
         largest = {"key": "bGFyZ2U=", "value": "A" * 1_360_000}
         assert bystander("/v3/kv/put", largest)[0] == 200
-    assert memory.peak_growth_mib < 1.4 * ETCD_MAX_USER_BYTES / MIB
+    assert memory.peak_growth_mib < 1.4 * ETCD_MIN_MEMORY_BYTES / MIB
     # Hundreds of connections were closed, but the log message is rate-limited.
     wait_until(lambda: "closed a connection" in node.read_log("n1"), "a warning is logged")
     assert node.read_log("n1").count("closed a connection") < 30
-
-
-def test_unread_responses_fail_when_memory_budget_is_full(node: Cluster) -> None:
-    with node.etcd.grpc() as etcd:
-        etcd("KV.Put", key=b"large", value=bytes(1_000_000))
-    body = raw.encode_request("KV.Range", {"key": b"large"})
-    with raw.connect(node.etcd.address(), PREFACE) as connection:  # It sends no window updates.
-        streams = range(1, 3 * ETCD_MAX_USER_BYTES // MIB, 2)
-        connection.sendall(b"".join(raw.call(stream, RANGE_HEADERS, body) for stream in streams))
-        assert (
-            next(raw.read_trailers(connection))["grpc-message"] == "etcdserver: too many requests"
-        )
 
 
 @pytest.mark.nightly

@@ -55,6 +55,7 @@ HEALTHY_FOLLOWER = {
     "dkv_state_quota_bytes": "1000x60",
     "dkv_state_quota_reached": "0x60",
     "dkv_etcd_restarts_total": "2x60",
+    "dkv_etcd_oversized_responses_total": "2x60",
     CERTIFICATE: f"{15 * DAY_S}x60",
     CLIENT_CERTIFICATE: f"{15 * DAY_S}x60",
 }
@@ -74,6 +75,7 @@ FAULTS = {
     "DkvQuotaNearlyFull": {"dkv_state_live_bytes": "810x60"},
     "DkvQuotaReached": {"dkv_state_quota_reached": "1x60"},
     "DkvEtcdPortRestarts": {"dkv_etcd_restarts_total": "0x50 1x9"},
+    "DkvEtcdResponseTooLarge": {"dkv_etcd_oversized_responses_total": "0x50 1x9"},
     "DkvCertificateExpiring": {CERTIFICATE: f"{13 * DAY_S}x60"},
     "DkvClientCertificateExpiring": {CLIENT_CERTIFICATE: f"{13 * DAY_S}x60"},
     "DkvBackupAgentAbsent": {AGENT_UP: "0x60"},

@@ -251,6 +251,7 @@ def test_etcd_port_can_require_certificates() -> None:
     [node] = _containers(_pods(_render(values))["StatefulSet/dkv"])
     assert {"name": "DKV_ETCD_CLIENT_CERT_AUTH", "value": "true"} in node["env"]
     assert {"name": "DKV_ETCD_SHARED_USER", "value": "apps"} in node["env"]
+    assert {"name": "DKV_ETCD_MEMORY_MAX", "value": "512MiB"} in node["env"]
 
 
 @pytest.mark.parametrize(("replicas", "min_available"), [(1, 0), (2, 2), (4, 3), (9, 8)])

@@ -210,3 +210,19 @@ def _check_idle_period(api: ApiServer) -> None:
 
     eventually(has_renewed_often, "the controller manager has renewed ten times")
     assert [process.poll() for process in api.processes] == [None, None]
+
+
+def test_restart_loads_a_resource_of_140_mb(fresh_node: Cluster, tmp_path: Path) -> None:
+    """The API server fills its cache with pages of 10,000 objects, whatever their size."""
+    data = {"v": "a" * 200_000}
+    with _run_api_server(tmp_path, fresh_node, ["n1"]) as api:
+        api.create_all(
+            "secrets", ({"metadata": {"name": f"s{n}"}, "stringData": data} for n in range(700))
+        )
+        api.close()
+        api.start()
+        from_cache = f"{NAMESPACE}/secrets?labelSelector=unused&resourceVersion=0"
+        eventually(lambda: api.request(from_cache)[0] == 200, "the cache is loaded")
+        with api.watch("secrets") as events:
+            api.create("secrets", "new")
+            assert next(events)["object"]["metadata"]["name"] == "new"

@@ -129,6 +129,7 @@ def test_environment_variables_configure_port(
         ("--insecure --advertise-etcd=https://a:1", "for example n1=https://"),
         ("--insecure --advertise-etcd=n1=,n1=", "each member once"),
         ("--insecure --advertise-etcd=n1=http://a", "host:port"),
+        ("--insecure --etcd-memory-max=512", "at least 128MiB"),
         ("--insecure --etcd-version=v3.5", "use 3.MINOR.PATCH"),
     ],
 )

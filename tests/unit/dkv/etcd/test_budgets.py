@@ -1,4 +1,4 @@
-"""Fair sharing of memory, connections, in-flight requests and CPU time at the etcd port.
+"""Sharing of memory, connections and CPU time at the etcd port.
 
 A `Budget` tracks the resources of one user, and `Budgets` those of the whole port. An account holds
 the memory of one call or connection, and is closed when it is evicted. Lease renewals are urgent:
@@ -7,26 +7,27 @@ they run first and are evicted last. A call is stalled while its client does not
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
 from contextvars import Context
+from random import Random
 from time import monotonic
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 
-from dkv.etcd.budgets import Budget, BudgetLimits, Budgets, RequestKind, ResourceAccount
+from dkv.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv.etcd.errors import EtcdError
 from dkv.etcd.scheduler import SLICE_S, TASK_OWNER, FairLoop
 from dkv.etcd.transport.connection import Connection, Connections
-from dkv.limits import ETCD_MAX_USER_READS, ETCD_STALL_S, MIB
+from dkv.limits import ETCD_MAX_MEMORY_WAIT_S, ETCD_SMALL_RESPONSE_BYTES, ETCD_STALL_S, MIB
 from tests.support.etcd.handlers import make_connections
 
 
 def with_budgets(test: Callable[[Budgets], Coroutine[Any, Any, None]]) -> Callable[[], None]:
     def run() -> None:
         budgets = Budgets()
-        budgets.limits = BudgetLimits(port_bytes=1_200, user_bytes=1_000, unauthenticated_bytes=500)
+        budgets.memory.limit_bytes = 1_000
+        budgets.unauthenticated.memory.limit_bytes = 500
         with asyncio.Runner(loop_factory=FairLoop) as runner:
             runner.run(test(budgets))
 
@@ -44,12 +45,6 @@ def are_closed(*accounts: ResourceAccount) -> list[bool]:
 
 
 # -- memory ---------------------------------------------------------------------------------------
-@with_budgets
-async def test_largest_user_is_evicted_first(budgets: Budgets) -> None:
-    small_calls = [open_account(budgets.for_user("greedy"), 10) for _ in range(100)]
-    assert not any(are_closed(*small_calls))
-    assert not open_account(budgets.for_user("modest"), 400).is_closed
-    assert 1_100 < budgets.used_bytes <= 1_200
 
 
 @with_budgets
@@ -69,13 +64,13 @@ async def test_stalled_calls_are_evicted_first_and_renewals_last(budgets: Budget
 async def test_unauthenticated_clients_evict_only_older_unauthenticated_clients(
     budgets: Budgets,
 ) -> None:
-    user = open_account(budgets.for_user("web"), 1_000)
+    user = open_account(budgets.for_user("web"), 900)
     flood = [open_account(budgets.unauthenticated, 10) for _ in range(500)]
     login = open_account(budgets.unauthenticated, 100)
     assert are_closed(user, flood[0], login) == [False, True, False]
     login.move_to(budgets.for_user("root"))
-    assert budgets.used_bytes == 1_100
-    assert budgets.unauthenticated.used_bytes <= 400
+    assert budgets.memory.used_bytes == 1_000
+    assert budgets.unauthenticated.memory.used_bytes <= 400
 
 
 @with_budgets
@@ -87,9 +82,74 @@ async def test_only_stalled_clients_time_out(budgets: Budgets) -> None:
     resumed.begin_stall()
     resumed.end_stall()
     exempt.begin_stall(is_exempt=lambda: True)
-    budgets.evict_stalled(monotonic() + ETCD_STALL_S + 1)
+    budgets.memory.evict_stalled(monotonic() + ETCD_STALL_S + 1)
     assert are_closed(stalled, resumed, exempt) == [True, False, False]
     assert reasons == [f"the client has not read any responses for {ETCD_STALL_S}s"]
+
+
+async def yield_to_others(times: int) -> None:
+    for _ in range(times):
+        await asyncio.sleep(0)
+
+
+async def serve_random_read(account: ResourceAccount, random: Random) -> None:
+    """Read and send a response of any permitted size, at a random pace."""
+    memory = account.budget.memory
+    try:
+        for _ in range(random.randint(1, memory.max_response_bytes // MIB)):
+            await yield_to_others(random.randrange(3))
+            await memory.reserve(account, MIB)
+            assert memory.used_bytes <= 3 / 4 * memory.limit_bytes
+        memory.begin_sending(account)
+        await yield_to_others(random.randrange(30))
+    finally:
+        account.close()
+
+
+@with_budgets
+async def test_reads_that_fit_all_finish_within_the_limit(budgets: Budgets) -> None:
+    memory = budgets.memory
+    memory.limit_bytes = 16 * MIB
+    for seed in range(20):
+        random = Random(seed)
+        accounts = [ResourceAccount(budgets.for_user(random.choice("ab"))) for _ in range(12)]
+        tasks = [asyncio.create_task(serve_random_read(account, random)) for account in accounts]
+        for index in random.sample(range(len(tasks)), 4):
+            await yield_to_others(random.randint(1, 20))
+            if random.random() < 0.5:
+                accounts[index].evict("")
+                await yield_to_others(random.randrange(20))
+            tasks[index].cancel()
+        for _ in range(1_000):  # More than all reads take in sequence.
+            if not all(task.done() for task in tasks):
+                await asyncio.sleep(0)
+        assert all(task.done() for task in tasks), f"deadlock with seed {seed}"
+        await asyncio.gather(*[task for task in tasks if not task.cancelled()])
+        assert (memory.used_bytes, memory.exclusive_reader) == (0, None)
+
+
+@with_budgets
+async def test_slow_client_blocks_only_large_reads_and_not_forever(budgets: Budgets) -> None:
+    memory = budgets.memory
+    memory.limit_bytes = 16 * MIB
+    slow, large, small = (open_account(budgets.for_user("web"), size) for size in (13 * MIB, 0, 0))
+    memory.begin_sending(slow)
+    reservation = asyncio.create_task(memory.reserve(large, MIB))
+    await yield_to_others(3)
+    memory.evict_stalled(monotonic())
+    assert not reservation.done()
+    assert not slow.is_closed
+    assert not memory.would_wait(small, ETCD_SMALL_RESPONSE_BYTES)
+    memory.evict_stalled(monotonic() + ETCD_MAX_MEMORY_WAIT_S + 1)
+    assert slow.is_closed
+    await reservation
+
+
+@with_budgets
+async def test_read_does_not_wait_for_memory_that_idle_streams_hold(budgets: Budgets) -> None:
+    budgets.memory.limit_bytes = 16 * MIB
+    streams = open_account(budgets.for_user("web"), 13 * MIB)
+    assert not budgets.memory.would_wait(ResourceAccount(streams.budget), MIB)
 
 
 # -- connections ----------------------------------------------------------------------------------
@@ -121,48 +181,6 @@ async def test_connection_flood_evicts_only_its_own_host(budgets: Budgets) -> No
         connections.open("10.0.0.6")
     assert len(connections.all) == 36
     assert connections.all.issuperset(others)
-
-
-# -- requests at the node -------------------------------------------------------------------------
-@with_budgets
-async def test_in_flight_reads_reserve_memory_for_responses(budgets: Budgets) -> None:
-    async def free_slots(user: str) -> int:
-        slots = 0
-        with suppress(EtcdError):
-            while True:
-                await budgets.for_user(user).limiters[RequestKind.READ].acquire(timeout_s=0)
-                slots += 1
-        return slots
-
-    budgets.limits = BudgetLimits(port_bytes=150 * MIB, user_bytes=100 * MIB)
-    open_account(budgets.for_user("greedy"), 80 * MIB)
-    assert await free_slots("greedy") == 10  # Limited by the user's remaining memory.
-    assert await free_slots("modest") == 25  # Limited by the port's remaining memory.
-    assert await free_slots("late") == 6  # The guaranteed minimum.
-
-
-@with_budgets
-async def test_full_limiter_blocks_no_other_user_and_leaks_no_slot(budgets: Budgets) -> None:
-    budgets.limits = BudgetLimits()
-    limiter, second, third = (budgets.for_user(user).limiters[RequestKind.READ] for user in "abc")
-    for _ in range(ETCD_MAX_USER_READS):
-        await limiter.acquire()
-        await second.acquire()
-    await third.acquire(timeout_s=0)
-    third.release()
-    with pytest.raises(EtcdError, match="too many requests"):
-        await limiter.acquire(timeout_s=0)
-    early, late, last = (asyncio.create_task(limiter.acquire()) for _ in range(3))
-    # A request for a call that already has part of its result goes first.
-    continuation = asyncio.create_task(limiter.acquire(has_partial_result=True))
-    await asyncio.sleep(0)
-    limiter.release()
-    await continuation
-    early.cancel()
-    limiter.release()
-    late.cancel()  # This waiter was already granted the slot, and must pass it on.
-    await last
-    assert budgets.in_flight[RequestKind.READ] == 2 * ETCD_MAX_USER_READS
 
 
 # -- time -----------------------------------------------------------------------------------------

@@ -2,9 +2,6 @@
 
 These tests cover what is specific to dkv: limits, pagination, permissions, lost responses, and the
 cost of a call. `tests/system/etcd/` compares the ordinary responses with those of a real etcd.
-
-Each call charges its memory to an `account`, which is closed if the user exceeds the limits in
-`Budgets`.
 """
 
 import asyncio
@@ -15,7 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from dkv.client import Code, Do, Response, Uncertain
-from dkv.etcd.budgets import BudgetLimits, Budgets
+from dkv.etcd.budgets import Budgets
 from dkv.etcd.call import Call
 from dkv.etcd.errors import INVALID_ARGUMENT, OUT_OF_RANGE, RESOURCE_EXHAUSTED, UNAVAILABLE
 from dkv.etcd.node_view import NodeView
@@ -23,7 +20,7 @@ from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services import kv
 from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
-from dkv.limits import KIB, MAX_LIST_BYTES, MAX_LIST_LIMIT, MAX_TXN_KEYS
+from dkv.limits import KIB, MAX_LIST_BYTES, MAX_LIST_LIMIT, MAX_TXN_KEYS, MIB
 from dkv.protocol.ops import Hash, Operation
 from dkv.protocol.txn import TxnBody
 from dkv.testing import MemoryCluster
@@ -83,7 +80,7 @@ class KvFixture:
     async def _invoke(self, handler: Any, fields: MessageDict) -> Any:
         self.call.ops.clear()
         # Release the memory that was charged for the previous response.
-        self.call.account.resize_response(0)
+        self.call.account.end_response()
         request_type = get_type_hints(handler)["request"]
         return await handler(self.call, request_type(**fields))
 
@@ -100,9 +97,6 @@ def port() -> Iterator[KvFixture]:
     with MemoryCluster() as cluster, asyncio.Runner() as runner:
         port = KvFixture(cluster, runner)
         yield port
-        # `singleton` returns the port's only instance of a class. No request may still be in
-        # flight.
-        assert not port.node.singleton(Budgets).in_flight.total()
         for client in port.clients:
             runner.run(client.close())
 
@@ -148,6 +142,7 @@ async def read_stream(call: Call, request: pb.RangeRequest) -> list[pb.RangeResp
         assert len(call.ops) == len(parts)
         value_bytes = sum(len(pair.value) for pair in response.range_response.kvs)
         assert value_bytes <= call.account.used_bytes < 2 * MAX_LIST_BYTES
+        call.account.end_response()
     return parts
 
 
@@ -250,19 +245,35 @@ def test_bounds_may_be_longer_than_any_key(port: KvFixture) -> None:
 @pytest.mark.ci
 def test_range_is_charged_only_for_items_within_limit(port: KvFixture) -> None:
     keys = port.fill(12, b"x" * 600 * KIB)
-    port.node.singleton(Budgets).limits = BudgetLimits(user_bytes=3000 * KIB)
+    port.node.singleton(Budgets).memory.limit_bytes = 6_000 * KIB
     assert get_keys(port.invoke(kv.range_, **ALL_KEYS, limit=1, sort_order=DESCEND)) == keys[-1:]
-    assert not port.call.account.is_closed
-    port.invoke(kv.range_, **ALL_KEYS)
-    assert port.call.account.is_closed
+    assert "--etcd-memory-max" in port.error(kv.range_, **ALL_KEYS).message
 
 
 @pytest.mark.ci
 def test_response_size_is_limited(port: KvFixture) -> None:
     port.fill(3, b"x" * 800 * KIB)
+    port.node.singleton(Budgets).memory.limit_bytes = 16 * MIB
     code, message = port.error(kv.txn, success=[put(b"a"), *[{"request_range": ALL_KEYS}] * 127])
     assert code == RESOURCE_EXHAUSTED
-    assert "the write was applied, but the response exceeds dkv's limit of 256 MiB" in message
+    assert "the write was applied, but the response exceeds dkv's limit of 8 MiB" in message
+
+
+def test_read_that_waits_for_memory_keeps_no_result(port: KvFixture) -> None:
+    async def read_behind_slow_client() -> pb.RangeResponse:
+        slow = Call(port.node, port.node.kv).account
+        slow.charge(slow.budget.memory.limit_bytes - MIB)
+        slow.budget.memory.begin_sending(slow)
+        read = asyncio.create_task(kv.range_(port.call, pb.RangeRequest(key=b"k")))
+        while not (slow.budget.memory.exclusive_reader or read.done()):
+            await asyncio.sleep(0)
+        await port.node.kv.put(b"k", b"newer")
+        slow.close()
+        return await read
+
+    port.admin.put(b"k", bytes(100 * KIB))
+    assert port.run(read_behind_slow_client()).kvs[0].value == b"newer"
+    assert port.call.account.used_bytes < KIB
 
 
 # -- writes ---------------------------------------------------------------------------------------

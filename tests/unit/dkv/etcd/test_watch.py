@@ -4,8 +4,8 @@ The "feed" is the port's single long poll of the node, which all synced watches 
 the client `port.node.kv`, while `port.kv` is an admin client that bypasses the port. `port.budgets`
 tracks the memory of all users.
 
-Queued events are limited per stream (`stream_bytes`) and per user (the soft limit `shared_bytes`
-and the hard limit `total_bytes`). `recent_bytes` limits the feed's cache of recent events.
+Queued events are limited per stream (`stream_bytes`), and are charged three times their size.
+`recent_bytes` limits the feed's cache of recent events.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ import pytest
 
 from dkv.client import Do
 from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES
+from dkv.etcd.budgets import ResourceAccount
 from dkv.etcd.call import Call
 from dkv.etcd.errors import UNAVAILABLE, EtcdError
 from dkv.etcd.proto import etcd_pb2 as pb
@@ -369,7 +370,7 @@ async def test_a_slow_reader_has_a_bounded_queue_and_misses_nothing(port: WatchF
     for revision in range(2, 102):
         await port.kv.put("k", bytes(1_000))
         assert event_revisions([await quick.read()]) == [(b"k", revision)]
-    assert 10_000 < port.budgets.used_bytes < 15_000
+    assert 30_000 < port.budgets.memory.used_bytes < 45_000
     assert event_revisions(await slow.read_until_progress()) == [(b"k", n) for n in range(2, 102)]
 
 
@@ -388,8 +389,8 @@ async def test_a_slow_reader_is_cancelled_when_its_events_are_compacted(port: Wa
 
 
 @with_watch_port
-async def test_the_queues_of_a_user_are_bounded(port: WatchFixture) -> None:
-    port.set_limits(shared_bytes=30_000, total_bytes=45_000)
+async def test_events_wait_for_memory(port: WatchFixture) -> None:
+    port.budgets.memory.limit_bytes = 120_000
     stalled = [port.stream() for _ in range(2)]
     quick = port.stream()
     for stream in (*stalled, quick):
@@ -397,8 +398,8 @@ async def test_the_queues_of_a_user_are_bounded(port: WatchFixture) -> None:
     for revision in range(2, 12):
         await port.kv.put("k", bytes(5_000))
         assert event_revisions([await quick.read()]) == [(b"k", revision)]
-    assert port.budgets.used_bytes < 45_000
-    port.set_limits(total_bytes=20_000)
+    assert port.budgets.memory.used_bytes < 45_000
+    port.budgets.memory.limit_bytes = 30_000
     await port.kv.put("k", "waits")
     await async_wait_until(lambda: port.feed.position.revision == 12, "the feed has the event")
     assert await quick.read_nowait() is None
@@ -409,54 +410,20 @@ async def test_the_queues_of_a_user_are_bounded(port: WatchFixture) -> None:
     assert event_revisions([await quick.read()]) == [(b"k", 12)]
 
 
-@with_watch_port
-async def test_concurrent_history_reads_stay_within_memory_limit(port: WatchFixture) -> None:
-    port.set_limits(shared_bytes=100_000, total_bytes=200_000)
-    await port.kv.put("k", bytes(100_000))
-    streams = [port.stream() for _ in range(40)]
-    await asyncio.gather(*[stream.create(b"k", start_revision=2) for stream in streams])
-    await asyncio.gather(*[stream.read_nowait() for stream in streams])
-    await async_wait_until(lambda: port.budgets.used_bytes > 100_000, "events are buffered")
-    await port.settle()
-    assert port.budgets.used_bytes < 600_000  # At most 3 reads are in flight.
-
-
-@with_watch_port
-async def test_stalled_user_does_not_block_other_users(port: WatchFixture) -> None:
-    port.set_limits(shared_bytes=10_000, total_bytes=40_000)
-    stalled = [port.stream("stalled") for _ in range(10)]
-    quick = port.stream("quick")
-    for stream in (*stalled, quick):
-        await stream.create(b"k")
-    for stream in stalled:
-        assert await stream.read_nowait() is None  # The pending read accepts one more response.
-    await port.kv.put("k", bytes(5_000))
-    assert event_revisions([await quick.read()]) == [(b"k", 2)]
-
-
-@with_watch_port
-async def test_large_history_read_does_not_block_other_users(port: WatchFixture) -> None:
-    port.set_limits(shared_bytes=10_000, total_bytes=40_000)
-    await port.kv.put("large", bytes(100_000))
-    greedy = port.stream("greedy")
-    quick = port.stream("quick")
-    await quick.create(b"k")
-    await greedy.create(b"large", start_revision=2)
-    await greedy.read()  # The response stays charged until the next read.
-    await port.kv.put("k", "v")
-    assert event_revisions([await quick.read()]) == [(b"k", 3)]
-
-
 @pytest.mark.ci
 @with_watch_port
-async def test_stream_without_queue_capacity_eventually_fails(port: WatchFixture) -> None:
-    port.set_limits(shared_bytes=0, total_bytes=0)
-    port.budgets.limits = port.budgets.limits._replace(stall_s=0)
+async def test_stream_without_memory_eventually_fails(port: WatchFixture) -> None:
     stream = port.stream()
     await stream.create(b"k")
+    other = ResourceAccount(port.budgets.for_user("other"))
+    other.charge(port.budgets.memory.limit_bytes - 10_000)
     await port.kv.put("k", "v")
-    with pytest.raises(EtcdError, match="too many unread events; restart the watch"):
+    with (
+        patch("dkv.etcd.services.watch.ETCD_STALL_S", 0),
+        pytest.raises(EtcdError, match="--etcd-memory-max; restart the watch"),
+    ):
         await stream.read()
+    other.close()
 
 
 @patch("dkv.etcd.services.watch_feed.perf_counter", count(step=0.06).__next__)
@@ -482,7 +449,7 @@ async def test_unread_responses_apply_backpressure_to_requests(port: WatchFixtur
     for _ in range(20):
         stream.send(create_request={"key": b"k"})
     await stream.read()
-    await async_wait_until(lambda: port.budgets.used_bytes >= 1_000, "events are buffered")
+    await async_wait_until(lambda: port.budgets.memory.used_bytes >= 1_000, "events are buffered")
     await port.settle()
     for _ in range(20):
         await port.node.kv.get("k")
