@@ -364,7 +364,7 @@ spec:
             readOnlyRootFilesystem: true
           resources:
             limits:
-              memory: 1Gi
+              memory: 2Gi
             requests:
               cpu: 100m
               memory: 256Mi

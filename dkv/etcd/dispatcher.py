@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from dkv.client import RequestError
 from dkv.etcd.auth.authenticator import LONG_LIVED_METHODS, Authenticator
 from dkv.etcd.auth.caller import Caller
-from dkv.etcd.budgets import Budget, Budgets, ResourceAccount
+from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.call import Call
 from dkv.etcd.errors import (
     CANCELLED,

@@ -254,10 +254,10 @@ async def test_unread_json_responses_are_reset_and_released(port: PortFixture) -
     client.request("POST", "/v3/kv/range", b"malformed")
     client.request("POST", "/v3/kv/range", b'{"key": "aw=="}')
     await client.wait_for(events.DataReceived, 3)
-    budgets.evict_stalled(float("inf"))
+    budgets.unauthenticated.memory.evict_stalled(float("inf"))
     resets = await client.wait_for(events.StreamReset, 3)
     assert {reset.error_code for reset in resets} == {ErrorCodes.INTERNAL_ERROR}
-    assert budgets.used_bytes + budgets.unauthenticated.used_bytes == 0
+    assert budgets.memory.used_bytes + budgets.unauthenticated.memory.used_bytes == 0
 
 
 @with_port
