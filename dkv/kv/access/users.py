@@ -19,7 +19,7 @@ class User(NamedTuple):
         serial: When the password was set, in Unix milliseconds. Revocations treat it like a
             certificate's serial number.
         author: The admin who last changed the user.
-        timestamp_ms: When the user was last changed, in Unix milliseconds.
+        timestamp_ms: When the user was last changed, in Unix milliseconds, or 0 if unknown.
         token_key: The public key that verifies the user's auth tokens. It is empty until the first
             login with the current password.
     """

@@ -232,7 +232,7 @@ def _build_row(
     kind: str, name: str, details: str, rule: User | RangePermission | Revocation | None
 ) -> JsonObject:
     author = rule.author if rule else ""
-    time = format_timestamp(rule.timestamp_ms) if rule else ""
+    time = format_timestamp(rule.timestamp_ms) if rule and rule.timestamp_ms else ""
     return {"kind": kind, "name": name, "details": details, "author": author, "time": time}
 
 

@@ -6,7 +6,9 @@ from collections.abc import Callable, Iterator
 import pytest
 from click.testing import CliRunner
 
+from dkv.kv.access.users import User
 from dkv.testing import MemoryCluster
+from dkv_cli.ctl.commands.access import _build_row
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from tests.support.etcd.passwords import cheap_hash
@@ -33,6 +35,12 @@ def ctl(cluster: MemoryCluster) -> Iterator[Ctl]:
             return result.output
 
         yield run
+
+
+@pytest.mark.parametrize(("timestamp_ms", "time"), [(0, ""), (10**12, "2001-09-09T01:46:40Z")])
+def test_list_shows_only_known_times(timestamp_ms: int, time: str) -> None:
+    user = User("web", roles=(), password="", serial=0, author="restore", timestamp_ms=timestamp_ms)
+    assert _build_row("user", user.name, "", user)["time"] == time
 
 
 def test_allowing_role_is_named(ctl: Ctl) -> None:
