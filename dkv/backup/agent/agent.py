@@ -197,7 +197,8 @@ class BackupAgent:
         try:
             action()
         except Denied:
-            raise  # Only a restart loads a new certificate.
+            # The client has already looked for a renewed certificate, so this needs an operator.
+            raise
         except DkvError as error:
             is_temporary = isinstance(error, StorageUnreachableError | StorageFullError)
             if isinstance(error, StorageError) and not is_temporary and not self._has_shipped:
