@@ -187,7 +187,7 @@ RULES: dict[Code, Rule] = {
     Code.DENIED: Rule("never", "permission denied"),
     Code.BUSY: Rule("later", "node is overloaded", "retry shortly"),
     Code.BOOTSTRAPPING: Rule(
-        "later", "cluster is still bootstrapping", "make sure that all initial members are running"
+        "other", "cluster is still bootstrapping", "make sure that all initial members are running"
     ),
     Code.NO_LEADER: Rule(
         "later",

@@ -35,8 +35,6 @@ QUEUED = -1  # Waiting for a session, or until the session has fewer writes in f
 READY = -2  # Waiting for the next flush.
 PAUSED = -3  # Waiting for a backoff timer, or for a new connection.
 
-NO_ENDPOINT = -1
-
 # The kinds of calls. A node rejects all writes of a message together, so only calls that would be
 # rejected for the same reasons may share a message. For example, PUTS are rejected if the disk is
 # full, unlike other WRITES, and ACCESS changes need the admin role. UNBATCHED calls are sent alone.
@@ -182,7 +180,7 @@ class CallGroup:
         session: The id of the session to which the sequence numbers belong.
         first_sequence: The sequence number of the first write, or 0 if none is assigned.
         location: The id of the endpoint where the group is in flight, or QUEUED, READY or PAUSED.
-        avoid_endpoint: The endpoint where the last attempt failed, or NO_ENDPOINT.
+        failed_endpoints: The endpoints that could not serve the latest attempts, oldest first.
         immediate_retries: The number of retries after session or authentication errors.
         message_ids: The ids of the attempts that may still get a response.
         missing_results: How many operations of the last attempt still lack a response.
@@ -197,9 +195,9 @@ class CallGroup:
 
     __slots__ = (
         "attempt_count",
-        "avoid_endpoint",
         "calls",
         "deadline_us",
+        "failed_endpoints",
         "first_sequence",
         "has_pushed",
         "immediate_retries",
@@ -245,7 +243,7 @@ class CallGroup:
         self.session = 0
         self.first_sequence = 0
         self.location = READY
-        self.avoid_endpoint = NO_ENDPOINT
+        self.failed_endpoints: tuple[int, ...] = ()
         self.attempt_count = 0
         self.immediate_retries = 0
         self.message_ids: list[int] = []
@@ -285,6 +283,11 @@ class CallGroup:
     def pending_calls(self) -> list[Call]:
         """Return the calls that have not completed."""
         return [call for call in self.calls if call.done is not None]
+
+    def record_failure(self, endpoint: int) -> None:
+        """Make an endpoint the last choice for the next attempt."""
+        others = (i for i in self.failed_endpoints if i != endpoint)
+        self.failed_endpoints = (*others, endpoint)
 
     def drop_completed(self) -> None:
         """Leave completed calls out of the next message.

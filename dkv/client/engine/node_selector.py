@@ -6,7 +6,7 @@ message's `CallGroup`, the batch of calls that it carries.
 
 from random import Random
 
-from dkv.client.engine.grouping import NO_ENDPOINT, CallGroup, ErrorFields
+from dkv.client.engine.grouping import CallGroup, ErrorFields
 from dkv.errors import parse_error
 from dkv.limits import SECOND
 
@@ -75,7 +75,7 @@ class NodeSelector:
         self.leader = ""
         self._round_robin = rng.randrange(len(addresses))
         self._leader_endpoint = 0
-        self._backup_endpoint = NO_ENDPOINT
+        self._backup_endpoint: int | None = None
         self._spread_watches_until_us = 0
 
     def add(self, address: str) -> int:
@@ -210,8 +210,7 @@ class NodeSelector:
         )
         if now_us < self._spread_watches_until_us and group.calls[0].name == "watch":
             prefers_leader = False
-        # `avoid_endpoint` is where the group's previous attempt failed, if there was one.
-        if prefers_leader and group.avoid_endpoint == NO_ENDPOINT:
+        if prefers_leader and not group.failed_endpoints:
             # Fast path: the leader has usually not changed since the last message.
             leader = self.endpoints.get(self._leader_endpoint)
             if (
@@ -222,11 +221,7 @@ class NodeSelector:
                 and leader.avoid_until_us <= now_us
             ):
                 return self._leader_endpoint
-        usable = self.usable()
-        candidates = [i for i in usable if i != group.avoid_endpoint] or usable
-        candidates = [
-            i for i in candidates if self.endpoints[i].avoid_until_us <= now_us
-        ] or candidates
+        candidates = self._candidates(group.failed_endpoints, now_us)
         if not candidates:
             return None
         if prefers_leader:
@@ -238,10 +233,19 @@ class NodeSelector:
             return self._choose_for_backup(candidates)
         return self._next_in_turn(candidates)
 
+    def _candidates(self, failed: tuple[int, ...], now_us: int) -> list[int]:
+        """Return the best usable endpoints for a group that has failed on these, in this order."""
+        usable = self.usable()
+        others = [i for i in usable if i not in failed[-1:]] or usable
+        responsive = [i for i in others if self.endpoints[i].avoid_until_us <= now_us] or others
+        # Skipping only the last failure would let retries alternate between two failing nodes.
+        untried = [i for i in responsive if i not in failed]
+        return untried or sorted(responsive, key=failed.index)[:1]
+
     def _choose_for_backup(self, candidates: list[int]) -> int:
         # Each node purges compacted versions at its own pace, and stops while it serves a backup.
         # Parts from different nodes may therefore not add up to the backup's checksum.
-        if self._backup_endpoint not in candidates:
+        if self._backup_endpoint is None or self._backup_endpoint not in candidates:
             followers = [i for i in candidates if not self.is_leader(i)]
             self._backup_endpoint = self._next_in_turn(followers or candidates)
         return self._backup_endpoint

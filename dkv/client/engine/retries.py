@@ -33,7 +33,6 @@ from typing import NamedTuple, Protocol
 
 from dkv.client.connection_state import ConnectionMonitor
 from dkv.client.engine.grouping import (
-    NO_ENDPOINT,
     PAUSED,
     QUEUED,
     READS,
@@ -509,7 +508,6 @@ class RetryEngine:
         group.message_ids.append(message_id)
         group.missing_results = len(group.calls)
         group.attempt_count += 1
-        group.avoid_endpoint = NO_ENDPOINT
         self._in_flight_bytes += len(frame) - group.sent_bytes
         group.sent_bytes = len(frame)
         group.sent_us = self.now_us
@@ -688,7 +686,7 @@ class RetryEngine:
     def _handle_lost_attempt(self, group: CallGroup) -> None:
         """Resend a group whose attempt got no response, or fail it if it cannot be resent."""
         group.maybe_applied = True
-        group.avoid_endpoint = group.location
+        group.record_failure(group.location)
         self.nodes.forget_if_leader(group.location)
         self.nodes.avoid(group.location, self.now_us)
         if group.is_retry_safe and self.now_us < group.last_deadline_us:
@@ -839,16 +837,16 @@ class RetryEngine:
 
     def _back_off(self, group: CallGroup, endpoint: int, error: RequestError) -> None:
         self.health.record_retry(group, error.code, self.now_us)
-        # Any node can take over a read from a busy one, but a write always needs the leader.
-        if error.retry == "other" or (error.code is Code.BUSY and not group.is_write):
-            group.avoid_endpoint = endpoint
-        if error.code is Code.BUSY and group.calls[0].name == "watch":
-            self.nodes.spread_watches(self.now_us)
-        if error.retry == "other" or error.code in (Code.BOOTSTRAPPING, Code.NO_LEADER):
+        if error.retry == "other" or error.code is Code.NO_LEADER:
+            group.record_failure(endpoint)
             self.nodes.forget_if_leader(endpoint)
-            # Other calls move on in turn, but a backup would stay on a wiped node forever.
-            if group.calls[0].name == "snapshot":
-                group.avoid_endpoint = endpoint
+        elif error.code is Code.BUSY and not group.is_write:
+            # Any node can take over a read from a busy one, but a write always needs the leader.
+            group.record_failure(endpoint)
+            if group.calls[0].name == "watch":
+                self.nodes.spread_watches(self.now_us)
+        else:
+            group.failed_endpoints = ()
         if error.retry == "same" and group.attempt_count < 3:
             self._pause(group, 1 * MS)
         else:

@@ -76,7 +76,7 @@ impl Engine {
         }
         self.nodes.update_leader(node, &failure, self.now);
         let message = self.messages.get_mut(&message_id).expect("attempt should have a message");
-        if failure.retry == Retry::Other || (message.is_poll() && failure.code == "no_leader") {
+        if failure.retry == Retry::Other || failure.code == "no_leader" {
             self.nodes.avoid(node, self.now);
         }
         if failure.code == "session_lost" {

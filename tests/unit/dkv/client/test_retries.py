@@ -556,6 +556,25 @@ def test_backup_stays_on_one_follower_until_it_fails() -> None:
     assert {read_part() for _ in NODES} == {second}
 
 
+@pytest.mark.parametrize("op", ["snapshot", "get"])
+@pytest.mark.parametrize("code", [Code.BOOTSTRAPPING, Code.NOT_READY, Code.NO_LEADER, Code.BUSY])
+@pytest.mark.parametrize("other_reads", range(3))
+def test_retries_try_every_node_before_repeating_one(op: str, code: Code, other_reads: int) -> None:
+    """Neither the preference for followers nor the turns of other calls may hide a healthy node."""
+    client = _client_with_leader_n2()
+    client.start(op)
+    tried = []
+    for _ in 2 * NODES:
+        sent = client.take(op)
+        tried.append(NODES[sent.endpoint])
+        client.reject(sent, code)
+        for _ in range(other_reads):
+            client.start("get")
+            client.respond(client.take("get"))
+        client.wait(500 * MS)
+    assert set(tried[: len(NODES)]) == set(tried[len(NODES) :]) == set(NODES)
+
+
 def test_reads_are_spread_over_the_nodes() -> None:
     client = ClientHarness()
     for _ in range(6):
