@@ -12,6 +12,8 @@ from functools import partial
 from random import Random
 from typing import Any
 
+from msgspec.structs import replace
+
 from dkv.client import AsyncClient
 from dkv.client.engine.calls import CallSpec
 from dkv.client.engine.grouping import Call, CallResult, DoneCallback, PushCallback
@@ -48,7 +50,7 @@ class CheckedClient(AsyncClient):
         arguments["limit"] = self._rng.choice((None, None, None, 1, 3))
         if "credit" in arguments:
             arguments["credit"] = self._rng.choice((arguments["credit"], KIB))
-        request = request._replace(op=operation("watch", **arguments))
+        request = replace(request, op=operation("watch", **arguments))
         oracle = self.oracle
         report = partial(oracle.world.at, 0, oracle.check_result, oracle.record_call(request.op))
 
@@ -82,7 +84,7 @@ class CheckedClient(AsyncClient):
         # raised in one of its tasks.
         try:
             response = await super()._call(
-                request._replace(parse=lambda response: response), timeout
+                replace(request, parse=lambda response: response), timeout
             )
         except RequestError as error:
             oracle.world.at(0, oracle.check_result, call, error)
