@@ -89,8 +89,7 @@ class CheckedClient(AsyncClient):
         except RequestError as error:
             oracle.world.at(0, oracle.check_result, call, error)
             raise
-        result, *_metadata = response
-        oracle.world.at(0, oracle.check_result, call, result)
+        oracle.world.at(0, oracle.check_result, call, response.result)
         return request.parse(response)
 
 
