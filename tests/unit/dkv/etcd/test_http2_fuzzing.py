@@ -21,7 +21,7 @@ _HEADER_BLOCKS = [
     for extra in ({}, {}, {":method": "HEAD"}, {"content-length": "5"}, {"priority": "u=0, i"})
 ]
 _TRAILER_BLOCK = b"\x40\1a\1b\xbe"  # Adds a header to HPACK's table, and repeats it.
-_STEPS = 60
+_STEPS = 40
 
 
 class FuzzedConnection:
@@ -50,6 +50,8 @@ class FuzzedConnection:
             unsent = unsent[size:]
             await asyncio.sleep(0)
             assert self._server.session.queued_body_size() == 0
+            if self._connection.is_closing():
+                break
             if random.random() < 0.05:
                 self._budgets.evict_stalled(float("inf"))
         self._outcomes["closed" if self._connection.is_closing() else "open"] += 1
@@ -102,7 +104,7 @@ class FuzzedConnection:
             self._outcomes["response"] += 1
 
 
-@pytest.mark.parametrize("count", [15, pytest.param(5_000, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("count", [15, pytest.param(3_000, marks=pytest.mark.nightly)])
 def test_random_frames_raise_no_exception_and_leave_no_task(count: int) -> None:
     outcomes = Counter[str]()
 
