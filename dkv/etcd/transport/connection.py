@@ -5,8 +5,8 @@ decrypts and parses input only when its user is scheduled (see `scheduler`), and
 to that user (see `budgets`). The limits are therefore the same for gRPC and JSON, and do not depend
 on the behavior of either library.
 
-Each user has a `Budget`, an allowance of memory and event loop time. A connection records its
-charges to that budget in its `ResourceAccount`, and a charge that exceeds the budget can close the
+Each user has a `Budget`, with a memory pool and event loop time. A connection records its
+charges to that pool in its `ResourceAccount`, and a charge that exceeds the limit can close the
 connection. The user is unknown until one of the connection's calls has been authenticated. Until
 then the connection is unauthenticated, and shares one budget with all other such connections.
 """

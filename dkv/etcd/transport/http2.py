@@ -2,7 +2,7 @@
 
 This is the only module that uses ngh2, the binding of libnghttp2.
 
-The memory that each user can occupy is limited (see `dkv.etcd.budgets`). Each stream is charged to
+The memory that clients can occupy is limited (see `dkv.etcd.budgets`). Each stream is charged to
 its connection's `ResourceAccount`: CALL_BYTES for its task and headers, plus its buffered input.
 """
 

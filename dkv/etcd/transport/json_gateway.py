@@ -1,6 +1,6 @@
 """Serves etcd's JSON gateway over HTTP/1.1: the same methods as gRPC, and `HttpEndpoints`.
 
-Each user's memory is limited, so the server charges what it holds for a call or connection to a
+The port's memory is limited, so the server charges what it holds for a call or connection to a
 `ResourceAccount` (see `dkv.etcd.budgets`). Each request is charged CALL_BYTES for its task and
 headers. Raw input stays charged to the connection until `mark_parsed` is called.
 """

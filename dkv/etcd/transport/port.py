@@ -49,7 +49,6 @@ class Port:
         self._tls = tls
         self._dispatcher = dispatcher
         self._json = JsonGateway(dispatcher)
-        # Each connection's buffers count against its user's memory budget.
         self.connections = Connections(
             _raise_connection_limit(), dispatcher.budgets, self._create_protocol
         )

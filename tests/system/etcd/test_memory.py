@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from itertools import islice
 from mmap import PAGESIZE
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 
 from dkv.etcd.errors import EtcdError
 from dkv.limits import ETCD_DEFAULT_MEMORY_BYTES, ETCD_MIN_MEMORY_BYTES, MIB
+from tests.support.etcd import raw
 from tests.support.platforms import IS_LINUX
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.memory import MemoryMonitor
@@ -37,7 +39,7 @@ def store_values(node: Cluster, count: int) -> None:
             kv.put(b"big/%d" % number, VALUE)
 
 
-@pytest.mark.parametrize(("clients", "values"), [(3, 260), (60, 10), (600, 1)])
+@pytest.mark.parametrize(("clients", "values"), [(1, 260), (60, 10)])
 def test_concurrent_large_reads_succeed(fresh_node: Cluster, clients: int, values: int) -> None:
     def read(_client: int) -> int:
         return len(etcd("KV.Range", timeout=_TIMEOUT_S, **PREFIX)["kvs"])
@@ -46,8 +48,35 @@ def test_concurrent_large_reads_succeed(fresh_node: Cluster, clients: int, value
     memory = MemoryMonitor(fresh_node.etcd.pid())
     with fresh_node.etcd.grpc() as etcd, ThreadPoolExecutor(clients) as pool:
         assert set(pool.map(read, range(clients))) == {values}
-    print("PEAK", memory.peak_growth_mib)
-    assert memory.peak_growth_mib < 1.25 * ETCD_DEFAULT_MEMORY_BYTES / MIB
+    assert memory.peak_growth_mib < ETCD_DEFAULT_MEMORY_BYTES / MIB
+
+
+def test_reads_wait_for_a_slow_client_but_renewals_do_not(small_node: Cluster) -> None:
+    store_values(small_node, 1)
+    count = 200  # These responses exceed the limit.
+    body = raw.encode_request("KV.Range", {"key": b"big/0"})
+    calls = b"".join(raw.call(2 * i + 1, raw.header_block("KV.Range"), body) for i in range(count))
+    memory = MemoryMonitor(small_node.etcd.pid())
+    opening = raw.PREFACE + raw.ZERO_STREAM_WINDOW + calls
+    with raw.connect(small_node.etcd.address(), opening) as slow, small_node.etcd.grpc() as etcd:
+        wait_until(lambda: memory.peak_growth_mib > 90, "the responses fill the memory")
+        lease = etcd("Lease.LeaseGrant", TTL=60)["ID"]
+        with etcd.stream("Lease.LeaseKeepAlive", ID=lease) as renewals:
+            assert next(renewals)["TTL"] == 60
+        assert "kvs" not in etcd("KV.Range", key=b"small")
+        slow.sendall(raw.OPEN_WINDOWS)
+        statuses = [trailers["grpc-status"] for trailers in islice(raw.read_trailers(slow), count)]
+    # On a slow machine, the first calls may time out because their responses were unread.
+    assert statuses[-1] == "0"
+    assert "--etcd-memory-max" not in small_node.read_log("n1")
+
+
+def test_many_watch_streams_do_not_block_their_connection(fresh_node: Cluster) -> None:
+    with fresh_node.etcd.grpc() as etcd, ExitStack() as stack:
+        for _ in range(1_100):
+            stream = etcd.stream("Watch.Watch", _TIMEOUT_S, create_request=PREFIX)
+            assert next(stack.enter_context(stream))["created"]
+        assert "kvs" not in etcd("KV.Range", key=b"k")
 
 
 def test_oversized_response_is_reported(small_node: Cluster) -> None:

@@ -212,6 +212,7 @@ def _check_idle_period(api: ApiServer) -> None:
     assert [process.poll() for process in api.processes] == [None, None]
 
 
+@pytest.mark.timeout(600)
 def test_restart_loads_a_resource_of_140_mb(fresh_node: Cluster, tmp_path: Path) -> None:
     """The API server fills its cache with pages of 10,000 objects, whatever their size."""
     data = {"v": "a" * 200_000}

@@ -53,7 +53,7 @@ class FuzzedConnection:
             if self._connection.is_closing():
                 break
             if random.random() < 0.05:
-                self._budgets.evict_stalled(float("inf"))
+                self._budgets.unauthenticated.memory.evict_stalled(float("inf"))
         self._outcomes["closed" if self._connection.is_closing() else "open"] += 1
         self._connection.abort()
         await asyncio.sleep(0)

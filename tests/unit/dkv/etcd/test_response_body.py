@@ -1,6 +1,6 @@
 """Memory use and accounting while a large response is encoded and sent.
 
-An account tracks the memory of one etcd call, which counts against its user's limit in `Budgets`.
+An account tracks the memory of one etcd call, which counts against the limit in `Budgets`.
 """
 
 import asyncio
