@@ -35,6 +35,8 @@ _EVENTS_FRACTION = 7 / 8
 _AFTER_EVICTION_FRACTION = 31 / 32
 
 _MAX_PROTOBUF_BYTES = 2**31 - 1
+# Every call is charged a flat size, which includes a request and a response of up to this size.
+FLAT_MESSAGE_BYTES = 3 * limits.KIB
 _LOGIN_BYTES = 128 * limits.KIB  # A connection that only logs in stays below this.
 _GC_THRESHOLD_BYTES = 128 * limits.MIB
 _TRIM_THRESHOLD_BYTES = 32 * limits.MIB

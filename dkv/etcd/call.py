@@ -5,10 +5,11 @@ the port's memory limit (see `dkv.etcd.budgets`).
 """
 
 import asyncio
+from collections.abc import Callable
 from typing import Any
 
 from dkv.client import AsyncClient, Response
-from dkv.etcd.budgets import Budgets, RequestKind, ResourceAccount
+from dkv.etcd.budgets import FLAT_MESSAGE_BYTES, Budgets, RequestKind, ResourceAccount
 from dkv.etcd.errors import no_leader
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
@@ -72,8 +73,9 @@ class Call:
             EtcdError: The operation needs a leader and there is none.
             RequestError: The request failed.
         """
-        is_local = getattr(op, "serializable", False) or isinstance(op, _LEADERLESS_OPERATIONS)
-        await self.ensure_ready(needs_leader=not is_local)
+        if not (self.node.has_leader and self.node.is_initialized):
+            is_local = getattr(op, "serializable", False) or isinstance(op, _LEADERLESS_OPERATIONS)
+            await self.ensure_ready(needs_leader=not is_local)
         if self.account is self.account.budget.memory.exclusive_reader:
             # All other large reads wait for this call, so it skips its user's queue.
             return await self.kv.execute(op, timeout=self.timeout)
@@ -86,10 +88,12 @@ class Call:
         Raises:
             ResponseTooLargeError: The response can never fit.
         """
-        memory = self.account.budget.memory
-        estimate = _estimate_page_bytes if isinstance(op, ops.List) else estimate_result_bytes
+        estimate = _ESTIMATORS.get(type(op), estimate_result_bytes)
         reply = await self.execute(op)
         size = estimate(reply.result)
+        if size <= FLAT_MESSAGE_BYTES and type(op) is ops.Get:  # Other reads can have many pages.
+            return reply
+        memory = self.account.budget.memory
         if not memory.would_wait(self.account, size):
             await memory.reserve(self.account, size)
             return reply
@@ -150,3 +154,14 @@ def _estimate_page_bytes(page: Any) -> int:
     """Estimate a `ListResult` in wire form, which is too slow with `estimate_result_bytes`."""
     items, *_ = page
     return sum(len(key) + len(value or b"") + ITEM_OVERHEAD_BYTES for key, value, *_ in items)
+
+
+def _estimate_get_bytes(result: Any) -> int:
+    """Estimate a `GetResult` in wire form, which starts with the value."""
+    return len(result[0]) + ITEM_OVERHEAD_BYTES if result else 0
+
+
+_ESTIMATORS: dict[type, Callable[[Any], int]] = {
+    ops.Get: _estimate_get_bytes,
+    ops.List: _estimate_page_bytes,
+}

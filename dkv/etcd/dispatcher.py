@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from dkv.client import RequestError
 from dkv.etcd.auth.authenticator import LONG_LIVED_METHODS, Authenticator
 from dkv.etcd.auth.caller import Caller
-from dkv.etcd.budgets import Budgets, ResourceAccount
+from dkv.etcd.budgets import FLAT_MESSAGE_BYTES, Budgets, ResourceAccount
 from dkv.etcd.call import Call
 from dkv.etcd.errors import (
     CANCELLED,
@@ -64,7 +64,6 @@ _RANGE_METHOD = "KV.Range"
 _KEEP_ALIVE_METHOD = "Lease.LeaseKeepAlive"
 # A request is in memory as a protobuf message, as Python values, and encoded for the node.
 _REQUEST_COPIES = 3
-_SMALL_REQUEST_BYTES = 3 * KIB  # The flat charge for every call, CALL_BYTES, covers such a request.
 _MESSAGES_PER_STEP = 32  # A stream yields to other tasks after this many messages.
 _TIMED_OUT = "etcdserver: request timed out"  # Clients know that the write may have been applied.
 _STOPPED = "etcdserver: server stopped"
@@ -326,13 +325,8 @@ class Dispatcher:
             request = _receive_stream(exchange, call.node.max_request_bytes, account)
         else:
             request = await _receive_unary(exchange, call)
-            size = estimate_message_bytes(request)
-            if size > _SMALL_REQUEST_BYTES:
-                account.charge(_REQUEST_COPIES * size)
-            if account.is_closed or self._has_abandoned_too_much():
-                raise too_many_requests()
-            if isinstance(request, pb.RangeRequest) and not request.serializable:
-                running.needs_leader = True
+            size = self._charge_request(request, account)
+            running.needs_leader |= type(request) is pb.RangeRequest and not request.serializable
         connection.begin_call()
         try:
             if method.streams_responses:
@@ -354,6 +348,15 @@ class Dispatcher:
             raise
         finally:
             connection.end_call()
+
+    def _charge_request(self, request: Message, account: ResourceAccount) -> int:
+        """Return a unary request's size in memory. Raise `EtcdError` if there is no room for it."""
+        size = estimate_message_bytes(request)
+        if size > FLAT_MESSAGE_BYTES:
+            account.charge(_REQUEST_COPIES * size)
+        if account.is_closed or self._has_abandoned_too_much():
+            raise too_many_requests()
+        return size
 
     async def abort_calls_without_leader(self) -> None:
         """Abort reads and streams whenever the node has no leader. Runs until cancelled.

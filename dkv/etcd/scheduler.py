@@ -18,11 +18,12 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar
-from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
 from itertools import count
 from time import perf_counter
 from typing import Any, NamedTuple, Protocol, TypeVar
+
+from msgspec import Struct
 
 T = TypeVar("T")
 
@@ -37,8 +38,7 @@ _TURN_S = 3 * SLICE_S
 _MAX_TURNS_WITHOUT_INPUT = 8
 
 
-@dataclass(slots=True)
-class _Step:
+class _Step(Struct):
     """A deferred `call_soon`, which usually runs a task up to its next `await`."""
 
     handle: asyncio.Handle

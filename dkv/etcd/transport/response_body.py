@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from dkv.etcd.budgets import ResourceAccount
+from dkv.etcd.budgets import FLAT_MESSAGE_BYTES, ResourceAccount
 from dkv.limits import KIB
 
 _CHUNK_BYTES = 32 * KIB  # How much is encoded at once.
@@ -61,7 +61,7 @@ class ResponseBody:
         """Append encoded bytes."""
         self.size += len(piece)
         self._buffered_bytes += len(piece)
-        if self._buffered_bytes > self.account.response_bytes:
+        if self._buffered_bytes > max(self.account.response_bytes, FLAT_MESSAGE_BYTES):
             self.account.resize_response(self._buffered_bytes)
         self._pieces.append(piece)
 
@@ -113,7 +113,7 @@ class ResponseBody:
             buffer = memoryview(self._pop_pieces())
             if self._deferred_count:  # Deferred elements keep the whole message alive.
                 self.account.resize_response(message_bytes + len(buffer))
-            else:
+            elif message_bytes or self.size > FLAT_MESSAGE_BYTES:
                 self.account.resize_response(self.size)
             for start in range(0, len(buffer), _SEND_BYTES):
                 yield buffer[start : start + _SEND_BYTES]
@@ -121,6 +121,10 @@ class ResponseBody:
 
     def _pop_pieces(self) -> bytes:
         """Remove and join the next small pieces, or remove one large piece without copying it."""
+        if self.size <= _CHUNK_BYTES and not self._deferred_count:
+            data = b"".join(self._pieces)  # type: ignore[arg-type]
+            self._pieces.clear()
+            return data
         pieces: list[bytes | bytearray] = []
         size = 0
         while self._pieces and size < _CHUNK_BYTES:
