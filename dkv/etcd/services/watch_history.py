@@ -8,12 +8,12 @@ from msgspec.structs import replace
 
 from dkv.client import RequestError, Response
 from dkv.client.engine.grouping import CallResult
-from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES, WatchStream
+from dkv.client.watch_stream import WatchStream
 from dkv.etcd.key_values import fill_key_value
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.range_tree import KeyRange
-from dkv.limits import MAX_SUB_REVISIONS
+from dkv.limits import MAX_SUB_REVISIONS, MAX_WATCH_CREDIT_BYTES
 from dkv.protocol import ops
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.results import UNKNOWN_ACCESS_VERSION, WatchEvent, WatchResult
@@ -127,7 +127,7 @@ class PushedPolls:
                 self._outcomes = asyncio.Queue()
                 put = self._outcomes.put_nowait
                 self._stream = WatchStream(
-                    self._node.kv, replace(op, credit=DEFAULT_CREDIT_BYTES), put, put
+                    self._node.kv, replace(op, credit=MAX_WATCH_CREDIT_BYTES), put, put
                 )
             outcome = await self._outcomes.get()
             if isinstance(outcome, CallResult):
