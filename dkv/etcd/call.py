@@ -79,8 +79,12 @@ class Call:
         if self.account is self.account.budget.memory.exclusive_reader:
             # All other large reads wait for this call, so it skips its user's queue.
             return await self.kv.execute(op, timeout=self.timeout)
-        async with self.limiter(_classify_request(op)):
+        limiter = self.limiter(_classify_request(op))
+        await limiter.acquire()
+        try:
             return await self.kv.execute(op, timeout=self.timeout)
+        finally:
+            limiter.release()
 
     async def read(self, op: ops.Get | ops.List | ops.ReadTxn | ops.Leases) -> Response:
         """Like `execute`, but charge the result to the response, waiting for memory if necessary.

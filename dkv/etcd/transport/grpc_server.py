@@ -42,7 +42,8 @@ async def serve_grpc(dispatcher: Dispatcher, stream: Stream) -> None:
     except EtcdError as error:
         text = quote(error.message, safe=_UNESCAPED).encode()
         trailers = ((b"grpc-status", b"%d" % error.code), (b"grpc-message", text))
-    await stream.finish(trailers if stream.has_sent_headers else response_headers + trailers)
+    if not stream.is_finished:
+        await stream.finish(trailers if stream.has_sent_headers else response_headers + trailers)
 
 
 def _find_method(path: str) -> Method:
@@ -81,4 +82,6 @@ class _Exchange:
         return body
 
     async def send(self, body: ResponseBody) -> None:
-        await self._stream.send(_RESPONSE_HEADERS, body)
+        is_unary = not self._method.streams_responses
+        if not (is_unary and self._stream.try_send_whole(_RESPONSE_HEADERS, body, _OK_TRAILERS)):
+            await self._stream.send(_RESPONSE_HEADERS, body)

@@ -210,6 +210,7 @@ class Stream:
         unread: The part of the request's body that has arrived and has not been taken.
         at_eof: Whether the whole body has arrived.
         has_sent_headers: Whether the response has begun.
+        is_finished: Whether the response has ended.
     """
 
     def __init__(self, server: Http2Server, stream_id: int, headers: dict[str, str]) -> None:
@@ -225,7 +226,7 @@ class Stream:
         self._server = server
         self._session = server.session
         self._is_overrun = False
-        self._is_finished = False
+        self.is_finished = False
         self._is_closed = False
         self._unsent_data: memoryview | None = None
         self._unsent_trailers: Headers | None = None
@@ -270,6 +271,21 @@ class Stream:
             if self._unsent_data:
                 await self._drain(body.account)
 
+    def try_send_whole(self, headers: Headers, body: ResponseBody, trailers: Headers) -> bool:
+        """Send a complete response in one step. Return False if it is large or must wait."""
+        self._check_open()
+        window = self._session.stream_remote_window_size(self.id)
+        if body.size >= min(window, self._server.capacity(), _FRAME_BYTES):
+            return False
+        self.has_sent_headers = True
+        self.is_finished = True
+        self._session.send_response(self.id, headers)
+        for chunk in body.chunks():
+            self._server.send_data(self.id, chunk)
+        self._session.send_trailers(self.id, trailers)
+        self._server.flush()
+        return True
+
     def send_continue(self) -> None:
         """Ask for the body of a request that has the header `Expect: 100-continue`."""
         self._check_open()
@@ -284,13 +300,13 @@ class Stream:
         """
         self._check_open()
         if not self.has_sent_headers:
-            self._is_finished = True
+            self.is_finished = True
             self._session.send_response(self.id, headers, end_stream=True)
             self._server.flush()
             return
         self._unsent_trailers = headers
         self.send_some()
-        while not self._is_finished:
+        while not self.is_finished:
             await self._wait_for_progress()
 
     async def _drain(self, account: ResourceAccount) -> None:
@@ -342,7 +358,7 @@ class Stream:
             self._unsent_data = data[max_bytes:] or None  # An empty view would retain the buffer.
         elif (trailers := self._unsent_trailers) is not None:
             self._unsent_trailers = None
-            self._is_finished = True
+            self.is_finished = True
             if trailers:
                 self._session.send_trailers(self.id, trailers)
             else:
@@ -365,7 +381,7 @@ class Stream:
     def mark_closed(self) -> None:
         """Record that the session has closed the stream, and cancel an unfinished call."""
         self._is_closed = True
-        if not self._is_finished:
+        if not self.is_finished:
             self.cancel()
 
     def cancel(self) -> None:
@@ -392,7 +408,7 @@ class Stream:
         self._server.send_queue.pop(self, None)
         if self._is_open():
             # After a complete response, this only asks the client to stop sending (RFC 9113 §8.1).
-            code = ngh2.ErrorCode.NO_ERROR if self._is_finished else ngh2.ErrorCode.INTERNAL_ERROR
+            code = ngh2.ErrorCode.NO_ERROR if self.is_finished else ngh2.ErrorCode.INTERNAL_ERROR
             self._session.reset_stream(self.id, code)
             self._server.flush()
 
