@@ -40,9 +40,14 @@ _CONFIG = ngh2.Configuration(
 )
 _MAX_HEADER_BLOCK_BYTES = (1 + _CONFIG.max_continuations) * _FRAME_BYTES
 _IDLE_STREAM_BYTES = 512  # libnghttp2 keeps the priority of a stream that may never be opened.
+# The hash tables of streams, here and in the library, do not shrink when streams close. A small
+# table is part of a connection's fixed cost. Further slots are charged until the connection closes.
+_UNCHARGED_TABLE_SLOTS = 32
+_TABLE_SLOT_BYTES = 256
 
-# libnghttp2 limits the rate of useless frames, except for PING and SETTINGS. A token bucket limits
-# those. Sending adds tokens, because gRPC clients ping when data arrives, to measure the bandwidth.
+# A token bucket limits PING and SETTINGS, which need a reply. Other useless frames only use up their
+# sender's turns in the scheduler. Sending adds tokens, because gRPC clients ping when data arrives,
+# to measure the bandwidth.
 _MAX_TOKENS = 4_096
 _TOKENS_PER_S = 100
 _TOKENS_PER_SENT_FRAME = 4
@@ -80,6 +85,7 @@ class Http2Server(asyncio.Protocol):
         self._serve = serve
         self._loop = asyncio.get_running_loop()
         self._streams: dict[int, Stream] = {}
+        self._table_slots = _UNCHARGED_TABLE_SLOTS
         self._is_writable = True
         self._tokens = float(_MAX_TOKENS)
         self._refilled_s = monotonic()
@@ -180,6 +186,9 @@ class Http2Server(asyncio.Protocol):
         stream = Stream(self, event.stream_id, headers)
         stream.at_eof = event.end_stream
         self._streams[stream.id] = stream
+        if len(self._streams) > self._table_slots:
+            self._table_slots += 1
+            self.connection.account.charge(_TABLE_SLOT_BYTES)
         stream.task = self._loop.create_task(self._run(stream))
 
     async def _run(self, stream: "Stream") -> None:

@@ -176,6 +176,23 @@ def test_streams_are_not_limited() -> None:
     asyncio.run(scenario())
 
 
+def test_stream_tables_stay_charged_for_their_peak_size() -> None:
+    """Otherwise, each idle connection could keep hundreds of kilobytes outside of any limit."""
+    burst = 100
+
+    async def scenario() -> None:
+        client = Client(Budgets(), respond_empty)
+        charges = []
+        for total in (burst, 2 * burst):
+            for _ in range(burst):
+                client.request()
+            await client.wait_for(events.StreamEnded, total)
+            charges.append(client.connection.account.used_bytes)
+        assert charges[0] == charges[1] > 0
+
+    asyncio.run(scenario())
+
+
 def test_priorities_of_idle_streams_are_charged() -> None:
     async def scenario() -> None:
         client = Client(Budgets(), respond_empty)
