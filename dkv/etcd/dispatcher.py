@@ -18,7 +18,7 @@ from typing import Protocol, TypeVar
 from google.protobuf.message import Message
 
 from dkv.client import RequestError
-from dkv.etcd.auth.authenticator import LONG_LIVED_METHODS, Authenticator
+from dkv.etcd.auth.authenticator import LONG_LIVED_METHODS, PUBLIC_METHODS, Authenticator
 from dkv.etcd.auth.caller import Caller
 from dkv.etcd.budgets import FLAT_MESSAGE_BYTES, Budgets, ResourceAccount
 from dkv.etcd.call import Call
@@ -327,7 +327,10 @@ class Dispatcher:
             request = await _receive_unary(exchange, call)
             size = self._charge_request(request, account)
             running.needs_leader |= type(request) is pb.RangeRequest and not request.serializable
-        connection.begin_call()
+        # Calls protect their connection from eviction, unless even a revoked user can make them.
+        protects_connection = method.name not in PUBLIC_METHODS
+        if protects_connection:
+            connection.begin_call()
         try:
             if method.streams_responses:
                 async with aclosing(HANDLERS[method.name](call, request)) as responses:
@@ -347,7 +350,8 @@ class Dispatcher:
             error.__traceback__ = None
             raise
         finally:
-            connection.end_call()
+            if protects_connection:
+                connection.end_call()
 
     def _charge_request(self, request: Message, account: ResourceAccount) -> int:
         """Return a unary request's size in memory. Raise `EtcdError` if there is no room for it."""

@@ -45,7 +45,7 @@ _IDLE_STREAM_BYTES = 512  # libnghttp2 keeps the priority of a stream that may n
 _UNCHARGED_TABLE_SLOTS = 32
 _TABLE_SLOT_BYTES = 256
 
-# A token bucket limits PING and SETTINGS, which need a reply. Other useless frames only use up their
+# A token bucket limits PING and SETTINGS, which need a reply. Other useless frames only cost their
 # sender's turns in the scheduler. Sending adds tokens, because gRPC clients ping when data arrives,
 # to measure the bandwidth.
 _MAX_TOKENS = 4_096

@@ -13,6 +13,7 @@ import pytest
 from google.protobuf.message import Message
 from msgspec.structs import replace
 
+from dkv.etcd.budgets import ResourceAccount
 from dkv.etcd.dispatcher import CallMetadata, Dispatcher
 from dkv.etcd.errors import UNAVAILABLE
 from dkv.etcd.proto import etcd_pb2 as pb
@@ -116,6 +117,31 @@ async def test_stream_errors_are_retryable_until_first_leader(port: PortFixture)
     assert {code for code, _message in startup_errors} == {UNAVAILABLE}
     assert later_errors == {(UNAVAILABLE, "etcdserver: no leader")}
     assert startup_errors.isdisjoint(later_errors)
+
+
+@with_port
+async def test_public_calls_do_not_protect_their_connection_from_eviction(
+    port: PortFixture,
+) -> None:
+    """A revoked user can still make them, on a connection that is charged to all users' memory."""
+    dispatcher = Dispatcher(port.node)
+    budgets = dispatcher.budgets
+    connection = make_connections(budgets).open()
+    connection.assign(budgets.for_user("revoked"))
+    method = METHODS["Health.Watch"]
+    metadata = CallMetadata(connection, "", "", None, needs_leader=False)
+    exchange = FakeExchange(method.request())
+    calls = [asyncio.create_task(dispatcher.serve(method, metadata, exchange)) for _ in range(10)]
+    for _ in calls:
+        await exchange.responses.get()
+    connection.account.charge(budgets.memory.limit_bytes * 7 // 8)
+    other = ResourceAccount(budgets.for_user("other"))
+    other.charge(budgets.memory.limit_bytes // 4)
+    for call in calls:
+        call.cancel()
+    await asyncio.wait(calls)
+    assert connection.is_closing()
+    assert not other.is_closed
 
 
 def test_unsupported_method_is_named_with_an_alternative() -> None:
