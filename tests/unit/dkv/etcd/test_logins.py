@@ -21,7 +21,7 @@ from dkv.etcd.auth.caller import Identity
 from dkv.etcd.auth.passwords import _THREADS, Login, PasswordChecker, hash_password
 from dkv.etcd.auth.tokens import Tokens
 from dkv.etcd.auth.user_clients import UserClients
-from dkv.etcd.errors import EtcdError
+from dkv.etcd.errors import UNAUTHENTICATED, EtcdError
 from dkv.kv.access import Access, User, apply_change
 from dkv.limits import (
     ETCD_MAX_LOGINS,
@@ -39,6 +39,7 @@ from dkv.messages.entries import TRUSTED_CALLER
 from dkv.protocol import ops
 from tests.support.etcd.handlers import PortFixture, expect_error, with_port
 from tests.support.etcd.passwords import cheap_hash
+from tests.support.etcd.secured_port import connect
 
 KEY = SigningKey(bytes(32))
 PUBLIC_KEY = bytes(KEY.verify_key)
@@ -225,3 +226,21 @@ async def test_failed_login_is_logged(port: PortFixture) -> None:
         await expect_error(Authenticator(port.node).log_in("web", "wrong", "10.0.0.7"))
     template, *arguments = logger.warning.call_args.args
     assert template % tuple(arguments) == "authentication failed for web from 10.0.0.7"
+
+
+@with_port
+async def test_calls_on_one_connection_keep_their_own_identities(port: PortFixture) -> None:
+    """A proxy sends the calls of many clients on one connection."""
+    port.node.settings = port.node.settings._replace(keys=("", "", ""))
+    authenticator = Authenticator(port.node, clock=lambda: 10.0)
+    connection = connect("proxy")
+    await port.kv.access.user_add("proxy")
+    tokens = {"proxy": ""}
+    for name in ("ann", "bob"):
+        await port.kv.access.user_add(name, cheap_hash("sesame"))
+        tokens[name] = await authenticator.log_in(name, "sesame", "")
+    for name in ("ann", "bob", "proxy", "ann"):
+        assert (await authenticator.authenticate("KV.Put", tokens[name], connection)).user == name
+    for token in (tokens["ann"][:-4], "é"):
+        error = await expect_error(authenticator.authenticate("KV.Put", token, connection))
+        assert error.code == UNAUTHENTICATED
