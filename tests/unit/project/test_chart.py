@@ -241,6 +241,7 @@ def test_etcd_port_reads_its_secret(values: str, secret: str, files: dict[str, s
     [mount] = [m for m in node["volumeMounts"] if m["name"] == volume["name"]]
     assert "subPath" not in mount, "a subPath mount would not see renewed certificates"
     variables = {v["name"]: v["value"] for v in node["env"] if v["name"].startswith("DKV_ETCD_")}
+    assert variables.pop("DKV_ETCD_MEMORY_MAX") == "512MiB"
     assert variables == {
         f"DKV_ETCD_{k}": f"{mount['mountPath']}/{file}" for k, file in files.items()
     }
@@ -251,7 +252,6 @@ def test_etcd_port_can_require_certificates() -> None:
     [node] = _containers(_pods(_render(values))["StatefulSet/dkv"])
     assert {"name": "DKV_ETCD_CLIENT_CERT_AUTH", "value": "true"} in node["env"]
     assert {"name": "DKV_ETCD_SHARED_USER", "value": "apps"} in node["env"]
-    assert {"name": "DKV_ETCD_MEMORY_MAX", "value": "512MiB"} in node["env"]
 
 
 @pytest.mark.parametrize(("replicas", "min_available"), [(1, 0), (2, 2), (4, 3), (9, 8)])

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from dkv.backup.agent.metrics import BACKUP_METRICS
+from dkv.etcd.metrics import ETCD_METRICS
 from dkv_actors.process.metrics import METRICS
 from dkv_cli.node.main import dkv
 from tests.support.alerts import RULES
@@ -144,6 +145,7 @@ def test_dashboard_has_own_key_and_logs_no_link() -> None:
 # -- metrics ---------------------------------------------------------------------------------------
 def test_grafana_and_alerts_use_existing_metrics() -> None:
     metric_names = {metric.name for metric in (*METRICS, *BACKUP_METRICS)}
+    metric_names |= {metric.description.name for metric in ETCD_METRICS}
     for file in ("alerts.yml", "grafana/dkv.json"):
         references = set(re.findall(r"dkv_\w+", (COMPOSE_DIRECTORY / file).read_text()))
         references.discard("dkv_runbook_url")  # An external label.
