@@ -19,6 +19,7 @@ import asyncio
 import gc
 from collections.abc import Callable
 from enum import IntEnum, auto
+from functools import partial
 from time import monotonic
 
 from dkv import limits
@@ -31,6 +32,7 @@ from dkv.host.heap import trim_heap
 _PRESSURE_FRACTION = 1 / 4
 _READS_FRACTION = 3 / 4
 _EVENTS_FRACTION = 7 / 8
+_WRITES_FRACTION = 1 / 32  # As encoded. A running write takes three times as much.
 # Eviction sorts all accounts, so it frees a little extra in order to run less often.
 _AFTER_EVICTION_FRACTION = 31 / 32
 
@@ -61,6 +63,29 @@ _MAX_IN_FLIGHT = {
 }
 
 
+class ByteSemaphore:
+    """Admits callers in order, while their sizes fit a limit. A larger one is admitted alone."""
+
+    def __init__(self, limit_bytes: int) -> None:
+        self._limit_bytes = limit_bytes
+        self._used_bytes = 0
+        self._first_waiter = asyncio.Lock()
+        self._released = asyncio.Event()
+
+    async def acquire(self, size: int) -> Callable[[], None]:
+        """Wait until `size` bytes are free, and take them. Return a function to release them."""
+        async with self._first_waiter:
+            while self._used_bytes and self._used_bytes + size > self._limit_bytes:
+                self._released.clear()
+                await self._released.wait()
+        self._used_bytes += size
+        return partial(self._release, size)
+
+    def _release(self, size: int) -> None:
+        self._used_bytes -= size
+        self._released.set()
+
+
 class MemoryPool:
     """Memory that calls and connections share.
 
@@ -68,9 +93,9 @@ class MemoryPool:
     they could fill the pool with partial responses, none of which could finish. So, by usage:
 
         above 1/4   large responses are read one at a time, in order; other large reads wait
-        above 3/4   that one read also waits, as long as any response is being sent
+        above 3/4   that one read also waits, as long as a large response is being sent
         above 7/8   watches queue no events, and read them from history later
-        above all   accounts are evicted, because incoming requests cannot wait
+        above all   accounts are evicted, because streams and small requests cannot wait
 
     Invariants:
 
@@ -78,7 +103,8 @@ class MemoryPool:
       together, and one response may take at most half.
     - There is no deadlock. Reads wait for `exclusive_reader`, which waits only for responses that
       are being sent. Those wait only for their clients, and `evict_stalled` limits that time.
-    - Only `reserve` waits, so writes, lease renewals and small reads never do.
+    - A large write waits for earlier ones before it does anything else, so no read waits for it.
+    - Lease renewals, and other calls with small requests and responses, never wait.
 
     Attributes:
         limit_bytes: The size of the pool.
@@ -87,6 +113,7 @@ class MemoryPool:
         accounts: The open accounts, oldest first.
         stalled: Accounts that wait for their client to read; see `ResourceAccount.begin_stall`.
         exclusive_reader: The only account that may reserve memory above the first quarter.
+        large_writes: Admits large gRPC writes before their requests are received.
     """
 
     def __init__(self, limit_bytes: int, eviction_reason: str) -> None:
@@ -96,6 +123,7 @@ class MemoryPool:
         self.accounts: dict[ResourceAccount, None] = {}
         self.stalled: dict[ResourceAccount, Callable[[], bool] | None] = {}
         self.exclusive_reader: ResourceAccount | None = None
+        self.large_writes = ByteSemaphore(int(limit_bytes * _WRITES_FRACTION))
         self._eviction_reason = eviction_reason
         # Unlike a lock, a semaphore stays `locked` while it is passed to the next waiter.
         self._exclusive_slot = asyncio.Semaphore()
@@ -141,9 +169,10 @@ class MemoryPool:
 
     def begin_sending(self, account: "ResourceAccount") -> None:
         """Record that a response is complete, so that only its client can delay its release."""
-        if not account.is_closed:
+        # Neither waiting for a small response nor evicting its call would make room for a read.
+        if account.used_bytes > limits.ETCD_SMALL_RESPONSE_BYTES and not account.is_urgent:
             self._senders.add(account)
-            self._release_exclusive_slot(account)
+        self._release_exclusive_slot(account)
 
     def end_response(self, account: "ResourceAccount") -> None:
         """Record that a response has been sent or discarded."""

@@ -33,6 +33,7 @@ from dkv.etcd.errors import (
     EtcdError,
     ResponseTooLargeError,
     no_leader,
+    request_too_slow,
     to_etcd_error,
     too_many_requests,
 )
@@ -445,8 +446,7 @@ async def _receive_unary(exchange: Exchange, call: Call) -> Message:
     # The caller was authenticated when the headers arrived. Without a time limit, a client could
     # send the headers now, and hold back the request until after its credential has expired.
     if monotonic() - start_s > ETCD_MAX_REQUEST_S:
-        text = f"the request body took more than {ETCD_MAX_REQUEST_S}s to arrive; retry the request"
-        raise EtcdError(UNAVAILABLE, f"etcdserver: dkv: {text}")
+        raise request_too_slow()
     return request
 
 

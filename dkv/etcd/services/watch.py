@@ -25,6 +25,7 @@ from dkv.client import Compacted, Denied, Invalid, RequestError, Response
 from dkv.etcd.budgets import RequestKind
 from dkv.etcd.call import Call, estimate_result_bytes
 from dkv.etcd.errors import UNAVAILABLE, EtcdError, to_etcd_error, too_many_requests
+from dkv.etcd.logging_config import throttled_logger
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.etcd.services.watch_feed import Feed, watch_weight
@@ -462,6 +463,12 @@ class _Stream:
         except Compacted as error:
             self._cancel(watch, compact_revision=max(error.oldest_revision, 1))
         except RevisionTooLargeError:
+            throttled_logger.warning(
+                "cancelled a watch because the events of revision %d exceed %d MiB; "
+                "raise --etcd-memory-max",
+                watch.position.revision + 1,
+                self.feed.limits.revision_bytes // MIB,
+            )
             # Report the oversized revision as compacted, so that the client lists the keys again.
             # That revision is at position + 1, so the first readable one is at position + 2.
             self._cancel(watch, compact_revision=watch.position.revision + 2)

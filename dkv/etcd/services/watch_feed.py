@@ -72,7 +72,7 @@ class WatchLimits(NamedTuple):
     watches_per_stream: int = limits.MAX_WATCHES_PER_CONNECTION
     stream_bytes: int = limits.ETCD_STREAM_QUEUE_BYTES
     recent_bytes: int = limits.ETCD_RECENT_BYTES
-    revision_bytes: int = limits.ETCD_MAX_REVISION_BYTES
+    revision_bytes: int = limits.ETCD_MIN_REVISION_BYTES
     fragment_bytes: int = limits.ETCD_FRAGMENT_BYTES
     progress_s: float = 5.0
 
@@ -116,7 +116,8 @@ class Feed:
     """
 
     def __init__(self, node: NodeView) -> None:
-        self.limits = WatchLimits()
+        share_bytes = node.settings.memory_bytes // limits.ETCD_REVISION_MEMORY_DIVISOR
+        self.limits = WatchLimits(revision_bytes=max(share_bytes, limits.ETCD_MIN_REVISION_BYTES))
         self.position = _NO_POSITION
         self.progress_waiters: set[asyncio.Event] = set()
         self._node = node

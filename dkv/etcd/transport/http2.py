@@ -25,11 +25,12 @@ Headers = tuple[tuple[bytes, bytes], ...]
 _MAX_UNREAD_BYTES = 2 * MAX_REQUEST_BYTES
 _CANCEL_RETRY_S = 0.1
 _FRAME_BYTES = 16 * KIB  # HTTP/2's default for the largest frame.
-_WINDOW_BYTES = 4 * MIB  # A request of the default maximum size never waits for a round trip.
+INITIAL_WINDOW_BYTES = 64 * KIB  # How much of a request may arrive although its stream is paused.
+_WINDOW_BYTES = 4 * MIB  # Of the connection, and of a resumed stream.
 # As in etcd, the number of streams is not limited. Their memory is.
 _SETTINGS = {
     ngh2.Setting.MAX_HEADER_LIST_SIZE: ETCD_MAX_HEADER_BYTES,
-    ngh2.Setting.INITIAL_WINDOW_SIZE: _WINDOW_BYTES,
+    ngh2.Setting.INITIAL_WINDOW_SIZE: INITIAL_WINDOW_BYTES,
 }
 _CONFIG = ngh2.Configuration(
     max_inbound_header_list_size=ETCD_MAX_HEADER_BYTES,
@@ -263,6 +264,19 @@ class Stream:
         del self.unread[:end]
         self.connection.account.charge(-end)
         return data
+
+    def pause_reading(self) -> None:
+        """Stop extending the client's window. The connection's other streams are not affected."""
+        self._set_receive_window(0)
+
+    def resume_reading(self) -> None:
+        """Let the client send the rest of a large request."""
+        self._set_receive_window(_WINDOW_BYTES)
+
+    def _set_receive_window(self, size: int) -> None:
+        self._check_open()
+        self._session.set_local_window_size(size, stream_id=self.id)
+        self._server.flush()
 
     # -- The response ----------------------------------------------------------------------------
     async def send(self, headers: Headers, body: ResponseBody) -> None:

@@ -116,3 +116,13 @@ def test_memory_metric_includes_the_port(small_node: Cluster) -> None:
     pages = sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids)
     reported = read_metric(small_node, "n1", "process_resident_memory_bytes")
     assert reported == pytest.approx(pages * PAGESIZE, rel=0.1)
+
+
+def test_concurrent_large_writes_succeed(small_node: Cluster) -> None:
+    def write(_client: int) -> None:
+        etcd("KV.Put", timeout=_TIMEOUT_S, key=b"k", value=VALUE)
+
+    count = 150  # These requests exceed the limit.
+    with small_node.etcd.grpc() as etcd, ThreadPoolExecutor(count) as pool:
+        list(pool.map(write, range(count)))
+    assert "--etcd-memory-max" not in small_node.read_log("n1")

@@ -152,6 +152,17 @@ async def test_read_does_not_wait_for_memory_that_idle_streams_hold(budgets: Bud
     assert not budgets.memory.would_wait(ResourceAccount(streams.budget), MIB)
 
 
+@with_budgets
+async def test_read_does_not_wait_for_renewals_or_small_responses(budgets: Budgets) -> None:
+    memory = budgets.memory
+    memory.limit_bytes = 16 * MIB
+    renewals, small = (open_account(budgets.for_user("web"), size) for size in (13 * MIB, 100))
+    renewals.is_urgent = True
+    memory.begin_sending(renewals)
+    memory.begin_sending(small)
+    assert not memory.would_wait(ResourceAccount(small.budget), MIB)
+
+
 # -- connections ----------------------------------------------------------------------------------
 def busy_connection(connections: Connections, user: str) -> Connection:
     connection = connections.open()

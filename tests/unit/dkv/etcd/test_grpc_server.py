@@ -29,7 +29,6 @@ def test_call_finishes_if_stalled_connection_closes_while_call_is_aborted() -> N
             except TimeoutError:
                 raise too_many_requests() from None
 
-        # `Budgets` enforces the per-user resource limits, which play no role here.
         connection = Connections(10, Budgets(), Mock()).open()
         server = Http2Server(connection, partial(serve_grpc, Mock(serve=serve)))
         server.connection_made(connection)

@@ -18,6 +18,7 @@ from h2.settings import SettingCodes
 from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.transport.connection import Connections
+from dkv.etcd.transport.grpc_server import serve_grpc
 from dkv.etcd.transport.http2 import Http2Server, Stream
 from dkv.etcd.transport.json_http2 import serve_json
 from dkv.etcd.transport.response_body import ResponseBody
@@ -48,10 +49,19 @@ class Client:
     ) -> int:
         stream_id = self.h2.get_next_available_stream_id()
         headers = {":method": method, ":path": path, ":scheme": "http", ":authority": authority}
+        if path.startswith("/etcdserverpb."):
+            headers["content-type"] = "application/grpc"
         self.h2.send_headers(stream_id, list(headers.items()))
         if body is not None:
             self.h2.send_data(stream_id, body, end_stream=True)
         return stream_id
+
+    def upload(self, stream_id: int, data: bytes) -> bytes:
+        """Send as much as flow control permits, and return the rest."""
+        while size := min(len(data), self.h2.local_flow_control_window(stream_id), 16 * KIB):
+            self.h2.send_data(stream_id, data[:size], end_stream=size == len(data))
+            data = data[size:]
+        return data
 
     def flush(self) -> None:
         self.server.data_received(self.h2.data_to_send())
@@ -297,3 +307,29 @@ async def test_response_to_head_has_no_body(port: PortFixture) -> None:
     [response] = await client.wait_for(events.ResponseReceived)
     assert dict(response.headers)[b":status"] == b"200"
     assert response.stream_ended
+
+
+@with_port
+async def test_large_write_stays_with_its_client_until_there_is_memory(port: PortFixture) -> None:
+    def start_put(size: int) -> tuple[int, bytes]:
+        stream_id = client.request("POST", "/etcdserverpb.KV/Put", body=None)
+        request = raw.encode_request("KV.Put", {"key": b"k", "value": bytes(size)})
+        client.h2.send_data(stream_id, request[:KIB])
+        return stream_id, request[KIB:]
+
+    dispatcher = Dispatcher(port.node)
+    memory = dispatcher.budgets.memory
+    client = Client(dispatcher.budgets, partial(serve_grpc, dispatcher))
+    release = await memory.large_writes.acquire(memory.limit_bytes)
+    large, rest = start_put(100 * KIB)
+    for count in range(1, 4):  # Small writes on the same connection do not wait.
+        start_put(1)
+        await client.wait_for(events.TrailersReceived, count)
+        rest = client.upload(large, rest)
+    assert rest
+    release()
+    await async_wait_until(lambda: client.h2.local_flow_control_window(large), "the window opens")
+    client.upload(large, rest)
+    trailers = await client.wait_for(events.TrailersReceived, 4)
+    assert trailers[-1].headers == [(b"grpc-status", b"0")]
+    await memory.large_writes.acquire(memory.limit_bytes)  # The write has released its memory.

@@ -10,7 +10,7 @@ Queued events are limited per stream (`stream_bytes`), and are charged three tim
 
 import asyncio
 from itertools import count
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -21,6 +21,7 @@ from dkv.etcd.call import Call
 from dkv.etcd.errors import UNAVAILABLE, EtcdError
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.watch import _Stream
+from dkv.etcd.services.watch_feed import Feed
 from dkv.kv.revision_gaps import Gap, RevisionGaps
 from dkv.protocol import ops
 from dkv.protocol.results import WatchResult
@@ -469,6 +470,11 @@ async def test_a_revision_that_is_too_large_cancels_only_its_watches(port: Watch
     cancelled, events, _progress = await stream.read_until_progress()
     assert (cancelled["watch_id"], cancelled["compact_revision"]) == (0, 13)
     assert (events["watch_id"], len(events["events"])) == (1, 10)
+
+
+def test_revision_size_limit_grows_with_the_memory_limit() -> None:
+    node = Mock(settings=Mock(memory_bytes=2**31))
+    assert Feed(node).limits.revision_bytes == 2**27
 
 
 @with_watch_port
