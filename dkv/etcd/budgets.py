@@ -104,7 +104,7 @@ class MemoryPool:
     - There is no deadlock. Reads wait for `exclusive_reader`, which waits only for responses that
       are being sent. Those wait only for their clients, and `evict_stalled` limits that time.
     - A large write waits for earlier ones before it does anything else, so no read waits for it.
-    - Lease renewals, and other calls with small requests and responses, never wait.
+    - Lease renewals, small puts and small reads never wait.
 
     Attributes:
         limit_bytes: The size of the pool.

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from operator import eq, gt, lt, ne
 from typing import Any
 
+from dkv.client import Response
 from dkv.errors import Code, Rejected, RequestError
 from dkv.etcd.call import Call, estimate_result_bytes
 from dkv.etcd.errors import (
@@ -29,6 +30,7 @@ from dkv.etcd.services.validation import DUPLICATE_KEY, KEY_NOT_FOUND
 from dkv.limits import (
     INT_MAX,
     MAX_IMPLICIT_KEY_BYTES,
+    MAX_LIST_BYTES,
     MAX_TXN_DEPTH,
     MAX_TXN_KEYS,
     MAX_TXN_PARTS,
@@ -112,9 +114,7 @@ async def commit_txn(call: Call, request: pb.TxnRequest) -> TxnResult:
     body = _translate_txn(request, call.node.max_key_bytes)
     try:
         if classify_txn(body).writes:
-            reply = await call.execute(body)
-            # A write cannot be repeated, so its result cannot wait for memory.
-            call.charge_response(estimate_result_bytes(reply.result))
+            reply = await _execute_write(call, body, _returns_many_keys(request))
         else:
             # A read-only transaction bypasses the Raft log.
             reply = await call.read(
@@ -129,6 +129,27 @@ async def commit_txn(call: Call, request: pb.TxnRequest) -> TxnResult:
             raise invalid_argument(DUPLICATE_KEY) from error
         raise
     return TxnResult.from_wire(reply.result)
+
+
+async def _execute_write(call: Call, body: TxnBody, returns_many_keys: bool) -> Response:
+    # Unlike a read, a write cannot be repeated, so it must wait for memory before it is sent.
+    reserved_bytes = MAX_LIST_BYTES if returns_many_keys else 0
+    if reserved_bytes:
+        await call.account.budget.memory.reserve(call.account, reserved_bytes)
+    reply = await call.execute(body)
+    call.charge_response(estimate_result_bytes(reply.result) - reserved_bytes)
+    return reply
+
+
+def _returns_many_keys(request: pb.TxnRequest) -> bool:
+    """Return whether any range can return several keys. Those of locks and Kubernetes cannot."""
+    for op in (*request.success, *request.failure):
+        read = op.request_range
+        if read.range_end and read.limit != 1 and not read.count_only:
+            return True
+        if op.HasField("request_txn") and _returns_many_keys(op.request_txn):
+            return True
+    return False
 
 
 def _is_serializable(request: pb.TxnRequest) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from random import Random
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from h2 import events
@@ -15,6 +15,7 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.settings import SettingCodes
 
+from dkv.etcd.auth.authenticator import Authenticator
 from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.transport.connection import Connections
@@ -309,6 +310,7 @@ async def test_response_to_head_has_no_body(port: PortFixture) -> None:
     assert response.stream_ended
 
 
+@patch.object(Authenticator, "allows_anonymous", True)
 @with_port
 async def test_large_write_stays_with_its_client_until_there_is_memory(port: PortFixture) -> None:
     def start_put(size: int) -> tuple[int, bytes]:

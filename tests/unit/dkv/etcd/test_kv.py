@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from dkv.client import Code, Do, Response, Uncertain
-from dkv.etcd.budgets import Budgets
+from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.call import Call
 from dkv.etcd.errors import INVALID_ARGUMENT, OUT_OF_RANGE, RESOURCE_EXHAUSTED, UNAVAILABLE
 from dkv.etcd.node_view import NodeView
@@ -259,11 +259,17 @@ def test_response_size_is_limited(port: KvFixture) -> None:
     assert "the write was applied, but the response exceeds dkv's limit of 8 MiB" in message
 
 
+def fill_memory(port: KvFixture) -> ResourceAccount:
+    """Return the account of an unread response that takes nearly all memory."""
+    slow = Call(port.node, port.node.kv).account
+    slow.charge(slow.budget.memory.limit_bytes - MIB)
+    slow.budget.memory.begin_sending(slow)
+    return slow
+
+
 def test_read_that_waits_for_memory_keeps_no_result(port: KvFixture) -> None:
     async def read_behind_slow_client() -> pb.RangeResponse:
-        slow = Call(port.node, port.node.kv).account
-        slow.charge(slow.budget.memory.limit_bytes - MIB)
-        slow.budget.memory.begin_sending(slow)
+        slow = fill_memory(port)
         read = asyncio.create_task(kv.range_(port.call, pb.RangeRequest(key=b"k")))
         while not (slow.budget.memory.exclusive_reader or read.done()):
             await asyncio.sleep(0)
@@ -274,6 +280,20 @@ def test_read_that_waits_for_memory_keeps_no_result(port: KvFixture) -> None:
     port.admin.put(b"k", bytes(100 * KIB))
     assert port.run(read_behind_slow_client()).kvs[0].value == b"newer"
     assert port.call.account.used_bytes < KIB
+
+
+def test_txn_that_lists_keys_waits_for_memory_before_it_writes(port: KvFixture) -> None:
+    async def write_behind_slow_client() -> None:
+        slow = fill_memory(port)
+        request = pb.TxnRequest(success=[put(b"k"), {"request_range": ALL_KEYS}])
+        write = asyncio.create_task(kv.txn(port.call, request))
+        await asyncio.sleep(0)
+        assert not port.call.ops
+        slow.close()
+        assert (await write).succeeded
+
+    port.run(write_behind_slow_client())
+    assert port.call.account.used_bytes < 10 * KIB
 
 
 # -- writes ---------------------------------------------------------------------------------------
