@@ -39,7 +39,9 @@ class Client:
 
     def stream(self, path: str) -> Generator[bytes, None, None]:
         """Yield the lines of a response, which gets its own connection."""
-        with closing(self._api.connect()) as connection, connection.open(path) as response:
+        # An idle watch that timed out could not resume after a compaction.
+        connection = self._api.connect(timeout_s=None)
+        with closing(connection), connection.open(path) as response:
             _check_status(response)
             yield from response
 

@@ -23,11 +23,11 @@ _TIMEOUT_S = 60
 class Connection:
     """A connection to an API server. After `close`, the next request connects again."""
 
-    def __init__(self, port: int, token: str) -> None:
+    def __init__(self, port: int, token: str, timeout_s: float | None) -> None:
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.check_hostname = False
         tls.verify_mode = ssl.CERT_NONE
-        self._http = HTTPSConnection("127.0.0.1", port, timeout=_TIMEOUT_S, context=tls)
+        self._http = HTTPSConnection("127.0.0.1", port, timeout=timeout_s, context=tls)
         self._token = token
 
     def open(self, path: str, method: str = "GET", document: Any = None) -> HTTPResponse:
@@ -124,8 +124,8 @@ class ApiServer:
         command = (self._paths["kubectl"], *options, *args)
         return run(*command, cwd=self._directory, input=json.dumps(document).encode())
 
-    def connect(self) -> Connection:
-        return Connection(self._port, self._token)
+    def connect(self, timeout_s: float | None = _TIMEOUT_S) -> Connection:
+        return Connection(self._port, self._token, timeout_s)
 
     def request(self, path: str, method: str = "GET", document: Any = None) -> tuple[int, bytes]:
         """Return the status and the body of the response."""
