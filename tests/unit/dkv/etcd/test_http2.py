@@ -124,6 +124,27 @@ def test_cancelled_stream_is_freed_without_a_garbage_collection() -> None:
         gc.enable()
 
 
+@pytest.mark.parametrize(("size", "is_sent"), [(99, True), (100, False)])
+def test_whole_response_needs_room_for_its_trailers(size: int, is_sent: bool) -> None:
+    async def respond(stream: Stream) -> None:
+        body = ResponseBody(ResourceAccount(stream.connection.account.budget))
+        body.append(bytes(size))
+        if not stream.try_send_whole(((b":status", b"200"),), body, ((b"grpc-status", b"0"),)):
+            await respond_empty(stream)
+
+    async def scenario() -> None:
+        client = Client(Budgets(), respond)
+        await client.wait_for(events.SettingsAcknowledged)
+        client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 100})
+        client.request()
+        await client.wait_for(events.ResponseReceived)
+        kinds = {type(event) for event in client.events}
+        assert events.StreamEnded in kinds
+        assert (events.DataReceived in kinds) == is_sent
+
+    asyncio.run(scenario())
+
+
 def test_small_response_does_not_wait_for_the_end_of_a_large_one() -> None:
     async def scenario() -> None:
         client = Client(Budgets(), respond_with_size_in_path)
