@@ -27,7 +27,10 @@ from dkv.etcd.scheduler import SLICE_S, TASK_OWNER, RunQueue
 from dkv.etcd.transport.tls import TlsSession, describe_handshake_error, issuer_name
 from dkv.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS, KIB
 
-IO_CHUNK_BYTES = 32 * KIB  # Size of one socket read.
+IO_CHUNK_BYTES = 32 * KIB  # The least that a client must read to count as making progress.
+# Size of one socket read. A busy user's input is parsed only every few turns, one read at a time,
+# so small reads would make a large request take seconds to arrive.
+_READ_BYTES = 256 * KIB
 _WRITE_BYTES = 128 * KIB  # Size of one socket write.
 CALL_BYTES = 20 * KIB  # Memory overhead of a call: its task, stream and headers.
 # The HTTP library parses all the input that it is given without yielding. An HTTP/2 frame of only
@@ -65,7 +68,7 @@ class Connections:
         self.budgets = budgets
         self.protocol_factory = protocol_factory
         self.all: set[Connection] = set()
-        self.read_buffer = memoryview(bytearray(IO_CHUNK_BYTES))
+        self.read_buffer = memoryview(bytearray(_READ_BYTES))
         self.unauthenticated: dict[Connection, None] = {}  # An ordered set, oldest first.
         # The distinct certificates of closed authenticated connections, until they are reported.
         self._closed_certificates: dict[object, dict[str, Any]] = {}
