@@ -329,7 +329,8 @@ def test_json_stream_does_not_retain_served_requests(fresh_node: Cluster) -> Non
 
 def test_partial_requests_use_bounded_memory_and_block_no_client(node: Cluster) -> None:
     memory = MemoryMonitor(node.etcd.pid())
-    partial_grpc = PREFACE + raw.call(1, PUT_HEADERS, (2 * MIB).to_bytes(5) + bytes(MIB), 0)
+    headers = raw.header_block("KV.Range")  # Flow control would hold back a put.
+    partial_grpc = PREFACE + raw.call(1, headers, (2 * MIB).to_bytes(5) + bytes(MIB), 0)
     partial_json = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
     with ExitStack() as stack, node.etcd.json() as bystander:
         assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
