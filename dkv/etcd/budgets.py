@@ -40,6 +40,8 @@ _MAX_PROTOBUF_BYTES = 2**31 - 1
 # Every call is charged a flat size, which includes a request and a response of up to this size.
 FLAT_MESSAGE_BYTES = 3 * limits.KIB
 _LOGIN_BYTES = 128 * limits.KIB  # A connection that only logs in stays below this.
+# If all calls counted, a connection that fills the pool with them would outlast idle connections.
+_MAX_PROTECTING_CALLS = 64
 _GC_THRESHOLD_BYTES = 128 * limits.MIB
 _TRIM_THRESHOLD_BYTES = 32 * limits.MIB
 
@@ -416,7 +418,8 @@ class ResourceAccount:
         waited_s = self.waited_s(now_s)
         is_protected = self.is_urgent and waited_s < 1
         # Prefer large accounts whose client is slow, and whose eviction aborts few calls.
-        return not is_protected, self.used_bytes * (1 + 10 * waited_s) / (1 + self.calls)
+        calls = min(self.calls, _MAX_PROTECTING_CALLS)
+        return not is_protected, self.used_bytes * (1 + 10 * waited_s) / (1 + calls)
 
     def evict(self, reason: str) -> None:
         """Close the account, and abort its connection or call."""

@@ -18,7 +18,7 @@ import pytest
 from dkv.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv.etcd.errors import EtcdError
 from dkv.etcd.scheduler import BATCH_SLICE_S, TASK_OWNER, FairLoop
-from dkv.etcd.transport.connection import Connection, Connections
+from dkv.etcd.transport.connection import CALL_BYTES, Connection, Connections
 from dkv.limits import ETCD_MAX_MEMORY_WAIT_S, ETCD_SMALL_RESPONSE_BYTES, ETCD_STALL_S, MIB
 from tests.support.etcd.handlers import make_connections
 
@@ -220,3 +220,12 @@ async def test_other_users_and_renewals_overtake_a_backlog(budgets: Budgets) -> 
             start(ResourceAccount(budgets.for_user("other")), work("other")),
         )
     assert order[:3] == ["renewal", "backlog", "other"]
+
+
+def test_connection_that_fills_the_pool_with_calls_is_evicted_before_idle_ones() -> None:
+    budget = Budgets().for_user("app")
+    idle, busy = ResourceAccount(budget), ResourceAccount(budget)
+    idle.charge(2 * CALL_BYTES)
+    busy.calls = budget.memory.limit_bytes // CALL_BYTES
+    busy.charge(busy.calls * CALL_BYTES)
+    assert (idle.is_closed, busy.is_closed) == (False, True)
