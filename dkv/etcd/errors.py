@@ -85,7 +85,7 @@ class ResponseTooLargeError(EtcdError):
         super().__init__(
             RESOURCE_EXHAUSTED,
             f"etcdserver: {outcome}the response exceeds dkv's limit of {max_bytes / MIB:.0f} MiB; "
-            "request fewer keys, or raise --etcd-memory-max, of which a response may take half",
+            "request fewer keys, or raise --etcd-memory-max to over twice the response's size",
         )
 
 

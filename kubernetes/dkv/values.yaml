@@ -130,6 +130,7 @@ etcd:
   # Treat every certificate as this user until `etcdctl auth enable`. Requires clientCertAuth.
   sharedUser: ""
   # Memory for etcd clients, of which one response may take half. Raise resources.limits with it.
+  # At least 128MiB. The unit is MiB or GiB, not Kubernetes' Mi or Gi.
   memoryMax: 512MiB
 
 # Web dashboard. Generate its Secret with `dkvctl certs kubernetes --client dashboard --role reader`.

@@ -20,7 +20,16 @@ from dkv.host.files import open_input
 from dkv.host.platforms import require_posix
 from dkv.host.text import printable_lines
 from dkv.kv.retention import StorageLimits
-from dkv.limits import ETCD_DEFAULT_MEMORY_BYTES, INT_MAX, MIB, MS, RETENTION, RequestLimits, Timing
+from dkv.limits import (
+    ETCD_DEFAULT_MEMORY_BYTES,
+    ETCD_MIN_MEMORY_BYTES,
+    INT_MAX,
+    MIB,
+    MS,
+    RETENTION,
+    RequestLimits,
+    Timing,
+)
 from dkv.redaction import redact
 from dkv_cli.entry_point import LazyCommand, Program, restore_default_signals, run
 from dkv_cli.exclusive_options import resolve_exclusive_options
@@ -316,7 +325,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     show_default=True,
     metavar="SIZE",
     help="Memory for the requests, responses and watch events of etcd clients. Large reads wait "
-    "for it, and one response may take half.",
+    f"for it, and one response may take half. At least {ETCD_MIN_MEMORY_BYTES // MIB}MiB.",
 )
 @click.option(
     "--etcd-version",
