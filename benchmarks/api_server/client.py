@@ -17,9 +17,14 @@ REQUEST_ERRORS = (OSError, HTTPException, DecodeError)
 
 
 class Client:
-    """Sends requests on a pool of connections. Its methods raise `REQUEST_ERRORS`."""
+    """Sends requests on a pool of connections. Its methods raise `REQUEST_ERRORS`.
+
+    Attributes:
+        is_server_ready: While this is False, requests fail at once, as behind a load balancer.
+    """
 
     def __init__(self, api: ApiServer) -> None:
+        self.is_server_ready = True
         self._api = api
         self._idle = SimpleQueue[Connection]()
         for _ in range(CONNECTIONS):
@@ -28,6 +33,7 @@ class Client:
     def send(self, path: str, method: str = "GET", document: Document | None = None) -> Resource:
         connection = self._idle.get()
         try:
+            self._check_ready()
             response = connection.open(path, method, document)
             _check_status(response)
             return json.decode(response.read(), type=Resource)
@@ -39,6 +45,7 @@ class Client:
 
     def stream(self, path: str) -> Generator[bytes, None, None]:
         """Yield the lines of a response, which gets its own connection."""
+        self._check_ready()
         # An idle watch that timed out could not resume after a compaction.
         connection = self._api.connect(timeout_s=None)
         with closing(connection), connection.open(path) as response:
@@ -48,6 +55,10 @@ class Client:
     def close(self) -> None:
         while not self._idle.empty():
             self._idle.get().close()
+
+    def _check_ready(self) -> None:
+        if not self.is_server_ready:
+            raise ConnectionRefusedError("the API server is not ready")
 
 
 def _check_status(response: HTTPResponse) -> None:

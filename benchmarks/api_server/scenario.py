@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Event
@@ -58,6 +58,7 @@ class Scenario:
     def __init__(self, store: Dkv | Etcd, directory: Path) -> None:
         self._store = store
         self._api = ApiServer(directory, store.urls)
+        self._client = Client(self._api)
         self._watchers: list[Watcher] = []
         self._members: dict[str, set[int]] = {}  # The processes of each running member.
         self._killed_cpu_s = 0.0
@@ -76,11 +77,12 @@ class Scenario:
         with ExitStack() as stack:
             stack.callback(self._store.close)
             stack.callback(self._api.close)
+            stack.callback(self._client.close)
             self._store.start()
             for name, pid in self._store.pids.items():
                 self._members[name] = machine.with_descendants([pid])
             yield self._measure("Start", self._bootstrap)
-            load = Load(stack.enter_context(closing(Client(self._api))), size)
+            load = Load(self._client, size)
             self._start_watchers(load.watchers, stack)
             yield self._measure("Create the objects", lambda: _check(load.create_objects()))
             yield self._measure("Steady traffic", lambda: _run_steadily(load, seconds))
@@ -117,9 +119,12 @@ class Scenario:
 
     def _restart_api_server(self) -> None:
         self._api.close()
+        # Otherwise the number of requests that reach a store would depend on the startup time.
+        self._client.is_server_ready = False
         for watcher in self._watchers:
             watcher.expect_restart()
         self._start_api_server()
+        self._client.is_server_ready = True
 
     def _kill_leader(self) -> None:
         leader = self._store.leader()
