@@ -13,13 +13,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from dkv.client import AsyncClient
 from dkv.errors import FatalError
 from dkv.etcd.auth.authenticator import Authenticator
 from dkv.etcd.certificates import monitor_certificates
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.health import send_heartbeats
 from dkv.etcd.logging_config import configure_logging, throttled_logger
+from dkv.etcd.node_client import NodeClient
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.scheduler import FairLoop
 from dkv.etcd.settings import PortSettings
@@ -66,9 +66,9 @@ async def _serve(settings: PortSettings) -> int:
         return 1
     if settings.keys is None:
         # The node runs without CurveZMQ keys. `pin` keeps the client from using other members.
-        kv = AsyncClient(settings.endpoint, insecure=True, pin=True)
+        kv = NodeClient(settings.endpoint, insecure=True, pin=True)
     else:
-        kv = AsyncClient.with_keys(settings.endpoint, *(key.encode() for key in settings.keys))
+        kv = NodeClient.with_keys(settings.endpoint, *(key.encode() for key in settings.keys))
     # The view caches what polling learns about the node, and holds process-wide singletons.
     node = NodeView(kv, settings)
     dispatcher = Dispatcher(node)

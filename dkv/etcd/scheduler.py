@@ -32,9 +32,6 @@ T = TypeVar("T")
 _LOGIN_PARSE_CALLS = 8
 # A queue's turn has three time slices: parsing input, urgent tasks and normal tasks.
 SLICE_S = 0.005
-# The requests that a user's tasks make in one slice reach the node as one batch. Each batch costs
-# the cluster a round of messages, so the slice for a user's normal tasks is longer.
-BATCH_SLICE_S = 3 * SLICE_S
 # A backlog of tasks has priority over new input. The backlog may never clear, however, and the
 # input may contain lease renewals, so input is still parsed once in this many turns.
 _MAX_TURNS_WITHOUT_INPUT = 8
@@ -101,13 +98,11 @@ class RunQueue:
     Args:
         prefers_new_sources: Parse logins in progress first, then the connection that has used the
             least time. This lets a client log in despite any number of flooding connections.
-            If False, busy connections get equal time, regardless of their past use, and tasks get
-            a longer slice.
+            If False, busy connections get equal time, regardless of their past use.
     """
 
     def __init__(self, prefers_new_sources: bool = False) -> None:
         self._prefers_new_sources = prefers_new_sources
-        self._normal_slice_s = SLICE_S if prefers_new_sources else BATCH_SLICE_S
         self._urgent: deque[_Step] = deque()
         self._normal: deque[_Step] = deque()
         self._sources: list[_QueuedSource] = []  # A min-heap.
@@ -152,12 +147,12 @@ class RunQueue:
             if not self._debt_s:
                 if self._backlogged_turns % _MAX_TURNS_WITHOUT_INPUT == 0:
                     self._parse_sources()
-                is_urgent_done = _run_steps(self._urgent, SLICE_S)
-                is_normal_done = _run_steps(self._normal, self._normal_slice_s)
+                is_urgent_done = _run_steps(self._urgent)
+                is_normal_done = _run_steps(self._normal)
                 is_done = is_urgent_done and is_normal_done
                 self._backlogged_turns = 0 if is_done else self._backlogged_turns + 1
                 self._debt_s = perf_counter() - start_s
-            self._debt_s = max(self._debt_s - (2 * SLICE_S + self._normal_slice_s), 0)
+            self._debt_s = max(self._debt_s - 3 * SLICE_S, 0)
         finally:
             self._is_scheduled = False
             if self._urgent or self._normal or self._sources:
@@ -175,9 +170,9 @@ class RunQueue:
             source.virtual_time_s += now_s - start_s
 
 
-def _run_steps(steps: deque[_Step], slice_s: float) -> bool:
+def _run_steps(steps: deque[_Step]) -> bool:
     """Run the steps that are queued now. Returns False if the time slice was too short."""
-    end_s = perf_counter() + slice_s
+    end_s = perf_counter() + SLICE_S
     for _ in range(len(steps)):
         step = steps.popleft()
         if not step.handle.cancelled():

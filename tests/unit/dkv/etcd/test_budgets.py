@@ -17,7 +17,7 @@ import pytest
 
 from dkv.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv.etcd.errors import EtcdError
-from dkv.etcd.scheduler import BATCH_SLICE_S, TASK_OWNER, FairLoop
+from dkv.etcd.scheduler import SLICE_S, TASK_OWNER, FairLoop
 from dkv.etcd.transport.connection import CALL_BYTES, Connection, Connections
 from dkv.limits import ETCD_MAX_MEMORY_WAIT_S, ETCD_SMALL_RESPONSE_BYTES, ETCD_STALL_S, MIB
 from tests.support.etcd.handlers import make_connections
@@ -215,7 +215,7 @@ async def test_other_users_and_renewals_overtake_a_backlog(budgets: Budgets) -> 
     with patch("dkv.etcd.scheduler.perf_counter", return_value=0.0) as clock:
         await asyncio.gather(
             # Each of these tasks overruns a time slice of the scheduler.
-            *[start(greedy, work("backlog", 2 * BATCH_SLICE_S)) for _ in range(5)],
+            *[start(greedy, work("backlog", 2 * SLICE_S)) for _ in range(5)],
             start(renewal, work("renewal")),
             start(ResourceAccount(budgets.for_user("other")), work("other")),
         )

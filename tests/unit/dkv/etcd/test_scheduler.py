@@ -10,7 +10,7 @@ import pytest
 from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.call import Call
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.scheduler import BATCH_SLICE_S, TASK_OWNER, FairLoop, RunQueue
+from dkv.etcd.scheduler import SLICE_S, TASK_OWNER, FairLoop, RunQueue
 from dkv.etcd.services.registry import HANDLERS
 from tests.support.etcd.handlers import PortFixture, with_port
 from tests.support.etcd.secured_port import secured_port
@@ -62,7 +62,7 @@ def test_a_backlog_of_tasks_delays_new_input_but_does_not_starve_it(is_urgent: b
     context.run(TASK_OWNER.set, account)
 
     def slow_step() -> None:
-        clock.return_value += 2 * BATCH_SLICE_S
+        clock.return_value += 2 * SLICE_S
         order.put_nowait("step")
 
     async def count_steps_before_input() -> int:
@@ -92,7 +92,7 @@ def test_other_users_and_lease_renewals_overtake_a_backlog_of_calls(user: str, m
         for _ in range(2):
             await asyncio.sleep(0)
             slow_steps += 1
-            clock.return_value += BATCH_SLICE_S
+            clock.return_value += SLICE_S
         return pb.RangeResponse()
 
     @with_port
