@@ -15,7 +15,7 @@ from benchmarks.harness import cleanup, machine
 from benchmarks.harness.closed_loop import RunFailedError
 from benchmarks.harness.processes import StartupError
 from benchmarks.harness.results import format_markdown, format_number
-from tests.system.etcd.programs import require_etcd
+from tests.support.etcd.programs import require_etcd
 
 _COLUMNS = ("Duration (s)", "CPU (s)", "Memory (MiB)", "p99 (ms)", "Requests", "Failed", "Events")
 

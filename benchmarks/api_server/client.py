@@ -9,7 +9,7 @@ from queue import SimpleQueue
 from msgspec import DecodeError, json
 
 from benchmarks.api_server.objects import Document, Resource
-from tests.system.etcd.applications.api_server import ApiServer, Connection
+from tests.support.etcd.api_server import ApiServer, Connection
 
 CONNECTIONS = 64
 # A server that is killed in the middle of an event causes a DecodeError.

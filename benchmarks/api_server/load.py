@@ -11,7 +11,7 @@ from typing import NamedTuple
 from benchmarks.api_server import objects
 from benchmarks.api_server.client import CONNECTIONS, REQUEST_ERRORS, Client
 from benchmarks.api_server.watchers import Watcher
-from tests.system.etcd.applications.api_server import NAMESPACE
+from tests.support.etcd.api_server import NAMESPACE
 
 _NODES = "/api/v1/nodes"
 _LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"

@@ -15,9 +15,9 @@ from benchmarks.api_server.watchers import Watcher
 from benchmarks.clients.interface import require
 from benchmarks.harness import machine
 from benchmarks.harness.results import p99_ms
+from tests.support.etcd.api_server import ApiServer
 from tests.support.external_commands import eventually
 from tests.support.waiting import wait_until
-from tests.system.etcd.applications.api_server import ApiServer
 
 # Kubernetes' defaults, except that it compacts only every five minutes, which a run could miss.
 _API_SERVER_OPTIONS = (

@@ -5,8 +5,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from threading import Timer
 
+from tests.support.etcd.programs import require_etcd
 from tests.support.waiting import WAIT_TIMEOUT_S
-from tests.system.etcd.programs import require_etcd
 
 
 class BackgroundProcess:

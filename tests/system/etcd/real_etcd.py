@@ -9,9 +9,9 @@ import grpc
 
 from dkv.etcd.errors import EtcdError
 from tests.support.etcd.clients import GrpcClient
+from tests.support.etcd.programs import require_etcd
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S
-from tests.system.etcd.programs import require_etcd
 
 
 @contextmanager

@@ -9,10 +9,10 @@ import pytest
 
 from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.messages import MessageDict
+from tests.support.etcd.programs import require_etcd
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.restore import restore
 from tests.system.etcd.etcdctl import Etcdctl
-from tests.system.etcd.programs import require_etcd
 from tests.system.etcd.real_etcd import real_etcd
 
 LEASE = 2**63 - 2

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.etcd.clients import JsonClient
+from tests.support.etcd.programs import find_program
 from tests.support.external_commands import run
 from tests.support.privileges import privileges
 from tests.support.processes.ports import free_ports
-from tests.system.etcd.programs import find_program
 
 NAMES = ("pg1", "pg2", "pg3")
 # Simulates a separate host. It maps the user because PostgreSQL refuses to run as root. Killing

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from dkv.protocol import ops
+from tests.support.etcd.api_server import NAMESPACE, ApiServer
 from tests.support.external_commands import eventually
 from tests.support.processes.cluster import Cluster, StartCluster
-from tests.system.etcd.applications.api_server import NAMESPACE, ApiServer
 
 pytestmark = pytest.mark.nightly
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.etcd.programs import find_program
 from tests.support.processes.cluster import Cluster
-from tests.system.etcd.programs import find_program
 
 pytestmark = pytest.mark.nightly
 

@@ -18,10 +18,10 @@ from typing import Any, NamedTuple, TypeVar
 from dkv.etcd.errors import INVALID_ARGUMENT
 from dkv.etcd.proto import etcd_pb2 as pb
 from tests.support.etcd.messages import MessageDict
+from tests.support.etcd.programs import etcd_version
 from tests.system.etcd.auth_helpers import BAD_TOKEN, DENIED, Status
 from tests.system.etcd.differential.state import ROOT, Call, Outcome, State
 from tests.system.etcd.differential.stores import Store
-from tests.system.etcd.programs import etcd_version
 
 
 class Difference(NamedTuple):

@@ -5,18 +5,19 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.client.engine import calls
+from dkv.client.engine.calls import CallSpec
 from dkv.etcd.node_client import MAX_BATCH_DELAY_S, NodeClient
 from dkv.protocol import ops
 from dkv.testing import MemoryCluster
 
 
 async def first_batch_size(cluster: MemoryCluster, arrivals: list[int], iteration_s: float) -> int:
-    """Start `arrivals[i]` reads in the loop's i-th iteration, and count those in the first batch."""
+    """Start `arrivals[i]` reads in the loop's i-th iteration, and count the first batch."""
     loop = asyncio.get_running_loop()
-    request = calls.execute(ops.Get(key=b"k"))
+    request = CallSpec(ops.Get(key=b"k").to_wire(), lambda result: result)
     started = []
     async with NodeClient._from_engine(cluster.async_client()._engine) as kv:
+        kv.timeout = 60
         with patch.object(loop, "time", return_value=loop.time()) as clock:
             for count in arrivals:
                 started += [kv._begin(request) for _ in range(count)]

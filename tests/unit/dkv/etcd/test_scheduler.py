@@ -1,6 +1,7 @@
 """The order in which the etcd port parses input and runs tasks."""
 
 import asyncio
+from collections.abc import AsyncIterator
 from contextvars import Context
 from dataclasses import dataclass
 from unittest.mock import patch
@@ -84,35 +85,44 @@ def test_a_backlog_of_tasks_delays_new_input_but_does_not_starve_it(is_urgent: b
     ("user", "method"), [("other", "KV.Put"), ("busy", "Lease.LeaseKeepAlive")]
 )
 def test_other_users_and_lease_renewals_overtake_a_backlog_of_calls(user: str, method: str) -> None:
-    backlog = 100
+    backlog = 30
+    slow_calls = 0
     slow_steps = 0
+    steps_waited: int | None = None
 
     async def slow_range(_call: Call, _request: object) -> pb.RangeResponse:
-        nonlocal slow_steps
-        for _ in range(2):
+        nonlocal slow_calls, slow_steps
+        slow_calls += 1
+        while steps_waited is None:
             await asyncio.sleep(0)
             slow_steps += 1
             clock.return_value += SLICE_S
         return pb.RangeResponse()
 
+    async def one_step(_call: Call, _request: object) -> pb.PutResponse:
+        nonlocal steps_waited
+        steps_before = slow_steps
+        await asyncio.sleep(0)
+        steps_waited = slow_steps - steps_before
+        return pb.PutResponse()
+
+    async def streamed_step(call: Call, requests: object) -> AsyncIterator[pb.PutResponse]:
+        yield await one_step(call, requests)
+
     @with_port
     async def check(port: PortFixture) -> None:
         for name in {user, "busy"}:
             await port.kv.access.grant(name, write="k")
-        request = {"key": b"k"} if method == "KV.Put" else {"ID": 1}
         async with secured_port(port) as send:
-            await send(user, method, **request)  # Connects to the node.
             flood = [asyncio.create_task(send("busy", "KV.Range")) for _ in range(backlog)]
-            while not slow_steps:
+            while slow_calls < backlog:
                 await asyncio.sleep(0)
-            await send(user, method, **request)
-            # Without the scheduler, each step of that call would wait for the whole backlog.
-            steps_waited = slow_steps
-            await asyncio.gather(*flood)
-        assert steps_waited < backlog
+            await asyncio.gather(send(user, method), *flood)
 
+    handlers = {"KV.Range": slow_range, "KV.Put": one_step, "Lease.LeaseKeepAlive": streamed_step}
     with (
         patch("dkv.etcd.scheduler.perf_counter", return_value=0.0) as clock,
-        patch.dict(HANDLERS, {"KV.Range": slow_range}),
+        patch.dict(HANDLERS, handlers),
     ):
         check()
+    assert steps_waited < backlog / 2  # Without the scheduler, a step waits for the whole backlog.

@@ -10,9 +10,9 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Any
 
+from tests.support.etcd.programs import find_program
 from tests.support.external_commands import eventually, run
 from tests.support.processes.ports import free_ports
-from tests.system.etcd.programs import find_program
 
 NAMESPACE = "/api/v1/namespaces/t"
 _INSTALL_HINT = "install conda-forge's kubernetes-server and kubernetes-client"
