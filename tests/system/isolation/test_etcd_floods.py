@@ -126,7 +126,8 @@ def test_mixed_flood(node: Cluster) -> None:
         unauthenticated=callers("KV.Txn", token="wrong"),
         unprivileged=callers("KV.Put", "KV.Range") + callers("KV.Range", reads=False),
     )
-    arrivals = ["Txn Unauthenticated", "Put OK", "Range started", GRPC_ARRIVAL]
+    # Count puts at the node. Their responses need `prev_kv`, which waits behind the user's ranges.
+    arrivals = ["Txn Unauthenticated", "put ok", "Range started", GRPC_ARRIVAL]
     assert_harmless(node, attack, arrivals, SHORT_FLOOD_S)
 
 
