@@ -26,8 +26,9 @@ Only the names that this module exports are public. The implementation, from top
 
 from typing import TYPE_CHECKING
 
+from dkv.client.blocking.locks import BaseLock, Election, LeaderPermit, Lock, Permit
 from dkv.client.blocking.methods import AccessControl
-from dkv.client.blocking.wrappers import Election, Lease, Lock, Watch
+from dkv.client.blocking.wrappers import Lease, Watch
 from dkv.client.connection_state import ConnectionState
 from dkv.client.pipeline import PendingResult, Pipeline
 from dkv.client.results import (
@@ -71,18 +72,24 @@ if TYPE_CHECKING:
     from dkv.client.blocking.background_thread import BackgroundRunner
     from dkv.client.lease import AsyncLease
     from dkv.client.lock import AsyncElection, AsyncLock
+    from dkv.client.lock_permit import AsyncLeaderPermit
+    from dkv.client.permit import AsyncBaseLock, AsyncPermit
     from dkv.client.watch import AsyncWatch
 
 __all__ = [
     "AccessControl",
     "AccessList",
     "AsyncAccessControl",
+    "AsyncBaseLock",
     "AsyncClient",
     "AsyncElection",
+    "AsyncLeaderPermit",
     "AsyncLease",
     "AsyncLock",
+    "AsyncPermit",
     "AsyncWatch",
     "BackgroundRunner",
+    "BaseLock",
     "CertificateError",
     "Client",
     "ClusterInfo",
@@ -101,6 +108,7 @@ __all__ = [
     "If",  # Builds a transaction's compares.
     "Invalid",
     "Item",
+    "LeaderPermit",
     "Lease",
     "LeaseInfo",
     "LeaseLost",
@@ -112,6 +120,7 @@ __all__ = [
     "Outcome",  # The result of a transaction.
     "Page",
     "PendingResult",
+    "Permit",
     "Pipeline",
     "RangePermission",
     "Rejected",
@@ -134,10 +143,14 @@ if not TYPE_CHECKING:
         """Import the async classes lazily, because asyncio loads slowly."""
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from dkv.client import async_client, async_methods
+        from dkv.client import async_client, async_methods, permit
         from dkv.client.blocking import background_thread
 
-        modules = {"AsyncAccessControl": async_methods, "BackgroundRunner": background_thread}
+        modules = {
+            "AsyncAccessControl": async_methods,
+            "AsyncBaseLock": permit,
+            "BackgroundRunner": background_thread,
+        }
         return getattr(modules.get(name, async_client), name)
 
     def __dir__() -> list[str]:

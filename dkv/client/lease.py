@@ -15,7 +15,7 @@ from dkv.client.concurrency.callbacks import INFO, WARNING
 from dkv.client.engine import calls
 from dkv.client.loop_client import LoopClient
 from dkv.client.tracing import background_work
-from dkv.client.txn import Do, If, Outcome, generate_lease_id, transact
+from dkv.client.txn import Do, Outcome, generate_lease_id
 from dkv.client.watch import RETRY_DELAY_S
 from dkv.errors import Code, LeaseLost, RequestError
 
@@ -148,16 +148,19 @@ class AsyncLease:
         if not self._pending_cleanups():
             with suppress(RequestError):
                 self._cleanups = [self._kv._start_cleanup(calls.lease_revoke(self.id))]
-                if self._lock_key:
-                    self._cleanups.append(self._start_deleting_lock_key(was_held))
+                if self._lock_key and was_held:
+                    self._cleanups[0].add_done_callback(self._delete_detached_lock_key)
+                elif self._lock_key:
+                    self._start_deleting_lock_key()
 
-    def _start_deleting_lock_key(self, was_held: bool) -> asyncio.Future[Any]:
-        if not was_held:
-            return self._kv._start_cleanup(calls.delete(self._lock_key, None))
-        # This call may overtake the revocation. If it deleted a key that still has the lease,
-        # `_revoked_nothing` would take a held lock for lost.
-        is_detached = If.lease(self._lock_key) != self.id
-        return self._kv._start_cleanup(transact(Do.txn([is_detached], [Do.delete(self._lock_key)])))
+    def _delete_detached_lock_key(self, _revocation: object) -> None:
+        # The revocation nearly always deletes the key, so a release is a single request.
+        if self._revoked_nothing():
+            with suppress(RequestError):
+                self._start_deleting_lock_key()
+
+    def _start_deleting_lock_key(self) -> None:
+        self._cleanups.append(self._kv._start_cleanup(calls.delete(self._lock_key, None)))
 
     def _pending_cleanups(self) -> list[asyncio.Future[Any]]:
         loop = asyncio.get_running_loop()
@@ -168,10 +171,12 @@ class AsyncLease:
 
     async def _wait_for_revoke(self, timeout: float | None = None) -> None:
         """Wait for the calls that `_start_revoke` has started."""
-        if futures := self._pending_cleanups():
-            await asyncio.wait(
-                futures, timeout=_LOST_REVOKE_TIMEOUT_S if self.lost.is_set() else timeout
-            )
+        if self.lost.is_set():
+            timeout = _LOST_REVOKE_TIMEOUT_S
+        while futures := self._pending_cleanups():
+            _done, timed_out = await asyncio.wait(futures, timeout=timeout)
+            if timed_out:
+                return
 
     def _revoked_nothing(self) -> bool:
         """Return whether the revocation found the lease, or all its keys, already gone."""

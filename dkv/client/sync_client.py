@@ -14,9 +14,10 @@ from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
+from dkv.client.blocking.locks import Election, LeaderPermit, Lock, Permit
 from dkv.client.blocking.methods import SyncMethods
 from dkv.client.blocking.shared_engine import SharedEngine
-from dkv.client.blocking.wrappers import Election, Lease, Lock, Watch
+from dkv.client.blocking.wrappers import Lease, Watch
 from dkv.client.concurrency.callbacks import CallbackQueue
 from dkv.client.config.credentials import FilePath
 from dkv.client.connection_state import ConnectionState
@@ -211,7 +212,7 @@ class Client(SyncMethods):
         ttl: float = 10.0,
         timeout: float | None = None,
         value: Key | None = None,
-        on_lost: Callable[[Lock], object] | None = None,
+        on_lost: Callable[[Permit], object] | None = None,
     ) -> Lock:
         """Create a distributed lock.
 
@@ -219,9 +220,9 @@ class Client(SyncMethods):
             name: The lock's name. Its keys are stored under `name/`.
             ttl: Seconds after which the lock is released if its holder dies.
             timeout: Seconds to wait for the lock, after which a `with` statement raises
-                `LockTimeout` and `acquire` returns 0. None waits forever, and 0 tries once.
+                `LockTimeout` and `acquire` returns None. None waits forever, and 0 tries once.
             value: Tells others who holds the lock. Default: this host's name and the process id.
-            on_lost: Called with the lock, on a separate thread, if the lock is lost.
+            on_lost: Called with the permit, on a separate thread, if the lock is lost.
 
         Returns:
             The lock, which is not acquired yet.
@@ -229,22 +230,22 @@ class Client(SyncMethods):
         Raises:
             Invalid: `name` is empty, or `ttl` or `timeout` is out of range.
         """
-        kv = self.background.kv
-        return Lock(
-            self.background,
-            lambda callback: kv.lock(name, ttl=ttl, timeout=timeout, value=value, on_lost=callback),
-            on_lost,
-        )
+        inner = self.background.kv.lock(name, ttl=ttl, timeout=timeout, value=value)
+        return Lock(self.background, inner, on_lost)
 
     def election(
-        self, name: Key, *, ttl: float = 10.0, on_lost: Callable[[Election], object] | None = None
+        self,
+        name: Key,
+        *,
+        ttl: float = 10.0,
+        on_lost: Callable[[LeaderPermit], object] | None = None,
     ) -> Election:
         """Create a handle for campaigning in a leader election, or for observing it.
 
         Args:
             name: The election's name. Its keys are stored under `name/`.
             ttl: Seconds after which the leadership is released if the leader dies.
-            on_lost: Called with the election, on a separate thread, if the leadership is lost.
+            on_lost: Called with the permit, on a separate thread, if the leadership is lost.
 
         Returns:
             The election, which this client has not joined yet.
@@ -252,10 +253,7 @@ class Client(SyncMethods):
         Raises:
             Invalid: `name` is empty, or `ttl` is out of range.
         """
-        kv = self.background.kv
-        return Election(
-            self.background, lambda callback: kv.election(name, ttl=ttl, on_lost=callback), on_lost
-        )
+        return Election(self.background, self.background.kv.election(name, ttl=ttl), on_lost)
 
     @property
     def connection_state(self) -> ConnectionState:

@@ -9,10 +9,12 @@ import time
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
     from dkv.client.spans import Spans
+
+T = TypeVar("T")
 
 # The hottest paths look for this in `sys.modules` themselves, which saves a function call.
 TRACING_API = "opentelemetry.trace"
@@ -44,6 +46,8 @@ def _look_up_provider() -> None:
     _next_lookup_s = time.monotonic() + _PROVIDER_LOOKUP_INTERVAL_S
     if not isinstance(api.get_tracer_provider(), (api.ProxyTracerProvider, api.NoOpTracerProvider)):
         from dkv.client.spans import Spans
+
+T = TypeVar("T")
 
         _spans = Spans()
 
@@ -78,13 +82,13 @@ def background_work(*, traced: bool = False) -> Iterator[None]:
             _is_traced.reset(token)
 
 
-async def trace_acquisition(operation: str, name: bytes, acquire: Awaitable[int]) -> int:
+async def trace_acquisition(operation: str, name: bytes, acquire: Awaitable[T]) -> T:
     """Await the acquisition of a lock as one span, however many requests it takes."""
     spans = active_spans()
     if spans is None:
         return await acquire
     with spans.span(operation) as span, background_work():
         span.set_attribute("dkv.lock.name", name.decode(errors="backslashreplace"))
-        token = await acquire
-        span.set_attribute("dkv.lock.acquired", bool(token))
-        return token
+        permit = await acquire
+        span.set_attribute("dkv.lock.acquired", permit is not None)
+        return permit

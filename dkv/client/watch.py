@@ -452,15 +452,13 @@ class AsyncWatch:
     async def _read_rest_of_revision(self, position: Cursor) -> None:
         self._receive(await self._poll(wait_ms=_PARTIAL_WAIT_MS, cursor=position.pack()))
 
-    async def _start(self, wait_ms: int = 0) -> None:
-        """Find the start position, waiting up to `wait_ms` for the first event."""
+    async def _start(self) -> None:
+        """Find the start position."""
         if self._initial and not self._start_cursor:
             await self._read_initial_keys([])
             return
         try:
-            result = await self._poll(
-                wait_ms=wait_ms, revision=self._revision, cursor=self._start_cursor
-            )
+            result = await self._poll(wait_ms=0, revision=self._revision, cursor=self._start_cursor)
             self._buffer(result.events, result.cursor)
         except Compacted:
             if not self._initial:

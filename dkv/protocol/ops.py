@@ -471,6 +471,7 @@ class Watch(Operation, frozen=True):
             includes the current version.
         lazy: Do not make the leader expedite the changes in this range to a follower.
         credit: How many bytes the node may push in responses that leave the request pending.
+        lock: If not empty, the name of a lock whose current holder each response includes.
     """
 
     kind = replace(_READ, returns=results.WatchResult, is_long_poll=True)
@@ -486,6 +487,7 @@ class Watch(Operation, frozen=True):
     access: int = 0
     lazy: bool = False
     credit: Annotated[int, Rules(0, MAX_WATCH_CREDIT_BYTES)] = 0
+    lock: Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.LOCK)] = b""
 
 
 @register

@@ -171,6 +171,20 @@ class WatchEvent(Item, frozen=True):
     prev_kv: Item | None = None
 
 
+class LockHolder(ArrayResult, frozen=True):
+    """The key that holds a lock, in the responding node's state.
+
+    Attributes:
+        lease: The id of its lease.
+        mod_revision: The revision of its last write.
+        age_ms: The cluster time from that write to the last entry that the node has applied.
+    """
+
+    lease: int
+    mod_revision: int
+    age_ms: int
+
+
 class WatchResult(ArrayResult, frozen=True):
     """One response to a `watch` request.
 
@@ -183,6 +197,7 @@ class WatchResult(ArrayResult, frozen=True):
         access_version: The version of the access rules if the request tracks it, otherwise 0.
         start_cursor: The position before the events, by which a client detects a lost response.
         more: Whether another response to the same request follows.
+        lock_holder: The holder of the request's `lock`, or None.
     """
 
     events: Sequence[Any]
@@ -192,6 +207,7 @@ class WatchResult(ArrayResult, frozen=True):
     access_version: int
     start_cursor: bytes
     more: bool
+    lock_holder: LockHolder | None = None
 
 
 # -- Sessions, leases and locks --------------------------------------------------------------------

@@ -19,7 +19,6 @@ from dkv.recipes.leader_task import AsyncLeadership, AsyncLeaderTask, Leadership
 from dkv.recipes.read_write_lock import AsyncReadWriteLock, ReadWriteLock
 from dkv.recipes.registration import AsyncRegistration, Registration
 from dkv.recipes.semaphore import AsyncSemaphore, Semaphore
-from dkv.recipes.shared_lock import AsyncSharedLock, SharedLock
 from dkv.recipes.snapshot import CacheChange, CacheSnapshot
 from dkv.recipes.work_queue.blocking import Job, Worker, WorkQueue
 from dkv.recipes.work_queue.job import AsyncJob
@@ -35,7 +34,6 @@ __all__ = [
     "AsyncReadWriteLock",
     "AsyncRegistration",
     "AsyncSemaphore",
-    "AsyncSharedLock",
     "AsyncWorkQueue",
     "AsyncWorker",
     "Cache",
@@ -48,7 +46,6 @@ __all__ = [
     "ReadWriteLock",
     "Registration",
     "Semaphore",
-    "SharedLock",
     "WorkQueue",
     "Worker",
 ]

@@ -16,11 +16,10 @@ task therefore never overlap, and a successor does not start while a healthy lea
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable
-from functools import partial
 
 from dkv.client import (
     AsyncClient,
-    AsyncElection,
+    AsyncLeaderPermit,
     BackgroundRunner,
     Client,
     Code,
@@ -42,20 +41,18 @@ _SLOW_STOP_WARNING_S = 10.0
 class _LeadershipBase:
     """The members that need no request."""
 
-    def __init__(self, source: "AsyncElection | AsyncLeadership", token: int) -> None:
+    def __init__(self, source: "AsyncLeaderPermit | AsyncLeadership") -> None:
         self._source = source
-        self._token = token
-        self._held: Compare = source.held
 
     @property
     def token(self) -> int:
         """The fencing token, which exceeds those of all earlier leaders."""
-        return self._token
+        return self._source.token
 
     @property
     def held(self) -> Compare:
         """A transaction condition that is true only during this leadership."""
-        return self._held
+        return self._source.held
 
     @property
     def remaining(self) -> float:
@@ -74,9 +71,9 @@ class _LeadershipBase:
 class AsyncLeadership(_LeadershipBase):
     """One period of leadership, which an `AsyncLeaderTask` passes to its function."""
 
-    def __init__(self, election: AsyncElection, token: int) -> None:
-        super().__init__(election, token)
-        self._election = election
+    def __init__(self, permit: AsyncLeaderPermit) -> None:
+        super().__init__(permit)
+        self._permit = permit
 
     async def proclaim(self, value: Key) -> None:
         """Publish a new value for the rest of this leadership.
@@ -87,7 +84,7 @@ class AsyncLeadership(_LeadershipBase):
         Raises:
             LeaseLost: The leadership is over.
         """
-        await self._election.proclaim(value)
+        await self._permit.proclaim(value)
 
 
 class Leadership(_LeadershipBase):
@@ -99,7 +96,7 @@ class Leadership(_LeadershipBase):
     """
 
     def __init__(self, background: BackgroundRunner, inner: AsyncLeadership) -> None:
-        super().__init__(inner, inner.token)
+        super().__init__(inner)
         self.stopping = background.create_event()
         self._background = background
         self._inner = inner
@@ -153,13 +150,13 @@ class AsyncLeaderTask(AsyncBackgroundRecipe):
         self._restart_delay = restart_delay
         self._backoff = restart_delay
         self._cancelled_run: asyncio.Task[float] | None = None
-        self._create_election = partial(kv.election, name, ttl=ttl)
-        self._election = self._create_election()
+        self._election = kv.election(name, ttl=ttl)
+        self._permit: AsyncLeaderPermit | None = None
 
     @property
     def is_leader(self) -> bool:
         """Whether this process is the leader."""
-        return self._election.remaining > 0
+        return self._permit is not None and self._permit.remaining > 0
 
     async def run(self) -> None:
         """Run the task in the foreground, until it is closed or the caller is cancelled.
@@ -179,28 +176,27 @@ class AsyncLeaderTask(AsyncBackgroundRecipe):
         await self._election.leader()
         self._set_ready()
         while True:
-            leadership = await self._campaign()
-            delay = await self._lead(leadership)
+            self._permit = await self._campaign()
+            delay = await self._lead(self._permit)
             await asyncio.sleep(delay)
 
-    async def _campaign(self) -> AsyncLeadership:
-        # With a new object, an earlier run's `AsyncLeadership` can never become valid again.
-        self._election = self._create_election()
+    async def _campaign(self) -> AsyncLeaderPermit:
         value = self._kv.default_lock_value() if self._value is None else self._value
         while True:
             try:
-                return AsyncLeadership(self._election, await self._election.campaign(value))
+                if permit := await self._election.campaign(value):
+                    return permit
             except (Denied, Invalid):
                 raise
             except RequestError as error:
                 logger.warning("%s cannot campaign, and will retry: %s", self._description, error)
                 await asyncio.sleep(_CAMPAIGN_RETRY_DELAY_S)
 
-    async def _lead(self, leadership: AsyncLeadership) -> float:
+    async def _lead(self, permit: AsyncLeaderPermit) -> float:
         """Run the function once and resign. Return the seconds until the next campaign."""
-        logger.info("%s is the leader, with token %d", self._description, leadership.token)
-        run = asyncio.create_task(self._call_function(leadership))
-        loss = asyncio.create_task(self._election.lost.wait())
+        logger.info("%s is the leader, with token %d", self._description, permit.token)
+        run = asyncio.create_task(self._call_function(AsyncLeadership(permit)))
+        loss = asyncio.create_task(permit.lost.wait())
         try:
             await asyncio.wait([run, loss], return_when=asyncio.FIRST_COMPLETED)
             # Wait here too, so that a `close` during the function's cleanup does not interrupt
@@ -209,9 +205,9 @@ class AsyncLeaderTask(AsyncBackgroundRecipe):
         finally:
             loss.cancel()
             await self._stop_function(run)
-            await self._election.resign()
+            await permit.release()
             logger.info("%s is no longer the leader", self._description)
-        if self._election.lost.is_set():
+        if permit.lost.is_set():
             return 0.0
         return self._restart_delay if run.cancelled() else run.result()
 

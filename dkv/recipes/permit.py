@@ -1,12 +1,12 @@
 """A permit: the key and lease of one holder of a semaphore or read-write lock."""
 
 import asyncio
-import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 from dkv.client import (
     AsyncClient,
+    AsyncPermit,
     Code,
     Compacted,
     Compare,
@@ -26,35 +26,23 @@ _VERIFY_TIMEOUT_S = 1.0
 _KEY_CHANGED = "its key was deleted or overwritten, or its lease was revoked"
 
 
-class Permit:
+class SharedPermit(AsyncPermit):
     """A holder's key. The permit is lost if its lease is lost, or if anyone changes the key.
 
     Args:
         kv: The client.
         prefix: The start of the key, to which the lease id is appended.
         ttl: The lease's time to live, in seconds.
-        on_lost: Called with the permit if it is lost.
-
-    Attributes:
-        token: The revision at which the key was created, or 0 until then.
+        description: Names the recipe in error messages.
     """
 
-    def __init__(
-        self, kv: AsyncClient, prefix: bytes, ttl: float, on_lost: Callable[["Permit"], None]
-    ) -> None:
-        self.token = 0
+    def __init__(self, kv: AsyncClient, prefix: bytes, ttl: float, description: str) -> None:
+        super().__init__(description)
         self._kv = kv
-        self._on_lost = on_lost
         self._lease = kv.lease(ttl, on_lost=lambda _lease: self._on_lease_lost())
         self._key = b"%b%x" % (prefix, self._lease.id)
         self._watcher: asyncio.Task[None] | None = None
         self._loss_message = ""
-        self._pid = os.getpid()
-
-    @property
-    def is_inherited(self) -> bool:
-        """Whether this process is a forked child of the holder."""
-        return self._pid != os.getpid()
 
     @property
     def remaining(self) -> float:
@@ -75,7 +63,7 @@ class Permit:
     async def create(self, when: Sequence[Compare]) -> bool:
         """Create the key if the conditions hold, and return whether it was created.
 
-        The caller must call `revoke` in any case. Revoking also settles a put whose outcome is
+        The caller must call `release` in any case. That also settles a put whose outcome is
         unknown: either its key is deleted, or it arrives later and fails for lack of its lease.
         """
         await self._lease
@@ -91,30 +79,29 @@ class Permit:
             self._watcher = self._kv.create_task(self._watch_key())
         return outcome.succeeded
 
-    async def verify(self) -> None:
-        """Like `check`, but also ask the cluster for a loss that the watch has not reported yet."""
-        self.check()
-        with suppress(RequestError):
-            is_held = await self._kv.txn(
+    async def _release_and_verify(self) -> bool:
+        try:
+            outcome = await self._kv.txn(
                 [self.held], consistency="linearizable", timeout=_VERIFY_TIMEOUT_S
             )
-            if not is_held:
-                self._mark_lost(_KEY_CHANGED)
-                self.check()
+        except RequestError:
+            return True  # The lease was valid when the block finished.
+        finally:
+            await self.release()
+        return outcome.succeeded
 
-    async def revoke(self) -> None:
-        """Delete the key and the lease. This continues if the caller is cancelled."""
+    async def _revoke(self) -> None:
         self._stop_watching()
         await self._lease.revoke()
 
     def _stop_watching(self) -> None:
-        if self._watcher is not None and not self.is_inherited:
+        if self._watcher is not None:
             self._watcher.cancel()
 
     def _on_lease_lost(self) -> None:
         if not self._loss_message:
             self._stop_watching()
-            self._on_lost(self)
+            self._report_loss()
 
     async def _watch_key(self) -> None:
         await asyncio.sleep(_WATCH_DELAY_S)
@@ -126,7 +113,7 @@ class Permit:
             self._loss_message = f"permit {to_text(self._key)!r} is not held: {reason}"
             logger.warning("%s", self._loss_message)
             with background_work(traced=True):
-                self._on_lost(self)
+                self._report_loss()
 
     async def _wait_for_loss(self) -> str:
         """Return the reason once the key has changed, or a change could go unnoticed."""

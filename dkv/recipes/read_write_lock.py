@@ -10,12 +10,12 @@
 """
 
 from collections.abc import Callable
+from functools import partial
 
-from dkv.client import AsyncClient, Client
+from dkv.client import AsyncBaseLock, AsyncClient, AsyncPermit, BaseLock, Client, Permit
 from dkv.recipes.base import Key, name_prefix, require_async_client, to_text
 from dkv.recipes.blocking import get_background
-from dkv.recipes.shared_lock import AsyncSharedLock, LockOptions, SharedLock
-from dkv.recipes.waiting_line import AdmissionRule
+from dkv.recipes.waiting_line import AdmissionRule, SharedLock
 
 
 def _build_read_rule(prefix: bytes) -> AdmissionRule:
@@ -36,10 +36,10 @@ class AsyncReadWriteLock:
         name: The lock's name. Its keys are stored under `name/.rwlock/`.
         ttl: Seconds after which a holder or waiter that has died is removed.
         timeout: Seconds to wait for a permit. None waits forever, and 0 tries once.
-        on_lost: Called with the read or write lock, in the event loop, if a permit is lost.
+        on_lost: Called with the permit, in the event loop, if it is lost.
 
     Raises:
-        Invalid: `name` is empty, or `timeout` is negative.
+        Invalid: `name` is empty, or `ttl` or `timeout` is out of range.
     """
 
     def __init__(
@@ -49,28 +49,28 @@ class AsyncReadWriteLock:
         *,
         ttl: float = 10.0,
         timeout: float | None = None,
-        on_lost: Callable[[AsyncSharedLock], object] | None = None,
+        on_lost: Callable[[AsyncPermit], object] | None = None,
     ) -> None:
         require_async_client(kv, self)
-        self._kv = kv
         self._prefix = name_prefix(name)
-        self._options = LockOptions(ttl, timeout, on_lost)
+        self._create_lock = partial(SharedLock, kv, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        self.read()  # Raises if an argument is invalid.
 
-    def read(self) -> AsyncSharedLock:
+    def read(self) -> AsyncBaseLock:
         """Create a lock that excludes writers.
 
         Returns:
             A new lock, which is not acquired yet.
         """
-        return AsyncSharedLock(self._kv, _build_read_rule(self._prefix), self._options)
+        return self._create_lock(_build_read_rule(self._prefix))
 
-    def write(self) -> AsyncSharedLock:
+    def write(self) -> AsyncBaseLock:
         """Create a lock that excludes readers and other writers.
 
         Returns:
             A new lock, which is not acquired yet.
         """
-        return AsyncSharedLock(self._kv, _build_write_rule(self._prefix), self._options)
+        return self._create_lock(_build_write_rule(self._prefix))
 
 
 class ReadWriteLock:
@@ -84,10 +84,10 @@ class ReadWriteLock:
         name: The lock's name. Its keys are stored under `name/.rwlock/`.
         ttl: Seconds after which a holder or waiter that has died is removed.
         timeout: Seconds to wait for a permit. None waits forever, and 0 tries once.
-        on_lost: Called with the read or write lock, on a new thread, if a permit is lost.
+        on_lost: Called with the permit, on a new thread, if it is lost.
 
     Raises:
-        Invalid: `name` is empty, or `timeout` is negative.
+        Invalid: `name` is empty, or `ttl` or `timeout` is out of range.
     """
 
     def __init__(
@@ -97,24 +97,25 @@ class ReadWriteLock:
         *,
         ttl: float = 10.0,
         timeout: float | None = None,
-        on_lost: Callable[[SharedLock], object] | None = None,
+        on_lost: Callable[[Permit], object] | None = None,
     ) -> None:
         self._background = get_background(kv, self)
-        self._prefix = name_prefix(name)
-        self._options = LockOptions(ttl, timeout, on_lost)
+        self._inner = AsyncReadWriteLock(self._background.kv, name, ttl=ttl, timeout=timeout)
+        self._on_lost = on_lost
+        self.read()  # Raises if `on_lost` is invalid.
 
-    def read(self) -> SharedLock:
+    def read(self) -> BaseLock:
         """Create a lock that excludes writers.
 
         Returns:
             A new lock, which is not acquired yet.
         """
-        return SharedLock(self._background, _build_read_rule(self._prefix), self._options)
+        return BaseLock(self._background, self._inner.read(), self._on_lost)
 
-    def write(self) -> SharedLock:
+    def write(self) -> BaseLock:
         """Create a lock that excludes readers and other writers.
 
         Returns:
             A new lock, which is not acquired yet.
         """
-        return SharedLock(self._background, _build_write_rule(self._prefix), self._options)
+        return BaseLock(self._background, self._inner.write(), self._on_lost)

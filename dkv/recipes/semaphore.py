@@ -8,11 +8,18 @@
 
 from collections.abc import Callable
 
-from dkv.client import AsyncClient, Client, Code, Invalid
+from dkv.client import (
+    AsyncClient,
+    AsyncPermit,
+    BaseLock,
+    Client,
+    Code,
+    Invalid,
+    Permit,
+)
 from dkv.recipes.base import Key, name_prefix, require_async_client, to_text
 from dkv.recipes.blocking import get_background
-from dkv.recipes.shared_lock import AsyncSharedLock, LockOptions, SharedLock
-from dkv.recipes.waiting_line import AdmissionRule
+from dkv.recipes.waiting_line import AdmissionRule, SharedLock
 
 # `If.count` counts at most this many keys.
 _MAX_LIMIT = 4_096
@@ -33,7 +40,7 @@ def _build_rule(name: Key, limit: int) -> AdmissionRule:
     )
 
 
-class AsyncSemaphore(AsyncSharedLock):
+class AsyncSemaphore(SharedLock):
     """The asynchronous version of `Semaphore`.
 
     Args:
@@ -42,7 +49,7 @@ class AsyncSemaphore(AsyncSharedLock):
         limit: The maximum number of holders, from 1 to 4,096.
         ttl: Seconds after which a holder or waiter that has died is removed.
         timeout: Seconds to wait for a permit. None waits forever, and 0 tries once.
-        on_lost: Called with the semaphore, in the event loop, if a permit is lost.
+        on_lost: Called with the permit, in the event loop, if it is lost.
 
     Raises:
         Invalid: `name` is empty, or `limit`, `ttl` or `timeout` is out of range.
@@ -56,14 +63,14 @@ class AsyncSemaphore(AsyncSharedLock):
         *,
         ttl: float = 10.0,
         timeout: float | None = None,
-        on_lost: Callable[["AsyncSemaphore"], object] | None = None,
+        on_lost: Callable[[AsyncPermit], object] | None = None,
     ) -> None:
         require_async_client(kv, self)
-        super().__init__(kv, _build_rule(name, limit), LockOptions(ttl, timeout, on_lost))
+        super().__init__(kv, _build_rule(name, limit), ttl, timeout, on_lost)
 
 
-class Semaphore(SharedLock):
-    """Admits up to `limit` holders, in order of arrival. It has the methods of `SharedLock`.
+class Semaphore(BaseLock):
+    """Admits up to `limit` holders, in order of arrival. It has the methods of `BaseLock`.
 
     If contenders disagree on the limit, each waits until there are fewer holders than its own
     limit, and logs a warning.
@@ -74,7 +81,7 @@ class Semaphore(SharedLock):
         limit: The maximum number of holders, from 1 to 4,096.
         ttl: Seconds after which a holder or waiter that has died is removed.
         timeout: Seconds to wait for a permit. None waits forever, and 0 tries once.
-        on_lost: Called with the semaphore, on a new thread, if a permit is lost.
+        on_lost: Called with the permit, on a new thread, if it is lost.
 
     Raises:
         Invalid: `name` is empty, or `limit`, `ttl` or `timeout` is out of range.
@@ -88,7 +95,8 @@ class Semaphore(SharedLock):
         *,
         ttl: float = 10.0,
         timeout: float | None = None,
-        on_lost: Callable[["Semaphore"], object] | None = None,
+        on_lost: Callable[[Permit], object] | None = None,
     ) -> None:
-        options = LockOptions(ttl, timeout, on_lost)
-        super().__init__(get_background(kv, self), _build_rule(name, limit), options)
+        background = get_background(kv, self)
+        inner = AsyncSemaphore(background.kv, name, limit, ttl=ttl, timeout=timeout)
+        super().__init__(background, inner, on_lost)

@@ -20,9 +20,21 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from dkv.client import AsyncClient, Code, Compare, Do, If, Item, LeaseLost, Page, Unavailable
+from dkv.client import (
+    AsyncBaseLock,
+    AsyncClient,
+    AsyncPermit,
+    Code,
+    Compare,
+    Do,
+    If,
+    Item,
+    LeaseLost,
+    Page,
+    Unavailable,
+)
 from dkv.recipes.base import RETRY_DELAY_S, TRANSIENT_ERRORS, logger, to_text
-from dkv.recipes.permit import Permit, wait_for_change
+from dkv.recipes.permit import SharedPermit, wait_for_change
 
 # How long an acquisition waits for a lease to be revoked. The revocation continues afterwards.
 _CLEANUP_TIMEOUT_S = 1.0
@@ -50,127 +62,190 @@ class AdmissionRule(NamedTuple):
     expects_same_mode: bool = False
 
 
-class Contender:
-    """Waits for and holds one permit at a time.
+class SharedLock(AsyncBaseLock):
+    """A semaphore, or one side of a read-write lock. Each acquisition has its own `Contender`.
 
     Args:
         kv: The client.
-        rule: When the contender is admitted.
-        ttl: The time to live of its place in the line and of its permit, in seconds.
-        on_lost: Called if the permit is lost after `acquire` has returned it.
-
-    Attributes:
-        permit: The permit, from acquisition until release. It may have been lost.
+        rule: When a contender is admitted.
+        ttl: The time to live of a place in the line and of a permit, in seconds.
+        timeout: Seconds to wait for a permit, or None.
+        on_lost: Called with a permit that is lost.
     """
 
     def __init__(
-        self, kv: AsyncClient, rule: AdmissionRule, ttl: float, on_lost: Callable[[], None]
+        self,
+        kv: AsyncClient,
+        rule: AdmissionRule,
+        ttl: float,
+        timeout: float | None,
+        on_lost: Callable[[AsyncPermit], object] | None = None,
     ) -> None:
-        self.permit: Permit | None = None
-        self._kv = kv
-        self._rule = rule
-        self._ttl = ttl
-        self._on_lost = on_lost
-        self._line = kv.lock(rule.prefix + b"waiters", ttl=ttl)
-        self._permit_prefix = b"%bholders/%b-" % (rule.prefix, rule.mode)
-        self._conflict_prefix = b"%bholders/%b" % (rule.prefix, rule.conflicts_with)
-        # The permit that `acquire` is creating, and must revoke unless it returns it.
-        self._pending: Permit | None = None
-        self._deadline = math.inf
-        self._has_reached_cluster = False
+        super().__init__(rule.description, timeout, on_lost)
+        self._line = WaitingLine(kv, rule, ttl)
+
+    async def _acquire(self, seconds: float) -> AsyncPermit | None:
+        return await Contender(self._line).acquire(seconds)
+
+    async def locked(self, *, timeout: float | None = None) -> bool:
+        """Ask the cluster whether `acquire` would have to wait.
+
+        Args:
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            Whether the holders, in any process, leave no room, or others are already waiting.
+        """
+        return await self._line.must_wait(timeout)
+
+
+class WaitingLine:
+    """Reads the waiters and the permits, for all contenders of one `SharedLock`."""
+
+    def __init__(self, kv: AsyncClient, rule: AdmissionRule, ttl: float) -> None:
+        self.kv = kv
+        self.rule = rule
+        self.ttl = ttl
+        self.waiters = kv.lock(rule.prefix + b"waiters", ttl=ttl)
+        self.permit_prefix = b"%bholders/%b-" % (rule.prefix, rule.mode)
+        self.conflict_prefix = b"%bholders/%b" % (rule.prefix, rule.conflicts_with)
+        self.has_reached_cluster = False
         self._has_warned = False
 
-    async def acquire(self, timeout: float | None) -> int:
-        """Return the fencing token of a new permit, or 0 after `timeout` seconds."""
-        now = asyncio.get_running_loop().time()
-        self._deadline = math.inf if timeout is None else now + timeout
+    async def must_wait(self, timeout: float | None = None) -> bool:
+        """Return whether a new contender would find others waiting, or no room."""
+        has_waiters = await self.waiters.locked(timeout=timeout)
+        self.has_reached_cluster = True
+        return has_waiters or not self.has_room(await self.read_conflicts(timeout))
+
+    def has_room(self, conflicts: Page) -> bool:
+        """Return whether the result of `read_conflicts` admits another contender."""
+        return (conflicts.total or 0) < self.rule.limit
+
+    async def read_conflicts(self, timeout: float | None = None) -> Page:
+        """Read the conflicting permits, deleting any that a put has detached from their lease."""
+        while True:
+            page = await self.kv.page(
+                self.conflict_prefix,
+                limit=self.rule.limit,
+                keys_only=True,
+                total=True,
+                consistency="linearizable",
+                timeout=timeout,
+            )
+            # Such a key is no longer held, and would never expire.
+            detached = [item for item in page.items if not item.lease]
+            if not detached:
+                self._warn_of_other_modes(page.items)
+                return page
+            for item in detached:
+                await self.kv.txn([If.lease(item.key) == 0], [Do.delete(item.key)], timeout=timeout)
+
+    def _warn_of_other_modes(self, holders: Sequence[Item]) -> None:
+        if self._has_warned or not self.rule.expects_same_mode:
+            return
+        if others := [item for item in holders if not item.key.startswith(self.permit_prefix)]:
+            self._has_warned = True
+            logger.warning(
+                "%s has limit %d here, but holder %r has another; use the same limit everywhere",
+                self.rule.description,
+                self.rule.limit,
+                to_text(others[0].key),
+            )
+
+
+class Contender:
+    """One call of `acquire`."""
+
+    def __init__(self, line: WaitingLine) -> None:
+        self._line = line
+        self._kv = line.kv
+        self._rule = line.rule
+        # The permit that `acquire` is creating, and must revoke unless it returns it.
+        self._pending: SharedPermit | None = None
+        self._deadline = math.inf
+
+    async def acquire(self, seconds: float) -> SharedPermit | None:
+        """Return a new permit, or None after `seconds`, which may be infinite."""
+        self._deadline = asyncio.get_running_loop().time() + seconds
         # A single try has no time limit of its own, and leaves it to the client's timeout.
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout + _REQUEST_GRACE_S if timeout else None):
+            async with asyncio.timeout(
+                seconds + _REQUEST_GRACE_S if 0 < seconds < math.inf else None
+            ):
                 return await self._attempt_until_deadline()
-        if self._has_reached_cluster:
-            return 0
+        if self._line.has_reached_cluster:
+            return None
         raise Unavailable(
             Code.CONNECTION_LOST,
             f"the cluster did not respond within the timeout of {self._rule.description}; check "
             "the endpoints and the cluster's health",
         )
 
-    async def _attempt_until_deadline(self) -> int:
+    async def _attempt_until_deadline(self) -> SharedPermit | None:
         while True:
             try:
                 return await self._attempt()
             except (LeaseLost, *TRANSIENT_ERRORS) as error:
                 # Like a plain lock, report a wrong endpoint, but wait through later outages.
-                if isinstance(error, Unavailable) and not self._has_reached_cluster:
+                if isinstance(error, Unavailable) and not self._line.has_reached_cluster:
                     raise
                 logger.debug("attempt to acquire %s failed: %s", self._rule.description, error)
             finally:
                 await self._revoke_pending()
             if self._time_left() == 0:
-                return 0
+                return None
             await asyncio.sleep(RETRY_DELAY_S)
-
-    async def release(self) -> None:
-        """Revoke the permit, if any. This continues if the caller is cancelled."""
-        if (permit := self.permit) is not None:
-            self.permit = None
-            await permit.revoke()
-
-    async def must_wait(self) -> bool:
-        """Return whether a new contender would find others waiting, or no room."""
-        has_waiters = await self._line.locked()
-        self._has_reached_cluster = True
-        return has_waiters or not self._has_room(await self._read_conflicts())
 
     def _time_left(self) -> float | None:
         if self._deadline == math.inf:
             return None
         return max(self._deadline - asyncio.get_running_loop().time(), 0.0)
 
-    async def _attempt(self) -> int:
+    async def _attempt(self) -> SharedPermit | None:
         permit = await self._try_without_waiting() or await self._wait_in_line()
         if permit is None:
-            return 0
+            return None
         # The process may have been paused since the permit was created.
         permit.check()
         self._pending = None
-        self.permit = permit
-        return permit.token
+        return permit
 
-    async def _try_without_waiting(self) -> Permit | None:
-        return None if await self.must_wait() else await self._create_permit()
+    async def _try_without_waiting(self) -> SharedPermit | None:
+        return None if await self._line.must_wait() else await self._create_permit()
 
-    async def _wait_in_line(self) -> Permit | None:
-        if self._time_left() == 0 or not await self._line.acquire(self._time_left()):
+    async def _wait_in_line(self) -> SharedPermit | None:
+        if self._time_left() == 0:
+            return None
+        if (place := await self._line.waiters.acquire(self._time_left())) is None:
             return None
         try:
-            return await self._wait_for_room()
+            return await self._wait_for_room(place)
         finally:
-            await _clean_up(self._line.release())
+            await _clean_up(place.release())
 
-    async def _wait_for_room(self) -> Permit | None:
+    async def _wait_for_room(self, place: AsyncPermit) -> SharedPermit | None:
         """Wait as the first in line. Raise `LeaseLost` if that place is lost."""
         while self._time_left() != 0:
-            self._line.check()
+            place.check()
             try:
-                conflicts = await self._read_conflicts()
-                if not self._has_room(conflicts):
-                    await self._wait_for_release(conflicts.revision)
+                conflicts = await self._line.read_conflicts()
+                if not self._line.has_room(conflicts):
+                    await self._wait_for_release(place, conflicts.revision)
                     continue
-                if permit := await self._create_permit(self._line.held):
+                if permit := await self._create_permit(place.held):
                     return permit
             except TRANSIENT_ERRORS:
                 await self._revoke_pending()
             await asyncio.sleep(RETRY_DELAY_S)
         return None
 
-    async def _wait_for_release(self, revision: int) -> None:
+    async def _wait_for_release(self, place: AsyncPermit, revision: int) -> None:
         """Return when a conflicting permit changes, the place in line is lost, or time is up."""
         change = asyncio.create_task(
-            wait_for_change(self._kv, revision, prefix=self._conflict_prefix)
+            wait_for_change(self._kv, revision, prefix=self._line.conflict_prefix)
         )
-        loss = asyncio.create_task(self._line.lost.wait())
+        loss = asyncio.create_task(place.lost.wait())
         try:
             await asyncio.wait(
                 [change, loss], timeout=self._time_left(), return_when=asyncio.FIRST_COMPLETED
@@ -181,42 +256,10 @@ class Contender:
         if change.done():
             change.result()  # Raises if the watch has failed.
 
-    def _has_room(self, conflicts: Page) -> bool:
-        return (conflicts.total or 0) < self._rule.limit
-
-    async def _read_conflicts(self) -> Page:
-        """Read the conflicting permits, deleting any that a put has detached from their lease."""
-        while True:
-            page = await self._kv.page(
-                self._conflict_prefix,
-                limit=self._rule.limit,
-                keys_only=True,
-                total=True,
-                consistency="linearizable",
-            )
-            # Such a key is no longer held, and would never expire.
-            detached = [item for item in page.items if not item.lease]
-            if not detached:
-                self._warn_of_other_modes(page.items)
-                return page
-            for item in detached:
-                await self._kv.txn([If.lease(item.key) == 0], [Do.delete(item.key)])
-
-    def _warn_of_other_modes(self, holders: Sequence[Item]) -> None:
-        if self._has_warned or not self._rule.expects_same_mode:
-            return
-        if others := [item for item in holders if not item.key.startswith(self._permit_prefix)]:
-            self._has_warned = True
-            logger.warning(
-                "%s has limit %d here, but holder %r has another; use the same limit everywhere",
-                self._rule.description,
-                self._rule.limit,
-                to_text(others[0].key),
-            )
-
-    async def _create_permit(self, *conditions: Compare) -> Permit | None:
-        self._pending = Permit(self._kv, self._permit_prefix, self._ttl, self._report_loss)
-        has_room = If.count(self._conflict_prefix) < self._rule.limit
+    async def _create_permit(self, *conditions: Compare) -> SharedPermit | None:
+        line = self._line
+        self._pending = SharedPermit(self._kv, line.permit_prefix, line.ttl, self._rule.description)
+        has_room = If.count(line.conflict_prefix) < self._rule.limit
         if not await self._pending.create([has_room, *conditions]):
             await self._revoke_pending()
         return self._pending
@@ -224,11 +267,7 @@ class Contender:
     async def _revoke_pending(self) -> None:
         if (permit := self._pending) is not None:
             self._pending = None
-            await _clean_up(permit.revoke())
-
-    def _report_loss(self, permit: Permit) -> None:
-        if permit is self.permit:
-            self._on_lost()
+            await _clean_up(permit.release())
 
 
 async def _clean_up(revocation: Awaitable[None]) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
 from dkv.admin.supervisor.guard_control import GuardedCommand
-from dkv.client import AsyncClient, AsyncElection, LeaseLost, RequestError
+from dkv.client import AsyncClient, AsyncElection, AsyncPermit, LeaseLost, RequestError
 from dkv.formatting.text import escape, shorten
 from dkv.host.signals import receive_signals
 from dkv.tool_errors import AbortedError, OutcomeUnknownError, PreconditionError
@@ -77,6 +77,7 @@ class LockRunner:
         self._on_acquired = on_acquired
         self._log = log
         self._command: GuardedCommand | None = None
+        self._permit: AsyncPermit | None = None
         self._task: asyncio.Task[int] | None = None
 
     async def run(self, client_options: dict[str, Any]) -> int:
@@ -107,44 +108,45 @@ class LockRunner:
             except asyncio.CancelledError:
                 raise AbortedError("interrupted") from None
             finally:
-                await lock.resign()
+                if self._permit is not None:
+                    await self._permit.release()
 
     async def _hold(self, lock: AsyncElection, value: bytes) -> int:
         request = self._request
-        token = await self._acquire(lock, value)
-        self._on_acquired(token)
+        permit = self._permit = await self._acquire(lock, value)
+        self._on_acquired(permit.token)
         if not request.command:
-            await lock.lost.wait()
-            raise self._make_loss_error(lock)
+            await permit.lost.wait()
+            raise self._make_loss_error(permit)
 
         # If the grace period exceeds the safety margin, SIGTERM must be sent that much earlier.
         excess_grace_s = max(request.grace_s - TTL_SAFETY_MARGIN * request.ttl_s, 0)
         self._command = GuardedCommand(
             request.command,
-            variables={"DKV_LOCK_TOKEN": str(token)},
-            get_remaining_s=lambda: max(lock.remaining - excess_grace_s, 0),
+            variables={"DKV_LOCK_TOKEN": str(permit.token)},
+            get_remaining_s=lambda: max(permit.remaining - excess_grace_s, 0),
             grace_s=request.grace_s,
         )
         report = await self._command.wait()
         if report.timed_out:
-            raise self._make_loss_error(lock)
+            raise self._make_loss_error(permit)
         if report.killed_processes:
             self._log("terminated background processes that the command left running")
         return report.exit_code
 
-    async def _acquire(self, lock: AsyncElection, value: bytes) -> int:
+    async def _acquire(self, lock: AsyncElection, value: bytes) -> AsyncPermit:
         notice = asyncio.create_task(self._report_long_wait(lock))
         try:
-            token = await lock.campaign(value, self._request.timeout_s)
+            permit = await lock.campaign(value, self._request.timeout_s)
         finally:
             notice.cancel()
-        if not token:
+        if permit is None:
             hint = "try again later, or increase --timeout"
             raise PreconditionError(
                 f"could not acquire {self._request.description} within "
                 f"{self._request.timeout_s:g}s{await _describe_holder(lock)}; {hint}"
             )
-        return token
+        return permit
 
     async def _report_long_wait(self, lock: AsyncElection) -> None:
         await asyncio.sleep(_LONG_WAIT_S)
@@ -156,15 +158,15 @@ class LockRunner:
         elif self._task is not None and not self._task.cancelling():
             self._task.cancel()
 
-    def _handle_loss(self, _lock: AsyncElection) -> None:
+    def _handle_loss(self, _permit: AsyncPermit) -> None:
         if self._command is not None:
             # A lost lock has no time remaining, so this makes the watchdog terminate the command.
             self._command.send_deadline()
 
-    def _make_loss_error(self, lock: AsyncElection) -> OutcomeUnknownError:
+    def _make_loss_error(self, permit: AsyncPermit) -> OutcomeUnknownError:
         reason = "its lease was not renewed in time"
         try:
-            lock.check()
+            permit.check()
         except LeaseLost as error:
             reason = str(error)
         message = f"{self._request.description} was lost: {reason}"

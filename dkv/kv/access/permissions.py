@@ -97,6 +97,8 @@ class Permissions:
                 lease = getattr(op, argument)
                 if lease and may_use_lease and not may_use_lease(name, self, lease):
                     return ForeignLease(name, lease)
+            elif scope is Scope.LOCK and type(op) is ops.Watch and not op.lock:
+                continue
             elif not self.writes_all:
                 write = kind.route == "write"
                 # A `copy` operation only reads its source keys, unless it moves them.

@@ -28,7 +28,7 @@ from dkv.protocol import ops
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ranges import check_range
-from dkv.protocol.results import WatchEvent, WatchResult
+from dkv.protocol.results import LockHolder, WatchEvent, WatchResult
 
 # Searching up to this many keys or changes in memory is cheaper than scanning the store.
 MAX_DIRECT_LOOKUPS = 256
@@ -207,9 +207,19 @@ class WatchPoll:
             access_version=state.access.version if self.op.access else 0,
             start_cursor=Cursor(cluster_id, self._reported_position).pack(),
             more=has_more,
+            lock_holder=_find_lock_holder(state, self.op.lock) if self.op.lock else None,
         )
         self._reported_position = self.position
         return pack_response(state.revision, [result])
+
+
+def _find_lock_holder(state: State, name: bytes) -> LockHolder | None:
+    lease = state.lock_queue(name, 0).first
+    if not lease:
+        return None
+    version = state.version(latest_id(state.key_index[b"%b/%x" % (name, lease)]))
+    age_ms = state.cluster_time_ms - version.cluster_time_ms
+    return LockHolder(lease, version.id // MAX_SUB_REVISIONS, age_ms)
 
 
 def _encode_event(version: Version, previous: Version | None) -> Raw:

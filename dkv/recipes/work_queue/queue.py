@@ -183,14 +183,14 @@ class AsyncWorkQueue:
     async def _claim_in_turn(self, deadline: float) -> AsyncJob | None:
         """Wait behind the other idle workers, and then for a job."""
         lock = self._kv.lock(self._keys.workers, ttl=self._ttl)
-        if not await lock.acquire(_time_left(deadline)):
+        if (permit := await lock.acquire(_time_left(deadline))) is None:
             return None
         job = None
         try:
             try:
                 job = await self._wait_and_claim(deadline)
             finally:
-                await lock.release()
+                await permit.release()
         except asyncio.CancelledError:
             if job is not None:
                 await job.release()
