@@ -100,9 +100,7 @@ class LockPermit(AsyncPermit):
         """Seconds for which the permit is guaranteed not to expire, or 0 if it is not held."""
         return self._lease.remaining
 
-    @property
-    def held(self) -> Compare:
-        """A transaction condition that is true only while the permit is held."""
+    def _fence(self) -> Compare:
         return self._position
 
     def check(self) -> None:

@@ -45,9 +45,19 @@ class AsyncPermit(ABC):
         """Seconds for which the permit is guaranteed not to expire, or 0 if it is not held."""
 
     @property
-    @abstractmethod
     def held(self) -> Compare:
-        """A transaction condition that is true only while the permit is held."""
+        """A transaction condition that is true only while the permit is held.
+
+        Raises:
+            LeaseLost: The permit belongs to the parent process.
+        """
+        if self._pid != os.getpid():
+            self.check()
+        return self._fence()
+
+    @abstractmethod
+    def _fence(self) -> Compare:
+        """Return the condition for `held`."""
 
     @abstractmethod
     def check(self) -> None:

@@ -220,7 +220,7 @@ class Client(SyncMethods):
             name: The lock's name. Its keys are stored under `name/`.
             ttl: Seconds after which the lock is released if its holder dies.
             timeout: Seconds to wait for the lock, after which a `with` statement raises
-                `LockTimeout` and `acquire` returns None. None waits forever, and 0 tries once.
+                `LockTimeout` and `acquire` returns None. 0 tries once. Default: forever.
             value: Tells others who holds the lock. Default: this host's name and the process id.
             on_lost: Called with the permit, on a separate thread, if the lock is lost.
 

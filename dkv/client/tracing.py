@@ -47,8 +47,6 @@ def _look_up_provider() -> None:
     if not isinstance(api.get_tracer_provider(), (api.ProxyTracerProvider, api.NoOpTracerProvider)):
         from dkv.client.spans import Spans
 
-T = TypeVar("T")
-
         _spans = Spans()
 
 

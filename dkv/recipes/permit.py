@@ -49,9 +49,7 @@ class SharedPermit(AsyncPermit):
         """Seconds for which the permit is guaranteed not to expire, or 0 if it is not held."""
         return 0.0 if self._loss_message else self._lease.remaining
 
-    @property
-    def held(self) -> Compare:
-        """A transaction condition that the key is unchanged."""
+    def _fence(self) -> Compare:
         return If.mod_revision(self._key) == self.token
 
     def check(self) -> None:

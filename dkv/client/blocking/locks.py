@@ -58,6 +58,9 @@ class Permit:
 
         Use it to fence writes to dkv itself, as in `kv.txn([permit.held], [...])`. It expands to
         at most three compares, which count toward the limit of 128 per transaction.
+
+        Raises:
+            LeaseLost: The permit belongs to the parent process.
         """
         return self._inner.held
 

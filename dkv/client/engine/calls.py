@@ -5,6 +5,7 @@ the methods of the same name in `async_methods.py`. docs/protocol.md specifies t
 node may append fields to a result, so the parsers ignore extra fields.
 """
 
+import inspect
 from collections.abc import Callable, Iterable
 from functools import partial
 from numbers import Real
@@ -161,6 +162,8 @@ def check_on_lost(on_lost: object) -> None:
     """Raise `TypeError` for an invalid callback now, rather than when a lease is lost."""
     if on_lost is not None and not callable(on_lost):
         raise TypeError(f"`on_lost` must be callable, not {on_lost!r}")
+    if inspect.iscoroutinefunction(on_lost):
+        raise TypeError(f"`on_lost` is not awaited, so pass a plain function, not {on_lost!r}")
 
 
 def check_revision(revision: int) -> None:

@@ -9,8 +9,8 @@ the lock is held.
 """
 
 from dkv.client.lease import AsyncLease
-from dkv.client.lock import _Contender
 from dkv.client.lock_contenders import QueuePosition
+from dkv.client.lock_permit import LockPermit
 from dkv.kv import compaction
 from dkv.kv.apply import Applier
 from dkv.kv.entry_budget import EntryBudget
@@ -234,10 +234,10 @@ DATA_MODEL = (
         fault_profiles.LOCKS,
         (
             Edit(
-                _Contender,
+                LockPermit,
                 "_wait_until_first",
-                "await self._find_predecessor(position)",
-                "None",
+                "await self._wait_until_dequeued(predecessor)",
+                "return await self._wait_until_dequeued(predecessor)",
             ),
         ),
     ),
@@ -280,7 +280,10 @@ DATA_MODEL = (
         fault_profiles.LOCK_TAMPERING,
         (
             Edit(
-                _Contender, "_watch_own_key", "lease._mark_lost(reason)", "await lease.lost.wait()"
+                LockPermit,
+                "_watch_own_key",
+                "self._lease._mark_lost(reason)",
+                "await self._lease.lost.wait()",
             ),
         ),
     ),
@@ -290,9 +293,9 @@ DATA_MODEL = (
         fault_profiles.LOCK_TAMPERING,
         (
             Edit(
-                _Contender,
+                LockPermit,
                 "_wait_until_first",
-                "self._wait_until_dequeued(predecessor, _FIRST_POLL_WAIT_MS)",
+                "self._wait_until_dequeued(predecessor)",
                 "AsyncWatch(self._kv, self._polls, predecessor.key, "
                 'revision=predecessor.revision + 1, only="deletes").next()',
             ),

@@ -1,9 +1,12 @@
 """Mutants of the index of lock queues, and of the way in which a waiter confirms its turn."""
 
-from dkv.client.lock import _Contender
+from functools import partial
+
+from dkv.client.lock_permit import LockPermit
 from dkv.kv import lock_queues
 from dkv.kv.keys import Keys
 from tests.simulation.mutants import Edit, Mutant
+from tests.simulation.scenarios import test_lock_queue
 from tests.support.simulator import fault_profiles
 
 LOCK_QUEUES = (
@@ -37,6 +40,32 @@ LOCK_QUEUES = (
         "waiter_does_not_confirm_its_key",
         "A waiter takes the lock once nobody is ahead, although its own key has left the queue.",
         fault_profiles.LOCK_TAMPERING,
-        (Edit(_Contender, "_confirm", "[is_untouched]", "[]"),),
+        (
+            Edit(
+                LockPermit,
+                "_wait_until_first",
+                "self._find_predecessor()",
+                "self._find_predecessor(await self._queue.read(before=self.token))",
+            ),
+        ),
+    ),
+    Mutant(
+        "late_response_grants_lock",
+        "A paused waiter takes the lock from an old response, although its lease was revoked.",
+        partial(test_lock_queue.test_late_response_does_not_grant_lock, "revoked", "suspended"),
+        (Edit(LockPermit, "_poll_for_handover", "delay <= _MAX_HANDOVER_DELAY_S", "True"),),
+    ),
+    Mutant(
+        "any_holder_grants_lock",
+        "A waiter takes the lock although the response names another holder.",
+        fault_profiles.LOCKS,
+        (
+            Edit(
+                LockPermit,
+                "_poll_for_handover",
+                "holder.lease != self._lease.id or holder.mod_revision != self.token",
+                "False",
+            ),
+        ),
     ),
 )

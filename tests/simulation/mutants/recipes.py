@@ -9,9 +9,9 @@ from dkv.recipes import (
     permit,
 )
 from dkv.recipes.base import AsyncBackgroundRecipe
-from dkv.recipes.permit import Permit
+from dkv.recipes.permit import SharedPermit
 from dkv.recipes.snapshot import StateBuilder
-from dkv.recipes.waiting_line import Contender
+from dkv.recipes.waiting_line import Contender, WaitingLine
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.recipes.cache import CacheWorkload
 from tests.simulation.recipes.cancellation import cancel_clients
@@ -106,8 +106,8 @@ RECIPES = (
             Edit(
                 AsyncLeaderTask,
                 "_campaign",
-                "self._create_election()",
-                "self._create_election(ttl=3_600)",
+                "self._election.",
+                "self._kv.election(self._election._spec.name, ttl=3_600).",
             ),
         ),
     ),
@@ -134,19 +134,19 @@ RECIPES = (
         "permit_loss_is_not_reported",
         "A holder is not told that it could not renew its permit.",
         FaultTest(SemaphoreWorkload, kill_leaders),
-        (Edit(Permit, "_on_lease_lost", "self._on_lost(self)", "pass"),),
+        (Edit(SharedPermit, "_on_lease_lost", "self._report_loss()", "pass"),),
     ),
     Mutant(
         "permit_ignores_its_ttl",
         "A dead holder's permit reduces the limit for an hour.",
         FaultTest(SemaphoreWorkload, kill_clients),
-        (Edit(Contender, "_create_permit", "self._ttl", "3_600"),),
+        (Edit(Contender, "_create_permit", "line.ttl", "3_600"),),
     ),
     Mutant(
         "expired_permit_passes_fencing",
         "The condition `held` stays true after the permit has expired.",
         FaultTest(SemaphoreWorkload, pause_clients),
-        (Edit(Permit, "held", "== self.token", "< self.token + 1"),),
+        (Edit(SharedPermit, "_fence", "== self.token", "< self.token + 1"),),
     ),
     Mutant(
         "cancelled_acquire_keeps_its_permit",
@@ -179,7 +179,10 @@ RECIPES = (
         FaultTest(ReadWriteLockWorkload, pause_clients),
         (
             Edit(
-                Permit, "remaining", "self._lease.remaining", "float(not self._lease.lost.is_set())"
+                SharedPermit,
+                "remaining",
+                "self._lease.remaining",
+                "float(not self._lease.lost.is_set())",
             ),
         ),
     ),
@@ -246,7 +249,7 @@ RECIPES = (
         "reader_overtakes_waiting_writer",
         "A contender that finds room does not wait for those who came before it.",
         FaultTest(ReadWriteLockWorkload, kill_clients),
-        (Edit(Contender, "must_wait", "has_waiters or ", ""),),
+        (Edit(WaitingLine, "must_wait", "has_waiters or ", ""),),
     ),
     Mutant(
         "newest_job_is_claimed_first",

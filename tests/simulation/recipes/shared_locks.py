@@ -5,8 +5,9 @@ from abc import abstractmethod
 from contextlib import suppress
 from typing import NamedTuple
 
+from dkv.client import AsyncBaseLock, AsyncPermit
 from dkv.errors import LeaseLost, LockTimeout
-from dkv.recipes import AsyncReadWriteLock, AsyncSemaphore, AsyncSharedLock
+from dkv.recipes import AsyncReadWriteLock, AsyncSemaphore
 from tests.simulation.recipes.workload import OUTAGE_ERRORS, Workload
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
@@ -16,7 +17,7 @@ _LIMIT = 2
 
 class _Contender(NamedTuple):
     client: ClientProcess
-    lock: AsyncSharedLock
+    lock: AsyncBaseLock
     is_writer: bool = False
 
 
@@ -28,7 +29,7 @@ class _SharedLockWorkload(Workload):
 
     def __init__(self, world: World, ttl: float) -> None:
         super().__init__(world, ttl)
-        self._in_block: list[_Contender] = []
+        self._in_block: dict[AsyncPermit, _Contender] = {}
         self._served: set[ClientProcess] = set()
 
     @abstractmethod
@@ -68,9 +69,10 @@ class _SharedLockWorkload(Workload):
         arrival_revision = self.revision
         token = 0
         try:
-            async with contender.lock as token:
+            async with contender.lock as permit:
+                token = permit.token
                 self._check_fairness(arrival_revision, token)
-                await self._work(contender, token, seconds)
+                await self._work(contender, permit, seconds)
                 was_held = self.is_held(token)
         except LeaseLost:
             assert token, "a waiter gave up"
@@ -78,32 +80,32 @@ class _SharedLockWorkload(Workload):
             assert was_held, f"holder {token} left its block normally, without its permit"
             self._served.add(contender.client)
 
-    async def _work(self, contender: _Contender, token: int, seconds: float) -> None:
-        lock = contender.lock
-        self._in_block.append(contender)
+    async def _work(self, contender: _Contender, permit: AsyncPermit, seconds: float) -> None:
+        token = permit.token
+        self._in_block[permit] = contender
         try:
             self.check_safety()
             await asyncio.sleep(seconds)
             # Stay during an outage, so that it outlasts the permit.
-            while lock.remaining and not self.world.is_serving():
+            while permit.remaining and not self.world.is_serving():
                 await asyncio.sleep(0.1)
-            await self.write_fenced(contender.client, lock.held, token)
-            if not lock.remaining:
+            await self.write_fenced(contender.client, permit.held, token)
+            if not permit.remaining:
                 await asyncio.sleep(1.1)
-                assert lock.lost.is_set(), f"holder {token} was not told of its loss"
+                assert permit.lost.is_set(), f"holder {token} was not told of its loss"
         finally:
-            self._in_block.remove(contender)
+            del self._in_block[permit]
 
     def _holders(self) -> list[_Contender]:
         """Return the contenders that assume that they hold their locks, even if paused."""
-        return [contender for contender in self._in_block if contender.lock.token]
+        return [contender for permit, contender in self._in_block.items() if permit.remaining]
 
     def active_clients(self) -> list[ClientProcess]:
         return [holder.client for holder in self._holders()]
 
     def check_safety(self) -> None:
-        holders = self._holders()
-        assert self._are_compatible(holders), f"conflict: {[h.lock.token for h in holders]}"
+        tokens = [permit.token for permit in self._in_block if permit.remaining]
+        assert self._are_compatible(self._holders()), f"conflict: {tokens}"
 
     def _check_fairness(self, arrival_revision: int, token: int) -> None:
         for waiter in self.stored(self.waiters_prefix, token):

@@ -119,14 +119,13 @@ class _Application:
 
     def __init__(self, process: ClientProcess) -> None:
         self.process = process
-        self.lock = process.kv.lock("job")
         self.mirror: dict[bytes, bytes] = {}
 
     def start(self, setting: str) -> None:
         kv = self.process.kv
         run = self.process.run
         run(kv.put(f"config/{setting}", "v"))
-        run(self.lock.acquire())
+        self.permit = run(kv.lock("job").acquire())
         self.process.start(self._update_mirror())
 
     async def _update_mirror(self) -> None:
@@ -158,9 +157,9 @@ def check_recreated_cluster(seed: int) -> None:
         old = _Application(processes.enter_context(ClientProcess(world, "old")))
         old.start("old")
         # The fence is a transaction condition that is true only while the lock is held.
-        fence = old.lock.held
+        fence = old.permit.held
         # The fencing token is the revision at which the lock was requested.
-        fencing_token = old.lock.token
+        fencing_token = old.permit.token
         assert old.increment() == 1
         fill(world)
         follow_ups = collect_follow_ups(world)
@@ -173,7 +172,7 @@ def check_recreated_cluster(seed: int) -> None:
         _check_during_bootstrap(world, rng)
         new = _Application(processes.enter_context(ClientProcess(world, "new")))
         new.start("new")
-        assert backup or new.lock.token == fencing_token == 3  # Revisions start over.
+        assert backup or new.permit.token == fencing_token == 3  # Revisions start over.
         totals = [new.increment(), new.increment(), old.increment()]
         assert totals == [1, 2, 3], f"three adds returned {totals}"
         assert not old.process.run(old.process.kv.txn([fence], [Do.put("x", "")])), "two holders"
@@ -182,8 +181,8 @@ def check_recreated_cluster(seed: int) -> None:
         assert ClusterInfo.from_wire(world.call("n1", "members").result).cluster_id != cluster, (
             "the id is the old one"
         )
-        world.run_until(lambda: old.lock.lost.is_set() and old.mirror == {b"config/new": b"v"})
-        assert not new.lock.lost.is_set()
+        world.run_until(lambda: old.permit.lost.is_set() and old.mirror == {b"config/new": b"v"})
+        assert not new.permit.lost.is_set()
 
 
 def _check_during_bootstrap(world: World, rng: Random) -> None:

@@ -97,11 +97,11 @@ def test_cancelled_release_is_retried_and_close_waits_for_it() -> None:
     world.serve()
     with ClientProcess(world, "anna") as anna, ClientProcess(world, "ben") as ben:
         lock = anna.kv.lock("job", ttl=600)
-        anna.run(lock.acquire())
+        permit = anna.run(lock.acquire())
         acquire_task = anna.start(anna.kv.lock("job", ttl=600).acquire())
         world.run(SECOND)
         anna.partition()
-        release = anna.start(lock.release())
+        release = anna.start(permit.release())
         world.run(MS)
         release.cancel()
         close_task = anna.start(anna.kv.close())

@@ -4,7 +4,7 @@ A blocked process runs no code. A suspended process also has its event loop's cl
 during system sleep. `world` is a simulated cluster that runs in virtual time.
 
 A process's `engine` is its simulated connection to the cluster, and `reply_us` is the latency of
-replies. A lock's or lease's `remaining` is the number of seconds for which it is still safely held.
+replies. A permit's or lease's `remaining` is the number of seconds for which it is safely held.
 """
 
 import asyncio
@@ -50,34 +50,32 @@ def scenario(request: pytest.FixtureRequest) -> Iterator[Scenario]:
 @pytest.mark.parametrize("lease_fate", ["expired", "revoked"])
 def test_waiter_with_lost_lease_does_not_get_lock(scenario: Scenario, lease_fate: str) -> None:
     world, anna, ben, carl = scenario
-    annas_lock = anna.kv.lock("job")
-    carls_lock = carl.kv.lock("job")
-    anna.run(annas_lock.acquire())
+    annas_permit = anna.run(anna.kv.lock("job").acquire())
     acquire_task = ben.start(
         ben.kv.lock("job", ttl=2 if lease_fate == "expired" else 600).acquire()
     )
     world.run(SECOND)
     (lease,) = ben.kv._leases
     ben.loop.block(5 * SECOND)
-    anna.run(annas_lock.release())  # Ben is blocked, so he sees the release only later.
+    anna.run(annas_permit.release())  # Ben is blocked, so he sees the release only later.
     if lease_fate == "revoked":
         carl.run(carl.kv.lease_revoke(lease.id))
-    token = carl.run(carls_lock.acquire())
+    carls_permit = carl.run(carl.kv.lock("job").acquire())
     world.run(6 * SECOND)
     assert not acquire_task.done()
     assert len(scenario.queue()) == 2  # Ben has queued again with a new lease.
-    carl.run(carls_lock.release())
-    assert ben.run(acquire_task) > token
+    carl.run(carls_permit.release())
+    assert ben.run(acquire_task).token > carls_permit.token
 
 
 @pytest.mark.ci
 def test_campaign_of_former_leader_waits_out_cluster_outage(scenario: Scenario) -> None:
     world, anna, ben, _carl = scenario
     election = anna.kv.election("job")
-    token = anna.run(election.campaign("anna"))
+    permit = anna.run(election.campaign("anna"))
     for name in world.nodes:
         world.crash(name)
-    anna.run(election.lost.wait())
+    anna.run(permit.lost.wait())
     campaign_task = anna.start(election.campaign("anna"))
     # A client that has never connected fails instead, because its address may be wrong.
     with pytest.raises(Unavailable):
@@ -86,19 +84,18 @@ def test_campaign_of_former_leader_waits_out_cluster_outage(scenario: Scenario) 
     for name in world.nodes:
         world.restart(name)
     world.run(30 * SECOND)
-    assert anna.run(campaign_task) > token
+    assert anna.run(campaign_task).token > permit.token
 
 
 def test_response_after_lease_expiry_does_not_grant_lock(
     scenario: Scenario,
 ) -> None:
     world, anna, ben, carl = scenario
-    annas_lock = anna.kv.lock("job")
-    anna.run(annas_lock.acquire())
+    annas_permit = anna.run(anna.kv.lock("job").acquire())
     acquire_task = ben.start(ben.kv.lock("job", ttl=2).acquire())
-    world.run(SECOND)
+    world.run(1_500 * MS)
     ben.engine.reply_us = 200 * MS
-    anna.run(annas_lock.release())
+    anna.run(annas_permit.release())
     # The response that shows Ben first in the queue is now in flight.
     world.run(300 * MS)
     ben.loop.block(4 * SECOND)
@@ -111,7 +108,7 @@ def test_response_after_lease_expiry_does_not_grant_lock(
 @pytest.mark.parametrize("failure", ["timeout", "cancelled", "partitioned", "response lost"])
 def test_failed_acquire_leaves_no_key_in_queue(scenario: Scenario, failure: str) -> None:
     world, anna, ben, _carl = scenario
-    token = anna.run(anna.kv.lock("job").acquire())
+    permit = anna.run(anna.kv.lock("job").acquire())
     ben.run(ben.kv.put("session", "opened"))
     ben.engine.can_receive = failure != "response lost"
     attempt = ben.start(ben.kv.lock("job", ttl=8).acquire(timeout=1))
@@ -122,45 +119,46 @@ def test_failed_acquire_leaves_no_key_in_queue(scenario: Scenario, failure: str)
     elif failure != "timeout":
         ben.partition()
     world.run_until(attempt.done)
-    assert attempt.cancelled() or attempt.result() == 0
+    assert attempt.cancelled() or attempt.result() is None
     if not ben.engine.can_send:
         # Ben could not delete his key, so it stays until his lease expires.
         assert len(scenario.queue()) == 2
         ben.heal()
         world.run(8 * SECOND)
-    assert scenario.queue() == [token]
+    assert scenario.queue() == [permit.token]
 
 
 def test_suspended_holder_detects_lost_lock_on_resume(scenario: Scenario) -> None:
     world, anna, ben, _carl = scenario
     loss_reports: list[Any] = []
     lock = anna.kv.lock("job", ttl=10, on_lost=loss_reports.append)
-    token = anna.run(lock.acquire())
+    permit = anna.run(lock.acquire())
     anna.partition()  # Anna can detect the loss only from her own clock.
     anna.loop.suspend(12 * SECOND)
     successor = ben.start(ben.kv.lock("job").acquire())
     world.run(12 * SECOND)
-    assert successor.result() > token
-    assert (lock.remaining, lock.token) == (0, 0)
+    assert successor.result().token > permit.token
+    assert permit.remaining == 0
     with pytest.raises(LeaseLost):
-        lock.check()
+        permit.check()
     # Event loop timers stand still during a suspension, so they alone would fire much later.
     world.run(1_100 * MS)
-    assert loss_reports == [lock]
+    assert loss_reports == [permit]
     anna.heal()
-    # `lock.held` is a transaction condition that is true only while the lock is held.
-    assert not anna.run(anna.kv.txn([lock.held], [Do.put("result", "late")]))
+    # `permit.held` is a transaction condition that is true only while the lock is held.
+    assert not anna.run(anna.kv.txn([permit.held], [Do.put("result", "late")]))
 
 
 def test_short_suspension_keeps_lock(scenario: Scenario) -> None:
     world, anna, _ben, _carl = scenario
     lock = anna.kv.lock("job", ttl=10)
-    token = anna.run(lock.acquire())
+    permit = anna.run(lock.acquire())
     # The loop's timers stand still for these 7 s. If the client simply slept for a third of the TTL
     # between renewals, it would renew after 10.3 s, when the lease has expired.
     anna.loop.suspend(7 * SECOND)
     world.run(12 * SECOND)
-    assert scenario.queue() == [lock.token] == [token]
+    assert scenario.queue() == [permit.token]
+    assert permit.remaining
 
 
 @pytest.mark.parametrize("blocked_ms", [4_700, 7_000])
@@ -214,10 +212,10 @@ def test_expiry_during_a_delayed_release_is_not_a_loss(scenario: Scenario) -> No
 def test_release_outlives_a_shorter_timeout_in_its_message(scenario: Scenario) -> None:
     world, anna, _ben, _carl = scenario
     lock = anna.kv.lock("job", ttl=600)
-    anna.run(lock.acquire())
+    permit = anna.run(lock.acquire())
     anna.partition()
     delete = anna.start(anna.kv.delete("other", timeout=0.1))
-    release = anna.start(lock.release())
+    release = anna.start(permit.release())
     world.run(500 * MS)
     assert isinstance(delete.exception(), Uncertain)
     anna.heal()

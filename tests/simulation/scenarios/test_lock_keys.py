@@ -1,6 +1,6 @@
 """Tests locks and elections whose keys are modified by other clients, using the real client.
 
-A fence (`lock.held`) is a transaction condition that is true only while the lock is held.
+A fence (`permit.held`) is a transaction condition that is true only while the lock is held.
 
 `world` is a simulated cluster that runs in virtual time.
 """
@@ -31,13 +31,11 @@ class Scenario:
         world.serve()
         self.processes = [ClientProcess(world, name) for name in ("anna", "ben", "olga")]
         self.anna, self.ben, self.olga = self.processes
-        self.annas_election = self.anna.kv.election("job", ttl=600)
-        self.bens_election = self.ben.kv.election("job", ttl=600)
-        self.anna.run(self.annas_election.campaign("anna"))
-        self.bens_campaign = self.ben.start(self.bens_election.campaign("ben"))
+        self.annas_permit = self.anna.run(self.anna.kv.election("job", ttl=600).campaign("anna"))
+        self.bens_campaign = self.ben.start(self.ben.kv.election("job", ttl=600).campaign("ben"))
         world.run(SECOND)
         self.annas_item = self.olga.run(self.olga.kv.election("job").leader())
-        self.annas_fence = self.annas_election.held
+        self.annas_fence = self.annas_permit.held
 
     def execute(self, *operations: Do) -> None:
         """Execute each operation in its own transaction, as the operator."""
@@ -71,9 +69,9 @@ def test_put_without_lease_passes_lock_to_next_waiter(scenario: Scenario) -> Non
     assert not scenario.is_fence_valid(scenario.annas_fence)
     scenario.world.run(100 * MS)
     with pytest.raises(LeaseLost, match="detached from the lease"):
-        scenario.annas_election.check()
-    # A campaign returns the fencing token, which is the create revision of the candidate's key.
-    assert scenario.bens_campaign.result() > scenario.annas_item.create_revision
+        scenario.annas_permit.check()
+    # The fencing token is the create revision of the candidate's key.
+    assert scenario.bens_campaign.result().token > scenario.annas_item.create_revision
     assert scenario.values() == {b"ben"}
 
 
@@ -90,30 +88,28 @@ def test_lost_fence_stays_invalid_when_key_is_reattached(
     if is_compacted:
         scenario.olga.run(scenario.olga.kv.compact())
     assert scenario.is_fence_valid(scenario.annas_fence) is False
-    assert scenario.is_fence_valid(scenario.bens_election.held) is True
+    assert scenario.is_fence_valid(scenario.bens_campaign.result().held) is True
     scenario.anna.heal()
-    scenario.anna.run(scenario.annas_election.lost.wait())
+    scenario.anna.run(scenario.annas_permit.lost.wait())
     scenario.world.run(SECOND)
     assert (scenario.is_fence_valid(scenario.annas_fence), scenario.values()) == (False, {b"ben"})
 
 
 def test_lock_survives_proclaims_and_puts_that_keep_lease(scenario: Scenario) -> None:
     async def proclaim() -> None:
-        await asyncio.gather(
-            *[scenario.annas_election.proclaim(f"{number}") for number in range(5)]
-        )
+        await asyncio.gather(*[scenario.annas_permit.proclaim(f"{number}") for number in range(5)])
 
     scenario.execute(*[Do.put(scenario.annas_item.key, "corrected", ignore_lease=True)] * 5)
     scenario.anna.run(proclaim())
     assert scenario.is_fence_valid(scenario.annas_fence)
     scenario.world.run(SECOND)
-    assert scenario.annas_election.token == scenario.annas_item.create_revision
+    assert scenario.annas_permit.remaining
     assert scenario.bens_campaign.done() is False
 
 
 def test_in_flight_proclaims_do_not_fail_fenced_write(scenario: Scenario) -> None:
     async def work() -> Any:
-        proclaims = [scenario.annas_election.proclaim(f"{number}") for number in range(3)]
+        proclaims = [scenario.annas_permit.proclaim(f"{number}") for number in range(3)]
         return await asyncio.gather(
             *proclaims, scenario.anna.kv.txn([scenario.annas_fence], [Do.put("x", "")])
         )
@@ -128,18 +124,18 @@ def test_proclaiming_leader_survives_compaction(scenario: Scenario) -> None:
 
     async def proclaim() -> None:
         for number in range(20):
-            await election.proclaim(f"{number}")
+            await permit.proclaim(f"{number}")
 
     for after_us in range(240 * MS, 252 * MS, 1_100):
         election = scenario.anna.kv.election(f"other {after_us}", ttl=600)
-        token = scenario.anna.run(election.campaign("anna"))
+        permit = scenario.anna.run(election.campaign("anna"))
         end_us = scenario.world.now_us + after_us
         scenario.execute(*[Do.put("later", "")] * 3)
         scenario.olga.run(scenario.olga.kv.compact())
         scenario.world.run(end_us - scenario.world.now_us)
         for task in [scenario.anna.start(proclaim()) for _ in range(2)]:
             scenario.anna.run(task)
-        assert election.token == token
+        assert permit.remaining
 
 
 def test_restore_that_undoes_proclaims_does_not_weaken_fence(scenario: Scenario) -> None:
@@ -148,29 +144,29 @@ def test_restore_that_undoes_proclaims_does_not_weaken_fence(scenario: Scenario)
     lease = scenario.annas_item.lease
     backup = take_backup(world, lambda _part: "n1")
     for number in range(5):
-        scenario.anna.run(scenario.annas_election.proclaim(f"{number}"))
+        scenario.anna.run(scenario.annas_permit.proclaim(f"{number}"))
     world.wipe("n1")
     restore_node(world, "n1", backup)
     # The disks were replaced, so the simulator's invariant checks must forget the old log.
     world.reset_history()
     world.serve()
     world.run(5 * SECOND)
-    assert scenario.annas_election.token
+    assert scenario.annas_permit.remaining
     assert scenario.is_fence_valid(scenario.annas_fence)
     scenario.anna.partition()
     scenario.execute(Do.put(key, "x"))
     scenario.ben.run(scenario.bens_campaign)
     scenario.execute(Do.put(key, "x", lease=lease))
     assert scenario.is_fence_valid(scenario.annas_fence) is False
-    assert scenario.is_fence_valid(scenario.bens_election.held) is True
+    assert scenario.is_fence_valid(scenario.bens_campaign.result().held) is True
 
 
 def test_holder_loses_lock_when_restore_brings_back_predecessor(scenario: Scenario) -> None:
     world = scenario.world
     backup = take_backup(world, lambda _part: "n1")
-    scenario.anna.run(scenario.annas_election.resign())
+    scenario.anna.run(scenario.annas_permit.release())
     scenario.ben.run(scenario.bens_campaign)
-    bens_fence = scenario.bens_election.held
+    bens_fence = scenario.bens_campaign.result().held
     world.wipe("n1")
     restore_node(world, "n1", backup)
     world.reset_history()
@@ -179,39 +175,39 @@ def test_holder_loses_lock_when_restore_brings_back_predecessor(scenario: Scenar
     assert scenario.is_fence_valid(scenario.annas_fence) is True
     assert scenario.is_fence_valid(bens_fence) is False
     with pytest.raises(LeaseLost, match="earlier holder or waiter"):
-        scenario.bens_election.check()
+        scenario.bens_campaign.result().check()
 
 
 @pytest.mark.ci
 def test_restore_takes_back_a_later_semaphore_permit(scenario: Scenario) -> None:
     world = scenario.world
     annas, bens, olgas = (AsyncSemaphore(each.kv, "s", 1, ttl=30) for each in scenario.processes)
-    scenario.anna.run(annas.acquire())
+    annas_permit = scenario.anna.run(annas.acquire())
     bens_turn = scenario.ben.start(bens.acquire())
     world.run(SECOND)
     olgas_turn = scenario.olga.start(olgas.acquire())
     world.run(SECOND)
     backup = take_backup(world, lambda _part: "n1")
-    scenario.anna.run(annas.release())
+    scenario.anna.run(annas_permit.release())
     world.run(SECOND)
     world.wipe("n1")
     restore_node(world, "n1", backup)
     world.reset_history()
     world.serve()
     world.run(5 * SECOND)
-    assert bens.lost.is_set()
-    assert not scenario.is_fence_valid(bens.held)
+    assert bens_turn.result().lost.is_set()
+    assert not scenario.is_fence_valid(bens_turn.result().held)
     # Anna's permit is back until it expires.
     assert not olgas_turn.done()
     world.run(35 * SECOND)
-    assert olgas_turn.result() > bens_turn.result()
+    assert olgas_turn.result().token > bens_turn.result().token
 
 
 def test_unrelated_keys_under_lock_prefix_are_ignored(scenario: Scenario) -> None:
     others = [Do.put(key, key, lease=7) for key in ("job/07", "job/8", "job/inner/7", "job/x")]
     scenario.execute(Do.lease_grant(7, 600), *others, Do.put("job/0", "job/0"))
-    scenario.anna.run(scenario.annas_election.resign())
+    scenario.anna.run(scenario.annas_permit.release())
     scenario.ben.run(scenario.bens_campaign)
-    scenario.ben.run(scenario.bens_election.resign())
-    assert scenario.anna.run(scenario.annas_election.campaign("again", timeout=0))
+    scenario.ben.run(scenario.bens_campaign.result().release())
+    assert scenario.anna.run(scenario.anna.kv.election("job").campaign("again", timeout=0))
     assert len(scenario.values()) == 6

@@ -4,13 +4,15 @@
 """
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from cProfile import Profile
 from typing import NamedTuple
 from unittest.mock import patch
 
 import pytest
 
-from dkv.client import AsyncClient, Do
+from dkv.client import AsyncClient, AsyncPermit, Do, Item
 from dkv.limits import MS, SECOND
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
@@ -38,7 +40,7 @@ def measure_handover(waiter_count: int) -> Cost:
     world.serve()
     with ClientProcess(world, "anna") as anna:
         holder = anna.kv.election("job", ttl=600)
-        anna.run(holder.campaign("holder"))
+        permit = anna.run(holder.campaign("holder"))
         successor = anna.start(anna.kv.election("job", ttl=600).campaign("successor"))
         world.run(100 * MS)
         anna.run(enqueue(anna.kv, waiter_count))
@@ -48,7 +50,7 @@ def measure_handover(waiter_count: int) -> Cost:
             patch.object(retries, "received", wraps=retries.received) as received,
             Profile() as profile,
         ):
-            anna.run(holder.resign())
+            anna.run(permit.release())
             anna.run(successor)
             assert anna.run(holder.leader()).value == b"successor"
             assert not anna.run(holder.campaign("only if free", timeout=0))
@@ -69,19 +71,73 @@ def test_handover_cost_does_not_grow_with_queue() -> None:
     assert long.reply_bytes < short.reply_bytes + 200
 
 
-@pytest.mark.parametrize("change", ["deleted", "detached"])
-def test_paused_waiter_that_lost_its_key_does_not_get_lock(change: str) -> None:
+class Handover(NamedTuple):
+    """Anna has the `permit`. Ben's task `waiter` has put `item`, and sent its first poll."""
+
+    world: World
+    anna: ClientProcess
+    ben: ClientProcess
+    permit: AsyncPermit
+    waiter: asyncio.Task[AsyncPermit | None]
+    item: Item
+
+
+@contextmanager
+def prepare_handover() -> Iterator[Handover]:
     world = World(seed=1, names=["n1"])
     world.serve()
     with ClientProcess(world, "anna") as anna, ClientProcess(world, "ben") as ben:
-        lock = anna.kv.lock("job")
-        anna.run(lock.acquire())
+        permit = anna.run(anna.kv.lock("job", ttl=600).acquire())
+        ben.run(ben.kv.put("session", "opened"))
         waiter = ben.start(ben.kv.lock("job", ttl=600).acquire())
+        world.run(500 * MS)
+        item = max(anna.run(anna.kv.page("job/")).items, key=lambda item: item.create_revision)
+        yield Handover(world, anna, ben, permit, waiter, item)
+
+
+def test_handover_takes_one_request() -> None:
+    with (
+        prepare_handover() as (_world, anna, ben, permit, waiter, item),
+        patch.object(anna.engine, "begin", wraps=anna.engine.begin) as annas_requests,
+        patch.object(ben.engine, "begin", wraps=ben.engine.begin) as bens_requests,
+    ):
+        anna.run(permit.release())
+        assert ben.run(waiter).token == item.create_revision
+        assert (annas_requests.call_count, bens_requests.call_count) == (1, 0)
+
+
+@pytest.mark.parametrize("delay", ["blocked", "suspended", "network"])
+@pytest.mark.parametrize("change", ["deleted", "detached", "revoked"])
+def test_late_response_does_not_grant_lock(change: str, delay: str) -> None:
+    with prepare_handover() as (world, anna, ben, permit, waiter, item):
+        if delay == "network":
+            ben.engine.reply_us = 50 * MS
+        else:
+            (ben.loop.block if delay == "blocked" else ben.loop.suspend)(50 * MS)
+        anna.run(permit.release())  # The response that names Ben is now on its way.
+        if change == "revoked":
+            anna.run(anna.kv.lease_revoke(item.lease))
+        else:
+            anna.run(anna.kv.delete(item.key) if change == "deleted" else anna.kv.put(item.key, ""))
+        assert anna.run(anna.kv.lock("job").acquire(0))
         world.run(SECOND)
-        ben.loop.block(SECOND)
-        anna.run(lock.release())  # The event that wakes Ben is now on its way.
-        (item,) = anna.run(anna.kv.page("job/")).items
-        anna.run(anna.kv.delete(item.key) if change == "deleted" else anna.kv.put(item.key, ""))
-        anna.run(lock.acquire())
-        world.run(2 * SECOND)
         assert not waiter.done()
+
+
+def test_reattached_key_does_not_get_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Each write resets the age of the key, so the response would usually count as late anyway.
+    monkeypatch.setattr("dkv.client.lock_permit._MAX_HANDOVER_DELAY_S", 1)
+    with prepare_handover() as (_world, anna, ben, permit, waiter, item):
+        anna.run(anna.kv.put(item.key, ""))
+        anna.run(anna.kv.put(item.key, "", lease=item.lease))
+        anna.run(permit.release())
+        assert ben.run(waiter).token > item.create_revision
+
+
+def test_waiter_that_gives_up_does_not_pass_on_lock() -> None:
+    with prepare_handover() as (world, _anna, ben, _permit, waiter, _item):
+        last = ben.start(ben.kv.lock("job").acquire())
+        world.run(100 * MS)
+        waiter.cancel()
+        world.run(SECOND)
+        assert not last.done()

@@ -19,17 +19,17 @@ def test_timeout_applies_during_an_outage(kind: str) -> None:
         app.kv.lock("job", ttl=600) if kind == "lock" else AsyncSemaphore(app.kv, "job", 1, ttl=600)
         for _ in range(3)
     )
-    app.run(holder.acquire())
+    permit = app.run(holder.acquire())
     waiting = app.start(waiter.acquire(2))
     world.run(SECOND)
     for name in world.nodes:
         world.crash(name)
-    app.start(holder.release())
+    app.start(permit.release())
     world.run(SECOND)
     returning = app.start(holder.acquire(1))
     arriving = app.start(newcomer.acquire(1))
     world.run(5 * SECOND)
-    assert waiting.result() == 0
-    assert returning.result() == 0
+    assert waiting.result() is None
+    assert returning.result() is None
     assert isinstance(arriving.exception(), Unavailable)
     app.kill()

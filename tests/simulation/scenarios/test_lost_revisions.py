@@ -186,10 +186,10 @@ def test_second_restore_invalidates_lock_and_issues_higher_token(world: World) -
     restore_cluster(world, data)
     with ClientProcess(world, "old") as old, ClientProcess(world, "new") as new:
         lock = old.kv.lock("job")
-        token = old.run(lock.acquire())
+        permit = old.run(lock.acquire())
         restore_cluster(world, data)
-        assert new.run(new.kv.lock("job").acquire()) > token
-        world.run_until(lock.lost.is_set)
+        assert new.run(new.kv.lock("job").acquire()).token > permit.token
+        world.run_until(permit.lost.is_set)
 
 
 def delete_and_compact_like_etcd(world: World) -> int:

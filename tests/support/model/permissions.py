@@ -149,6 +149,8 @@ class Rules(NamedTuple):
                 yield self.can_access_key(caller, fields["key"])
             case "list" | "watch":
                 yield self.can_access_range(caller, fields["start"], fields["end"])
+                if name := fields.get("lock"):
+                    yield self.can_access_prefix(caller, name + b"/")
             case "space":
                 yield self.can_access_prefix(caller, fields["prefix"])
             case "lock_queue":

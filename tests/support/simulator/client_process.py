@@ -6,7 +6,7 @@ the real implementations.
 Example:
     with ClientProcess(world, "anna") as anna:
         lock = anna.kv.lock("job")
-        token = anna.run(lock.acquire())  # Runs the simulation until the call returns.
+        permit = anna.run(lock.acquire())  # Runs the simulation until the call returns.
         anna.loop.suspend(30 * SECOND)
 
 `world` is the simulated cluster, and an endpoint is the index of one of its nodes. `Engine` is the

@@ -18,5 +18,5 @@ def watch(kv: Client, prefix: bytes, revision: int) -> Generator[Change, None, N
 @contextmanager
 def hold_lock(kv: Client) -> Iterator[float]:
     lock = kv.lock(LOCK, ttl=LOCK_TTL_S, timeout=TIMEOUT_S)
-    with lock:
-        yield time.monotonic() + lock.remaining
+    with lock as permit:
+        yield time.monotonic() + permit.remaining

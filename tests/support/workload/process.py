@@ -128,7 +128,7 @@ def _main() -> None:
         kv = clients[0]
         if settings.own_lock:
             lock = kv.lock(settings.own_lock, ttl=LOCK_TTL_S)
-            stack.enter_context(lock)
+            permit = stack.enter_context(lock)
         workload = Workload(
             [Recorder(client, number) for number, client in enumerate(clients)],
             watchers=[partial(native.watch, kv)] * 2 if settings.watches else [],
@@ -140,7 +140,7 @@ def _main() -> None:
         for _line in sys.stdin:
             workload.wait_for_progress()
             if settings.own_lock:
-                outcome = kv.txn([lock.held], [Do.put("guarded", settings.own_lock)])
+                outcome = kv.txn([permit.held], [Do.put("guarded", settings.own_lock)])
                 assert outcome.succeeded, f"the lock {settings.own_lock} was lost"
             _print_report(workload, since_ns)
             since_ns = time.perf_counter_ns()

@@ -21,7 +21,7 @@ import sys
 import time
 from contextlib import suppress
 
-from dkv.client import AsyncClient, AsyncLock, Do, LeaseLost, Unavailable, Uncertain
+from dkv.client import AsyncClient, AsyncPermit, Do, LeaseLost, LockTimeout, Unavailable, Uncertain
 
 _ACQUIRE_TIMEOUT_S = 1.0
 _WORK_S = 0.02
@@ -37,32 +37,30 @@ async def print_events(kv: AsyncClient, prefix: str, after_revision: int) -> Non
                 return
 
 
-async def take_turn(kv: AsyncClient, lock: AsyncLock, name: str, key: str) -> None:
+async def take_turn(kv: AsyncClient, permit: AsyncPermit, name: str, key: str) -> None:
     async def write(value: str) -> None:
-        if outcome := await kv.txn([lock.held], [Do.put(key, value)]):
+        if outcome := await kv.txn([permit.held], [Do.put(key, value)]):
             print("wrote", outcome.revision, value, flush=True)
 
-    if token := await lock.acquire(_ACQUIRE_TIMEOUT_S):
-        start_ns = time.monotonic_ns()
-        await write(f"enter:{name}:{token}")
-        await asyncio.sleep(_WORK_S)
-        await write(f"leave:{name}:{token}")
-        # `lock.remaining` is the time for which the lock is still safely held, or 0 if it is lost.
-        end_ns = time.monotonic_ns()
-        print(
-            f"held {token} {start_ns} {end_ns}" if lock.remaining else f"lost {token}", flush=True
-        )
+    token = permit.token
+    start_ns = time.monotonic_ns()
+    await write(f"enter:{name}:{token}")
+    await asyncio.sleep(_WORK_S)
+    await write(f"leave:{name}:{token}")
+    # `permit.remaining` is the time for which the lock is still safely held, or 0 if it is lost.
+    end_ns = time.monotonic_ns()
+    print(f"held {token} {start_ns} {end_ns}" if permit.remaining else f"lost {token}", flush=True)
 
 
 async def main(name: str, lock_name: str, prefix: str, after_revision: str, ttl_s: str) -> None:
     async with AsyncClient(bundle=os.environ["DKV_BUNDLE"]) as kv:
         watch = asyncio.create_task(print_events(kv, prefix, int(after_revision)))
-        lock = kv.lock(lock_name, ttl=float(ttl_s))
+        lock = kv.lock(lock_name, ttl=float(ttl_s), timeout=_ACQUIRE_TIMEOUT_S)
         while not watch.done():
             # `Uncertain` means that a write may or may not have been applied.
-            with suppress(LeaseLost, Unavailable, Uncertain):
-                await take_turn(kv, lock, name, prefix + "turn")
-            await lock.release()
+            with suppress(LeaseLost, LockTimeout, Unavailable, Uncertain):
+                async with lock as permit:
+                    await take_turn(kv, permit, name, prefix + "turn")
         await watch
 
 

@@ -26,12 +26,10 @@ def yields_while_waiting(wait, unblock):
     gevent.spawn_later(0.02, unblock)
     return bool(wait())
 
-first = kv.lock("job", ttl=600)
-second = kv.lock("job", ttl=600)
-first.acquire()
+lock = kv.lock("job", ttl=600)
+first = lock.acquire()
 print("loop", has_loop(), asyncio.run(asyncio.sleep(0, "own")))
-print("lock", yields_while_waiting(second.acquire, first.release))
-second.release()
+print("lock", yields_while_waiting(lambda: lock.acquire().release(), first.release))
 with kv.watch("k") as watch:
     print("watch", yields_while_waiting(watch.next, lambda: kv.put("k", "v")))
 poll = {"start": b"p", "revision": kv.put("k", "v").revision + 1, "wait_ms": 20_000}
@@ -47,8 +45,8 @@ kv.put("n", "0")
 gevent.joinall([gevent.spawn(increment) for _ in range(10)], raise_error=True)
 print("counted", kv.get("n").value.decode())
 
-lock.acquire()
-print("lost", yields_while_waiting(lock.lost.wait, lambda: kv.delete_prefix("lost/")))
+permit = lock.acquire()
+print("lost", yields_while_waiting(permit.lost.wait, lambda: kv.delete_prefix("lost/")))
 while not callback_results:
     gevent.sleep(0.01)
 print("callback", *callback_results)
@@ -104,14 +102,14 @@ with client() as kv, kv.lease(2) as lease:
         min_remaining = remaining
     print(remaining > min_remaining)
     lock = kv.lock("handler", ttl=600)
-    lock.acquire()
-    signal.signal(signal.SIGALRM, lambda *_: (print(kv.count("handler/")), lock.release()))
+    permit = lock.acquire()
+    signal.signal(signal.SIGALRM, lambda *_: (print(kv.count("handler/")), permit.release()))
     signal.setitimer(signal.ITIMER_REAL, 0.1)
-    while lock.token:
+    while permit.remaining:
         gevent.sleep(0.2)
     print(kv.count("handler/"))
-with MemoryCluster() as cluster, cluster.client().lock("job") as token:
-    print(token)
+with MemoryCluster() as cluster, cluster.client().lock("job") as permit:
+    print(permit.token)
 """,
         before_imports=PATCH,
     )
@@ -149,8 +147,8 @@ for _ in range(3):
 print(resources_return_to(before), flush=True)
 with client() as kv, kv.lease() as lease:
     if not (child := os.fork()):
-        with kv.lock("job") as token:
-            print(token > 0, lease.remaining, flush=True)
+        with kv.lock("job") as permit:
+            print(permit.token > 0, lease.remaining, flush=True)
         os._exit(0)
     print(os.waitpid(child, 0)[1], lease.remaining > 0)
 """,

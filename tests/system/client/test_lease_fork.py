@@ -4,7 +4,7 @@ Each test runs a script in a new process, where `client()` connects to a running
 calls a function, and returns its error's class or "done". `in_child()` runs a function in a forked
 child.
 
-Acquiring a lock returns its fencing token, which is 0 if the lock is not held. `lock.held` is a
+Acquiring a lock returns a permit, or None on timeout. `permit.held` is a
 transaction condition, and `remaining` is the time left on a lease.
 """
 
@@ -17,23 +17,23 @@ def test_forked_child_does_not_inherit_locks_or_leases(programs: Programs) -> No
     output = programs.run("""
 with client() as kv, kv.lease(60) as lease, kv.watch("forked") as watch:
     lock = kv.lock("parent", ttl=60, on_lost=print)
-    with lock as token:
+    with lock as permit:
         watch.next(0.01)
         if not os.fork():
-            print(lock.token, lock.remaining, lease.remaining, outcome(lock.check))
+            print(outcome(lambda: permit.held), permit.remaining, lease.remaining, outcome(permit.check))
             print(lock.acquire(timeout=0.05))
-            with kv.lock("child") as child_token:
-                print(child_token > token)
+            with kv.lock("child") as child:
+                print(child.token > permit.token)
             kv.put("forked", "v")
             print(watch.next().value)
             gc.collect()
             sys.exit()
-        print(os.wait()[1], lock.token == token, bool(kv.txn([lock.held])), kv.lease_renew(lease))
+        print(os.wait()[1], bool(kv.txn([permit.held])), kv.lease_renew(lease))
         print(watch.next().value)
     print(kv.count("parent/"))
 """)
-    assert output[:4] == ["0 0.0 0.0 LeaseLost", "0", "True", "b'v'"]
-    assert output[4:] == ["0 True True 60.0", "b'v'", "0"]
+    assert output[:4] == ["LeaseLost 0.0 0.0 LeaseLost", "None", "True", "b'v'"]
+    assert output[4:] == ["0 True 60.0", "b'v'", "0"]
 
 
 def test_forked_child_does_not_inherit_async_locks_or_leases(programs: Programs) -> None:
@@ -45,8 +45,9 @@ lock = kv.lock("async", ttl=60, on_lost=print)
 lease = kv.lease(60)
 watch = kv.watch("async key")
 
-async def child():
-    print(lock.token, lease.remaining, await lock.acquire(timeout=0.05))
+async def child(permit):
+    print(permit.remaining, lease.remaining, await lock.acquire(timeout=0.05))
+    await permit.release()
     await lease.revoke()
     async with kv.lock("async child"):
         await kv.put("async key", "v")
@@ -54,26 +55,26 @@ async def child():
     await kv.close()
 
 async def main():
-    async with kv, lease, watch, lock as token:
+    async with kv, lease, watch, lock as permit:
         await watch.next(0.01)
-        in_child(lambda: asyncio.run(child()))
-        print(lock.token == token, bool(await kv.txn([lock.held])), await kv.lease_renew(lease))
+        in_child(lambda: asyncio.run(child(permit)))
+        print(bool(await kv.txn([permit.held])), await kv.lease_renew(lease))
         print((await watch.next()).value)
 
 asyncio.run(main())
 """
     )
-    assert output == ["0 0.0 0", "b'v'", "True True 60.0", "b'v'"]
+    assert output == ["0.0 0.0 None", "b'v'", "True 60.0", "b'v'"]
 
 
 def test_child_does_not_renew_the_lock_of_its_dead_parent(programs: Programs) -> None:
     output = programs.run("""
 kv = client()
 lock = kv.lock("orphan", ttl=2)
-token = lock.acquire()
+token = lock.acquire().token
 if os.fork():
     os._exit(0)
-print(lock.acquire(timeout=50) > token)
+print(lock.acquire(timeout=50).token > token)
 """)
     assert output == ["True"]
 

@@ -35,13 +35,11 @@ def test_unreferenced_lock_stays_held(programs: Programs) -> None:
     output = programs.run("""
 import weakref
 
-lock = client().lock("once", ttl=600, on_lost=print)
-token = lock.acquire()
-lock = weakref.ref(lock)
+permit = weakref.ref(client().lock("once", ttl=600).acquire())
 gc.collect()
-print(client().lock("once").acquire(timeout=0.05), lock().token == token)
+print(client().lock("once").acquire(timeout=0.05), permit().remaining > 0)
 """)
-    assert output == ["0 True"]
+    assert output == ["None True"]
 
 
 def test_program_can_exit_with_active_locks_and_watches(programs: Programs) -> None:
@@ -49,11 +47,9 @@ def test_program_can_exit_with_active_locks_and_watches(programs: Programs) -> N
 kv = client()
 async_kv = async_client()
 lease = kv.lease(600)
-lock = kv.lock("end", ttl=600)
-atexit_lock = kv.lock("atexit", ttl=600)
-lock.acquire()
-atexit_lock.acquire()
-atexit.register(lambda: (atexit_lock.release(), print(kv.count("atexit/"))))
+kv.lock("end", ttl=600).acquire()
+permit = kv.lock("atexit", ttl=600).acquire()
+atexit.register(lambda: (permit.release(), print(kv.count("atexit/"))))
 for target in kv.watch("k").next, kv.lock("end").acquire:
     threading.Thread(target=target, daemon=True).start()
 
@@ -112,17 +108,19 @@ watch = kv.watch("loops key")
 
 async def main(value):
     await watch
-    await lock.acquire()
+    permit = await lock.acquire()
     try:
-        await asyncio.wait_for(lock.lost.wait(), 0.01)
+        await asyncio.wait_for(permit.lost.wait(), 0.01)
     except TimeoutError:
         await kv.put("loops key", value)
     print((await watch.next()).value, await watch.next(0.01))
+    return permit
 
 for value in "12":
-    asyncio.run(main(value))
-    print(lock.token, lock.lost.is_set())
+    permit = asyncio.run(main(value))
+    print(permit.remaining, permit.lost.is_set())
+    asyncio.run(permit.release())
 asyncio.run(kv.close())
 print(resources_return_to(before))
 """)
-    assert output == ["b'1' None", "lost", "0 True", "b'2' None", "lost", "0 True", "True"]
+    assert output == ["b'1' None", "lost", "0.0 True", "b'2' None", "lost", "0.0 True", "True"]

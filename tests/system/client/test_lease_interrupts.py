@@ -5,7 +5,7 @@ calls a function, and returns its error's class or "done". `resource_counts()` c
 descriptors and threads. `NODE` is the node's process id.
 
 `signal_when_blocked()` signals the process once its main thread waits in a client call. `on_lost`
-is a callback for a lost lock. `acquire()` returns the fencing token, or 0 if it times out.
+is a callback for a lost lock. `acquire()` returns a permit, or None if it times out.
 """
 
 import pytest
@@ -47,7 +47,7 @@ with client() as kv, kv.watch("k") as watch:
         print(kv.put("k", "v").revision == watch.next().revision)
 """
     )
-    assert output == ["0", "1", "True"]
+    assert output == ["None", "1", "True"]
 
 
 def test_async_lock_and_watch_work_after_ctrl_c(programs: Programs) -> None:
@@ -86,23 +86,23 @@ def test_signal_handler_can_release_and_close(programs: Programs) -> None:
         + """
 before = resource_counts()
 kv = client()
-first = kv.lock("handler", ttl=600)
-second = kv.lock("handler", ttl=600)
+lock = kv.lock("handler", ttl=600)
 watch = kv.watch("k")
-first.acquire()
+first = lock.acquire()
 signal.signal(signal.SIGTERM, lambda *_: first.release())
 signal_when_queued("handler", signal.SIGTERM)
-print(second.acquire() > 0)
+second = lock.acquire()
+print(second.token > first.token)
 signal.signal(signal.SIGTERM, lambda *_: watch.close())
 signal_when_blocked(signal.SIGTERM)
 print(list(watch))
 signal.signal(signal.SIGTERM, lambda *_: kv.close())
 signal_when_queued("handler", signal.SIGTERM)
-print(outcome(first.acquire))
-print(second.lost.is_set(), second.token, outcome(second.release), resources_return_to(before))
+print(outcome(lock.acquire))
+print(second.lost.is_set(), second.remaining, outcome(second.release), resources_return_to(before))
 """
     )
-    assert output == ["True", "[]", "Rejected", "True 0 done True"]
+    assert output == ["True", "[]", "Rejected", "True 0.0 done True"]
 
 
 @pytest.mark.parametrize("stride", [5, pytest.param(1, marks=pytest.mark.nightly)])
@@ -114,6 +114,8 @@ def test_signal_handler_can_run_at_any_point(programs: Programs, stride: int) ->
     output = programs.run(
         f"POSITION_STRIDE = {stride}"
         """
+from dkv import Permit
+
 def fail():
     raise TimeoutError
 
@@ -128,25 +130,30 @@ def run_handler_at(handler, position):
 
     def profile(frame, event, arg):
         nonlocal position
+        # The permit is only passed up from here on, and Python runs no handler between returns.
+        if isinstance(arg, Permit):
+            return
         if event in ("return", "c_return") and not (position := position - 1):
             handler()
 
     lock = kv.lock(f"{handler.__name__}{position}", ttl=600)
     use()
+    permit = None
     try:
         sys.setprofile(profile)
-        lock.acquire()
-        lock.release()
+        permit = lock.acquire()
+        permit.release()
         sys.setprofile(None)
     except TimeoutError:
-        lock.release()
+        if permit:
+            permit.release()
     except Rejected:
         assert handler is close
     else:
         assert handler is not fail or position > 0, "the exception was swallowed"
     finally:
         sys.setprofile(None)
-    assert not lock.token
+    assert not kv.background.kv._leases
     return position <= 0
 
 gc.disable()  # Python would print and discard an exception raised in a finalizer.
@@ -171,14 +178,14 @@ def test_on_lost_can_release_acquire_and_close(programs: Programs) -> None:
 before = resource_counts()
 kv = client()
 
-def on_lost(lock):
-    lock.release()
-    with lock as new_token:
-        print(new_token > token)
+def on_lost(permit):
+    permit.release()
+    with kv.lock("lost") as second:
+        print(second.token > permit.token)
     kv.close()
 
 watch = kv.watch("k")
-token = kv.lock("lost", ttl=600, on_lost=on_lost).acquire()
+kv.lock("lost", ttl=600, on_lost=on_lost).acquire()
 with client() as operator:
     operator.delete_prefix("lost/")
 print(outcome(watch.next))
@@ -187,14 +194,14 @@ async def main():
     kv = async_client()
     tasks = []
 
-    async def shut_down(lock):
-        await lock.release()
+    async def shut_down(permit):
+        await permit.release()
         await kv.close()
 
     watch = await kv.watch("k")
 
-    def on_lost(lock):
-        tasks.append(asyncio.create_task(shut_down(lock)))
+    def on_lost(permit):
+        tasks.append(asyncio.create_task(shut_down(permit)))
 
     async with kv.lock("lost", ttl=600, on_lost=on_lost):
         with client() as operator:
@@ -293,7 +300,7 @@ gc.disable()  # Python would print and discard an exception raised in a finalize
 with client() as kv:
     position = 0
     lock = kv.lock("released", ttl=600)
-    while lock.acquire(timeout=20) and is_interrupted(lock.release, position := position + 1):
+    while is_interrupted(lock.acquire(timeout=20).release, position := position + 1):
         with kv.lock("released"):
             pass
 print(position > 10)

@@ -159,9 +159,9 @@ def test_lease_leases(kv: Client) -> None:
 def test_lock(connect: Callable[[], Client]) -> None:
     def append_tokens(kv: Client) -> None:
         for _ in range(5):
-            with kv.lock("l") as token:
+            with kv.lock("l") as permit:
                 item = kv.get("tokens")
-                kv.put("tokens", (item.value if item else b"") + b" %d" % token)
+                kv.put("tokens", (item.value if item else b"") + b" %d" % permit.token)
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(append_tokens, [connect() for _ in range(4)]))
@@ -170,37 +170,34 @@ def test_lock(connect: Callable[[], Client]) -> None:
 
 
 def test_unlock(kv: Client) -> None:
-    first = kv.lock("l")
-    second = kv.lock("l")
-    token = first.acquire()
-    assert (second.acquire(0), second.acquire(0.05)) == (0, 0)
-    # `held` is a transaction comparison that is true while this acquisition lasts.
-    first_is_held = first.held
+    lock = kv.lock("l")
+    first = lock.acquire()
+    assert (lock.acquire(0), lock.acquire(0.05)) == (None, None)
     first.release()
-    assert second.acquire(WAIT_TIMEOUT_S) > token
-    assert (bool(kv.txn([first_is_held])), bool(kv.txn([second.held])), first.token) == (
-        False,
-        True,
-        0,
-    )
+    second = lock.acquire(WAIT_TIMEOUT_S)
+    assert second.token > first.token
+    # `held` is a transaction comparison that is true while this acquisition lasts.
+    assert kv.txn([second.held])
+    assert not kv.txn([first.held])
+    assert not first.remaining
 
 
 def test_campaign(kv: Client) -> None:
-    with kv.election("e").lead("one") as token:
+    with kv.election("e").lead("one") as permit:
         (item,) = kv.list("e/", full=True)
         # etcd's clients name the key after the lease in the same way.
-        assert (item.key, item.create_revision) == (b"e/%x" % item.lease, token)
-        assert kv.election("e").campaign("two", 0) == 0
+        assert (item.key, item.create_revision) == (b"e/%x" % item.lease, permit.token)
+        assert kv.election("e").campaign("two", 0) is None
 
 
 def test_proclaim(kv: Client) -> None:
     election = kv.election("e")
-    token = election.campaign("one")
-    election.proclaim("two")
-    assert (election.leader().value, election.leader().create_revision) == (b"two", token)
+    permit = election.campaign("one")
+    permit.proclaim("two")
+    assert (election.leader().value, election.leader().create_revision) == (b"two", permit.token)
     kv.delete_prefix("e/")
     with pytest.raises(LeaseLost):
-        election.proclaim("three")
+        permit.proclaim("three")
     assert kv.count("e/") == 0
 
 
@@ -216,18 +213,18 @@ def test_observe(kv: Client) -> None:
     election = kv.election("e")
     leaders = kv.election("e").observe()
     assert next(leaders) is None
-    with election.lead("one"):
-        election.proclaim("two")
+    with election.lead("one") as permit:
+        permit.proclaim("two")
     assert (next(leaders).value, next(leaders).value, next(leaders)) == (b"one", b"two", None)
 
 
 def test_resign(kv: Client) -> None:
     first = kv.election("e")
-    token = first.campaign("one")
+    permit = first.campaign("one")
     candidates = kv.watch(prefix="e/")
     with ThreadPoolExecutor(1) as pool:
         second = pool.submit(kv.election("e").campaign, "two", WAIT_TIMEOUT_S)
         next(candidates)
         assert first.leader().value == b"one"
-        first.resign()
-        assert second.result() > token
+        permit.release()
+        assert second.result().token > permit.token

@@ -19,7 +19,7 @@ from typing import Any
 from dkv.client import (
     AsyncClient,
     AsyncLease,
-    AsyncLock,
+    AsyncPermit,
     ConditionFailed,
     Do,
     If,
@@ -29,7 +29,7 @@ from dkv.client import (
 from dkv.errors import DkvError
 
 JsonObject = dict[str, Any]
-held_resources: list[AsyncLease | AsyncLock] = []  # The driver holds at most one lease or lock.
+held_resources: list[AsyncLease | AsyncPermit] = []  # The driver holds at most one lease or lock.
 
 
 def write_line(message: JsonObject) -> None:
@@ -57,13 +57,13 @@ async def release() -> None:
     while held_resources:
         resource = held_resources.pop()
         # Unlike leaving its block, releasing a lock that was lost is not an error.
-        await (resource.release() if isinstance(resource, AsyncLock) else resource.__aexit__())
+        await (resource.release() if isinstance(resource, AsyncPermit) else resource.__aexit__())
 
 
 async def transact(kv: AsyncClient, key: bytes, value: bytes, command: JsonObject) -> JsonObject:
     when = [If.mod_revision(key) == command["expected"]] if "expected" in command else []
     if command.get("guard"):
-        when += [lock.held for lock in held_resources if isinstance(lock, AsyncLock)]
+        when += [permit.held for permit in held_resources if isinstance(permit, AsyncPermit)]
     outcome = await kv.txn(when, [Do.put(key, value)], [Do.get(key)])
     item = None if outcome else outcome.results[0]
     fields = {"succeeded": outcome.succeeded, "revision": outcome.revision}
@@ -107,8 +107,10 @@ async def execute(kv: AsyncClient, command: JsonObject) -> JsonObject:
         held_resources.append(await kv.lease(command["ttl_ms"] / 1_000))
         return {}
     if op == "lock":
-        held_resources.append(lock := kv.lock(key, ttl=command["ttl_ms"] / 1_000))
-        return {"token": await lock.acquire(command["wait_ms"] / 1_000)}
+        lock = kv.lock(key, ttl=command["ttl_ms"] / 1_000)
+        if permit := await lock.acquire(command["wait_ms"] / 1_000):
+            held_resources.append(permit)
+        return {"token": permit.token if permit else 0}
     if op == "held":
         return {"held": any(resource.remaining for resource in held_resources)}
     if op == "release":

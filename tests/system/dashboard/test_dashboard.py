@@ -185,9 +185,9 @@ def test_lock_is_shown_with_holder_and_waiter(page: Page, cluster: Cluster) -> N
         cluster.client(principal="writer") as waiter,
         waiter.lease(600) as lease,
     ):
-        with kv.election(name, ttl=600).lead("the address") as token:
+        with kv.election(name, ttl=600).lead("the address") as permit:
             waiter_token = waiter.put(f"{name}/{lease.id:x}", "", lease=lease).mod_revision
-            expect(cells).to_have_text([name, "admin the address", f"{token:,}", "writer"])
+            expect(cells).to_have_text([name, "admin the address", f"{permit.token:,}", "writer"])
             expect(page.locator("#leases")).to_contain_text(f"{lease.id:x}writer")
             page.locator("#locks a").first.click()
             expect(page.locator("#key-value")).to_contain_text("the address")

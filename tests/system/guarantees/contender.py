@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from dkv.client import AsyncClient, AsyncLock, Outcome
+from dkv.client import AsyncClient, AsyncPermit, Outcome
 from dkv.errors import LeaseLost, Unavailable
 from dkv.protocol import ops
 from tests.system.guarantees.client_pool import read_arguments, report
@@ -43,9 +43,7 @@ class ReportingClient(AsyncClient):
         return ttl
 
 
-async def write_while_locked(
-    name: str, lock: AsyncLock, token: int, lease: int, pause_file: Path
-) -> None:
+async def write_while_locked(name: str, permit: AsyncPermit, lease: int, pause_file: Path) -> None:
     """Write to the resource a few times, as long as the lock appears to be held.
 
     If `pause_file` exists, the process deletes it and pauses at the worst possible moment: after
@@ -54,13 +52,13 @@ async def write_while_locked(
     for _ in range(_WRITES):
         checked_at = time.monotonic()
         # `remaining` is the time left on the lock's lease, as far as this client knows.
-        if not lock.remaining:
+        if not permit.remaining:
             return
         with suppress(FileNotFoundError):
             pause_file.unlink()
             report("on_pause", name, lease)
             os.kill(os.getpid(), signal.SIGSTOP)
-        report("on_write", name, token, lease, checked_at)
+        report("on_write", name, permit.token, lease, checked_at)
         await asyncio.sleep(_WORK_S)
 
 
@@ -71,9 +69,8 @@ async def main() -> None:
         lock = kv.lock(LOCK, ttl=TTL_S)
         while True:
             with suppress(Unavailable, LeaseLost):
-                # Acquiring the lock yields its fencing token.
-                async with lock as token:
-                    await write_while_locked(name, lock, token, kv.last_lease, Path(pause_file))
+                async with lock as permit:
+                    await write_while_locked(name, permit, kv.last_lease, Path(pause_file))
 
 
 if __name__ == "__main__":

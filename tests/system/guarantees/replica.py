@@ -8,7 +8,7 @@ import threading
 from contextlib import suppress
 from functools import partial
 
-from dkv.client import Client, Do
+from dkv.client import BaseLock, Client, Do
 from dkv.errors import LeaseLost, Uncertain
 from dkv.recipes import (
     Cache,
@@ -18,7 +18,6 @@ from dkv.recipes import (
     ReadWriteLock,
     Registration,
     Semaphore,
-    SharedLock,
     WorkQueue,
 )
 from tests.system.guarantees.client_pool import WAIT_TIMEOUT_S, read_arguments, report
@@ -32,14 +31,14 @@ def _lead(name: str, leadership: Leadership) -> None:
     report("on_lost", leadership.token)
 
 
-def _hold(name: str, resource: str, lock: SharedLock) -> None:
+def _hold(name: str, resource: str, lock: BaseLock) -> None:
     while True:
         try:
-            with lock as token:
-                report("on_acquired", name, resource, token)
-                lock.lost.wait()
+            with lock as permit:
+                report("on_acquired", name, resource, permit.token)
+                permit.lost.wait()
         except LeaseLost:
-            report("on_lost", token)
+            report("on_lost", permit.token)
 
 
 def _work(name: str, config: Cache[bytes], job: Job) -> None:

@@ -102,9 +102,9 @@ def test_flood_of_sessions(node: Cluster) -> None:
     def lock_in_a_new_session() -> None:
         with (
             node.client(principal=VICTIM) as kv,
-            kv.lock(VICTIM_PREFIX + b"new", ttl=LOCK_TTL_S) as token,
+            kv.lock(VICTIM_PREFIX + b"new", ttl=LOCK_TTL_S) as permit,
         ):
-            assert token
+            permit.check()
 
     attackers = [Attacker(authenticated=True, reads=True, connections=20, burst=100)]
     sessions = open_all_sessions(node)

@@ -51,12 +51,12 @@ class Load:
     def run(self) -> None:
         kv = self._kv
         lock = self._kv.lock("load", ttl=TTL_S)
-        with lock, kv.watch(prefix="done/") as watch:
+        with lock as permit, kv.watch(prefix="done/") as watch:
             while not self.stop_event.is_set():
                 key = b"done/%08d" % (self.count + 1)
                 # `Do` builds a transaction's operations, and `Do.add` increments a counter.
                 steps = [Do.add("count"), Do.put(key, key), Do.put("large", key * 700)]
-                assert kv.txn([lock.held], steps).succeeded
+                assert kv.txn([permit.held], steps).succeeded
                 event = watch.next(kv.timeout)
                 assert event is not None
                 assert (event.kind, event.key) == ("put", key)
@@ -146,15 +146,14 @@ class Scenario:
             events = [watch.next(kv.timeout) for _ in range(2)]
             assert [event and event.kind for event in events] == ["put", "delete"]
         assert not kv.lock("load").acquire(0.2)
-        first = kv.lock("contended", ttl=TTL_S)
-        second = kv.lock("contended", ttl=TTL_S)
-        token = first.acquire()
+        lock = kv.lock("contended", ttl=TTL_S)
+        first = lock.acquire()
         with ThreadPoolExecutor(1) as pool:
-            second_token = pool.submit(second.acquire, kv.timeout)
+            second = pool.submit(lock.acquire, kv.timeout)
             wait_until(lambda: kv.count("contended/") == 2, "the second contender is queued")
             first.release()
-            assert second_token.result() > token
-        second.release()
+            with second.result() as permit:
+                assert permit.token > first.token
         kv.compact(self.load.revision - 1)
 
 

@@ -135,8 +135,8 @@ def test_removing_grant_fails_election_leader_candidate_and_observer(
     """No renewal is due during the test, so only the watches can detect the change."""
     admin.access.grant(name, write=[f"{name}/lead/", f"{name}/other/"])
     holder, waiter = (app.election(f"{name}/lead", ttl=600) for _ in range(2))
-    holder.campaign("a")
-    holder.proclaim("b")
+    permit = holder.campaign("a")
+    permit.proclaim("b")
     leaders = holder.observe()
     assert getattr(next(leaders), "value", None) == b"b"
     with ThreadPoolExecutor(1) as pool:
@@ -146,9 +146,9 @@ def test_removing_grant_fails_election_leader_candidate_and_observer(
         assert isinstance(campaign.exception(), Denied)
     with pytest.raises(Denied):
         next(leaders)
-    assert holder.lost.wait(WAIT_TIMEOUT_S)
+    assert permit.lost.wait(WAIT_TIMEOUT_S)
     with pytest.raises(LeaseLost, match=f"{name}/lead/"):
-        holder.check()
+        permit.check()
     # The client may no longer use these leases, so both keys will expire.
     first, second = admin.list(f"{name}/lead/")
     for item in (first, second):

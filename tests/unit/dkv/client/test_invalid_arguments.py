@@ -1,5 +1,6 @@
 """An invalid argument raises an error, and leaves the object usable."""
 
+import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -39,6 +40,7 @@ INVALID_CALLS: list[tuple[str, Callable[[Any], object]]] = [
     ("`ttl` must be a number", lambda memory: memory.client().lease(ttl="10")),
     ("`lease` must be a Lease", lambda memory: memory.client().put("k", "v", lease="5f3a")),
     ("`on_lost` must be callable", lambda memory: memory.client().lock("l", on_lost="f")),
+    ("`on_lost` is not awaited", lambda memory: memory.client().lock("l", on_lost=asyncio.sleep)),
     ("`cursor` must be a bytes", lambda memory: memory.client().watch("k", cursor="abc")),
     ("`revision` must be an int", lambda memory: memory.client().revert_prefix("k", "3")),
     (

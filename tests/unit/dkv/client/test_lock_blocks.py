@@ -8,7 +8,6 @@ from contextlib import ExitStack
 import pytest
 
 from dkv import Client, LeaseLost, LockTimeout
-from dkv.client.engine.grouping import Call
 from dkv.testing import MemoryCluster
 
 TTL_S = 600
@@ -25,7 +24,7 @@ def test_block_does_not_run_after_a_timeout(kv: Client) -> None:
     with kv.lock("job", ttl=TTL_S, value="first"):
         with pytest.raises(LockTimeout, match=r'"job" within 0\.01s'), other:
             pytest.fail("entered the block")
-        assert other.acquire() == 0
+        assert other.acquire() is None
         assert other.locked()
         assert other.holder().text == "first"
     assert other.holder() is None
@@ -52,9 +51,9 @@ def test_leaving_raises_after_each_kind_of_loss(kv: Client) -> None:
     ):
         with lock:  # The previous loss is forgotten.
             pass
-        with pytest.raises(LeaseLost, match='lock "job" was lost'), lock:
+        with pytest.raises(LeaseLost, match='lock "job" was lost'), lock as permit:
             lose(lock.holder())
-        assert lock.lost.is_set()
+        assert permit.lost.is_set()
 
 
 def test_exception_in_flight_gets_a_note(kv: Client) -> None:
@@ -68,27 +67,15 @@ def test_exception_in_flight_gets_a_note(kv: Client) -> None:
 
 def test_released_locks_elections_and_leases_do_not_raise(kv: Client) -> None:
     lock = kv.lock("job", ttl=TTL_S)
-    with lock, kv.election("leader").lead("me"), kv.lease(TTL_S) as lease:
+    with lock as permit, kv.election("leader").lead("me"), kv.lease(TTL_S) as lease:
         kv.delete_prefix("")
         kv.lease_revoke(lease)
-        lock.release()
+        permit.release()
 
 
-def test_reordered_release_is_not_a_loss(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    engine = kv.background.kv._engine
-    begin = engine.begin
-    revocations: list[Call] = []
-
-    def delay_revocation(call: Call) -> None:
-        if call.name == "lease_revoke":
-            revocations.append(call)
-            return
-        begin(call)
-        if revocations:
-            begin(revocations.pop())
-
-    # The two requests of a release can travel in separate messages, of which one is retried.
-    monkeypatch.setattr(engine, "begin", delay_revocation)
-    with kv.lock("job", ttl=TTL_S):
-        pass
+def test_release_deletes_a_detached_key(kv: Client) -> None:
+    lock = kv.lock("job", ttl=TTL_S)
+    permit = lock.acquire()
+    kv.put(lock.holder().key, "detached")
+    permit.release()
     assert kv.count("job/") == 0

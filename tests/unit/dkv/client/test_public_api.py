@@ -43,13 +43,13 @@ from dkv.testing import *
 
 def blocking(cluster: MemoryCluster) -> None:
     cluster.client(timeuot=1)  # type: ignore[call-arg]
-    with cluster.client(timeout=1) as kv, kv.lock("l") as token, kv.pipeline() as pipeline:
-        assert_type(token, int)
+    with cluster.client(timeout=1) as kv, kv.lock("l") as permit, kv.pipeline() as pipeline:
+        assert_type(permit.token, int)
         assert_type(kv.get("k"), Item | None)
         assert_type(kv.list("k", limit=3, consistency="serializable"), Iterator[Item])
         assert_type(kv.txn([If.value("k") == "v"], [Do.list("k", full=True)]), Outcome)
         assert_type((kv.timeout, cluster.endpoint, kv.lease().id), tuple[float, str, int])
-        assert_type((kv.lock("l").lost.is_set(), Compacted(Code.BUSY, "").code), tuple[bool, Code])
+        assert_type((permit.lost.is_set(), Compacted(Code.BUSY, "").code), tuple[bool, Code])
         assert_type(pipeline.put("k", "v").result(), Written)
         assert_type(Cache(kv, "c/")["k"], bytes)
         assert_type(Cache(kv, "c/", decode=int).start().get("k"), int | None)
@@ -59,12 +59,12 @@ def blocking(cluster: MemoryCluster) -> None:
         kv.count("k", limti=3)  # type: ignore[call-arg]
 
 async def coroutine() -> None:
-    async with AsyncClient("n1:3000") as kv, kv.election("e").lead("v") as token:
-        assert_type(token, int)
+    async with AsyncClient("n1:3000") as kv, kv.election("e").lead("v") as permit:
+        assert_type(permit.token, int)
         assert_type(await kv.get("k"), Item | None)
         assert_type(kv.list("k"), AsyncIterator[Item])
         assert_type(await kv.lease(), AsyncLease)
-        assert_type((kv.lease().id, kv.lock("l").lost.is_set()), tuple[int, bool])
+        assert_type((kv.lease().id, permit.lost.is_set()), tuple[int, bool])
         async with AsyncCache(kv, "c/", decode=float) as cache:
             assert_type(cache.snapshot()["k"], float)
         async for event in kv.watch("k"):

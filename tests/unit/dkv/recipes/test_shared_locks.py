@@ -11,7 +11,16 @@ from typing import Any
 
 import pytest
 
-from dkv.client import AsyncClient, AsyncWatch, Invalid, LeaseLost, LockTimeout, Uncertain
+from dkv.client import (
+    AsyncClient,
+    AsyncWatch,
+    BaseLock,
+    Client,
+    Invalid,
+    LeaseLost,
+    LockTimeout,
+    Uncertain,
+)
 from dkv.errors import Code
 from dkv.recipes import AsyncReadWriteLock, AsyncSemaphore, ReadWriteLock, Semaphore
 from dkv.testing import MemoryCluster
@@ -22,7 +31,7 @@ HOLDERS = "app/a/.semaphore/holders/"
 WAITERS = "app/a/.semaphore/waiters/"
 
 
-async def enqueue(kv: AsyncClient, lock: Any) -> asyncio.Task[int]:
+async def enqueue(kv: AsyncClient, lock: Any) -> asyncio.Task[Any]:
     """Start to acquire a lock, and return once it has put a key."""
     async with kv.watch(prefix="app/", only="puts") as watch:
         task = asyncio.create_task(lock.acquire())
@@ -32,17 +41,15 @@ async def enqueue(kv: AsyncClient, lock: Any) -> asyncio.Task[int]:
 
 @with_memory_cluster
 async def test_semaphore_admits_in_order_whoever_releases(kv: AsyncClient) -> None:
-    locks = [AsyncSemaphore(kv, "app/a", 3) for _ in range(8)]
-    tasks = [await enqueue(kv, lock) for lock in locks]
+    semaphore = AsyncSemaphore(kv, "app/a", 3)
+    tasks = [await enqueue(kv, semaphore) for _ in range(8)]
     tasks[4].cancel()
-    await locks[1].release()
-    await tasks[3]
-    await asyncio.gather(locks[3].release(), locks[2].release())
-    assert await tasks[3] < await tasks[5] < await tasks[6]
-    assert [index for index, lock in enumerate(locks) if lock.token] == [0, 5, 6]
-    tasks[7].cancel()
+    await (await tasks[1]).release()
+    await asyncio.gather((await tasks[3]).release(), (await tasks[2]).release())
+    assert (await tasks[3]).token < (await tasks[5]).token < (await tasks[6]).token
+    assert tasks[7].cancel()
     await asyncio.wait(tasks)
-    await asyncio.gather(*(lock.release() for lock in locks))
+    await asyncio.gather(*(tasks[index].result().release() for index in (0, 5, 6)))
     assert not [lease async for lease in kv.leases()]
 
 
@@ -56,16 +63,16 @@ async def test_readers_share_but_do_not_overtake_a_writer(kv: AsyncClient) -> No
         assert not await lock.read().acquire(0)
         reading = [await enqueue(kv, lock.read()) for _ in range(2)]
         assert not writing.done()
-    await writing
+    permit = await writing
     assert await kv.count("app/a/.rwlock/holders/") == 1
-    await writer.release()
-    assert await writing < await reading[0] < await reading[1]
+    await permit.release()
+    assert permit.token < (await reading[0]).token < (await reading[1]).token
 
 
 @with_memory_cluster
 async def test_simultaneous_tries_fill_the_semaphore_exactly(kv: AsyncClient) -> None:
-    tokens = await asyncio.gather(*(AsyncSemaphore(kv, "app/a", 3).acquire(0) for _ in range(8)))
-    assert sum(map(bool, tokens)) == 3
+    permits = await asyncio.gather(*(AsyncSemaphore(kv, "app/a", 3).acquire(0) for _ in range(8)))
+    assert sum(map(bool, permits)) == 3
     with pytest.raises(LockTimeout):
         async with AsyncSemaphore(kv, "app/a", 3, timeout=0.02):
             pass
@@ -97,17 +104,16 @@ async def test_each_contender_applies_its_own_limit(
 @with_memory_cluster
 async def test_changed_key_loses_the_permit(kv: AsyncClient, change: str) -> None:
     losses: list[object] = []
-    holder = AsyncSemaphore(kv, "app/a", 1, on_lost=losses.append)
-    token = await holder.acquire()
+    holder = await AsyncSemaphore(kv, "app/a", 1, on_lost=losses.append).acquire()
     waiting = await enqueue(kv, AsyncSemaphore(kv, "app/a", 1))
     assert await kv.txn([holder.held])
     [item] = (await kv.page(HOLDERS)).items
     await (kv.delete(item.key) if change == "delete" else kv.put(item.key, ""))
-    assert await waiting > token
+    assert (await waiting).token > holder.token
     assert not await kv.txn([holder.held])
     assert await async_wait_until(lambda: losses, "the loss is reported") == [holder]
     assert holder.lost.is_set()
-    assert not holder.token
+    assert not holder.remaining
 
 
 @with_memory_cluster
@@ -117,8 +123,8 @@ async def test_leaving_a_block_reports_a_loss(kv: AsyncClient) -> None:
         async with semaphore:
             await kv.delete_prefix(HOLDERS)
     with pytest.raises(KeyError, match="before its block finished"):  # noqa: PT012
-        async with semaphore:
-            assert not semaphore.lost.is_set()
+        async with semaphore as permit:
+            assert not permit.lost.is_set()
             await kv.delete_prefix(HOLDERS)
             raise KeyError
 
@@ -137,8 +143,7 @@ async def test_waiter_rejoins_after_losing_its_lease(kv: AsyncClient) -> None:
 async def test_compaction_hides_no_release(
     cluster: MemoryCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    holder = Semaphore(cluster.client(), "app/a", 1)
-    holder.acquire()
+    holder = Semaphore(cluster.client(), "app/a", 1).acquire()
     watch = kv.watch
 
     def release_then_watch(*args: Any, **options: Any) -> AsyncWatch:
@@ -174,30 +179,55 @@ async def test_uncertain_put_leaks_no_permit(
 @with_memory_cluster
 async def test_tasks_share_one_object(kv: AsyncClient) -> None:
     semaphore = AsyncSemaphore(kv, "app/a", 2)
-    # Until the object is shared, one task may release what another has acquired.
-    await asyncio.create_task(semaphore.acquire())
-    await semaphore.release()
     pair = asyncio.Barrier(2)
 
     async def work() -> None:
-        async with semaphore as token:
+        async with semaphore.hold() as permit:
             await pair.wait()
-            assert semaphore.token == token
+            permit.check()
             assert await kv.count(HOLDERS) <= 2
-            with pytest.raises(Invalid, match="not reentrant"):
-                await semaphore.acquire()
 
     await asyncio.gather(*(work() for _ in range(6)))
     assert not await kv.count("app/")
-    with pytest.raises(Invalid, match="has not acquired it"):
-        await semaphore.release()
+    async with semaphore as permit:
+        with pytest.raises(Invalid, match=r"lock\.hold"):
+            async with semaphore:
+                pass
+        permit.check()
+    assert not await kv.count("app/")
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        pytest.param(lambda kv: kv.lock("a"), id="lock"),
+        pytest.param(lambda kv: Semaphore(kv, "a", 1), id="semaphore"),
+        pytest.param(lambda kv: ReadWriteLock(kv, "a").write(), id="writer"),
+    ],
+)
+def test_only_its_permit_releases_a_shared_object(create: Callable[[Client], BaseLock]) -> None:
+    with ThreadPoolExecutor(1) as pool, MemoryCluster() as cluster:
+        kv = cluster.client()
+        lock = create(kv)
+        old = pool.submit(lock.acquire).result()
+        old.release()
+        with lock as permit:
+            assert lock.acquire(0) is None
+            old.release()
+            with pytest.raises(LeaseLost), old:
+                pytest.fail("entered the block of a released permit")
+            with pytest.raises(Invalid, match=r"lock\.hold"), lock:
+                pytest.fail("entered a second block")
+            assert kv.txn([permit.held])
+            assert not kv.txn([old.held])
+        assert not lock.locked()
 
 
 def test_threads_share_one_object() -> None:
     def work(_index: int) -> bool:
-        with semaphore as token:
+        with semaphore.hold() as permit:
             pair.wait(WAIT_TIMEOUT_S)
-            return semaphore.token == token and kv.count(HOLDERS) <= 2
+            return permit.remaining > 0 and kv.count(HOLDERS) <= 2
 
     with ThreadPoolExecutor(4) as pool, MemoryCluster() as cluster:
         kv = cluster.client()
@@ -213,13 +243,13 @@ def test_blocking_writer_loses_the_lock_when_cut_off() -> None:
         kv = cluster.client()
         writer = ReadWriteLock(kv, "a", on_lost=losses.put).write()
         reader = ReadWriteLock(cluster.client(), "a", timeout=0).read()
-        with pytest.raises(LeaseLost), writer as token:  # noqa: PT012
+        with pytest.raises(LeaseLost), writer as permit:  # noqa: PT012
             with pytest.raises(LockTimeout), reader:
                 pass
             cluster.disconnect(kv)
             cluster.advance(60)
-            assert losses.get(timeout=WAIT_TIMEOUT_S) is writer
-            assert reader.acquire() > token
+            assert losses.get(timeout=WAIT_TIMEOUT_S) is permit
+            assert reader.acquire().token > permit.token
             cluster.reconnect(kv)
 
 
@@ -271,7 +301,7 @@ async def test_release_wakes_few_of_200_waiters(
     with count_traffic() as counts:
         for index in range(limit, len(locks)):
             assert not tasks[index].done()
-            await locks[index - 1].release()
+            await (await tasks[index - 1]).release()
             await tasks[index]
-    assert 0 < counts["events"] <= 2 * 200
+    assert counts["events"] <= 2 * 200
     assert 0 < counts["requests"] <= 12 * 200

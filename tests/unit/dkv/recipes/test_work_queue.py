@@ -13,6 +13,7 @@ import pytest
 
 from dkv.client import (
     AsyncClient,
+    AsyncPermit,
     Client,
     Code,
     Denied,
@@ -414,17 +415,15 @@ async def test_rejection_after_an_uncertain_ack_is_uncertain(
 async def test_claim_that_expires_during_the_handover_is_not_returned(
     cluster: MemoryCluster, kv: Client, async_kv: AsyncClient, async_queue: AsyncWorkQueue
 ) -> None:
-    lock = async_kv.lock("q/.workers", ttl=TTL_S)
-    release = lock.release
+    release = AsyncPermit.release
 
-    async def release_after_an_outage() -> None:
+    async def release_after_an_outage(permit: AsyncPermit) -> None:
         witness = await async_kv.lease(TTL_S)
         expire_leases(cluster, async_kv)
         await witness.lost.wait()
-        await release()
+        await release(permit)
 
-    lock.release = release_after_an_outage
-    with patch.object(async_kv, "lock", return_value=lock):
+    with patch.object(AsyncPermit, "release", release_after_an_outage):
         claim = asyncio.create_task(async_queue.claim())
         await wait_for_idle_workers(kv, 1)
     await async_queue.put("a")

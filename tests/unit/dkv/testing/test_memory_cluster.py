@@ -1,6 +1,6 @@
 """`MemoryCluster`: its virtual clock, fault injection and access control.
 
-`lock.acquire(timeout)` returns a fencing token, or 0 on timeout. `kv.add` increments a counter.
+`lock.acquire(timeout)` returns a permit, or None on timeout. `kv.add` increments a counter.
 `Uncertain` means that a write may or may not have been applied. A grant lets a principal (a user)
 read or write a key prefix.
 """
@@ -41,19 +41,21 @@ def test_only_a_disconnected_holder_loses_its_lock(memory: MemoryCluster) -> Non
     lost_locks = SimpleQueue()
     lock = holder.lock("l", on_lost=lost_locks.put)
     other = memory.client().lock("l")
-    token = lock.acquire()
+    permit = lock.acquire()
     memory.advance(3_600)
-    assert (other.acquire(0), lock.token) == (0, token)
+    assert other.acquire(0) is None
+    permit.check()
     memory.disconnect(holder)
     memory.advance(10)
-    assert lock.lost.is_set()
+    assert permit.lost.is_set()
     with pytest.raises(LeaseLost):
-        lock.check()
-    assert other.acquire(0) > token
-    assert lost_locks.get(timeout=WAIT_TIMEOUT_S) is lock
+        permit.check()
+    successor = other.acquire(0)
+    assert successor.token > permit.token
+    assert lost_locks.get(timeout=WAIT_TIMEOUT_S) is permit
     memory.reconnect(holder)
-    other.release()
-    assert (lock.lost.is_set(), lock.acquire() > token, lock.lost.is_set()) == (True, True, False)
+    successor.release()
+    assert not lock.acquire().lost.is_set()
     assert lost_locks.empty()
 
 
@@ -61,12 +63,10 @@ def test_holder_notices_that_its_key_was_deleted(memory: MemoryCluster) -> None:
     async def main() -> None:
         async with memory.async_client() as kv:
             lock = kv.lock("l", ttl=3_600)
-            async with lock:
-                with pytest.raises(Invalid, match="not reentrant"):
-                    await lock.acquire()
+            async with lock as permit:
                 await kv.delete_prefix("l/")
-                await asyncio.wait_for(lock.lost.wait(), WAIT_TIMEOUT_S)
-                await lock.release()
+                await asyncio.wait_for(permit.lost.wait(), WAIT_TIMEOUT_S)
+                await permit.release()
             assert [info async for info in kv.leases()] == []
             # These arguments are valid for `threading.Lock.acquire`, but not here.
             for argument in (True, -1):
@@ -134,12 +134,12 @@ def test_lease_expires_when_access_is_removed(
 ) -> None:
     holder, other = (memory.client(name=name, write=["l/"]) for name in ("one", "other"))
     lock = holder.lock("l", ttl=60)
-    assert lock.acquire()
+    permit = lock.acquire()
     memory.advance(3_600)
     assert not other.lock("l").acquire(0)
     memory.client().access.remove("one")
     memory.advance(60)
-    assert lock.lost.is_set()
+    assert permit.lost.is_set()
     assert other.lock("l").acquire(0)
 
 

@@ -26,22 +26,22 @@ class Contender(Application):
         is_taken = bool(lock_checker.queue())
         # At the end of the run (`is_finishing`), faults stop and an attempt must succeed.
         timeout = None if self.is_finishing else rng.choice((None, None, 0, 0.5, 1.5))
-        token = await lock.campaign(b"", timeout)
-        if not token:
+        permit = await lock.campaign(b"", timeout)
+        if permit is None:
             return False
-        lock_checker.acquired(lock, token)
+        lock_checker.acquired(permit)
         self.counts.update(locks=1, locks_awaited=int(is_taken))
         try:
             await self.random_sleep(2.0)
             with suppress(LeaseLost):
                 while rng.random() < 0.2:
-                    await lock.proclaim(self.unique_value())
-            put = Do.put(RESOURCE, b"%d %b" % (token, self.unique_value()))
-            # `lock.held` is a transaction condition that is true only while the lock is held.
-            if not await self.kv.txn([lock.held], [put]):
+                    await permit.proclaim(self.unique_value())
+            put = Do.put(RESOURCE, b"%d %b" % (permit.token, self.unique_value()))
+            # `permit.held` is a transaction condition that is true only while the lock is held.
+            if not await self.kv.txn([permit.held], [put]):
                 self.counts["writes_fenced"] += 1
-            if token not in lock_checker.queue():
-                await lock.lost.wait()
+            if permit.token not in lock_checker.queue():
+                await permit.lost.wait()
         finally:
-            await lock.resign()
+            await permit.release()
         return True

@@ -14,9 +14,9 @@ clients whose key was removed or that were affected by a fast clock. `held` is t
 condition (the fence) with which a holder guards its writes.
 """
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from dkv.client import Compare, Do
+from dkv.client import AsyncPermit, Do
 from dkv.client.txn import transact
 from tests.support.model.interpreter import Item, items_within
 from tests.support.model.store import ModelStore
@@ -26,8 +26,7 @@ RESOURCE = b"app/resource"  # Each value starts with the writer's fencing token.
 
 
 class _Holder(NamedTuple):
-    lock: Any
-    held: Compare
+    permit: AsyncPermit
     key_item: Item  # The holder's key as it was created.
 
 
@@ -70,23 +69,24 @@ class LockCheck:
 
     def _check_fences(self) -> None:
         revision = self._checked_revision
-        for _lock, held, key_item in self._holders[:-1]:
+        for permit, key_item in self._holders[:-1]:
             if key_item.key in self._model.snapshots[revision]:
                 # Encode a transaction with only this condition, and evaluate it in the model.
-                _name, body, *_options = transact(Do.txn([held])).op
+                _name, body, *_options = transact(Do.txn([permit.held])).op
                 holds, *_ = self._model.read(body, revision)
                 latest_token = self._holders[-1].key_item.create_revision
                 assert not holds, (
                     f"fence {key_item.create_revision} holds after {latest_token} got the lock"
                 )
 
-    def acquired(self, lock: Any, token: int) -> None:
+    def acquired(self, permit: AsyncPermit) -> None:
+        token = permit.token
         (key_item,) = self._model.changes[token]
         tokens = self.queue()
         assert all(token <= queued_token for queued_token in tokens), (
             f"{token} holds the lock before {tokens}"
         )
-        self._holders.append(_Holder(lock, lock.held, key_item))
+        self._holders.append(_Holder(permit, key_item))
         # Responses may arrive out of order.
         self._holders.sort(key=lambda holder: holder.key_item.create_revision)
         self._check_fences()
@@ -94,10 +94,8 @@ class LockCheck:
             return
         assert token in tokens, f"{token} holds the lock without its key"
         assert self._holders[-1].key_item is key_item, f"token {token} comes after a higher one"
-        for other, _held, earlier in self._holders[:-1]:
-            claims_lock = (
-                other.token == earlier.create_revision and earlier.lease not in self._exempt_leases
-            )
+        for other, earlier in self._holders[:-1]:
+            claims_lock = other.remaining and earlier.lease not in self._exempt_leases
             assert not claims_lock, f"{earlier.create_revision} and {token} both hold the lock"
 
     def finish(self) -> None:
