@@ -1,7 +1,5 @@
 """Mutants of the index of lock queues, and of the way in which a waiter confirms its turn."""
 
-from functools import partial
-
 from dkv.client.lock_permit import LockPermit
 from dkv.kv import lock_queues
 from dkv.kv.keys import Keys
@@ -52,7 +50,9 @@ LOCK_QUEUES = (
     Mutant(
         "late_response_grants_lock",
         "A paused waiter takes the lock from an old response, although its lease was revoked.",
-        partial(test_lock_queue.test_late_response_does_not_grant_lock, "revoked", "suspended"),
+        lambda _seed: test_lock_queue.test_late_response_does_not_grant_lock(
+            "revoked", "suspended"
+        ),
         (Edit(LockPermit, "_poll_for_handover", "delay <= _MAX_HANDOVER_DELAY_S", "True"),),
     ),
     Mutant(

@@ -198,6 +198,13 @@ def test_lock_queue_requires_read_permission_on_its_keys(world: AuthenticatedWor
         assert_rejected(world, ("lock_queue", name))
 
 
+def test_watch_names_only_the_holder_of_a_readable_lock(world: AuthenticatedWorld) -> None:
+    keys = {"start": b"web/a", "end": b"web/b"}
+    assert world.call_as(WEB, operation("watch", **keys, lock=b"web")).ok
+    for revision in 0, 1:
+        assert_rejected(world, operation("watch", **keys, revision=revision, lock=SECRET_KEY))
+
+
 def test_historical_reads_use_current_grants(world: AuthenticatedWorld) -> None:
     """`dkvctl diff` consists of such reads."""
     world.execute_all(remove_op("web", b"web/"))

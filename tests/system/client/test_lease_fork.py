@@ -20,7 +20,8 @@ with client() as kv, kv.lease(60) as lease, kv.watch("forked") as watch:
     with lock as permit:
         watch.next(0.01)
         if not os.fork():
-            print(outcome(lambda: permit.held), permit.remaining, lease.remaining, outcome(permit.check))
+            print(outcome(lambda: permit.held), end=" ")
+            print(permit.remaining, lease.remaining, outcome(permit.check))
             print(lock.acquire(timeout=0.05))
             with kv.lock("child") as child:
                 print(child.token > permit.token)
