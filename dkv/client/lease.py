@@ -83,6 +83,11 @@ class AsyncLease:
         self._cleanups: list[asyncio.Future[Any]] = []
 
     @property
+    def inherited(self) -> bool:
+        """Whether this process is a forked child of the holder, and so does not hold the lease."""
+        return self._pid != os.getpid()
+
+    @property
     def remaining(self) -> float:
         """Seconds for which the lease is guaranteed not to expire, or 0 if it is not held."""
         if not self._tasks or self._pid != os.getpid():

@@ -256,6 +256,7 @@ class Do:
         lease: HasId | int = 0,
         ignore_lease: bool = False,
         sequential: bool = False,
+        suffix: Key = b"",
     ) -> "Do":
         """Set a key.
 
@@ -266,6 +267,8 @@ class Do:
             ignore_lease: Keep the key attached to its current lease.
             sequential: Append the revision and the change's index within it to the key. Such keys
                 are unique, and sort in the order of their creation.
+            suffix: With `sequential`, what to append after that. A random suffix makes the key
+                unique across clusters, so that an import cannot overwrite it.
 
         Returns:
             An operation whose result is 1.
@@ -277,6 +280,7 @@ class Do:
             ignore_lease=ignore_lease or False,
             ignore_value=value is None,
             sequential=sequential or False,
+            suffix=as_bytes(suffix),
         )
         return Do(op)
 

@@ -336,7 +336,7 @@ class Applier:
     def _put(self, op: ops.Put) -> int:
         state = self._state
         # Only the evaluator knows these options. A plain `put` bypasses it for speed.
-        has_options = op.lease or op.ignore_lease or op.ignore_value or op.sequential
+        has_options = op.lease or op.ignore_lease or op.ignore_value or op.sequential or op.suffix
         if has_options or not admit_below_quota(state, self._quota):
             self._execute_as_txn(op)
             return state.revision

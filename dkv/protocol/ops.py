@@ -112,8 +112,9 @@ class Put(Operation, frozen=True):
         lease: The lease to attach the key to, or 0.
         ignore_lease: Keep the key's current lease.
         ignore_value: Keep the key's current value.
-        sequential: Append a unique, increasing suffix to the key. It needs permission for all keys
+        sequential: Append a unique, increasing number to the key. It needs permission for all keys
             that start with `key`.
+        suffix: What a sequential put appends after its number.
     """
 
     kind = replace(_WRITE, needs_space=True)
@@ -125,6 +126,7 @@ class Put(Operation, frozen=True):
     ignore_lease: bool = False
     ignore_value: bool = False
     sequential: bool = False
+    suffix: Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.NOTHING)] = b""
 
 
 @register

@@ -9,9 +9,11 @@
 A job's key stays in place until the job is acknowledged. A worker claims it by creating a second
 key with a lease, so the job becomes available again by itself if the worker dies.
 
-    keys       the layout of a queue's keys
-    queue      adding and claiming jobs
-    job        acknowledging or returning a claimed job
-    worker     calling a handler for each job, in the background
-    blocking   the classes for `Client`
+    keys           the layout of a queue's keys
+    queue          adding jobs, and finding the next one
+    claim          claiming, releasing and moving a job; counting its crashes
+    retry_policy   backoff, and the limit on attempts
+    job            what applications do with a claimed job
+    worker         calling a handler for each job, in the background
+    blocking       the classes for `Client`
 """

@@ -10,6 +10,7 @@ from typing import Self, overload
 from dkv.client import BackgroundRunner, Client, Do
 from dkv.recipes.base import Key
 from dkv.recipes.blocking import BackgroundRecipe, get_background, in_thread, undo_on_interrupt
+from dkv.recipes.work_queue.claim import Claim
 from dkv.recipes.work_queue.job import AsyncJob, BaseJob
 from dkv.recipes.work_queue.queue import AsyncWorkQueue
 from dkv.recipes.work_queue.worker import AsyncWorker
@@ -31,7 +32,7 @@ class Job(BaseJob):
         self._inner = inner
         super().__init__(self._inner._claim)
         self.lost: threading.Event = background.create_event()
-        inner.observe_loss(self.lost.set)
+        self._claim.observe_loss(self.lost.set)
 
     def ack(self, *operations: Do) -> None:
         """Acknowledge the job, which removes it from the queue. A second call does nothing.
@@ -51,13 +52,14 @@ class Job(BaseJob):
         self._background.run(self._inner.ack, *operations)
 
     def retry(self, delay: float | None = None) -> None:
-        """Move the job behind all jobs that were waiting when it was claimed, and delay it.
+        """Count this attempt as failed, and move the job to the back of the queue with a delay.
 
-        This does nothing if the claim has ended. If the request fails, it acts like `release`.
+        After `max_attempts` failures, the job moves to the dead-letter queue instead. This does
+        nothing if the claim has ended. If the request fails, the job counts as `interrupted`.
 
         Args:
             delay: Seconds before the job can be claimed again. The cluster raises any delay but 0
-                to at least 2. Default: the queue's `retry_delay`.
+                to at least 2. Default: the queue's exponential backoff.
 
         Raises:
             Invalid: `delay` is out of range.
@@ -65,10 +67,10 @@ class Job(BaseJob):
         self._background.run(self._inner.retry, delay)
 
     def release(self) -> None:
-        """Return the job to its place in the queue, unless the claim has already ended.
+        """Return the job to its place without using an attempt, unless the claim has ended.
 
-        The release continues if the caller is interrupted. If the cluster is unreachable, nothing
-        is raised, and the claim expires after its TTL.
+        If the caller is interrupted or the cluster is unreachable, the release continues in the
+        background. It raises no request errors.
         """
         self._background.run_cleanup(self._inner.release)
 
@@ -91,7 +93,7 @@ class Worker(BackgroundRecipe[AsyncWorker]):
 class _ThreadWorker(AsyncWorker):
     """A worker whose handlers run on threads."""
 
-    async def _handle(self, job: AsyncJob) -> None:
+    async def _handle(self, job: AsyncJob, _claim: Claim) -> None:
         # A thread cannot be cancelled. Even after it has lost its claim, it must count towards
         # `concurrency` until it returns.
         await self._handler(job)
@@ -112,22 +114,48 @@ class WorkQueue:
         kv: The client.
         name: The queue's name. Its keys are stored under `name/`.
         ttl: Seconds after which a claimed job returns to the queue if its worker dies.
-        retry_delay: Seconds before a failed job can be claimed again. See `Job.retry`.
+        max_attempts: The number of failures after which a job moves to the dead-letter queue. None
+            retries it forever.
+        retry_delay: Seconds that a job waits after its first failure. Each further one doubles it.
+        max_retry_delay: The delay in seconds at which the doubling stops.
+        dead_letter_queue: The name of the dead-letter queue. Default: `name/dead-letters`.
 
     Raises:
-        Invalid: `name` is empty or contains "/.", or a duration is out of range.
+        Invalid: A name is empty or contains "/.", the names are equal, or a number is out of range.
     """
 
     def __init__(
-        self, kv: Client, name: Key, *, ttl: float = 10.0, retry_delay: float = 5.0
+        self,
+        kv: Client,
+        name: Key,
+        *,
+        ttl: float = 10.0,
+        max_attempts: int | None = 10,
+        retry_delay: float = 5.0,
+        max_retry_delay: float = 60.0,
+        dead_letter_queue: Key | None = None,
     ) -> None:
         self._background = get_background(kv, self)
-        self._inner = AsyncWorkQueue(self._background.kv, name, ttl=ttl, retry_delay=retry_delay)
+        self._kv = kv
+        self._inner = AsyncWorkQueue(
+            self._background.kv,
+            name,
+            ttl=ttl,
+            max_attempts=max_attempts,
+            retry_delay=retry_delay,
+            max_retry_delay=max_retry_delay,
+            dead_letter_queue=dead_letter_queue,
+        )
 
     @property
     def name(self) -> str:
         """The queue's name."""
         return self._inner.name
+
+    @property
+    def dead_letters(self) -> "WorkQueue":
+        """The queue of jobs that have failed `max_attempts` times. It retries its jobs forever."""
+        return self._inner._open_dead_letters(partial(WorkQueue, self._kv))
 
     def put(self, value: Key, *, timeout: float | None = None) -> str:
         """Add a job to the back of the queue. The client's own retries never add it twice.
@@ -160,7 +188,7 @@ class WorkQueue:
         """Count the jobs that have not been acknowledged.
 
         Returns:
-            The number of waiting, claimed and delayed jobs.
+            The number of waiting, claimed and delayed jobs, without dead letters.
         """
         return self._background.run(self._inner.count)
 
@@ -211,7 +239,8 @@ class WorkQueue:
             handler: Called with each job, on a separate thread. If it returns, the job is
                 acknowledged. If it raises, the error is logged and the job is retried. It should
                 stop when `job.lost` is set.
-            concurrency: The maximum number of jobs in progress.
+            concurrency: The maximum number of jobs in progress. A job that was `interrupted` runs
+                alone, in case it crashes the process.
             shutdown_timeout: Seconds for which closing the worker waits for jobs in progress,
                 before it sets their `lost` events and releases them.
 
@@ -236,5 +265,7 @@ class WorkQueue:
                 result.close()
                 raise TypeError("the handler returned a coroutine; use AsyncWorkQueue")
 
-        inner = _ThreadWorker(background.kv, self._inner, handle, concurrency, shutdown_timeout)
+        inner = _ThreadWorker(
+            background.kv, self._inner._as_source(), handle, concurrency, shutdown_timeout
+        )
         return Worker(background, inner)

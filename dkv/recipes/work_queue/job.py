@@ -1,50 +1,20 @@
 """`AsyncJob`: a claimed job, and the three ways to end the claim.
 
-Each claim has its own lease, and every way of ending it revokes that lease. A revocation starts
-without suspending and survives cancellation, so no job stays claimed by accident.
-
 An acknowledgement overwrites the claim's key with a marker. If the response is lost, the history of
 that key shows whether this worker finished the job, or another one that claimed it later.
 """
 
 import asyncio
 import json
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, Self
+from collections.abc import Sequence
+from typing import Any, Self
 
-from dkv.client import (
-    AsyncClient,
-    AsyncLease,
-    Code,
-    Compare,
-    Do,
-    If,
-    Invalid,
-    LeaseLost,
-    RequestError,
-    Uncertain,
-)
+from dkv.client import AsyncClient, Code, Compare, Do, LeaseLost, RequestError, Uncertain
 from dkv.recipes.base import TRANSIENT_ERRORS, RetryPause, logger, to_text
-from dkv.recipes.work_queue.keys import JobKeys
+from dkv.recipes.work_queue.claim import Claim
+from dkv.recipes.work_queue.retry_policy import check_delay
 
 _ACKNOWLEDGED = b"acknowledged"
-_DELAYED = b"waiting for a retry"
-
-
-class Claim(NamedTuple):
-    """The result of claiming a job.
-
-    Attributes:
-        revision: The revision that created the claim's key.
-        on_lost: The functions to call in the event loop if the lease is lost.
-    """
-
-    keys: JobKeys
-    lease: AsyncLease
-    revision: int
-    value: bytes
-    attempt: int
-    on_lost: list[Callable[[], object]]
 
 
 class BaseJob:
@@ -58,7 +28,7 @@ class BaseJob:
 
     @property
     def _description(self) -> str:
-        return f"job {self.id} of queue {self._claim.keys.queue.name!r}"
+        return self._claim.keys.description
 
     @property
     def id(self) -> str:
@@ -88,8 +58,13 @@ class BaseJob:
 
     @property
     def attempt(self) -> int:
-        """How often the job has been claimed, including this time."""
-        return self._claim.attempt
+        """The number of this attempt: 1, plus the job's failures so far."""
+        return self._claim.failures + 1
+
+    @property
+    def interrupted(self) -> bool:
+        """Whether the last attempt ended without an outcome, as it does if its worker dies."""
+        return self._claim.was_interrupted
 
     @property
     def token(self) -> int:
@@ -99,12 +74,12 @@ class BaseJob:
     @property
     def remaining(self) -> float:
         """Seconds for which the claim is guaranteed not to expire, or 0 if it has ended."""
-        return self._claim.lease.remaining
+        return self._claim.remaining
 
     @property
     def held(self) -> Compare:
         """A transaction condition that is true only until this claim ends."""
-        return If.mod_revision(self._claim.keys.claim) == self._claim.revision
+        return self._claim.held
 
 
 class AsyncJob(BaseJob):
@@ -114,25 +89,13 @@ class AsyncJob(BaseJob):
         lost: An `asyncio.Event` that is set if the claim expires.
     """
 
-    def __init__(self, client: AsyncClient, claim: Claim, retry_delay: float) -> None:
+    def __init__(self, client: AsyncClient, claim: Claim) -> None:
         super().__init__(claim)
         self.lost = claim.lease.lost
         self._kv = client
-        self._retry_delay = retry_delay
-        self._has_ended = False
         self._is_acknowledged = False
         # Whether an acknowledgement was sent without a definite response.
         self._may_be_acknowledged = False
-
-    def observe_loss(self, callback: Callable[[], object]) -> None:
-        """Call a function in the event loop when `lost` is set.
-
-        :meta private:
-        """
-        if self.lost.is_set():
-            callback()
-        else:
-            self._claim.on_lost.append(callback)
 
     async def ack(self, *operations: Do) -> None:
         """Acknowledge the job, which removes it from the queue. A second call does nothing.
@@ -156,44 +119,49 @@ class AsyncJob(BaseJob):
         except (Uncertain, asyncio.CancelledError):
             await self.release()
             raise
-        await self.release()
         if not self._is_acknowledged:
+            await self.release()
             raise LeaseLost(
                 f"cannot acknowledge {self._description}: its claim has expired or was released; "
                 "leave the job to the next worker"
             )
+        await self._claim.revoke()
 
     async def retry(self, delay: float | None = None) -> None:
-        """Move the job behind all jobs that were waiting when it was claimed, and delay it.
+        """Count this attempt as failed, and move the job to the back of the queue with a delay.
 
-        This does nothing if the claim has ended. If the request fails, it acts like `release`.
+        After `max_attempts` failures, the job moves to the dead-letter queue instead. This does
+        nothing if the claim has ended. If the request fails, the job counts as `interrupted`.
 
         Args:
             delay: Seconds before the job can be claimed again. The cluster raises any delay but 0
-                to at least 2. Default: the queue's `retry_delay`.
+                to at least 2. Default: the queue's exponential backoff.
 
         Raises:
             Invalid: `delay` is out of range.
         """
-        move = self._build_move(self._retry_delay if delay is None else delay)
-        try:
-            if self.remaining:
-                # A job that an operator has deleted must not come back.
-                await self._kv.txn([self.held, If.exists(self._claim.keys.job)], move)
-        except RequestError as error:
-            logger.warning("cannot delay %s, releasing it: %s", self._description, error)
-        finally:
+        if delay is None:
+            delay = self._claim.policy.delay_after(self.attempt)
+        check_delay(self._kv, "delay", delay)
+        if self._claim.is_cancelled or not self.remaining:
             await self.release()
+            return
+        try:
+            if self._claim.policy.is_exhausted(self.attempt):
+                reason = f"attempt {self.attempt} failed"
+                await self._claim.move_to_dead_letters(reason)
+            else:
+                await self._claim.move_to_back(delay)
+        except RequestError as error:
+            logger.warning("cannot record the failure of %s: %s", self._description, error)
 
     async def release(self) -> None:
-        """Return the job to its place in the queue, unless the claim has already ended.
+        """Return the job to its place without using an attempt, unless the claim has ended.
 
-        The release continues if the caller is cancelled. If the cluster is unreachable, nothing is
-        raised, and the claim expires after its TTL.
+        If the caller is cancelled or the cluster is unreachable, the release continues in the
+        background. It raises no request errors.
         """
-        if not self._has_ended:
-            self._has_ended = True
-            await self._claim.lease.revoke()
+        await self._claim.release()
 
     async def __aenter__(self) -> Self:
         return self
@@ -201,25 +169,13 @@ class AsyncJob(BaseJob):
     async def __aexit__(self, _type: object, error: BaseException | None, _trace: object) -> None:
         if isinstance(error, Exception):
             await self.retry()
-        elif error is not None:
+        elif error is not None or self._claim.is_cancelled:
             await self.release()
-        elif not self._has_ended:
+        elif not self._claim.has_ended and not self._claim.lease.inherited:
             try:
                 await self.ack()
             finally:
                 await self.release()
-
-    def _build_move(self, delay: float) -> list[Do]:
-        check_seconds("delay", delay)
-        old = self._claim.keys
-        new = old.moved_behind(self._claim.revision, self.attempt)
-        operations = [Do.delete(key) for key in (old.job, old.claim, old.attempts)]
-        operations.append(Do.put(new.job, self.value))
-        if delay:
-            # The delay is a claim that nobody renews, so it does not depend on any client's clock.
-            lease = self._kv.lease(delay).id
-            operations += [Do.lease_grant(lease, delay), Do.put(new.claim, _DELAYED, lease=lease)]
-        return operations
 
     async def _ack_with_retries(self, operations: Sequence[Do]) -> bool:
         """Return whether this claim has acknowledged the job, or raise `Uncertain`."""
@@ -272,11 +228,3 @@ class AsyncJob(BaseJob):
             "if it was not, it will be delivered again"
         )
         return Uncertain(Code.TIMEOUT, message, "unknown")
-
-
-def check_seconds(name: str, seconds: float) -> None:
-    """Raise `Invalid` unless an argument is a non-negative number."""
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds >= 0:
-        raise Invalid(
-            Code.BAD_REQUEST, f"`{name}` is {seconds!r}; pass a non-negative number of seconds"
-        )

@@ -2,13 +2,14 @@
 
     NAME/.jobs/POSITION      the job's value
     NAME/.claims/POSITION    exists, with a lease, while the job is claimed or waits for a retry
-    NAME/.attempts/ID        how often the job has been claimed at its current position
+    NAME/.attempts/ID        exists while the job is claimed, or was interrupted (see `Claim`)
     NAME/.workers/LEASE      the lock on which idle workers wait
 
 A position starts with a revision in hexadecimal, so key order is queue order. A job's id is its
-first position, which the cluster assigns (see `sequential` in `Do.put`).
+first position, which the cluster assigns (see `sequential` in `Do.put`). It ends in a random
+suffix, because jobs that are imported from another cluster may have the same revisions.
 
-A retry moves the job to the position REVISION.ATTEMPTS-retry-ID. If each failed job kept its
+A retry moves the job to the position REVISION.FAILURES-retry-ID. If each failed job kept its
 counter's key instead, a backlog could double in size, which the quota's margin does not allow.
 """
 
@@ -36,9 +37,22 @@ class QueueKeys:
         self.attempts = prefix + b".attempts/"
         self.workers = prefix + b".workers"
 
+    def dead_letters(self, name: Key | None) -> "QueueKeys":
+        """Return the keys of this queue's dead-letter queue. None selects the default name."""
+        keys = QueueKeys(f"{self.name}/dead-letters" if name is None else name)
+        if keys.name == self.name:
+            raise Invalid(
+                Code.BAD_REQUEST,
+                f"queue {self.name!r} cannot be its own dead-letter queue; "
+                "to retry jobs forever, pass max_attempts=None",
+            )
+        return keys
+
     def may_offer_job(self, event: Event) -> bool:
         """Return whether a change may have made a job available."""
-        return event.key.startswith(self.jobs if event.kind == "put" else self.claims)
+        if event.key.startswith(self.claims):
+            return event.kind != "put" or not event.lease
+        return event.kind == "put" and event.key.startswith(self.jobs)
 
 
 class JobKeys:
@@ -48,13 +62,16 @@ class JobKeys:
         self.queue = queue
         retry, _separator, self.id = position.rpartition(_RETRY_SEPARATOR)
         count = retry.partition(b".")[2]
-        self.earlier_attempts = int(count) if count.isdigit() else 0
+        self.earlier_failures = int(count) if count.isdigit() else 0
         self.job = queue.jobs + position
         self.claim = queue.claims + position
         self.attempts = queue.attempts + self.id
 
-    def moved_behind(self, revision: int, attempts: int) -> "JobKeys":
-        """Return the same job's keys at a position behind all jobs added up to `revision`."""
-        return JobKeys(
-            self.queue, b"%016x.%d%b%b" % (revision, attempts, _RETRY_SEPARATOR, self.id)
-        )
+    @property
+    def description(self) -> str:
+        """Names the job in log and error messages."""
+        return f"job {to_text(self.id)} of queue {self.queue.name!r}"
+
+    def moved_to(self, queue: QueueKeys, revision: int, failures: int) -> "JobKeys":
+        """Return the same job's keys in a queue, behind all jobs added up to `revision`."""
+        return JobKeys(queue, b"%016x.%d%b%b" % (revision, failures, _RETRY_SEPARATOR, self.id))

@@ -10,25 +10,21 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import NamedTuple, overload
+from functools import partial
+from typing import NamedTuple, TypeVar, overload
 
-from dkv.client import (
-    AsyncClient,
-    Code,
-    Compacted,
-    Do,
-    If,
-    LeaseLost,
-    Page,
-    Rejected,
-    Unavailable,
-)
+from dkv.client import AsyncClient, Compacted, Do, Page, Unavailable
 from dkv.recipes.base import TRANSIENT_ERRORS, Key, RetryPause, require_async_client, to_bytes
-from dkv.recipes.work_queue.job import AsyncJob, Claim, check_seconds
+from dkv.recipes.work_queue.claim import Claim
+from dkv.recipes.work_queue.job import AsyncJob
 from dkv.recipes.work_queue.keys import JobKeys, QueueKeys
-from dkv.recipes.work_queue.worker import AsyncWorker
+from dkv.recipes.work_queue.retry_policy import RetryPolicy, check_count, check_delay, check_seconds
+from dkv.recipes.work_queue.worker import AsyncWorker, JobSource
 
-_PAGE_KEYS = 64
+_QueueT = TypeVar("_QueueT")
+
+_FIRST_PAGE_KEYS = 64
+_LATER_PAGE_KEYS = 512  # A search that needs a second page may have many delayed jobs to skip.
 
 
 class _Search(NamedTuple):
@@ -45,30 +41,49 @@ class AsyncWorkQueue:
         kv: The client.
         name: The queue's name. Its keys are stored under `name/`.
         ttl: Seconds after which a claimed job returns to the queue if its worker dies.
-        retry_delay: Seconds before a failed job can be claimed again. See `AsyncJob.retry`.
+        max_attempts: The number of failures after which a job moves to the dead-letter queue. None
+            retries it forever.
+        retry_delay: Seconds that a job waits after its first failure. Each further one doubles it.
+        max_retry_delay: The delay in seconds at which the doubling stops.
+        dead_letter_queue: The name of the dead-letter queue. Default: `name/dead-letters`.
 
     Raises:
-        Invalid: `name` is empty or contains "/.", or a duration is out of range.
+        Invalid: A name is empty or contains "/.", the names are equal, or a number is out of range.
     """
 
     def __init__(
-        self, kv: AsyncClient, name: Key, *, ttl: float = 10.0, retry_delay: float = 5.0
+        self,
+        kv: AsyncClient,
+        name: Key,
+        *,
+        ttl: float = 10.0,
+        max_attempts: int | None = 10,
+        retry_delay: float = 5.0,
+        max_retry_delay: float = 60.0,
+        dead_letter_queue: Key | None = None,
     ) -> None:
         require_async_client(kv, self)
-        check_seconds("retry_delay", retry_delay)
-        # Both durations become TTLs. Creating a lease object validates one without a request.
-        kv.lease(ttl)
-        if retry_delay:
-            kv.lease(retry_delay)
+        kv.lease(ttl)  # This validates the TTL without a request.
+        if max_attempts is not None:
+            check_count("max_attempts", max_attempts)
+        check_delay(kv, "retry_delay", retry_delay)
+        check_delay(kv, "max_retry_delay", max_retry_delay)
         self._kv = kv
         self._keys = QueueKeys(name)
         self._ttl = ttl
-        self._retry_delay = retry_delay
+        self._policy = RetryPolicy(
+            max_attempts, retry_delay, max_retry_delay, self._keys.dead_letters(dead_letter_queue)
+        )
 
     @property
     def name(self) -> str:
         """The queue's name."""
         return self._keys.name
+
+    @property
+    def dead_letters(self) -> "AsyncWorkQueue":
+        """The queue of jobs that have failed `max_attempts` times. It retries its jobs forever."""
+        return self._open_dead_letters(partial(AsyncWorkQueue, self._kv))
 
     async def put(self, value: Key, *, timeout: float | None = None) -> str:
         """Add a job to the back of the queue. The client's own retries never add it twice.
@@ -84,9 +99,10 @@ class AsyncWorkQueue:
             Rejected: The job was not added.
             Uncertain: The job may have been added, so calling `put` again may add it twice.
         """
-        outcome = await self._kv.txn(then=[self.put_operation(value)], timeout=timeout)
-        # This is the key suffix of a revision's first change (docs/protocol.md).
-        return f"{outcome.revision:016x}-000"
+        suffix = self._random_suffix()
+        outcome = await self._kv.txn(then=[self._build_put(value, suffix)], timeout=timeout)
+        # This is the sequence number of a revision's first change (docs/protocol.md).
+        return f"{outcome.revision:016x}-000{suffix}"
 
     def put_operation(self, value: Key) -> Do:
         """Build an operation that adds a job atomically with other writes.
@@ -97,13 +113,13 @@ class AsyncWorkQueue:
         Returns:
             An operation for `AsyncClient.txn` or `AsyncJob.ack`.
         """
-        return Do.put(self._keys.jobs, to_bytes(value), sequential=True)
+        return self._build_put(value, self._random_suffix())
 
     async def count(self) -> int:
         """Count the jobs that have not been acknowledged.
 
         Returns:
-            The number of waiting, claimed and delayed jobs.
+            The number of waiting, claimed and delayed jobs, without dead letters.
         """
         return await self._kv.count(self._keys.jobs)
 
@@ -130,18 +146,10 @@ class AsyncWorkQueue:
         seconds = math.inf if timeout is None else timeout
         check_seconds("timeout", seconds)
         deadline = asyncio.get_running_loop().time() + seconds
-        pause = RetryPause(f"claim a job from queue {self.name!r}")
-        while True:
-            try:
-                return await self._claim_before(deadline)
-            except Compacted:
-                continue
-            except TRANSIENT_ERRORS as error:
-                if _time_left(deadline) == 0:
-                    # Even after an uncertain request, the caller certainly holds no claim.
-                    message = f"cannot claim a job from queue {self.name!r}: {error}"
-                    raise Unavailable(error.code, message) from error
-                await pause.after(error)
+        while claim := await self._reserve(deadline):
+            if await claim.start_attempt():
+                return AsyncJob(self._kv, claim)
+        return None
 
     def worker(
         self,
@@ -156,7 +164,8 @@ class AsyncWorkQueue:
             handler: A coroutine function that is called with each job. If it returns, the job is
                 acknowledged. If it raises, the error is logged and the job is retried. It is
                 cancelled if the claim expires.
-            concurrency: The maximum number of jobs in progress.
+            concurrency: The maximum number of jobs in progress. A job that was `interrupted` runs
+                alone, in case it crashes the process.
             shutdown_timeout: Seconds for which closing the worker waits for jobs in progress,
                 before it cancels their handlers and releases them.
 
@@ -166,48 +175,78 @@ class AsyncWorkQueue:
         Raises:
             Invalid: `concurrency` or `shutdown_timeout` is out of range.
         """
-        return AsyncWorker(self._kv, self, handler, concurrency, shutdown_timeout)
+        return AsyncWorker(self._kv, self._as_source(), handler, concurrency, shutdown_timeout)
 
-    async def _claim_before(self, deadline: float) -> AsyncJob | None:
+    def _open_dead_letters(self, open_queue: Callable[..., _QueueT]) -> _QueueT:
+        return open_queue(
+            self._policy.dead_letter_queue.name,
+            ttl=self._ttl,
+            max_attempts=None,
+            retry_delay=self._policy.retry_delay,
+            max_retry_delay=self._policy.max_retry_delay,
+        )
+
+    def _as_source(self) -> JobSource:
+        return JobSource(self.name, self.count, self._reserve)
+
+    def _build_put(self, value: Key, suffix: str) -> Do:
+        return Do.put(self._keys.jobs, to_bytes(value), sequential=True, suffix=suffix)
+
+    def _random_suffix(self) -> str:
+        # Lease ids come from the client's random generator, which simulations can seed.
+        return f"-{self._kv.lease().id % 2**48:012x}"
+
+    async def _reserve(self, deadline: float = math.inf) -> Claim | None:
+        """Claim a job, but leave it to the caller to start the attempt."""
+        pause = RetryPause(f"claim a job from queue {self.name!r}")
+        while True:
+            try:
+                return await self._claim_before(deadline)
+            except Compacted:
+                continue
+            except TRANSIENT_ERRORS as error:
+                if _time_left(deadline) == 0:
+                    # Even after an uncertain request, the caller certainly holds no claim.
+                    message = f"cannot claim a job from queue {self.name!r}: {error}"
+                    raise Unavailable(error.code, message) from error
+                await pause.after(error)
+
+    async def _claim_before(self, deadline: float) -> Claim | None:
         while True:
             found = (await self._search()).found
-            if found and (job := await self._try_claim(found)):
-                return job
+            if found and (claim := await self._try_claim(found)):
+                return claim
             if _time_left(deadline) != 0:
-                if job := await self._claim_in_turn(deadline):
-                    return job
+                if claim := await self._claim_in_turn(deadline):
+                    return claim
             # After a lost race, search again even without time left: there may be more jobs.
             elif not found:
                 return None
 
-    async def _claim_in_turn(self, deadline: float) -> AsyncJob | None:
+    async def _claim_in_turn(self, deadline: float) -> Claim | None:
         """Wait behind the other idle workers, and then for a job."""
         lock = self._kv.lock(self._keys.workers, ttl=self._ttl)
         if (permit := await lock.acquire(_time_left(deadline))) is None:
             return None
-        job = None
+        claim = None
         try:
             try:
-                job = await self._wait_and_claim(deadline)
+                claim = await self._wait_and_claim(deadline)
             finally:
                 await permit.release()
         except asyncio.CancelledError:
-            if job is not None:
-                await job.release()
+            if claim is not None:
+                await claim.release()
             raise
-        # During an outage, releasing the lock can take longer than the claim lasts.
-        if job is not None and not job.remaining:
-            await job.release()
-            return None
-        return job
+        return claim
 
-    async def _wait_and_claim(self, deadline: float) -> AsyncJob | None:
+    async def _wait_and_claim(self, deadline: float) -> Claim | None:
         while _time_left(deadline) != 0:
             search = await self._search()
             if search.found is None:
                 await self._wait_for_change(search.revision, deadline)
-            elif job := await self._try_claim(search.found):
-                return job
+            elif claim := await self._try_claim(search.found):
+                return claim
         return None
 
     async def _wait_for_change(self, revision: int, deadline: float) -> None:
@@ -225,7 +264,7 @@ class AsyncWorkQueue:
             page = await self._kv.page(
                 self._keys.jobs,
                 token=token,
-                limit=_PAGE_KEYS,
+                limit=_LATER_PAGE_KEYS if token else _FIRST_PAGE_KEYS,
                 keys_only=True,
                 consistency="linearizable",
             )
@@ -245,50 +284,21 @@ class AsyncWorkQueue:
             keys_only=True,
             consistency="linearizable",
         )
-        claimed = {item.key async for item in claims}
+        claimed = {item.key async for item in claims if item.lease}
         return next((job for job in jobs if job.claim not in claimed), None)
 
-    async def _try_claim(self, keys: JobKeys) -> AsyncJob | None:
-        """Claim a job with a new lease. Return None if the job is taken, or the lease expired."""
-        on_lost: list[Callable[[], object]] = []
-        lease = self._kv.lease(self._ttl, on_lost=lambda _lease: _call_all(on_lost))
-        try:
-            await lease
-            outcome = await self._kv.txn(
-                [If.exists(keys.job), If.absent(keys.claim)],
-                [
-                    Do.put(keys.claim, self._kv.default_lock_value(), lease=lease),
-                    Do.add(keys.attempts),
-                    Do.get(keys.job),
-                ],
-            )
-        except (Exception, asyncio.CancelledError) as error:
-            # A cancelled or uncertain request may have made the claim, or may still arrive.
-            # Revoking its lease undoes the former and prevents the latter.
-            await lease.revoke()
-            if _is_expiry(error):
-                return None
-            raise
-        if not outcome or not lease.remaining:
-            await lease.revoke()
+    async def _try_claim(self, keys: JobKeys) -> Claim | None:
+        """Claim a job. Return None if it is taken, or has crashed in its last attempt."""
+        claim = Claim(self._kv, keys, self._ttl, self._policy)
+        if not await claim.acquire():
             return None
-        _put, count, item = outcome.results
-        attempt = keys.earlier_attempts + count
-        claim = Claim(keys, lease, outcome.revision, item.value, attempt, on_lost)
-        return AsyncJob(self._kv, claim, self._retry_delay)
+        if claim.crashes and self._policy.is_exhausted(claim.failures):
+            reason = f"its worker died or lost the claim in attempt {claim.failures}"
+            await claim.move_to_dead_letters(reason)
+            return None
+        return claim
 
 
 def _time_left(deadline: float) -> float | None:
     """Return the seconds until a time on the event loop's clock, or None if it is infinite."""
     return None if deadline == math.inf else max(deadline - asyncio.get_running_loop().time(), 0)
-
-
-def _is_expiry(error: BaseException) -> bool:
-    return isinstance(error, LeaseLost) or (
-        isinstance(error, Rejected) and error.code is Code.LEASE_NOT_FOUND
-    )
-
-
-def _call_all(callbacks: list[Callable[[], object]]) -> None:
-    for callback in callbacks:
-        callback()

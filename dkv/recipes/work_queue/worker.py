@@ -1,24 +1,33 @@
-"""`AsyncWorker`: claims jobs, and runs a handler for each in its own task."""
+"""`AsyncWorker`: claims jobs, and runs a handler for each in its own task.
+
+If a process dies, any of its jobs may be the cause. So a job that was interrupted runs alone, and
+only a further interruption counts as its failure.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Protocol
-from weakref import WeakSet
+from typing import NamedTuple
+from weakref import WeakValueDictionary
 
-from dkv.client import AsyncClient, Code, Invalid, Rejected
-from dkv.recipes.base import AsyncBackgroundRecipe, describe_error, invoke, logger
-from dkv.recipes.work_queue.job import AsyncJob, check_seconds
+from dkv.client import AsyncClient, Code, DkvError, Rejected
+from dkv.recipes.base import AsyncBackgroundRecipe, invoke, logger
+from dkv.recipes.work_queue.claim import Claim
+from dkv.recipes.work_queue.job import AsyncJob
+from dkv.recipes.work_queue.retry_policy import check_count, check_seconds
 
 _LEASE_LIMIT_RETRY_S = 5.0
+# The workers of an event loop die together, so they take turns with their interrupted jobs.
+_isolation_locks: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = (
+    WeakValueDictionary()
+)
 
 
-class _Queue(Protocol):
-    """The part of `AsyncWorkQueue` that a worker uses."""
+class JobSource(NamedTuple):
+    """The parts of an `AsyncWorkQueue` that a worker uses."""
 
-    @property
-    def name(self) -> str: ...
-    async def count(self) -> int: ...
-    async def claim(self) -> AsyncJob: ...
+    name: str
+    count_jobs: Callable[[], Awaitable[int]]
+    reserve: Callable[[], Awaitable[Claim | None]]
 
 
 class AsyncWorker(AsyncBackgroundRecipe):
@@ -27,7 +36,7 @@ class AsyncWorker(AsyncBackgroundRecipe):
     def __init__(
         self,
         client: AsyncClient,
-        queue: _Queue,
+        queue: JobSource,
         handler: Callable[[AsyncJob], Awaitable[object]],
         concurrency: int,
         shutdown_timeout: float,
@@ -35,34 +44,33 @@ class AsyncWorker(AsyncBackgroundRecipe):
         super().__init__(client, f"worker of queue {queue.name!r}")
         if not callable(handler):
             raise TypeError("`handler` is not callable; pass a function that takes a job")
-        if not isinstance(concurrency, int) or concurrency < 1:
-            raise Invalid(
-                Code.BAD_REQUEST, f"`concurrency` is {concurrency!r}; pass a positive integer"
-            )
+        check_count("concurrency", concurrency)
         check_seconds("shutdown_timeout", shutdown_timeout)
         self._queue = queue
         self._handler = handler
         self._concurrency = concurrency
         self._shutdown_timeout = shutdown_timeout
-        self._jobs: dict[asyncio.Task[None], AsyncJob] = {}
-        self._cancelled: WeakSet[asyncio.Task[None]] = WeakSet()
+        self._jobs: dict[asyncio.Task[None], Claim] = {}
 
     async def _run(self) -> None:
+        self._jobs = {}  # A forked child must not wait for the jobs of its parent.
         # Let `start` fail if the cluster is unreachable, or the client may not read the queue.
-        await self._queue.count()
+        await self._queue.count_jobs()
         self._set_ready()
         try:
             while True:
-                self._start_job(await self._claim())
-                while len(self._jobs) >= self._concurrency:
+                claim = await self._reserve()
+                self._start_job(claim)
+                while len(self._jobs) >= (1 if claim.was_interrupted else self._concurrency):
                     await asyncio.wait(self._jobs, return_when=asyncio.FIRST_COMPLETED)
         finally:
             await self._finish_jobs()
 
-    async def _claim(self) -> AsyncJob:
+    async def _reserve(self) -> Claim:
         while True:
             try:
-                return await self._queue.claim()
+                if claim := await self._queue.reserve():
+                    return claim
             except Rejected as error:
                 # A worker outlasts this error, because it passes when other leases end.
                 if error.code is not Code.LEASE_LIMIT_EXCEEDED:
@@ -70,23 +78,40 @@ class AsyncWorker(AsyncBackgroundRecipe):
                 logger.warning("%s cannot claim a job: %s", self._description, error)
             await asyncio.sleep(_LEASE_LIMIT_RETRY_S)
 
-    def _start_job(self, job: AsyncJob) -> None:
-        task = self._kv.create_task(self._process(job))
-        self._jobs[task] = job
+    def _start_job(self, claim: Claim) -> None:
+        if claim.was_interrupted:
+            task = self._kv.create_task(self._process_alone(claim, list(self._jobs)))
+        else:
+            task = self._kv.create_task(self._process(claim))
+        self._jobs[task] = claim
         task.add_done_callback(self._jobs.pop)
 
-    async def _process(self, job: AsyncJob) -> None:
-        job.observe_loss(lambda: logger.warning("lost the claim of %r", job))
+    async def _process_alone(self, claim: Claim, earlier_tasks: list[asyncio.Task[None]]) -> None:
+        logger.warning("%s was interrupted, and will run alone", claim.keys.description)
+        if earlier_tasks:
+            await asyncio.wait(earlier_tasks)
+        async with _isolation_locks.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
+            await self._process(claim)
+
+    async def _process(self, claim: Claim) -> None:
+        if not await claim.start_attempt():
+            return
+        job = AsyncJob(self._kv, claim)
+        claim.observe_loss(lambda: logger.warning("lost the claim of %r", job))
         try:
             async with job:
-                await self._handle(job)
-        except Exception as error:
-            logger.error("%r failed with %s", job, describe_error(error))
+                try:
+                    await self._handle(job, claim)
+                except Exception:
+                    logger.exception("%r failed", job)
+                    await job.retry()
+        except DkvError as error:
+            logger.warning("%s cannot finish %r: %s", self._description, job, error)
 
-    async def _handle(self, job: AsyncJob) -> None:
+    async def _handle(self, job: AsyncJob, claim: Claim) -> None:
         task = asyncio.current_task()
         assert task is not None
-        job.observe_loss(lambda: self._cancel_once(task))
+        claim.observe_loss(lambda: _cancel_once(task, claim))
         try:
             await invoke(self._handler, job)
         except asyncio.CancelledError as error:
@@ -94,25 +119,30 @@ class AsyncWorker(AsyncBackgroundRecipe):
                 raise
             # Unless this counts as a failure, the job is released and claimed again at once.
             raise RuntimeError("the handler awaited something that was cancelled") from error
+        except SystemExit:
+            # This counts as a crash. If it were released, the job could end workers forever.
+            await claim.revoke()
+            raise
 
     async def _finish_jobs(self) -> None:
         """Wait for the jobs in progress, and cancel those that take too long."""
-        jobs = list(self._jobs.values())
+        claims = list(self._jobs.values())
         try:
             if self._jobs:
                 await asyncio.wait(self._jobs, timeout=self._shutdown_timeout)
         finally:
-            for task in self._jobs:
-                self._cancel_once(task)
+            for task, claim in self._jobs.items():
+                _cancel_once(task, claim)
             if self._jobs:
                 await asyncio.wait(self._jobs)
-            # A task that was cancelled before its first step has not released its job.
-            for job in jobs:
-                await job.release()
+            # A task that was cancelled before it started the attempt has not released its job.
+            for claim in claims:
+                await claim.release()
 
-    def _cancel_once(self, task: asyncio.Task[None]) -> None:
-        """Cancel a task, without interrupting the cleanup after an earlier call."""
-        # `task.cancelling()` would also count the handler's own timeouts, which it may survive.
-        if task not in self._cancelled:
-            self._cancelled.add(task)
-            task.cancel()
+
+def _cancel_once(task: asyncio.Task[None], claim: Claim) -> None:
+    """Cancel a job's task, without interrupting the cleanup after an earlier call."""
+    # `task.cancelling()` would also count the handler's own timeouts, which it may survive.
+    if not claim.is_cancelled:
+        claim.is_cancelled = True
+        task.cancel()

@@ -12,6 +12,7 @@ from dkv.recipes.base import AsyncBackgroundRecipe
 from dkv.recipes.permit import SharedPermit
 from dkv.recipes.snapshot import StateBuilder
 from dkv.recipes.waiting_line import Contender, WaitingLine
+from dkv.recipes.work_queue.claim import Claim
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.recipes.cache import CacheWorkload
 from tests.simulation.recipes.cancellation import cancel_clients
@@ -200,7 +201,7 @@ RECIPES = (
         "claim_gives_up_in_an_outage",
         "A worker stops when its requests time out.",
         FaultTest(WorkQueueWorkload, kill_leaders),
-        (Edit(AsyncWorkQueue, "claim", "except TRANSIENT_ERRORS", "except ()"),),
+        (Edit(AsyncWorkQueue, "_reserve", "except TRANSIENT_ERRORS", "except ()"),),
     ),
     Mutant(
         "claim_ignores_its_ttl",
@@ -221,7 +222,7 @@ RECIPES = (
         "cancelled_claim_keeps_its_job",
         "A job stays claimed if the worker is cancelled while it leaves the line of idle workers.",
         FaultTest(WorkQueueWorkload, cancel_clients),
-        (Edit(AsyncWorkQueue, "_claim_in_turn", "await job.release()", "pass"),),
+        (Edit(AsyncWorkQueue, "_claim_in_turn", "await claim.release()", "pass"),),
     ),
     # Further mutants, for the checks of atomicity, staleness, exclusion and fairness.
     Mutant(
@@ -250,6 +251,18 @@ RECIPES = (
         "A contender that finds room does not wait for those who came before it.",
         FaultTest(ReadWriteLockWorkload, kill_clients),
         (Edit(WaitingLine, "must_wait", "has_waiters or ", ""),),
+    ),
+    Mutant(
+        "first_interruption_uses_an_attempt",
+        "A job is charged for a crash although it did not run alone.",
+        FaultTest(WorkQueueWorkload, kill_clients),
+        (Edit(Claim, "_write_claim", "_put_crashes(0)", "_put_crashes(1)"),),
+    ),
+    Mutant(
+        "release_uses_an_attempt",
+        "An interrupted job becomes a dead letter because its worker is cancelled.",
+        FaultTest(WorkQueueWorkload, cancel_clients),
+        (Edit(Claim, "_undo", "[undo, ", "["),),
     ),
     Mutant(
         "newest_job_is_claimed_first",

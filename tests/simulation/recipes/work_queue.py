@@ -1,6 +1,7 @@
 """The workload for `AsyncWorkQueue`."""
 
 import asyncio
+from collections import Counter
 from contextlib import suppress
 from functools import partial
 
@@ -13,6 +14,8 @@ from tests.support.simulator.world import World
 
 _JOBS = "emails/.jobs/"
 _CLAIMS = "emails/.claims/"
+_DEAD_LETTERS = "emails/dead-letters/.jobs/"
+_MAX_ATTEMPTS = 2
 # Each acknowledgement stores its claim's token here, under the job's unique value.
 _RESULTS = "results/"
 
@@ -27,6 +30,7 @@ class WorkQueueWorkload(Workload):
         self._served: set[ClientProcess] = set()
         # What `ack` has told each claim, by token: whether it has acknowledged the job.
         self._outcomes: dict[int, bool] = {}
+        self._retries: Counter[str] = Counter()
         self._checked_revision = 0
 
     def start(self) -> None:
@@ -45,6 +49,8 @@ class WorkQueueWorkload(Workload):
         self.spawn(self.operator, self._produce(delay=0.05))
         async with await queue.claim() as job:
             await job.retry(0)
+        # This marks the job as interrupted, with fewer cancellation points than another claim.
+        await client.kv.put(f"emails/.attempts/{job.id}", "0")
         async with await queue.claim() as job:
             await self._acknowledge(job)
         await self._produce(delay=0, producer=client)
@@ -52,7 +58,9 @@ class WorkQueueWorkload(Workload):
             await asyncio.sleep(0.05)
 
     def _open(self, client: ClientProcess) -> AsyncWorkQueue:
-        return AsyncWorkQueue(client.kv, "emails", ttl=self.ttl, retry_delay=2)
+        return AsyncWorkQueue(
+            client.kv, "emails", ttl=self.ttl, max_attempts=_MAX_ATTEMPTS, retry_delay=2
+        )
 
     async def _produce_forever(self) -> None:
         while True:
@@ -77,10 +85,15 @@ class WorkQueueWorkload(Workload):
 
     async def _handle(self, client: ClientProcess, job: AsyncJob) -> None:
         self.check_soon(self._check_exclusive, job)
+        self.check_soon(self._check_attempt, job)
         self._served.add(client)
         await asyncio.sleep(self.rng.uniform(0.2, 1.0))
-        if self.rng.random() < 0.15:
-            await self.rng.choice((job.release, job.retry))()
+        choice = self.rng.random()
+        if choice < 0.1:
+            await job.release()
+        elif choice < 0.25:
+            self._retries[job.id] += 1
+            await job.retry()
         else:
             await self._acknowledge(job)
 
@@ -104,6 +117,23 @@ class WorkQueueWorkload(Workload):
         for claim in self.stored(_CLAIMS, job.token - 1):
             assert not claim.key.endswith(job.id.encode()), f"{job} was already claimed"
 
+    def _check_attempt(self, job: AsyncJob) -> None:
+        leases = self._claim_leases(job)
+        # A release or a retry deletes the claim's key. Otherwise the end of its lease does.
+        interruptions = sum(
+            change.value is None and change.lease in leases for change in self.history(_CLAIMS)
+        )
+        failures = self._retries[job.id] + max(interruptions - 1, 0)
+        assert job.attempt <= min(failures + 1, _MAX_ATTEMPTS), f"{job} after {failures} failures"
+
+    def _claim_leases(self, job: AsyncJob) -> set[int]:
+        """Return the leases with which clients have claimed a job."""
+        return {
+            claim.lease
+            for claim in self.history(_CLAIMS)
+            if claim.key.endswith(job.id.encode()) and (claim.value or b"").startswith(b"client")
+        }
+
     def _check_order(self, start_revision: int, job: AsyncJob) -> None:
         """Check that no job ahead of this one was available during the whole call of `claim`."""
         claims = self.stored(_CLAIMS, start_revision)
@@ -118,7 +148,10 @@ class WorkQueueWorkload(Workload):
             )
 
     def _finished(self) -> set[str]:
-        return {result.key.decode().removeprefix(_RESULTS) for result in self.history(_RESULTS)}
+        done = {result.key.decode().removeprefix(_RESULTS) for result in self.history(_RESULTS)}
+        dead = {job.value.decode() for job in self.stored(_DEAD_LETTERS)}
+        assert done.isdisjoint(dead), "an acknowledged job is a dead letter"
+        return done | dead
 
     def check_safety(self) -> None:
         if self.revision == self._checked_revision:
@@ -141,7 +174,7 @@ class WorkQueueWorkload(Workload):
     def check_liveness(self) -> None:
         added = set(self._added)
         self._served.clear()
-        self.expect(lambda: added <= self._finished(), "every job is acknowledged")
+        self.expect(lambda: added <= self._finished(), "every job is finished")
         self.expect(lambda: self._served.issuperset(self.clients), "every client has had a job")
 
     def check_after_cancellation(self) -> None:

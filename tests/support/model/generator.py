@@ -105,6 +105,7 @@ class TxnGenerator:
             flag: self._maybe(True, 0.05) for flag in ("ignore_lease", "ignore_value", "sequential")
         }
         options["lease"] = self._maybe(self._lease(exists=True), 0.3)
+        options["suffix"] = b"-s" if options["sequential"] and options["lease"] else None
         is_empty = options["ignore_value"] and rng.random() < 0.9
         return options | {"value": b"" if is_empty else rng.choice(_VALUES)}
 

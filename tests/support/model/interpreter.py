@@ -136,13 +136,22 @@ class Interpreter:
 
     # -- writes ----------------------------------------------------------------------------------
     def _put(
-        self, key: bytes, value: bytes, expected: int | None, lease: int, **flags: bool
+        self,
+        key: bytes,
+        value: bytes,
+        expected: int | None,
+        lease: int,
+        suffix: bytes,
+        **flags: bool,
     ) -> int:
         ignore_lease = flags["ignore_lease"]
         ignore_value = flags["ignore_value"]
         reject_if((ignore_lease and lease) or (ignore_value and value), "invalid")
+        reject_if(suffix and not flags["sequential"], "invalid")
         if flags["sequential"]:
-            key += f"{self._revision:016x}-{len(self.changes):03x}".encode()
+            key += f"{self._revision:016x}-{len(self.changes):03x}".encode() + suffix
+            while self._get_for_write(key).version:
+                key += b"+"
         old = self._get_for_write(key)
         reject_if(lease in self._revoked, CONFLICT)
         self._check_revision(key, expected)

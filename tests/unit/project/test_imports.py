@@ -11,7 +11,7 @@ import pytest
 import dkv.client
 
 TESTS = Path(__file__).parents[2]
-RECIPES = sorted((TESTS.parent / "dkv" / "recipes").glob("*.py"))
+RECIPES = sorted((TESTS.parent / "dkv" / "recipes").rglob("*.py"))
 
 
 def test_importing_the_client_loads_no_server_or_cli_code() -> None:

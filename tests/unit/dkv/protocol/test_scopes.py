@@ -18,7 +18,7 @@ _UNSCOPED_ARGUMENTS = {
     # These refer to no key. `by` is the increment of `add`.
     *("value", "by", "ttl_ms", "session", "id", "certificate"),
     # These apply to the operation's key, which has a scope.
-    *("expected", "ignore_lease", "ignore_value", "sequential"),
+    *("expected", "ignore_lease", "ignore_value", "sequential", "suffix"),
     # These only affect when responses arrive.
     *("lazy", "credit"),
     # These select within the operation's range, which has a scope.

@@ -131,6 +131,9 @@ def test_bad_arguments_are_rejected(kv: Client, queue: WorkQueue) -> None:
         partial(WorkQueue, kv, "q/.jobs"),
         partial(WorkQueue, kv, "q", ttl=-1),
         partial(WorkQueue, kv, "q", retry_delay=float("inf")),
+        partial(WorkQueue, kv, "q", max_retry_delay=-1),
+        partial(WorkQueue, kv, "q", max_attempts=0),
+        partial(WorkQueue, kv, "q", dead_letter_queue="q/"),
         partial(queue.claim, -1),
         partial(queue.worker, print, concurrency=0),
     ):
@@ -166,7 +169,7 @@ def test_stale_claim_cannot_affect_a_later_one(kv: Client, queue: WorkQueue) -> 
         stale[0].ack(Do.add("q/done"))
     stale[1].retry()
     stale[2].release()
-    assert job.attempt == 4
+    assert job.attempt == 3
     job.ack(Do.add("q/done"))
     job.ack(Do.add("q/done"))
     assert kv.get("q/done").text == "1"
@@ -336,7 +339,7 @@ async def test_worker_continues_after_a_failure(
         await async_wait_until(lambda: len(seen) >= 2, "both jobs have started")
     assert seen == ["bad", "good"]
     assert job_id in caplog.text
-    assert "bad" not in caplog.text
+    assert f"{error.__name__}: bad" in caplog.text
 
 
 async def test_closing_worker_finishes_its_jobs_and_claims_no_more(
@@ -361,17 +364,17 @@ async def test_closing_worker_finishes_its_jobs_and_claims_no_more(
 async def test_handler_is_cancelled_by_expiry_and_by_shutdown(
     cluster: MemoryCluster, async_kv: AsyncClient, async_queue: AsyncWorkQueue, queue: WorkQueue
 ) -> None:
-    attempts: asyncio.Queue[int] = asyncio.Queue()
+    interrupted: asyncio.Queue[bool] = asyncio.Queue()
 
     async def hang(job: AsyncJob) -> None:
-        attempts.put_nowait(job.attempt)
+        interrupted.put_nowait(job.interrupted)
         await asyncio.Event().wait()
 
     queue.put("a")
     async with async_queue.worker(hang, shutdown_timeout=0):
-        assert await attempts.get() == 1
+        assert not await interrupted.get()
         expire_leases(cluster, async_kv)
-        assert await attempts.get() == 2
+        assert await interrupted.get()
     assert drain(queue) == ["a"]
 
 
@@ -455,6 +458,7 @@ async def test_job_is_released_if_its_task_never_starts(
     async_kv: AsyncClient, async_queue: AsyncWorkQueue, queue: WorkQueue, concurrency: int
 ) -> None:
     def create_and_cancel(coroutine: Any) -> asyncio.Task[None]:
+        del async_kv.create_task
         # Closing the client cancels both the worker's task and the new one.
         asyncio.get_running_loop().call_soon(asyncio.current_task().cancel)
         task = asyncio.create_task(coroutine)
@@ -485,3 +489,12 @@ def test_a_claim_names_its_worker(kv: Client, queue: WorkQueue) -> None:
     queue.put("a")
     with queue.claim():
         assert [item.text for item in kv.list("q/.claims/")] == [kv.default_lock_value()]
+
+
+def test_job_is_kept_if_its_dead_letter_queue_is_forbidden(kv: Client) -> None:
+    queue = WorkQueue(kv, "q", ttl=TTL_S, max_attempts=1, dead_letter_queue="forbidden")
+    queue.put("a")
+    with pytest.raises(Denied), queue.worker(Job.retry) as worker:
+        worker.wait_closed()
+    corrected = WorkQueue(kv, "q", ttl=TTL_S, max_attempts=1)
+    assert (drain(corrected), drain(corrected.dead_letters)) == ([], ["a"])

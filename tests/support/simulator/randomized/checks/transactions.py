@@ -4,7 +4,7 @@ A write must be committed between its call and its response, with the model's re
 transaction must be correct at the revision that it reports, and that revision must have been
 current at some time during the call. Together, these make the log order consistent with real time.
 
-A transaction's body identifies it. Only the work queue sends one again, to acknowledge a job, and
+A transaction's body identifies it. Only the work queue sends one again, to end a claim, and
 the errors of such calls cannot be matched with executions.
 """
 

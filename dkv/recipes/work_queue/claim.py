@@ -1,0 +1,218 @@
+"""`Claim`: a worker's exclusive hold on a job, and the count of the job's crashes."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from dkv.client import AsyncClient, Code, Compare, Do, If, LeaseLost, Rejected, RequestError
+from dkv.recipes.base import TRANSIENT_ERRORS, RetryPause, logger
+from dkv.recipes.work_queue.keys import JobKeys
+from dkv.recipes.work_queue.retry_policy import RetryPolicy
+
+_DELAYED = b"waiting for a retry"
+# If a claim is lost, the cluster is probably unreachable, so its release is not worth a long wait.
+_LOST_RELEASE_TIMEOUT_S = 0.5
+
+
+class Claim:
+    """One claim of a job, with its own lease.
+
+    A worker that dies cannot record that, so it records the attempt beforehand. Invariants:
+
+    - The first claim creates the job's attempts key. An acknowledgement or a move deletes that key,
+      and a release restores its previous state. So a claim finds it only after an *interruption*.
+    - The key holds the number of crashes to count if the current claim is interrupted. It starts at
+      0, because the cause may be another job, an outage, or a copy of the queue. Only
+      `start_attempt` raises it, which a worker calls once the job is its only one.
+    - Every write after `acquire` is conditional on `held`.
+    - Every way of ending the claim revokes its lease, even if the caller is cancelled.
+
+    Args:
+        kv: The client.
+        keys: The job's keys.
+        ttl: The lease's time to live, in seconds.
+        policy: What happens to the job if it fails.
+
+    Attributes:
+        revision: The revision that wrote the claim's key.
+        value: The job's value.
+        was_interrupted: Whether an earlier claim at this position was interrupted.
+        crashes: How many of those interruptions count as failures.
+        has_ended: Whether `release` or `revoke` has been called.
+        is_cancelled: Set by a worker when it cancels the handler. However that then ends, the job
+            has neither finished nor failed.
+    """
+
+    def __init__(self, kv: AsyncClient, keys: JobKeys, ttl: float, policy: RetryPolicy) -> None:
+        self.policy = policy
+        self.keys = keys
+        self.lease = kv.lease(ttl, on_lost=lambda _lease: self._report_loss())
+        self.revision = 0
+        self.value = b""
+        self.was_interrupted = False
+        self.crashes = 0
+        self.has_ended = False
+        self.is_cancelled = False
+        self._kv = kv
+        self._on_lost: list[Callable[[], object]] = []
+
+    @property
+    def failures(self) -> int:
+        """How often the job failed before this claim."""
+        return self.keys.earlier_failures + self.crashes
+
+    @property
+    def remaining(self) -> float:
+        """Seconds for which the claim is guaranteed not to expire, or 0 if it has ended."""
+        return 0.0 if self.has_ended else self.lease.remaining
+
+    @property
+    def held(self) -> Compare:
+        """A condition that is true until the claim ends. Raises `LeaseLost` in a forked child."""
+        if self.lease.inherited:
+            self.lease.check()
+        return If.mod_revision(self.keys.claim) == self.revision
+
+    def observe_loss(self, callback: Callable[[], object]) -> None:
+        """Call a function in the event loop when the lease is lost."""
+        if self.lease.lost.is_set():
+            callback()
+        else:
+            self._on_lost.append(callback)
+
+    async def acquire(self) -> bool:
+        """Claim the job. Return False if it is taken, or the lease has expired."""
+        try:
+            await self.lease
+            if await self._write_claim():
+                return True
+        except (Exception, asyncio.CancelledError) as error:
+            # A cancelled or uncertain request may have made the claim, or may still arrive.
+            # Revoking its lease undoes the former and prevents the latter.
+            await self.revoke()
+            if _is_expiry(error):
+                return False
+            raise
+        await self.revoke()
+        return False
+
+    async def start_attempt(self) -> bool:
+        """Prepare to run the job. Return False, and end the claim, if it has expired meanwhile."""
+        try:
+            if self.was_interrupted:
+                # If this fails, the job merely gets one more attempt.
+                with suppress(RequestError):
+                    await self._kv.txn([self.held], [self._put_crashes(self.crashes + 1)])
+        except asyncio.CancelledError:
+            await self.release()
+            raise
+        if self.remaining:
+            return True
+        await self.release()
+        return False
+
+    async def move_to_back(self, delay: float) -> None:
+        """Count a failure, and move the job to the back of its queue with a delay in seconds."""
+        target = self.keys.moved_to(self.keys.queue, self.revision, self.failures + 1)
+        operations = []
+        if delay:
+            # The delay is a claim that nobody renews, so it does not depend on any client's clock.
+            lease = self._kv.lease(delay).id
+            operations = [Do.lease_grant(lease, delay), Do.put(target.claim, _DELAYED, lease=lease)]
+        await self._move(target, *operations)
+
+    async def move_to_dead_letters(self, reason: str) -> None:
+        """Move the job to the dead-letter queue, and log the reason."""
+        queue = self.policy.dead_letter_queue
+        if await self._move(self.keys.moved_to(queue, self.revision, failures=0)):
+            logger.error(
+                "moved %s to dead-letter queue %r: %s", self.keys.description, queue.name, reason
+            )
+
+    async def release(self) -> None:
+        """End the claim as if it had not been made. In an outage, continue in the background."""
+        if self.has_ended or self.lease.inherited:
+            return
+        timeout = self._kv.timeout if self.remaining else _LOST_RELEASE_TIMEOUT_S
+        self.has_ended = True
+        try:
+            task = self._kv.create_task(self._undo())
+        except Rejected:
+            # A client that is closing accepts no new tasks, but still sends requests.
+            task = asyncio.create_task(self._undo())
+        await asyncio.wait([task], timeout=timeout)
+
+    async def revoke(self) -> None:
+        """End the claim. Unless the job was acknowledged or moved, this is an interruption."""
+        if not self.has_ended:
+            self.has_ended = True
+            await self.lease.revoke()
+
+    async def _write_claim(self) -> bool:
+        keys = self.keys
+        outcome = await self._kv.txn(
+            # A claim without a lease is a copy, which nobody holds.
+            [If.exists(keys.job), If.lease(keys.claim) == 0],
+            [
+                Do.get(keys.job),
+                Do.get(keys.attempts),
+                Do.put(keys.claim, self._kv.default_lock_value(), lease=self.lease),
+                Do.txn([If.absent(keys.attempts)], [self._put_crashes(0)]),
+            ],
+        )
+        if not outcome:
+            return False
+        job, attempts, *_writes = outcome.results
+        self.revision = outcome.revision
+        self.value = job.value
+        if attempts is not None:
+            self.was_interrupted = True
+            self.crashes = int(attempts.value) if attempts.value.isdigit() else 0
+        return True
+
+    def _put_crashes(self, count: int) -> Do:
+        # The width is fixed, because a value cannot grow at the storage quota.
+        return Do.put(self.keys.attempts, b"%04d" % count)
+
+    async def _move(self, target: JobKeys, *operations: Do) -> bool:
+        keys = self.keys
+        deletes = [Do.delete(key) for key in (keys.job, keys.claim, keys.attempts)]
+        # A job that an operator has deleted must not come back.
+        put = Do.txn([If.exists(keys.job)], [Do.put(target.job, self.value), *operations])
+        try:
+            outcome = await self._kv.txn([self.held], [put, *deletes])
+        finally:
+            await self.revoke()
+        return bool(outcome and outcome.results[0])
+
+    async def _undo(self) -> None:
+        """Restore the attempts key, and revoke the lease.
+
+        Leases do not expire while the cluster is down. So this retries even if the lease counts as
+        lost, and the outage does not count against the job.
+        """
+        keys = self.keys
+        undo = self._put_crashes(self.crashes) if self.was_interrupted else Do.delete(keys.attempts)
+        pause = RetryPause(f"release {keys.description}")
+        try:
+            while True:
+                try:
+                    await self._kv.txn([self.held], [undo, Do.delete(keys.claim)])
+                except TRANSIENT_ERRORS as error:
+                    await pause.after(error)
+                else:
+                    return
+        except RequestError as error:
+            logger.warning("cannot record the release of %s: %s", keys.description, error)
+        finally:
+            await self.lease.revoke()
+
+    def _report_loss(self) -> None:
+        for callback in self._on_lost:
+            callback()
+
+
+def _is_expiry(error: BaseException) -> bool:
+    return isinstance(error, LeaseLost) or (
+        isinstance(error, Rejected) and error.code is Code.LEASE_NOT_FOUND
+    )
