@@ -9,7 +9,7 @@ import asyncio
 import os
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 from dkv.client.concurrency.callbacks import INFO, WARNING
 from dkv.client.engine import calls
@@ -27,9 +27,26 @@ _LOST_REVOKE_TIMEOUT_S = 0.5
 # asyncio's timers stop while the machine is suspended, but the lease's TTL keeps running. Sleeping
 # in short steps lets the client notice an expired lease soon after the machine resumes.
 _MAX_SLEEP_S = 1.0
+_INHERITED = "after a fork, it belongs to the parent process"
 
 # An ordered set of the leases that a client renews. Closing the client marks them as lost.
 HeldLeases = dict["AsyncLease", None]
+
+
+class AsyncLossEvent(asyncio.Event):
+    """Signals the loss of a lease. It is always set in a forked child, which inherits no lease."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._pid = os.getpid()
+
+    def is_set(self) -> bool:
+        """Return whether the event is set, or was created before a fork."""
+        return super().is_set() or self._pid != os.getpid()
+
+    async def wait(self) -> Literal[True]:
+        """Wait until `is_set` is true."""
+        return self.is_set() or await super().wait()
 
 
 class AsyncLease:
@@ -57,7 +74,7 @@ class AsyncLease:
         calls.check_on_lost(on_lost)
         self.id = lease or generate_lease_id(kv._rng)
         self.ttl = ttl
-        self.lost = asyncio.Event()
+        self.lost: asyncio.Event = AsyncLossEvent()
         self._kv = kv
         self._held_leases = held_leases
         self._on_lost = on_lost
@@ -90,7 +107,7 @@ class AsyncLease:
     @property
     def remaining(self) -> float:
         """Seconds for which the lease is guaranteed not to expire, or 0 if it is not held."""
-        if not self._tasks or self._pid != os.getpid():
+        if not self._tasks or self.inherited:
             return 0.0
         return max(self._renewed_at + _SAFE_TTL_FRACTION * self.ttl - self._kv._clock(), 0.0)
 
@@ -101,17 +118,15 @@ class AsyncLease:
             LeaseLost: The lease is not held.
         """
         if not self.remaining:
-            reason = (
-                self._not_held_reason
-                if self._pid == os.getpid()
-                else "it belongs to the parent process"
-            )
+            reason = _INHERITED if self.inherited else self._not_held_reason
             raise LeaseLost(f"lease {self.id:x} is not held: {reason}")
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
+        if self.inherited:
+            self.check()  # All children would otherwise grant the same id.
         if not self._exists:
             try:
                 await self._grant()
@@ -146,7 +161,7 @@ class AsyncLease:
 
     def _start_revoke(self) -> None:
         """Stop renewing and start to revoke the lease, unless a revocation is in flight."""
-        if self._pid != os.getpid():
+        if self.inherited:
             return
         was_held = bool(self._tasks)
         self._stop("it was revoked")

@@ -15,6 +15,7 @@ from typing import Any, Self
 from dkv.client.concurrency.block_slot import Block, BlockSlot
 from dkv.client.engine import calls
 from dkv.client.engine.calls import as_seconds
+from dkv.client.lease import AsyncLossEvent
 from dkv.client.txn import Compare
 from dkv.errors import Code, Invalid, LeaseLost, LockTimeout
 
@@ -29,7 +30,7 @@ class AsyncPermit(ABC):
 
     def __init__(self, description: str) -> None:
         self.token = 0
-        self.lost = asyncio.Event()
+        self.lost: asyncio.Event = AsyncLossEvent()
         self._description = description
         self._pid = os.getpid()
         # This is set when the permit is handed out, so failed attempts report no loss.

@@ -12,6 +12,7 @@ from typing import Any, Self
 
 from dkv.client import (
     AsyncClient,
+    BackgroundRunner,
     Code,
     DkvError,
     Invalid,
@@ -98,6 +99,8 @@ async def invoke(function: Callable[..., Any], *args: object) -> Any:
 class AsyncBackgroundRecipe(ABC):
     """A recipe that runs a task from `start` until it fails, or it or its client is closed.
 
+    The task belongs to the process that started it. A forked child never cancels or awaits it.
+
     Args:
         kv: The client.
         description: Names the recipe in log and error messages, such as "cache 'config/'".
@@ -109,6 +112,8 @@ class AsyncBackgroundRecipe(ABC):
         self._description = description
         self._task: asyncio.Task[None] | None = None
         self._pid = 0
+        # The runner of a blocking recipe, whose thread would stop if it were garbage collected.
+        self._runner: BackgroundRunner | None = None
         self._is_ready = False
         self._is_closed = False
         self._error: BaseException | None = None
@@ -120,8 +125,15 @@ class AsyncBackgroundRecipe(ABC):
 
     @property
     def running(self) -> bool:
-        """Whether the recipe has started and not stopped. In a forked child, it has stopped."""
+        """Whether the recipe has started in this process, and has not stopped."""
         return self._task is not None and not self._task.done() and self._pid == os.getpid()
+
+    @property
+    def _is_inherited(self) -> bool:
+        """Whether the recipe was running at a fork, and this child has not started or closed it."""
+        if self._pid == os.getpid() or self._task is None:
+            return False
+        return self._is_ready and not self._is_closed and not self._task.done()
 
     @property
     def error(self) -> BaseException | None:
@@ -144,13 +156,8 @@ class AsyncBackgroundRecipe(ABC):
             raise Invalid(
                 Code.BAD_REQUEST, f"{self._description} is already running; start it only once"
             )
-        self._pid = os.getpid()
         self._is_ready = False
-        self._is_closed = False
-        self._error = None
-        self._changed = asyncio.Event()
-        self._task = self._kv.create_task(self._run_and_record_error())
-        self._task.add_done_callback(lambda _task: self._notify())
+        self._start_task()
         try:
             await self._wait_until(lambda: self._is_ready)
         except asyncio.CancelledError:
@@ -158,8 +165,18 @@ class AsyncBackgroundRecipe(ABC):
             raise
         return self
 
+    def _start_task(self) -> None:
+        self._is_closed = False
+        self._error = None
+        self._changed = asyncio.Event()
+        self._task = self._kv.create_task(self._run_and_record_error())
+        self._task.add_done_callback(lambda _task: self._notify())
+        self._pid = os.getpid()
+
     async def close(self) -> None:
         """Stop the recipe and wait for its cleanup, which continues if the caller is cancelled."""
+        if self._is_inherited:
+            self._is_closed = True
         if self._task is None or not self.running:
             return
         # A second cancellation would interrupt the cleanup.
@@ -177,9 +194,11 @@ class AsyncBackgroundRecipe(ABC):
         """Wait until the recipe stops.
 
         Raises:
+            Invalid: It runs only in the parent of this forked process.
             Exception: The error that stopped it, if any.
         """
         await self._wait_until(lambda: not self.running)
+        self._check_not_inherited()
         if self._error is not None:
             raise self._error
 
@@ -238,8 +257,17 @@ class AsyncBackgroundRecipe(ABC):
             self._check_running()
         return True
 
+    def _check_not_inherited(self) -> None:
+        if self._is_inherited:
+            raise Invalid(
+                Code.BAD_REQUEST,
+                f"{self._description} was started before a fork, and runs only in the parent "
+                "process; start it in this process",
+            )
+
     def _check_running(self) -> None:
         if not self.running:
+            self._check_not_inherited()
             # LOST is the code for failures that the client detects itself.
             raise self._error or Rejected(
                 Code.CONNECTION_LOST,

@@ -107,10 +107,11 @@ class BackgroundRecipe(Generic[InnerT]):
     def __init__(self, background: BackgroundRunner, inner: InnerT) -> None:
         self._background = background
         self._inner = inner
+        self._inner._runner = background
 
     @property
     def running(self) -> bool:
-        """Whether the recipe has started and not stopped. In a forked child, it has stopped."""
+        """Whether the recipe has started in this process, and has not stopped."""
         return self._inner.running
 
     @property
@@ -142,11 +143,13 @@ class BackgroundRecipe(Generic[InnerT]):
         """Wait until the recipe stops.
 
         Raises:
+            Invalid: It runs only in the parent of this forked process.
             Exception: The error that stopped it, if any.
         """
         # Closing the client is a normal way to stop.
         with suppress(Rejected):
             self._background.run(self._inner.wait_closed)
+        self._inner._check_not_inherited()
         if self.error is not None:
             raise self.error
 

@@ -5,12 +5,15 @@ from the leader, and its events may have waited in a socket while this process w
 therefore works in rounds. Each round notes the time, and asks for the store's revision with a
 linearizable read. Once the cache has reached that revision, it contains every write that was
 acknowledged before that time. This is the idea of ReadIndex (Raft thesis, section 6.4).
+
+A forked child inherits the contents and the cursor, but not the task. Its first use of the cache
+starts a new task, which resumes from that cursor.
 """
 
 import asyncio
 import inspect
 import math
-import operator
+import os
 from abc import abstractmethod
 from collections.abc import (
     AsyncIterator,
@@ -23,8 +26,9 @@ from collections.abc import (
     ValuesView,
 )
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 from dkv.client import AsyncClient, AsyncWatch, Client, Code, Event, Invalid, Rejected
 from dkv.recipes.base import (
@@ -57,6 +61,40 @@ _ROUNDS_PER_PERIOD = 3
 _CHUNK_EVENTS = 500
 # asyncio's timers stop while the machine is suspended, so look at the clock at least this often.
 _MAX_SLEEP_S = 1.0
+
+# Set while a thread runs a callback. A plain flag would stay set if the callback forks.
+_callback_pid = ContextVar("callback_pid", default=0)
+# The descriptions of the running caches that have `on_change`, by the cache's `id`.
+_pending_fork_warnings: dict[int, str] = {}
+
+
+def _warn_of_fork() -> None:
+    """Warn once per cache, because a child that only awaits callbacks would never resume it."""
+    for description in _pending_fork_warnings.copy().values():
+        logger.warning(
+            "%s does not call `on_change` in a forked child until the child uses the cache; "
+            "if the child needs the calls, call `sync` there",
+            description,
+        )
+    _pending_fork_warnings.clear()
+
+
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(after_in_parent=_warn_of_fork, after_in_child=_pending_fork_warnings.clear)
+
+
+def _is_in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _run_callback(callback: Callable[..., object], *args: object) -> object:
+    """Call application code on a new thread, whose reads must not wait for the cache."""
+    _callback_pid.set(os.getpid())
+    return callback(*args)
 
 
 @dataclass(frozen=True)
@@ -109,6 +147,9 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
 
         async with AsyncCache(kv, "config/", decode=Settings) as config:
             print(config["web"].workers)
+
+    In a forked child, its first use in an event loop resumes it. Reads cannot wait, so they return
+    the inherited contents until it has caught up. Call `sync` to wait for that.
     """
 
     def __init__(
@@ -155,6 +196,18 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         self._confirmed = _Round(number=0, started_at=-math.inf, revision=0)
         self._is_sync_requested = False
         self._is_reported_stale = False
+        self._is_logged_stale = False
+        # Whether the task was started by a use after a fork, rather than by `start`.
+        self._is_resumed = False
+        # From that use until the cache is current, or has taken too long.
+        self._is_catching_up = False
+
+    @property
+    def running(self) -> bool:
+        """Whether the cache has started and not stopped. After a fork, this resumes it."""
+        if self._is_inherited and _is_in_event_loop():
+            self._resume()
+        return super().running
 
     @property
     def stale(self) -> bool:
@@ -164,8 +217,25 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
     @property
     def errors(self) -> Mapping[str, Exception]:
         """For each key whose stored value is invalid, the exception that `decode` raised."""
-        state = self._loaded_state()
+        state = self._read_state()
         return CacheSnapshot(state.errors, state.revision)
+
+    async def start(self) -> Self:
+        """Load the keys and begin to follow them, as `async with` does.
+
+        If this fails or is cancelled, nothing keeps running, and you can call it again.
+
+        Returns:
+            The cache.
+
+        Raises:
+            Invalid: This process has already started the cache.
+            RequestError: The first requests failed, or the client is closed.
+        """
+        if self._is_inherited or self._is_resumed:
+            self._is_resumed = False
+            await self.close()
+        return await super().start()
 
     def snapshot(self) -> CacheSnapshot[T]:
         """Get the current contents in constant time, to read several keys at one revision.
@@ -174,9 +244,10 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             A mapping that never changes.
 
         Raises:
-            Invalid: The cache has never been started.
+            Invalid: The cache has never been started, or must resume after a fork but the caller
+                is not in an event loop.
         """
-        state = self._loaded_state()
+        state = self._read_state()
         return CacheSnapshot(state.values, state.revision)
 
     async def sync(self, timeout: float | None = None) -> bool:
@@ -211,7 +282,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         Raises:
             Rejected: The cache has stopped.
         """
-        return await self._wait_until(lambda: self.revision >= revision, timeout)
+        return await self._wait_until(lambda: self._loaded_state().revision >= revision, timeout)
 
     async def snapshots(self) -> AsyncIterator[CacheSnapshot[T]]:
         """Follow the contents until the cache is closed.
@@ -235,6 +306,14 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             raise self._error
         return self.running
 
+    def _read_state(self) -> State[T]:
+        """Return the state for a read by the application, which is never stale without a log."""
+        # `_monitor_staleness` cannot report that its own task or event loop has stopped.
+        if self._is_ready and self.stale:
+            self._check_not_inherited()
+            self._log_staleness(is_stale=True)
+        return self._loaded_state()
+
     def _loaded_state(self) -> State[T]:
         if self._state is None:
             raise Invalid(
@@ -246,8 +325,30 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
     def _age(self, round_: _Round) -> float:
         return self._kv.time() - round_.started_at
 
+    # -- resuming after a fork -------------------------------------------------------------------
+    def _resume(self) -> None:
+        self._is_resumed = True
+        self._is_catching_up = True
+        try:
+            self._start_task()
+        except Rejected:  # The client is closed.
+            self._cancel_resume()
+
+    def _cancel_resume(self) -> None:
+        self._is_closed = True
+        self._is_catching_up = False
+
+    async def _catch_up(self) -> None:
+        """Resume after a fork, and wait for a limited time until the cache is current."""
+        timeout = min(self._stale_after, self._kv.timeout)
+        await self._wait_until(lambda: not self.running or not self._is_catching_up, timeout)
+        self._is_catching_up = False
+        self._notify()
+
     # -- following the store ---------------------------------------------------------------------
     async def _run(self) -> None:
+        if self._on_change is not None:
+            _pending_fork_warnings[id(self)] = self._description
         try:
             async with self._child_task(self._monitor_staleness()):
                 while True:
@@ -257,6 +358,8 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
                 self._confirmed = replace(self._confirmed, started_at=-math.inf)
                 await self._report_staleness()
             raise
+        finally:
+            _pending_fork_warnings.pop(id(self), None)
 
     async def _run_round(self) -> None:
         try:
@@ -290,10 +393,11 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         ) as watch:
             # The first batch also reveals whether the cluster was restored or recreated.
             await self._apply_next_batch(watch, timeout=None)
-            while self.revision < round_.revision:
+            while self._loaded_state().revision < round_.revision:
                 if not await self._apply_next_batch(watch, RETRY_DELAY_S):
                     return
             self._confirmed = round_
+            self._is_catching_up = False
             self._set_ready()
             # From here on, `sync` may close the watch to end the round early.
             self._watch = watch
@@ -330,6 +434,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
     # -- reporting -------------------------------------------------------------------------------
     async def _monitor_staleness(self) -> None:
         await self._wait_until(lambda: self._is_ready)
+        await self._catch_up()
         while True:
             fresh_for = self._stale_after - self._age(self._confirmed)
             timeout = None if self._is_reported_stale else min(fresh_for + 0.001, _MAX_SLEEP_S)
@@ -338,14 +443,25 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
 
     async def _report_staleness(self) -> None:
         is_stale = self.stale
-        if is_stale == self._is_reported_stale:
+        self._log_staleness(is_stale=is_stale)
+        if is_stale != self._is_reported_stale:
+            self._is_reported_stale = is_stale
+            await self._call_back("on_stale", self._on_stale, is_stale)
+
+    def _log_staleness(self, *, is_stale: bool) -> None:
+        if is_stale == self._is_logged_stale:
             return
-        self._is_reported_stale = is_stale
+        self._is_logged_stale = is_stale
+        revision = self._loaded_state().revision
         if is_stale:
-            logger.warning("%s is stale; it serves revision %d", self._description, self.revision)
+            reason = (
+                "" if self.running else ", because it, its client or its event loop has stopped"
+            )
+            logger.warning(
+                "%s is stale%s; it serves revision %d", self._description, reason, revision
+            )
         else:
-            logger.info("%s is up to date again at revision %d", self._description, self.revision)
-        await self._call_back("on_stale", self._on_stale, is_stale)
+            logger.info("%s is up to date again at revision %d", self._description, revision)
 
     async def _report_failure(self, failure: DecodeFailure) -> None:
         # Log only the error's type, because the messages of pydantic and `int` quote their input.
@@ -384,6 +500,9 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
     `decode` and the callbacks run on separate threads. The cache applies no further changes until
     `on_change` and `on_error` have returned, so they must not wait for it, as `sync` does. An
     exception in a callback is logged, and the cache continues.
+
+    In a forked child, its first use resumes it. Reads then wait until it has caught up, for at most
+    `stale_after` or the client's timeout, whichever is shorter.
 
     Args:
         kv: The client, which needs read access to the prefix.
@@ -426,16 +545,39 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
             stale_after=stale_after,
         )
         super().__init__(background, inner)
-        self._inner._invoke = in_thread(background, operator.call)
+        self._inner._invoke = in_thread(background, _run_callback)
+
+    def _resume_after_fork(self) -> None:
+        """In a forked child, resume the cache and let it catch up. Otherwise, do nothing."""
+        if self._inner._is_inherited:
+            # Gunicorn applies gevent's patches after the fork, and callbacks then need greenlets.
+            self._inner._invoke = in_thread(self._background, _run_callback)
+        elif not self._inner._is_catching_up or _callback_pid.get() == os.getpid():
+            return
+        try:
+            self._background.run(self._inner._catch_up)
+        except Rejected:
+            # Either the client is closed, or the caller is the background thread, such as in a log
+            # handler, and cannot wait.
+            if self._inner._is_inherited:
+                self._inner._cancel_resume()
+
+    @property
+    def running(self) -> bool:
+        """Whether the cache has started and not stopped. After a fork, this resumes it."""
+        self._resume_after_fork()
+        return self._inner.running
 
     @property
     def stale(self) -> bool:
         """Whether the cache has stopped, or may lack a write that is older than `stale_after`."""
+        self._resume_after_fork()
         return self._inner.stale
 
     @property
     def errors(self) -> Mapping[str, Exception]:
         """For each key whose stored value is invalid, the exception that `decode` raised."""
+        self._resume_after_fork()
         return self._inner.errors
 
     def snapshot(self) -> CacheSnapshot[T]:
@@ -447,6 +589,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         Raises:
             Invalid: The cache has never been started.
         """
+        self._resume_after_fork()
         return self._inner.snapshot()
 
     def sync(self, timeout: float | None = None) -> bool:

@@ -97,7 +97,7 @@ class Leadership(_LeadershipBase):
 
     def __init__(self, background: BackgroundRunner, inner: AsyncLeadership) -> None:
         super().__init__(inner)
-        self.stopping = background.create_event()
+        self.stopping = background.create_event(set_on_fork=True)
         self._background = background
         self._inner = inner
 

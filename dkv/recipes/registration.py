@@ -108,6 +108,7 @@ class AsyncRegistration(AsyncBackgroundRecipe):
     async def _run(self) -> None:
         # Choose the id only now, because forked workers may all start copies of one object.
         self._key = self._prefix + b"%016x" % self._kv.lease(self._ttl).id
+        self._has_key = False
         while True:
             try:
                 await self._hold_lease()

@@ -19,6 +19,7 @@ from typing import Generic, TypeVar, TypeVarTuple
 from dkv.client.async_client import AsyncClient
 from dkv.client.concurrency.forks import keep_for_parent, register_fork_handler
 from dkv.client.concurrency.gevent_compat import (
+    LossEvent,
     SharedEvent,
     callback_starter,
     keep_hub_alive_until,
@@ -138,14 +139,18 @@ class BackgroundRunner:
                 job.finished.wait(_CLEANUP_GRACE_S)
             raise
 
-    def create_event(self) -> threading.Event:
+    def create_event(self, *, set_on_fork: bool = False) -> threading.Event:
         """Create an event that a coroutine can set to wake the application.
+
+        Args:
+            set_on_fork: Whether the event is always set in a forked child. Use this if it signals
+                the loss of something that only the parent holds.
 
         Returns:
             An event that, unlike the standard one, never blocks the background thread, and also
             wakes gevent's greenlets.
         """
-        return SharedEvent()
+        return LossEvent() if set_on_fork else SharedEvent()
 
     def callback_starter(self, *, daemon: bool = False) -> Callable[[Callable[[], object]], object]:
         """Prepare to run application code outside the background thread.

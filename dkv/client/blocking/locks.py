@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Self, TypeVar
 
 from dkv.client.concurrency.block_slot import Block, BlockSlot
-from dkv.client.concurrency.gevent_compat import SharedEvent, callback_starter
+from dkv.client.concurrency.gevent_compat import LossEvent, callback_starter
 from dkv.client.engine.calls import Key, check_on_lost
 from dkv.client.txn import Compare
 from dkv.protocol.results import Item
@@ -43,7 +43,7 @@ class Permit:
 
     def __init__(self, background: "BackgroundRunner", inner: "AsyncPermit") -> None:
         self.token = inner.token
-        self.lost: threading.Event = SharedEvent()
+        self.lost: threading.Event = LossEvent()
         self._background = background
         self._inner = inner
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
-from dkv.client.concurrency.gevent_compat import SharedEvent, callback_starter
+from dkv.client.concurrency.gevent_compat import LossEvent, callback_starter
 from dkv.client.engine.calls import check_on_lost
 from dkv.client.results import Event
 from dkv.errors import DkvError
@@ -112,7 +112,7 @@ class Lease:
         on_lost: Callable[[Any], object] | None,
     ) -> None:
         check_on_lost(on_lost)
-        self.lost: threading.Event = SharedEvent()
+        self.lost: threading.Event = LossEvent()
         self._run = background.run
         self._run_cleanup = background.run_cleanup
         self._on_lost = on_lost

@@ -14,6 +14,7 @@ for gevent again.
 """
 
 import _queue
+import os
 import select
 import sys
 import threading
@@ -174,10 +175,22 @@ class SharedEvent(_Event):
         wakeup = Wakeup()
         self._waiters.append(wakeup)
         try:
-            while not self._flag and self._set_count == set_count:
+            while not self.is_set() and self._set_count == set_count:
                 if (remaining := deadline - time.monotonic()) <= 0:
                     return False
                 wakeup.sleep(min(remaining, MAX_SLEEP_S))
             return True
         finally:
             self._waiters.remove(wakeup)
+
+
+class LossEvent(SharedEvent):
+    """Signals the loss of a lease. It is always set in a forked child, which inherits no lease."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._pid = os.getpid()
+
+    def is_set(self) -> bool:
+        """Return whether the event is set, or was created before a fork."""
+        return super().is_set() or self._pid != os.getpid()

@@ -31,7 +31,7 @@ class Job(BaseJob):
         self._background = background
         self._inner = inner
         super().__init__(self._inner._claim)
-        self.lost: threading.Event = background.create_event()
+        self.lost: threading.Event = background.create_event(set_on_fork=True)
         self._claim.observe_loss(self.lost.set)
 
     def ack(self, *operations: Do) -> None:

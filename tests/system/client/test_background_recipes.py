@@ -38,10 +38,26 @@ with client() as kv, Discovery(kv, "green", on_change=on_change) as web:
 @pytest.mark.posix("needs fork")
 def test_forked_child_runs_its_own_recipes(programs: Programs) -> None:
     assert programs.run(FORK_HELPER + FORK) == [
-        "inherited True False",
+        "inherited False False",
         "restarted a a",
         "parent a 1",
     ]
+
+
+@pytest.mark.ci
+def test_recipe_outlives_the_references_to_it_and_its_client(programs: Programs) -> None:
+    output = programs.run("""
+import logging
+from dkv.recipes import Registration
+
+logging.disable(logging.WARNING)
+key = Registration(client(), "unreferenced", "a", ttl=600).start().key
+gc.collect()
+with client() as kv, kv.watch(key, only="puts") as watch:
+    kv.delete(key)
+    print(watch.next(30).text)
+""")
+    assert output == ["a"]
 
 
 def test_callbacks_run_in_greenlets(programs: Programs) -> None:

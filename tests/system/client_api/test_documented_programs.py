@@ -13,6 +13,7 @@ import pytest
 from dkv.client import Client
 from dkv.recipes import WorkQueue
 from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 
 DOCS = Path(__file__).parents[3] / "docs"
 
@@ -158,6 +159,38 @@ def test_service_registry(examples: ExampleRunner) -> None:
     (instance,) = examples.kv.list("services/web/", full=True)
     examples.kv.lease_revoke(instance.lease)
     assert read_line(caller) == "instances:"
+
+
+@pytest.mark.ci
+@pytest.mark.posix("needs SIGTERM")
+@pytest.mark.parametrize(
+    ("page", "program"),
+    [
+        ("leader-election.md", "leader.py"),
+        ("leader-election.md", "cleanup.py"),
+        ("service-discovery.md", "register.py"),
+    ],
+)
+def test_sigterm_leaves_no_keys(examples: ExampleRunner, page: str, program: str) -> None:
+    examples.extract(page)
+    examples.unused.clear()
+    process = examples.start(program, "a")
+    wait_until(lambda: examples.kv.count(""), "the program creates its key")
+    process.terminate()
+    assert (process.wait(), examples.kv.count("")) == (0, 0)
+
+
+@pytest.mark.ci
+@pytest.mark.posix("needs SIGTERM")
+def test_sigterm_lets_the_worker_finish_its_job(examples: ExampleRunner, tmp_path: Path) -> None:
+    examples.extract("work-queues.md")
+    examples.unused.clear()
+    program = tmp_path / "worker.py"
+    interruption = "; signal.raise_signal(signal.SIGTERM); await asyncio.sleep(0.1)"
+    program.write_text(program.read_text().replace("flush=True)", f"flush=True){interruption}"))
+    queue = WorkQueue(examples.kv, "emails")
+    queue.put("ada")
+    assert (examples.run("worker.py"), queue.count()) == (["sending to ada"], 0)
 
 
 def test_testing(examples: ExampleRunner) -> None:

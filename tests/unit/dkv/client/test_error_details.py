@@ -108,5 +108,5 @@ with MemoryCluster() as cluster:
     os.wait()
 """
     lease, put = subprocess.check_output([sys.executable, "-c", program], text=True).splitlines()
-    assert lease.endswith("is not held: it belongs to the parent process")
+    assert lease.endswith("is not held: after a fork, it belongs to the parent process")
     assert "started before the fork, so only the parent process receives its result" in put

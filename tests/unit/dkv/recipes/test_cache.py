@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 
@@ -155,6 +156,25 @@ async def test_runs_from_start_until_the_client_closes(app: Application) -> None
     await invoke(cache.wait_closed)
     with pytest.raises(Rejected, match="closed"):
         await invoke(cache.start)
+
+
+@with_either_client
+async def test_reading_after_the_client_has_closed_warns_once(app: Application) -> None:
+    cache = await app.start("Cache", "app/")
+    await invoke(app.kv.close)
+    assert "is stale" not in app.log.text
+    assert (cache.get("a"), len(cache)) == (None, 0)
+    assert app.log.text.count("is stale, because") == 1
+
+
+def test_reading_while_the_event_loop_is_stopped_warns(caplog: pytest.LogCaptureFixture) -> None:
+    with MemoryCluster() as cluster, asyncio.Runner() as runner:
+        kv = cluster.async_client(timeout=60)
+        cache = runner.run(AsyncCache(kv, "app/", stale_after=HOUR_S).start())
+        with patch.object(kv, "time", return_value=kv.time() + HOUR_S):
+            cache.get("a")
+        assert "is stale" in caplog.text
+        runner.run(kv.close())
 
 
 @with_either_client

@@ -1,0 +1,206 @@
+"""A forked child resumes its parent's caches, and holds nothing that its parent holds.
+
+`tests.support.processes.programs` describes the names that the scripts can use.
+"""
+
+from collections.abc import Callable
+
+import pytest
+
+from tests.support.processes.programs import Programs
+from tests.system.client.forking import FORK_HELPER
+
+pytestmark = [pytest.mark.ci, pytest.mark.posix("needs fork")]
+
+Run = Callable[[str], list[str]]
+SETUP = """
+import logging, queue
+from dkv.recipes import *
+
+logs = []
+logging.getLogger("dkv.recipes").addFilter(lambda record: logs.append(record.getMessage()))
+kv = client()
+kv.delete_prefix("")
+kv.put("flags/a", "old")
+"""
+
+
+@pytest.fixture
+def run(programs: Programs) -> Run:
+    return lambda source: programs.run(FORK_HELPER + SETUP + source)
+
+
+def test_any_first_use_resumes_a_cache(run: Run) -> None:
+    output = run("""
+changes = queue.SimpleQueue()
+cache = Cache(kv, "flags/", on_change=lambda _: changes.put(cache["a"]), stale_after=600)
+cache.start()
+
+def child():
+    global changes
+    changes = queue.SimpleQueue()
+    kv.put("flags/a", use)
+    eval(use)
+    print(changes.get_nowait() == use.encode())
+
+for use in "cache['a']", "cache.running", "cache.stale", "cache.sync()", "cache.start()":
+    cache.sync()
+    in_child(child)
+print(len(logs), "in a forked child" in logs[0])
+""")
+    assert output == [*["True"] * 5, "1 True"]
+
+
+def test_late_first_reads_are_current_in_all_threads_and_in_a_grandchild(run: Run) -> None:
+    output = run("""
+from concurrent.futures import ThreadPoolExecutor
+cache = Cache(kv, "flags/", decode=bytes.decode, on_stale=print, stale_after=600).start()
+
+def read(value):
+    clock = kv.background.kv.time
+    kv.background.kv.time = lambda: clock() + 3600
+    kv.put("flags/a", value)
+    with ThreadPoolExecutor(8) as pool:
+        print(*set(pool.map(cache.get, "a" * 8)), logs)
+
+def child():
+    read("child")
+    in_child(lambda: read("grandchild"))
+
+in_child(child)
+""")
+    assert output == ["child []", "grandchild []"]
+
+
+def test_cache_that_resumes_in_an_outage_reports_it_and_recovers(run: Run) -> None:
+    output = run("""
+cache = Cache(kv, "flags/", on_stale=lambda is_stale: is_stale and stale.set(), stale_after=1)
+stale = kv.background.create_event()
+cache.start()
+
+def child():
+    kv.put("flags/a", "new")
+    pause_node()
+    try:
+        print(cache["a"], stale.wait(30))
+    finally:
+        os.kill(NODE, signal.SIGCONT)
+    print(cache.sync(), cache["a"])
+
+in_child(child)
+""")
+    assert output == ["b'old' True", "True b'new'"]
+
+
+def test_cache_stays_closed_in_a_child(run: Run) -> None:
+    output = run("""
+cache = Cache(kv, "flags/", stale_after=600).start()
+for close in cache.close, kv.close:
+    in_child(lambda: print(close(), cache["a"], cache.running, "is stale" in logs[0]))
+""")
+    assert output == ["None b'old' False True"] * 2
+
+
+def test_async_cache_resumes_in_an_event_loop(run: Run) -> None:
+    output = run("""
+async def follow():
+    kv.put("flags/a", "new")
+    async with asyncio.timeout(30):
+        while cache["a"] != b"new":
+            await asyncio.sleep(0.01)
+    return cache.stale
+
+async def main():
+    async with async_kv, cache:
+        in_child(lambda: print(outcome(cache.snapshot), asyncio.run(follow())))
+
+async_kv = async_client()
+cache = AsyncCache(async_kv, "flags/", stale_after=600)
+asyncio.run(main())
+""")
+    assert output == ["Invalid False"]
+
+
+def test_child_holds_and_releases_nothing(run: Run) -> None:
+    """The child leaves the parent's `with` blocks and exits normally."""
+    output = run("""
+from contextlib import ExitStack
+
+def lead(leadership):
+    leaderships.put(leadership)
+    leadership.stopping.wait()
+
+leaderships = queue.SimpleQueue()
+jobs = WorkQueue(kv, "jobs", ttl=600)
+jobs.put("a")
+locks = [
+    kv.lock("lock", ttl=600, on_lost=print),
+    kv.election("election", ttl=600).lead("a"),
+    Semaphore(kv, "semaphore", limit=2, ttl=600),
+    ReadWriteLock(kv, "index", ttl=600).read(),
+    jobs.claim(),
+]
+recipes = [
+    Registration(kv, "web", "a", ttl=600),
+    LeaderTask(kv, "leader", lead, ttl=600),
+    WorkQueue(kv, "idle").worker(print),
+]
+with kv, kv.lease(600) as lease, Cache(kv, "flags/"), ExitStack() as stack:
+    holders = [stack.enter_context(lock) for lock in locks]
+    for recipe in recipes:
+        stack.enter_context(recipe)
+    leadership = leaderships.get()
+    events = [lease.lost, leadership.stopping, *(holder.lost for holder in holders)]
+    holders.append(leadership)
+    if not os.fork():
+        print({event.wait(0) for event in events}, {holder.remaining for holder in holders})
+        print({outcome(getattr, holder, "held") for holder in holders}, outcome(locks[-1].ack))
+        print({(recipe.running, outcome(recipe.wait_closed)) for recipe in recipes})
+        sys.exit()
+    print(os.wait()[1], {event.is_set() for event in events})
+    print(bool(kv.txn([holder.held for holder in holders])), kv.get(recipes[0].key).version)
+""")
+    assert output[:3] == ["{True} {0.0}", "{'LeaseLost'} LeaseLost", "{(False, 'Invalid')}"]
+    assert output[3:] == ["0 {False}", "True 1"]
+
+
+def test_async_holders_are_lost_in_a_child(run: Run) -> None:
+    output = run("""
+async def child(*holders):
+    print([await asyncio.wait_for(holder.lost.wait(), 30) for holder in holders])
+
+async def main():
+    async with async_client() as kv, kv.lease(600) as lease, kv.lock("lock", ttl=600) as permit:
+        jobs = AsyncWorkQueue(kv, "jobs", ttl=600)
+        await jobs.put("a")
+        async with AsyncSemaphore(kv, "s", limit=1, ttl=600) as shared, await jobs.claim() as job:
+            in_child(lambda: asyncio.run(child(lease, permit, shared, job)))
+
+asyncio.run(main())
+""")
+    assert output == ["[True, True, True, True]"]
+
+
+def test_busy_worker_starts_again_in_a_child_without_the_parents_job(run: Run) -> None:
+    output = run("""
+def handle(job):
+    started.put(job.text)
+    if job.text == "parent":
+        finish.wait()
+
+def child():
+    jobs.put("child")
+    with worker:
+        print(started.get(timeout=30))
+    print(jobs.count(), logs)
+
+started, finish = queue.SimpleQueue(), threading.Event()
+jobs = WorkQueue(kv, "jobs", ttl=600)
+jobs.put("parent")
+with jobs.worker(handle, shutdown_timeout=30) as worker:
+    started.get()
+    in_child(child)
+    finish.set()
+print(jobs.count(), logs)
+""")
+    assert output == ["child", "1 []", "0 []"]
