@@ -8,7 +8,7 @@ import operator
 from typing import Any, NamedTuple
 
 import msgpack
-from msgspec.structs import astuple
+from msgspec import to_builtins
 
 from dkv.limits import INITIAL_REVISION, MAX_SUB_REVISIONS, MIN_LEASE_TTL_MS
 from dkv.protocol.cursor import Cursor, read_cursor
@@ -250,17 +250,16 @@ class FakeKeys:
         # An event ends with the key's previous version, which this store never reports.
         events = [(c.key, *c.after.fields, c.sub, None) for c in matches[:limit]]
         # This store never pushes: its first reply to a poll with a credit is also the last.
-        return astuple(
-            WatchResult(
-                events,
-                cursor.pack(),
-                cursor.complete_revision,
-                cursor.is_at_revision_end,
-                access_version=0,
-                start_cursor=Cursor(_CLUSTER, position).pack(),
-                more=False,
-            )
+        result = WatchResult(
+            events,
+            cursor.pack(),
+            cursor.complete_revision,
+            cursor.is_at_revision_end,
+            access_version=0,
+            start_cursor=Cursor(_CLUSTER, position).pack(),
+            more=False,
         )
+        return tuple(to_builtins(result, builtin_types=[bytes]))
 
 
 def _lock_queue(keys: dict[bytes, KeyVersion], name: bytes, before: int) -> tuple[int, int, int]:

@@ -215,7 +215,7 @@ class LockPermit(AsyncPermit):
         except (Unavailable, Compacted):
             return False
         # A key that was written since its creation may have left the queue and returned.
-        if holder is None or holder.lease != self._lease.id or holder.mod_revision != self.token:
+        if holder.lease != self._lease.id or holder.mod_revision != self.token:
             return False
         # If this process was paused or the node lags, the lease may have been revoked since. The
         # key was put after `_created_at`, so this is an upper bound for both delays together.

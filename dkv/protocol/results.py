@@ -185,6 +185,9 @@ class LockHolder(ArrayResult, frozen=True):
     age_ms: int
 
 
+NO_LOCK_HOLDER = LockHolder(lease=0, mod_revision=0, age_ms=0)
+
+
 class WatchResult(ArrayResult, frozen=True):
     """One response to a `watch` request.
 
@@ -197,7 +200,7 @@ class WatchResult(ArrayResult, frozen=True):
         access_version: The version of the access rules if the request tracks it, otherwise 0.
         start_cursor: The position before the events, by which a client detects a lost response.
         more: Whether another response to the same request follows.
-        lock_holder: The holder of the request's `lock`, or None.
+        lock_holder: The holder of the request's `lock`, or `NO_LOCK_HOLDER`.
     """
 
     events: Sequence[Any]
@@ -207,7 +210,7 @@ class WatchResult(ArrayResult, frozen=True):
     access_version: int
     start_cursor: bytes
     more: bool
-    lock_holder: LockHolder | None = None
+    lock_holder: LockHolder = NO_LOCK_HOLDER
 
 
 # -- Sessions, leases and locks --------------------------------------------------------------------

@@ -28,7 +28,7 @@ from dkv.protocol import ops
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ranges import check_range
-from dkv.protocol.results import LockHolder, WatchEvent, WatchResult
+from dkv.protocol.results import NO_LOCK_HOLDER, LockHolder, WatchEvent, WatchResult
 
 # Searching up to this many keys or changes in memory is cheaper than scanning the store.
 MAX_DIRECT_LOOKUPS = 256
@@ -207,16 +207,16 @@ class WatchPoll:
             access_version=state.access.version if self.op.access else 0,
             start_cursor=Cursor(cluster_id, self._reported_position).pack(),
             more=has_more,
-            lock_holder=_find_lock_holder(state, self.op.lock) if self.op.lock else None,
+            lock_holder=_find_lock_holder(state, self.op.lock),
         )
         self._reported_position = self.position
         return pack_response(state.revision, [result])
 
 
-def _find_lock_holder(state: State, name: bytes) -> LockHolder | None:
-    lease = state.lock_queue(name, 0).first
+def _find_lock_holder(state: State, name: bytes) -> LockHolder:
+    lease = state.lock_queue(name, 0).first if name else 0
     if not lease:
-        return None
+        return NO_LOCK_HOLDER
     version = state.version(latest_id(state.key_index[b"%b/%x" % (name, lease)]))
     age_ms = state.cluster_time_ms - version.cluster_time_ms
     return LockHolder(lease, version.id // MAX_SUB_REVISIONS, age_ms)
