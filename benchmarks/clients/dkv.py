@@ -47,6 +47,8 @@ class DkvClient:
     def lock(self, name: bytes) -> AbstractContextManager[object]:
         return self._client.lock(name)
 
+    lock_with_new_lease = lock  # Every acquisition has its own lease.
+
 
 class AsyncDkvClient:
     def __init__(self, client: AsyncClient) -> None:
@@ -65,6 +67,8 @@ class AsyncDkvClient:
 
     def lock(self, name: bytes) -> AbstractAsyncContextManager[object]:
         return self._client.lock(name)
+
+    lock_with_new_lease = lock  # Every acquisition has its own lease.
 
     @asynccontextmanager
     async def watch(

@@ -96,6 +96,10 @@ class Caller:
         with self._client.lock(b"uncontended"):
             pass
 
+    def lock_with_new_lease(self) -> None:
+        with self._client.lock_with_new_lease(b"uncontended"):
+            pass
+
     def _list(self, keys: KeyRange) -> None:
         require(self._client.read_range(keys) == keys.total_bytes, "a list is incomplete")
 
@@ -135,13 +139,14 @@ async def async_calls(
 
 
 # -- locks and leases ----------------------------------------------------------------------------
-async def handovers(trial: Trial, *, clients: int) -> Run:
+async def handovers(trial: Trial, *, clients: int, lease_per_lock: bool = False) -> Run:
     """Let clients compete for one lock. A step's latency includes its wait in the queue."""
     holders = 0
 
     async def take_turn(client: AsyncStoreClient) -> None:
         nonlocal holders
-        async with client.lock(b"contended"):
+        lock = client.lock_with_new_lease if lease_per_lock else client.lock
+        async with lock(b"contended"):
             holders += 1
             await asyncio.sleep(0)
             require(holders == 1, "two clients held the lock at the same time")

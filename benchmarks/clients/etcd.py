@@ -2,7 +2,7 @@
 
 The classes implement the protocols in `interface`. etcd has no official Python client, so it gets
 the best case for one: no wrapper around the stubs, a connection to the leader, the server's lock
-service with one lease per client, and a single stream for all watches or lease renewals.
+service, and a single stream for all watches or lease renewals. `lock` reuses one lease per client.
 """
 
 import asyncio
@@ -135,6 +135,13 @@ class EtcdClient:
         yield
         self._stubs.unlock(pb.UnlockRequest(key=held.key))
 
+    @contextmanager
+    def lock_with_new_lease(self, name: bytes) -> Iterator[None]:
+        lease = self._stubs.grant(_LOCK_LEASE).ID
+        self._stubs.lock(pb.LockRequest(name=name, lease=lease))
+        yield
+        self._stubs.revoke(pb.LeaseRevokeRequest(ID=lease))
+
 
 class AsyncEtcdClient:
     def __init__(self, stubs: _Stubs) -> None:
@@ -159,6 +166,13 @@ class AsyncEtcdClient:
         held = await self._stubs.lock(pb.LockRequest(name=name, lease=self._lock_lease))
         yield
         await self._stubs.unlock(pb.UnlockRequest(key=held.key))
+
+    @asynccontextmanager
+    async def lock_with_new_lease(self, name: bytes) -> AsyncIterator[None]:
+        lease = (await self._stubs.grant(_LOCK_LEASE)).ID
+        await self._stubs.lock(pb.LockRequest(name=name, lease=lease))
+        yield
+        await self._stubs.revoke(pb.LeaseRevokeRequest(ID=lease))
 
     @asynccontextmanager
     async def watch(

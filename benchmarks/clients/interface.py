@@ -59,6 +59,9 @@ class StoreClient(Protocol):
     def lock(self, name: bytes) -> AbstractContextManager[object]:
         """Hold a lock for the duration of a `with` block."""
 
+    def lock_with_new_lease(self, name: bytes) -> AbstractContextManager[object]:
+        """Like `lock`, but grant a lease first, and release the lock by revoking that lease."""
+
 
 class AsyncStoreClient(Protocol):
     """An asyncio client that tasks can share. See `StoreClient` for the common methods."""
@@ -70,6 +73,8 @@ class AsyncStoreClient(Protocol):
     async def compare_and_swap(self, key: bytes, revision: int, value: bytes) -> int: ...
 
     def lock(self, name: bytes) -> AbstractAsyncContextManager[object]: ...
+
+    def lock_with_new_lease(self, name: bytes) -> AbstractAsyncContextManager[object]: ...
 
     def watch(
         self, keys: list[bytes], on_event: Callable[[bytes], None]

@@ -76,6 +76,18 @@ CLIENT_WORKLOADS = (
         "handover-64", "64 clients share a lock", _SLOW_THROUGHPUT, partial(handovers, clients=64)
     ),
     ClientWorkload(
+        "lock-lease",
+        "etcd also takes a lease per lock",
+        _SLOW_CALL,
+        partial(calls, Caller.lock_with_new_lease),
+    ),
+    ClientWorkload(
+        "handover-64-lease",
+        "etcd also takes a lease per lock",
+        _SLOW_THROUGHPUT,
+        partial(handovers, clients=64, lease_per_lock=True),
+    ),
+    ClientWorkload(
         "watch", "from a put to its event", _WATCH, partial(events, clients=3, keys=3, pause_s=0.02)
     ),
     ClientWorkload(
