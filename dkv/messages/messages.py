@@ -598,9 +598,9 @@ class AwaitChanges(LocalMessage, frozen=True):
 
 
 class WatchPush(LocalMessage, frozen=True):
-    """A packed response to the `AwaitChanges` with this batch number, which stays pending."""
+    """A packed response to the `AwaitChanges` with these batch numbers, which stay pending."""
 
-    batch: int
+    batches: tuple[int, ...]
     response: bytes
 
 

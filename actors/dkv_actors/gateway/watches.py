@@ -144,17 +144,21 @@ class ClientWatches:
         return self._limiter.rejection_reason(request.client, name)
 
     def handle_push(self, msg: WatchPush) -> None:
-        """Relay a response after which the poll stays pending, unless it must end here."""
-        request = self.polls.get(msg.batch)
+        """Relay a response to its polls. Each stays pending, unless it must end here."""
+        for batch in msg.batches:
+            self._push(batch, msg.response)
+
+    def _push(self, batch: int, response: bytes) -> None:
+        request = self.polls.get(batch)
         if request is None:
             return
         if self._unsent.is_full(request.client):
-            self._cancel(msg.batch, Rejection(Code.BUSY, SLOW_CLIENT_MESSAGE))
+            self._cancel(batch, Rejection(Code.BUSY, SLOW_CLIENT_MESSAGE))
         elif request.principal.not_after < self._context.now.wall_ms // 1000:
-            self._cancel(msg.batch, _CERTIFICATE_EXPIRED)
+            self._cancel(batch, _CERTIFICATE_EXPIRED)
         else:
             request.has_pushed = True
-            self._replies.push(request, msg.response)
+            self._replies.push(request, response)
 
     def handle_read_response(self, msg: ReadResponse) -> None:
         """Relay the response to a poll. Responses to other batches are ignored."""

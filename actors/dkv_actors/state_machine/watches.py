@@ -5,7 +5,8 @@ history is a version id, which combines revision and sub-revision. As in etcd, a
 it has seen every change so far. A change in its range makes the poll *unsynced*. A background job
 then searches for its events, until the poll gets a response or is synced again. Changes that arrive
 in the meantime are included in that response. If the poll has enough credit, the response is
-*pushed*: the poll stays here, synced again, for further events.
+*pushed*: the poll stays here, synced again, for further events. Equal polls that are next in line
+share that push, so its events are found, read and encoded once.
 
 Each principal has its own job, so that one principal's watches cannot starve those of another.
 
@@ -19,6 +20,8 @@ from collections import OrderedDict, deque
 from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
+
+from msgspec import Raw
 
 from dkv.errors import Code
 from dkv.kv.reads.range_index import ALL_KEYS, KeyRange, RangeIndex, contains_any
@@ -41,6 +44,8 @@ from dkv_actors.state_machine.watch_hints import HintMatcher, HintReporter
 # the gateway and delay write requests. A push costs the same, so that the first clients of a large
 # fan-out already process their events while the node serves the others.
 _RESPONSE_US = 200
+# The cost of each further poll that shares a push. Most of it is the gateway's work.
+_SHARED_PUSH_US = 40
 # How many bytes can be read, and how many keys compared, per microsecond of the budget.
 _BYTES_PER_US = 32
 _COMPARISONS_PER_US = 8
@@ -85,6 +90,15 @@ class _Poll(WatchPoll):
         self.deadline_us = now_us + msg.ttl_ms * MS
         self.wake_range = self.range
         self.timer = 0
+
+    def can_share_push(self, authorized: "_Poll", now_us: int) -> bool:
+        """Return whether this poll may get the next push of one that has just been authorized."""
+        # A principal's certificates can have different roles, and be revoked separately.
+        return (
+            self.caller == authorized.caller
+            and now_us < self.wait_until_us
+            and self.expects_same_response(authorized)
+        )
 
 
 class _Group:
@@ -348,15 +362,32 @@ class Watches:
         has_expired = now_us >= poll.wait_until_us + grace_us
         # A poll that is still catching up gets no pushes, so that its client sets the pace.
         if events and is_synced and not has_expired and poll.spend_credit(events):
-            state.budget.charge(_RESPONSE_US)
-            push = WatchPush(poll.batch, poll.pack_response(state, events, has_more=True))
-            self._runner.outbox.append((Local.GATEWAY, push))
+            self._push(state, poll, group, events)
         elif events or has_expired:
             self._respond(poll.batch, poll.pack_response(state, events))
-            return
-        if is_synced:
-            self._remove_unsynced(poll, group)
-            self._add_synced(poll, group)
+        elif is_synced:
+            self._mark_synced(poll, group)
+
+    def _mark_synced(self, poll: _Poll, group: _Group) -> None:
+        self._remove_unsynced(poll, group)
+        self._add_synced(poll, group)
+
+    def _push(self, state: State, poll: _Poll, group: _Group, events: list[Raw]) -> None:
+        """Push events to a poll, and to as many of the equal polls behind it as fit into a step."""
+        self._mark_synced(poll, group)
+        state.budget.charge(_RESPONSE_US)
+        batches = [poll.batch]
+        cost_us = _SHARED_PUSH_US + sum(map(len, events)) // _BYTES_PER_US
+        while group.unsynced and len(batches) * cost_us < STEP_US:
+            other = next(iter(group.unsynced.values()))
+            if not (other.can_share_push(poll, self._runner.now_us) and other.spend_credit(events)):
+                break
+            other.mark_reported(poll.position)
+            self._mark_synced(other, group)
+            state.budget.charge(cost_us)
+            batches.append(other.batch)
+        push = WatchPush(tuple(batches), poll.pack_response(state, events, has_more=True))
+        self._runner.outbox.append((Local.GATEWAY, push))
 
     def _find_changes(self, state: State, poll: _Poll) -> tuple[list[int], int]:
         """Find a poll's next changes in the cheapest source: the buffer, its keys, or a scan.

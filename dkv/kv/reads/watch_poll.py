@@ -15,6 +15,7 @@ from itertools import islice
 
 from msgspec import Raw
 from msgspec.msgpack import encode
+from msgspec.structs import replace
 
 from dkv.errors import Code
 from dkv.kv.key_index import latest_id
@@ -190,6 +191,16 @@ class WatchPoll:
         self.advance(ids[count] - 1 if count < len(ids) else through_id)
         return events, size
 
+    def expects_same_response(self, other: "WatchPoll") -> bool:
+        """Return whether the next response of another poll is also valid for this one."""
+        has_same_start = self._reported_position == other._reported_position
+        return has_same_start and _query(self.op) == _query(other.op)
+
+    def mark_reported(self, position: int) -> None:
+        """Record that the client gets another poll's response, which ends at this version id."""
+        self.position = position
+        self._reported_position = position
+
     def spend_credit(self, events: list[Raw]) -> bool:
         """Charge a push of these events to the credit, and return whether it was sufficient."""
         self._credit -= _PUSH_OVERHEAD_BYTES + sum(map(len, events))
@@ -220,6 +231,11 @@ def _find_lock_holder(state: State, name: bytes) -> LockHolder:
     version = state.version(latest_id(state.key_index[b"%b/%x" % (name, lease)]))
     age_ms = state.cluster_time_ms - version.cluster_time_ms
     return LockHolder(lease, version.id // MAX_SUB_REVISIONS, age_ms)
+
+
+def _query(op: ops.Watch) -> ops.Watch:
+    """Return what a poll asks for, without its starting point and its delivery options."""
+    return replace(op, revision=0, cursor=b"", wait_ms=0, lazy=False, credit=0)
 
 
 def _encode_event(version: Version, previous: Version | None) -> Raw:

@@ -135,12 +135,12 @@ def test_full_connection_gets_no_more_pushes() -> None:
     harness = GatewayHarness()
     harness.handle(LeaderAlive(1))
     harness.send(operation("watch", revision=1, credit=KIB))
-    push = WatchPush(harness.actor_messages[0].batch, pack_response(1, (None,)))
+    push = WatchPush((harness.actor_messages[0].batch,), pack_response(1, (None,)))
     # Fill the connection's send queue with responses that the client does not read.
     Pipe(harness.gateway.unsent, b"c1").send(9 * MIB)
     harness.handle(push, push)
     assert harness.codes() == ["busy"]
-    assert CancelReads(poll=push.batch) in harness.actor_messages
+    assert CancelReads(poll=push.batches[0]) in harness.actor_messages
 
 
 @patch("dkv_actors.gateway.watches.MAX_WATCHES", 4)
@@ -159,7 +159,7 @@ def test_expired_certificate_gets_no_more_pushes() -> None:
     harness.handle(LeaderAlive(1))
     for op in (("authenticate", b"web:reader:key"), operation("watch", revision=1, credit=KIB)):
         harness.handle(FromClient(b"c1", "key", pack_message(1, (op,))))
-    push = WatchPush(harness.actor_messages[-1].batch, pack_response(1, (None,)))
+    push = WatchPush((harness.actor_messages[-1].batch,), pack_response(1, (None,)))
     harness.handle(push)
     harness.wall_ms = INT_MAX
     harness.handle(push, push)
