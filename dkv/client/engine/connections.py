@@ -1,4 +1,4 @@
-"""All connections of one client, in their own ZeroMQ context.
+"""All connections of one client.
 
 The connections are closed explicitly, or when the client is garbage collected. A forked child
 abandons them without closing them.
@@ -19,12 +19,12 @@ from dkv.client.concurrency.forks import keep_for_parent
 from dkv.client.concurrency.gevent_compat import start_thread
 from dkv.client.config.credentials import CredentialFiles, CurveKeys
 from dkv.client.engine.node_socket import NodeSocket
+from dkv.client.engine.socket_factory import SocketFactory
 from dkv.host.resolver import Resolver
 from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
 
 T = TypeVar("T")
-Context = zmq.Context[zmq.Socket[bytes]]
 
 _DESCRIPTORS_PER_CONTEXT = 8
 _DESCRIPTORS_PER_CONNECTION = 4
@@ -56,27 +56,28 @@ class NodeSockets(dict[int, NodeSocket]):
         self._credentials = credentials
         self._max_reply_bytes = max_reply_bytes
         self._resolver = Resolver(start=start_thread)
-        self._finalizer: weakref.finalize[[Context, NodeSockets], object] | None = None
+        self._factory = SocketFactory()
+        self._finalizer: weakref.finalize[[], object] | None = None
 
     def open(self, client: object, count: int) -> None:
-        """Create the ZeroMQ context.
+        """Prepare to create connections.
 
         Args:
-            client: The context is closed when this object is garbage collected, at the latest.
+            client: The connections are closed when this object is garbage collected, at the latest.
             count: The number of connections that will be created initially.
 
         Raises:
             zmq.ZMQError: The process cannot open enough files for that many connections.
         """
         _check_open_files(_DESCRIPTORS_PER_CONTEXT + _DESCRIPTORS_PER_CONNECTION * count)
-        self._context: Context = zmq.Context()
-        self._finalizer = weakref.finalize(client, _close_leaked, self._context, self)
+        self._finalizer = weakref.finalize(client, self._close_leaked)
         self._finalizer.atexit = False
+        self._factory.open()
 
     def connect(self, endpoint_id: int, address: str) -> NodeSocket:
         """Create and return an endpoint's connection, closing any previous connection."""
         connection = NodeSocket(
-            self._context, self._resolver, address, self._credentials, self._max_reply_bytes
+            self._factory.create, self._resolver, address, self._credentials, self._max_reply_bytes
         )
         if endpoint_id in self:
             self[endpoint_id].close()
@@ -114,15 +115,32 @@ class NodeSockets(dict[int, NodeSocket]):
         return credentials.certificate
 
     def close(self, linger_ms: int | None = None) -> None:
-        """Close the connections and the context, allowing `linger_ms` for unsent messages."""
-        if self._finalizer is not None and self._finalizer.detach():
-            _close(self._context, self, linger_ms)
+        """Close the connections, allowing `linger_ms` for unsent messages."""
+        if self._finalizer is not None and self._finalizer.alive:
+            self._close(linger_ms)
+            # This comes last, so that the next call or the finalizer completes an interrupted one.
+            self._finalizer.detach()
+
+    def _close(self, linger_ms: int | None) -> None:
+        for connection in self.values():
+            connection.close(linger_ms)
+        self.clear()
+        self._factory.close()
+
+    def _close_leaked(self) -> None:
+        """Close the connections of a client that was garbage collected without being closed.
+
+        The finalizer keeps the context and the sockets alive until now. If they were collected
+        together, the context would wait for its sockets forever and hang the program.
+        """
+        self._close(linger_ms=0)
+        warnings.warn("unclosed dkv client; use a `with` block or call close()", ResourceWarning, 3)
 
     def leave_to_parent(self) -> None:
         """Abandon the connections in a forked child, without closing the parent's sockets."""
         if self._finalizer is not None and self._finalizer.detach():
             # Keep the objects alive, because their finalizers would disturb the parent.
-            keep_for_parent(self._context, self)
+            keep_for_parent(self)
 
 
 def describe_socket_error(error: zmq.ZMQError) -> str:
@@ -161,21 +179,3 @@ def _check_open_files(count: int) -> None:
     finally:
         for descriptor in descriptors:
             os.close(descriptor)
-
-
-def _close(context: Context, connections: NodeSockets, linger_ms: int | None) -> None:
-    for connection in connections.values():
-        connection.close(linger_ms)
-    connections.clear()
-    # `destroy` also closes the sockets of a connection whose construction failed.
-    context.destroy(linger_ms)
-
-
-def _close_leaked(context: Context, connections: NodeSockets) -> None:
-    """Close the connections of a client that was garbage collected without being closed.
-
-    The finalizer's arguments keep the context and the sockets alive until now. If they were
-    collected together, the context would wait for its sockets forever and hang the program.
-    """
-    _close(context, connections, linger_ms=0)
-    warnings.warn("unclosed dkv client; use a `with` block or call close()", ResourceWarning, 3)

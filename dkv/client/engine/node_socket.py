@@ -13,6 +13,7 @@ would:
 """
 
 import errno
+import itertools
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -23,6 +24,7 @@ from zmq.backend import Socket as Backend
 from zmq.backend import zmq_poll
 
 from dkv.client.config.credentials import CurveKeys
+from dkv.client.engine.socket_factory import Socket
 from dkv.host.resolver import Resolver, Route
 from dkv.limits import MS, SECOND
 
@@ -49,6 +51,8 @@ _MONITORED_EVENTS = (
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
+# Monitor addresses are never reused, because libzmq releases them in the background.
+_monitor_numbers = itertools.count()
 
 
 _UNREACHABLE = "cannot connect (check that the node is running and the address is correct)"
@@ -105,7 +109,7 @@ class NodeSocket:
     """The connection to one endpoint. Call `maintain` to connect and to reconnect.
 
     Args:
-        context: The ZeroMQ context for the sockets.
+        create_socket: Returns a new ZeroMQ socket of the given type.
         resolver: Resolves the host name without blocking.
         address: The node's client address, as host:port.
         credentials: The keys, or None for an insecure cluster.
@@ -121,14 +125,14 @@ class NodeSocket:
 
     def __init__(
         self,
-        context: "zmq.Context[zmq.Socket[bytes]]",
+        create_socket: Callable[[int], Socket],
         resolver: Resolver,
         address: str,
         credentials: CurveKeys | None,
         max_reply_bytes: int,
     ) -> None:
         self.address = address
-        self._context = context
+        self._create_socket = create_socket
         self._credentials = credentials
         self._max_reply_bytes = max_reply_bytes
         # Tracks the IP address that the host name currently resolves to.
@@ -170,17 +174,21 @@ class NodeSocket:
         # Set once a key of this socket's handshake is replaced. The socket then sends nothing more.
         self._has_old_key = False
 
-    def _make_sockets(self) -> "tuple[zmq.Socket[bytes], zmq.Socket[bytes]]":
-        socket = self._context.socket(zmq.DEALER)
+    def _make_sockets(self) -> tuple[Socket, Socket]:
+        socket = self._create_socket(zmq.DEALER)
         try:
             self._configure(socket)
-            return socket, socket.get_monitor_socket(_MONITORED_EVENTS)
+            address = f"inproc://dkv-monitor-{next(_monitor_numbers)}"
+            socket.monitor(address, _MONITORED_EVENTS)
+            monitor = self._create_socket(zmq.PAIR)
+            monitor.connect(address)
+            return socket, monitor
         except zmq.ZMQError:
             socket.disable_monitor()
             socket.close(0)
             raise
 
-    def _configure(self, socket: "zmq.Socket[bytes]") -> None:
+    def _configure(self, socket: Socket) -> None:
         for option, value in (
             (zmq.LINGER, 500),
             (zmq.IMMEDIATE, 1),
@@ -355,9 +363,7 @@ class NodeSocket:
             _close(self.socket, self.monitor, linger_ms)
 
 
-def _close(
-    socket: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]", linger_ms: int | None
-) -> None:
+def _close(socket: Socket, monitor: Socket, linger_ms: int | None) -> None:
     socket.disable_monitor()
     monitor.close(0)
     socket.close(linger_ms)

@@ -5,6 +5,8 @@ calls a function, and returns its error's class or "done". `resource_counts()` c
 descriptors and threads.
 """
 
+import pytest
+
 from tests.support.processes.programs import Programs
 
 
@@ -70,7 +72,7 @@ print(old.get("k").value.decode())
 for fd in descriptors:
     os.close(fd)
 before = resource_counts()
-print(outcome(client().put, "k", "v"), resource_counts() == before)
+print(outcome(client().put, "k", "v"), resources_return_to(before))
 old.close()
 """)
     assert output == ["Unavailable", "v", "done True"]
@@ -88,3 +90,24 @@ result = subprocess.run(command, capture_output=True, text=True)
 print(result.returncode, "ulimit" in result.stderr)
 """)
     assert output == ["2 True"]
+
+
+@pytest.mark.ci
+def test_many_clients_share_their_threads(programs: Programs) -> None:
+    """Together they exceed ZeroMQ's default limit of 1,023 sockets."""
+    output = programs.run("""
+import resource, zmq
+
+resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
+before = resource_counts()
+clients = [client() for _ in range(350)]
+for kv in clients:
+    kv.get("k")
+_, thread_count = resource_counts()
+zmq.Context.instance().destroy()  # The application's own context is a different one.
+for kv in clients:
+    kv.get("k")
+    kv.close()
+print(thread_count, resource_counts() == before)
+""")
+    assert output == ["3 True"]

@@ -153,7 +153,8 @@ kv.close()
 def test_program_exits_wherever_ctrl_c_interrupts_it(programs: Programs, stride: int) -> None:
     """The first request and `close` are interrupted at every `stride`th function entry or return.
 
-    A partly initialized socket must not make the program hang.
+    A partly initialized socket must not make the program hang, nor another client that shares the
+    I/O thread. That client is open at every other position.
     """
     output = programs.run(
         f"POSITION_STRIDE = {stride}"
@@ -188,6 +189,9 @@ def run_in_child(method, position):
         return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     signal.alarm(60)
     kv = client()
+    other = client()
+    if position % 2:
+        other.get("k")
     if method == "close":
         kv.get("k")
     was_interrupted = interrupt_at(
@@ -196,6 +200,8 @@ def run_in_child(method, position):
     if method == "get":
         kv.get("k")
     kv.close()
+    other.get("k")
+    other.close()
     os._exit(0 if was_interrupted else 1)
 
 for method in "get", "close":

@@ -115,7 +115,7 @@ def test_changing_keys_reconnects_before_sending(shared_node: Cluster) -> None:
     with zmq.Context() as context:
         keys = CurveKeys(*zmq.curve_keypair(), servers)
         with closing(
-            NodeSocket(context, Resolver(), shared_node.endpoints()[0], keys, 1_000)
+            NodeSocket(context.socket, Resolver(), shared_node.endpoints()[0], keys, 1_000)
         ) as socket:
             socket.maintain(0)  # Starts a connection attempt. The argument is the current time.
             wait_until(lambda: socket.send(b""), "the socket is connected")

@@ -82,7 +82,7 @@ def test_reconnects_after_host_changes_ip_address(nodes: FakeNodes) -> None:
     port = get_port(old_node)
     ip_addresses = [f"127.0.0.1:{port}"]
     connection = NodeSocket(
-        nodes.context,
+        nodes.context.socket,
         Resolver(look_up=lambda _: tuple(ip_addresses)),
         f"n1.test:{port}",
         credentials=None,
@@ -104,7 +104,7 @@ def test_lookup_failure_reports_host_name(nodes: FakeNodes) -> None:
         raise OSError(None, "Name or service not known")
 
     connection = NodeSocket(
-        nodes.context,
+        nodes.context.socket,
         Resolver(look_up=fail_lookup),
         "gone.test:3000",
         credentials=None,
@@ -127,7 +127,7 @@ def test_idle_client_does_not_reconnect_in_background(nodes: FakeNodes) -> None:
     port = get_port(node)
     node.close(0)
     connection = NodeSocket(
-        nodes.context, Resolver(), f"127.0.0.1:{port}", credentials=None, max_reply_bytes=-1
+        nodes.context.socket, Resolver(), f"127.0.0.1:{port}", credentials=None, max_reply_bytes=-1
     )
     poll_until(connection, bool)
     connection.maintain(now_us() + 1_000_000)

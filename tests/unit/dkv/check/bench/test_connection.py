@@ -78,7 +78,7 @@ class FakeNode:
         return self.connection
 
     def _open_socket(self, address: str) -> NodeSocket:
-        return NodeSocket(self._context, Resolver(), address, None, -1)
+        return NodeSocket(self._context.socket, Resolver(), address, None, -1)
 
     def receive(self) -> RequestMessage:
         """Wait for the next request message, and return it."""
