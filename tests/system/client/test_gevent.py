@@ -26,10 +26,13 @@ def yields_while_waiting(wait, unblock):
     gevent.spawn_later(0.02, unblock)
     return bool(wait())
 
-lock = kv.lock("job", ttl=600)
-first = lock.acquire()
+def take_turn():
+    with kv.lock("job", ttl=600) as permit:
+        return permit
+
+first = kv.lock("job", ttl=600).acquire()
 print("loop", has_loop(), asyncio.run(asyncio.sleep(0, "own")))
-print("lock", yields_while_waiting(lambda: lock.acquire().release(), first.release))
+print("lock", yields_while_waiting(take_turn, first.release))
 with kv.watch("k") as watch:
     print("watch", yields_while_waiting(watch.next, lambda: kv.put("k", "v")))
 poll = {"start": b"p", "revision": kv.put("k", "v").revision + 1, "wait_ms": 20_000}
