@@ -124,11 +124,13 @@ def _build_operation(name: str, tokens: list[bytes], options: dict[str, int]) ->
     operation = None
     match name, tokens:
         case "put", [key, value]:
-            flags = {
-                "ignore_lease": "--ignore-lease" in options,
-                "sequential": "--sequential" in options,
-            }
-            operation = Do.put(key, value, lease=options.get("--lease", 0), **flags)
+            operation = Do.put(
+                key,
+                value,
+                lease=options.get("--lease", 0),
+                ignore_lease="--ignore-lease" in options,
+                sequential="--sequential" in options,
+            )
         case "get", [key] if not options:
             operation = Do.get(key)
         case "get" | "list", [prefix]:
