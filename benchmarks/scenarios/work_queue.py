@@ -52,7 +52,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     with ExitStack() as stack:
-        cluster = stack.enter_context(Cluster(cleanup.create_scratch_directory(stack))).serve()
+        cluster = stack.enter_context(Cluster(cleanup.create_scratch_directory(stack)))
+        cluster.start()
+        cluster.wait_serving()
         for count in _WORKER_COUNTS:
             rates = [
                 asyncio.run(_measure(cluster, f"queue-{count}-{number}", count, options.seconds))
