@@ -6,13 +6,13 @@ from typing import Any
 import pytest
 
 from dkv.limits import INT_MAX, KIB, MIB, MS
-from dkv.messages.entries import Caller
+from dkv.messages.entries import TRUSTED_CALLER, Caller
 from dkv.messages.messages import AwaitChanges, ReadResponse, WatchPush
 from dkv.packing import pack
 from dkv.protocol.ops import operation
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
-from tests.support.replica import create_bootstrapped_replica
+from tests.support.replica import create_bootstrapped_replica, write_as
 from tests.support.requests import txn
 
 WEB = Caller("web", "reader", serial=2)
@@ -69,7 +69,8 @@ def serve(polls: dict[int, dict[str, Any]]) -> dict[int, list[bytes]]:
         node.add_poll(batch, **fields)
     node.write()
     node.write()
-    node.replica.execute("access_revoke", name="web", serial=1, until=INT_MAX)
+    revoke = operation("access_revoke", name="web", serial=1, until=INT_MAX)
+    assert write_as(node.replica, TRUSTED_CALLER, revoke)[0].result is True
     node.write()
     return node.responses()
 
