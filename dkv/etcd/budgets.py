@@ -35,6 +35,7 @@ _EVENTS_FRACTION = 7 / 8
 _WRITES_FRACTION = 1 / 32  # As encoded. A running write takes three times as much.
 # Eviction sorts all accounts, so it frees a little extra in order to run less often.
 _AFTER_EVICTION_FRACTION = 31 / 32
+_MAX_FULL_S = 2  # How long open calls may leave no room for watch events.
 
 _MAX_PROTOBUF_BYTES = 2**31 - 1
 # Every call is charged a flat size, which includes a request and a response of up to this size.
@@ -132,6 +133,7 @@ class MemoryPool:
         self._senders: set[ResourceAccount] = set()
         self._response_sent = asyncio.Event()
         self._blocked_since_s: float | None = None  # Set while `exclusive_reader` waits.
+        self._last_progress_s = monotonic()  # When there was room, or a response that frees some.
 
     @property
     def max_response_bytes(self) -> int:
@@ -182,14 +184,14 @@ class MemoryPool:
         self._response_sent.set()
         self._release_exclusive_slot(account)
 
-    def evict_excess(self) -> None:
-        """Evict accounts until the pool is below its limit."""
+    def evict_excess(self, fraction: float = _AFTER_EVICTION_FRACTION) -> None:
+        """Evict accounts until at most this fraction of the pool is in use."""
         now_s = monotonic()
         by_priority = sorted(
             self.accounts, key=lambda account: account.eviction_priority(now_s), reverse=True
         )
         for account in by_priority:
-            if self.used_bytes <= self.limit_bytes * _AFTER_EVICTION_FRACTION:
+            if self.used_bytes <= self.limit_bytes * fraction:
                 break
             if account.used_bytes:
                 account.evict(self._eviction_reason)
@@ -204,6 +206,18 @@ class MemoryPool:
         blocked_s = now_s - (self._blocked_since_s or now_s)
         if blocked_s > limits.ETCD_MAX_MEMORY_WAIT_S and self._senders:
             max(self._senders, key=lambda account: account.used_bytes).evict(self._eviction_reason)
+
+    def make_room_for_events(self, now_s: float) -> None:
+        """Evict accounts if watches wait for memory that open calls and their requests hold.
+
+        Unlike a response, those may never finish, or be replaced by others at once.
+        """
+        responders = {*self._senders, self.exclusive_reader}
+        response_bytes = sum(account.used_bytes for account in responders if account)
+        if self.has_room_for_events() or response_bytes > self.used_bytes / 2:
+            self._last_progress_s = now_s
+        elif now_s - self._last_progress_s > _MAX_FULL_S:
+            self.evict_excess(_READS_FRACTION)
 
     async def _wait_as_exclusive_reader(self, account: "ResourceAccount", size: int) -> None:
         if account is not self.exclusive_reader:
@@ -275,6 +289,7 @@ class Budgets:
                 dropped_bytes += pool.evicted_bytes
                 pool.evicted_bytes = 0
                 pool.evict_stalled(monotonic())
+            memory.make_room_for_events(monotonic())
             # Cancelled tasks leave reference cycles, which keep their responses in memory although
             # no account counts them any more. Python triggers collections by object count, not by
             # size, so a lot of such memory could pile up. Force a collection instead.

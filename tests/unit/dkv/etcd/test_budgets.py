@@ -229,3 +229,20 @@ def test_connection_that_fills_the_pool_with_calls_is_evicted_before_idle_ones()
     busy.calls = budget.memory.limit_bytes // CALL_BYTES
     busy.charge(busy.calls * CALL_BYTES)
     assert (idle.is_closed, busy.is_closed) == (False, True)
+
+
+@pytest.mark.parametrize("is_sending", [False, True])
+def test_watches_wait_for_a_response_but_not_for_open_calls(is_sending: bool) -> None:
+    budget = Budgets().for_user("app")
+    memory = budget.memory
+    watcher, busy = ResourceAccount(budget), ResourceAccount(budget)
+    watcher.charge(1_000)
+    memory.make_room_for_events(now_s=0)
+    busy.charge(memory.limit_bytes * 9 // 10)
+    if is_sending:
+        memory.begin_sending(busy)
+    memory.make_room_for_events(now_s=1)
+    assert not busy.is_closed
+    memory.make_room_for_events(now_s=3)
+    assert busy.is_closed == memory.has_room_for_events() == (not is_sending)
+    assert not watcher.is_closed
