@@ -116,7 +116,7 @@ class MemoryPool:
         accounts: The open accounts, oldest first.
         stalled: Accounts that wait for their client to read; see `ResourceAccount.begin_stall`.
         exclusive_reader: The only account that may reserve memory above the first quarter.
-        large_writes: Admits large gRPC writes before their requests are received.
+        large_writes: Admits large writes before their requests are received.
     """
 
     def __init__(self, limit_bytes: int, eviction_reason: str) -> None:

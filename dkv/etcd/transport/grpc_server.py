@@ -1,7 +1,5 @@
 """Serves a gRPC call on an HTTP/2 stream, as specified in gRPC's PROTOCOL-HTTP2.md."""
 
-import asyncio
-from collections.abc import Callable
 from contextlib import closing
 from urllib.parse import quote
 
@@ -14,18 +12,16 @@ from dkv.etcd.errors import (
     UNIMPLEMENTED,
     EtcdError,
     message_too_large,
-    request_too_slow,
 )
 from dkv.etcd.proto.methods import METHODS, Method
 from dkv.etcd.services.registry import unsupported_method_error
-from dkv.etcd.transport.http2 import INITIAL_WINDOW_BYTES, Headers, Stream
+from dkv.etcd.transport.admission import WriteAdmission, is_large_write
+from dkv.etcd.transport.http2 import Headers, Stream
 from dkv.etcd.transport.protobuf_codec import decode_request, write_protobuf
 from dkv.etcd.transport.response_body import ResponseBody
-from dkv.limits import ETCD_MAX_REQUEST_S
 
 _METHODS_BY_PATH = {method.grpc_path: method for method in METHODS.values()}
 _CONTENT_TYPES = ("application/grpc", "application/grpc+proto")
-_WRITE_METHODS = ("KV.Put", "KV.Txn")
 _RESPONSE_HEADERS: Headers = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 _OK_TRAILERS: Headers = ((b"grpc-status", b"0"),)
 _PREFIX_BYTES = 5  # Each gRPC message starts with a compression flag and a 4-byte length.
@@ -70,7 +66,7 @@ class _Exchange:
     def __init__(self, stream: Stream, method: Method) -> None:
         self._stream = stream
         self._method = method
-        self._release_write: Callable[[], None] | None = None
+        self._admission = WriteAdmission()
 
     async def receive(self, max_bytes: int) -> Message | None:
         stream = self._stream
@@ -81,31 +77,19 @@ class _Exchange:
             if size > max_bytes:
                 raise message_too_large(size, max_bytes)
             end = _PREFIX_BYTES + size
-            if end > INITIAL_WINDOW_BYTES and self._method.name in _WRITE_METHODS:
-                await self._wait_for_large_write(end)
+            if is_large_write(self._method, end):
+                stream.pause_reading()
+                async with self._admission.receiving(stream.connection, end):
+                    stream.resume_reading()
+                    await stream.wait_for(end)
             if len(stream.unread) >= end or await stream.wait_for(end):
                 return decode_request(self._method.request, stream.take(_PREFIX_BYTES, end))
         if stream.unread:
             raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the request is truncated")
         return None
 
-    async def _wait_for_large_write(self, size: int) -> None:
-        """Leave a request with its client until there is memory for it, and then let it arrive."""
-        stream = self._stream
-        stream.pause_reading()
-        memory = stream.connection.account.budget.memory
-        try:
-            # Includes the wait, so that the requests of an unreachable client expire together.
-            async with asyncio.timeout(ETCD_MAX_REQUEST_S):
-                self._release_write = await memory.large_writes.acquire(size)
-                stream.resume_reading()
-                await stream.wait_for(size)
-        except TimeoutError:
-            raise request_too_slow() from None
-
     def close(self) -> None:
-        if self._release_write is not None:
-            self._release_write()
+        self._admission.close()
 
     async def encode(self, response: Message, account: ResourceAccount) -> ResponseBody:
         body = ResponseBody(account)

@@ -21,6 +21,7 @@ from dkv.etcd.errors import (
 )
 from dkv.etcd.proto.methods import METHODS, Method
 from dkv.etcd.proto.reflection import estimate_message_bytes
+from dkv.etcd.transport.admission import WriteAdmission, is_large_write
 from dkv.etcd.transport.connection import Connection
 from dkv.etcd.transport.json_codec import dump, from_json, write_json
 from dkv.etcd.transport.response_body import ResponseBody
@@ -43,19 +44,30 @@ _HTTP_STATUS_BY_GRPC_CODE = {
 class JsonExchange(ABC):
     """A `dispatcher.Exchange` for one HTTP request, whose body is read only when it is needed.
 
-    Call `release` when the call has ended.
+    Call `close` when the call has ended.
+
+    Args:
+        method: The method that is called.
+        connection: The client's connection.
+        content_length: The announced size of the body in bytes, or 0 if it is unknown.
     """
 
-    def __init__(self, method: Method, connection: Connection) -> None:
+    def __init__(self, method: Method, connection: Connection, content_length: int) -> None:
         self._method = method
         self._connection = connection
         self._messages: list[Message] | None = None  # In reverse order.
         self._charged_bytes = 0
+        self._content_length = content_length
+        self._admission = WriteAdmission()
         self.is_request_invalid = False
 
     @abstractmethod
     async def _read_into(self, body: bytearray, max_bytes: int) -> None:
         """Read the whole request body. Raises `EtcdError` if it is too large or malformed."""
+
+    @abstractmethod
+    def _pause_reading(self) -> None:
+        """Leave the rest of the body with the client until `_read_into` is called."""
 
     @abstractmethod
     async def send(self, body: ResponseBody) -> None:
@@ -71,7 +83,7 @@ class JsonExchange(ABC):
             self._charge(sum(map(estimate_message_bytes, self._messages[:-1])))
         if self._messages:
             return self._messages.pop()
-        self.release()
+        self._release()
         return None if self._method.streams_requests else self._method.request()
 
     async def encode(self, response: Message, account: ResourceAccount) -> ResponseBody:
@@ -86,7 +98,12 @@ class JsonExchange(ABC):
             body.append(b"}\n")
         return body
 
-    def release(self) -> None:
+    def close(self) -> None:
+        """Release all memory."""
+        self._release()
+        self._admission.close()
+
+    def _release(self) -> None:
         """Discard the requests that have not been received."""
         if self._messages:
             self._messages.clear()
@@ -98,8 +115,14 @@ class JsonExchange(ABC):
 
     async def _read_messages(self, max_bytes: int) -> list[Message]:
         text = bytearray()
+        size = self._content_length
         try:
-            await self._read_into(text, max_bytes)
+            if is_large_write(self._method, size) and size <= max_bytes:
+                self._pause_reading()
+                async with self._admission.receiving(self._connection, size):
+                    await self._read_into(text, max_bytes)
+            else:
+                await self._read_into(text, max_bytes)
             return from_json(self._method.request, text)[::-1]
         except EtcdError:
             self.is_request_invalid = True
@@ -108,7 +131,7 @@ class JsonExchange(ABC):
             # Free the buffer explicitly. aiohttp keeps exceptions, and their tracebacks would keep
             # this function's local variables alive.
             text.clear()
-            self.release()
+            self._release()
 
 
 def http_status(error: EtcdError) -> HTTPStatus:

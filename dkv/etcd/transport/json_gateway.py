@@ -101,7 +101,7 @@ class JsonGateway:
             status = http_status(error)
             content = encode_error(error, is_stream)
         finally:
-            exchange.release()
+            exchange.close()
         if is_stream:
             if not exchange.response.prepared:
                 exchange.response.set_status(status)
@@ -120,12 +120,15 @@ class _Exchange(JsonExchange):
     def __init__(
         self, method: Method, connection: Connection, request: web.BaseRequest, body: "_RequestBody"
     ) -> None:
-        super().__init__(method, connection)
+        super().__init__(method, connection, request.content_length or 0)
         # aiohttp keeps the last response until the connection's next request. A `web.Response`
         # would hold its body in memory all that time, but a `StreamResponse` does not.
         self.response = web.StreamResponse(headers=_JSON_HEADERS)
         self._request = request
         self._body = body
+
+    def _pause_reading(self) -> None:
+        pass  # aiohttp stops reading when its small buffer is full.
 
     async def _read_into(self, body: bytearray, max_bytes: int) -> None:
         self._body.invite()

@@ -69,7 +69,7 @@ async def _serve_call(dispatcher: Dispatcher, stream: Stream, method: Method) ->
         status = http_status(error)
         content = encode_error(error, method.streams_responses and is_valid)
     finally:
-        exchange.release()
+        exchange.close()
     # An error cannot follow half a document. The unfinished stream is reset instead.
     if not exchange.is_sending:
         await _finish_with(stream, _headers(status, _JSON), content)
@@ -105,13 +105,22 @@ def _headers(status: int, content_type: str) -> Headers:
 
 class _Exchange(JsonExchange):
     def __init__(self, method: Method, stream: Stream) -> None:
-        super().__init__(method, stream.connection)
+        # libnghttp2 has checked the number, but allows more leading zeros than `int` does.
+        length = stream.headers.get("content-length", "").lstrip("0")
+        super().__init__(method, stream.connection, int(length or 0))
         self.is_sending = False  # Stays set if sending is interrupted.
         self._stream = stream
+        self._is_paused = False
         self._awaits_continue = stream.headers.get("expect", "").lower() == "100-continue"
+
+    def _pause_reading(self) -> None:
+        self._is_paused = True
+        self._stream.pause_reading()
 
     async def _read_into(self, body: bytearray, max_bytes: int) -> None:
         stream = self._stream
+        if self._is_paused:
+            stream.resume_reading()
         if self._awaits_continue:
             stream.send_continue()
         if await stream.wait_for(max_bytes + 1):

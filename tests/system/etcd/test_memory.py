@@ -1,5 +1,6 @@
 """Large responses and events wait for the etcd port's memory, and stay within its limit."""
 
+from base64 import b64encode
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -126,3 +127,14 @@ def test_concurrent_large_writes_succeed(small_node: Cluster) -> None:
     with small_node.etcd.grpc() as etcd, ThreadPoolExecutor(count) as pool:
         list(pool.map(write, range(count)))
     assert "--etcd-memory-max" not in small_node.read_log("n1")
+
+
+def test_concurrent_large_json_writes_succeed(small_node: Cluster) -> None:
+    def write(_client: int) -> int:
+        with small_node.etcd.json() as gateway:
+            return gateway("/v3/kv/put", request)[0]
+
+    request = {"key": "aw==", "value": b64encode(VALUE).decode()}
+    count = 120  # These requests exceed the limit.
+    with ThreadPoolExecutor(count) as pool:
+        assert set(pool.map(write, range(count))) == {200}

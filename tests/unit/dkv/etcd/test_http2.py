@@ -46,12 +46,19 @@ class Client:
         self.events += self.h2.receive_data(bytes(data))
 
     def request(
-        self, method: str = "GET", path: str = "/", body: bytes | None = b"", authority: str = "h"
+        self,
+        method: str = "GET",
+        path: str = "/",
+        body: bytes | None = b"",
+        authority: str = "h",
+        content_length: int = 0,
     ) -> int:
         stream_id = self.h2.get_next_available_stream_id()
         headers = {":method": method, ":path": path, ":scheme": "http", ":authority": authority}
         if path.startswith("/etcdserverpb."):
             headers["content-type"] = "application/grpc"
+        if content_length:
+            headers["content-length"] = str(content_length)
         self.h2.send_headers(stream_id, list(headers.items()))
         if body is not None:
             self.h2.send_data(stream_id, body, end_stream=True)
@@ -355,4 +362,26 @@ async def test_large_write_stays_with_its_client_until_there_is_memory(port: Por
     client.upload(large, rest)
     trailers = await client.wait_for(events.TrailersReceived, 4)
     assert trailers[-1].headers == [(b"grpc-status", b"0")]
+    await memory.large_writes.acquire(memory.limit_bytes)  # The write has released its memory.
+
+
+@patch.object(Authenticator, "allows_anonymous", True)
+@with_port
+async def test_large_json_write_waits_for_memory(port: PortFixture) -> None:
+    dispatcher = Dispatcher(port.node)
+    memory = dispatcher.budgets.memory
+    client = Client(dispatcher.budgets, partial(serve_json, dispatcher))
+    release = await memory.large_writes.acquire(memory.limit_bytes)
+    body = b'{"key": "aw==", "value": "%s"}' % (b"A" * 100 * KIB)
+    large = client.request("POST", "/v3/kv/put", body=None, content_length=len(body))
+    for count in range(1, 4):
+        client.request("POST", "/v3/kv/put", b'{"key": "aw=="}')
+        await client.wait_for(events.StreamEnded, count)
+        body = client.upload(large, body)
+    assert body
+    release()
+    await async_wait_until(lambda: client.h2.local_flow_control_window(large), "the window opens")
+    client.upload(large, body)
+    responses = await client.wait_for(events.ResponseReceived, 4)
+    assert dict(responses[-1].headers)[b":status"] == b"200"
     await memory.large_writes.acquire(memory.limit_bytes)  # The write has released its memory.
