@@ -513,9 +513,13 @@ class Expedite(LocalMessage, frozen=True):
 
 
 class ChunkRead(LocalMessage, frozen=True):
-    """The response to a `ReadChunk`. Consensus sends the chunk to `member`."""
+    """The response to a `ReadChunk`. Consensus sends the chunk to `member`.
+
+    `configuration` is that of the request, and of any metadata in the chunk.
+    """
 
     member: str
+    configuration: bytes
     chunk: "Chunk"
 
 

@@ -8,6 +8,9 @@ messages:
     follower's state machine ◀─────Chunk────── leader's Raft ◀──ChunkRead── leader's state machine
 
 After the last chunk, the follower's state machine reports Installed.
+
+A snapshot must include every configuration up to its last entry, because the follower never
+receives those entries. A newer one is harmless, as long as it is committed.
 """
 
 from dkv.messages.address import STATE_MACHINE, Peer
@@ -60,6 +63,9 @@ def handle_chunk_request(raft: Raft, leader: Leader, sender: Peer, msg: ChunkReq
 
 def handle_chunk_read(raft: Raft, leader: Leader, _sender: Peer, msg: ChunkRead) -> None:
     """Send a follower the chunk that the state machine has read."""
+    if msg.configuration != pack_configuration(raft.config_history.committed):
+        # The state machine may have applied the new configuration's entry before it read the chunk.
+        return  # The follower asks again at the next offer.
     progress = leader.progress.get(msg.member)
     if progress is not None and progress.installing:
         progress.restart_resend_timer(raft.now.us)

@@ -31,10 +31,15 @@ class _StateCopy:
     """The metadata and the (id, content) pairs of all records, as of one log entry."""
 
     applied_index: int
+    configuration: bytes
     purged_id: int
     packed_meta: bytes
     records: list[tuple[RecordId, bytes]]
     last_request_us: int
+
+    def is_continued_by(self, request: ReadChunk) -> bool:
+        is_same_copy = 0 < request.copy_index == self.applied_index
+        return is_same_copy and request.configuration == self.configuration
 
 
 class SnapshotSender:
@@ -47,7 +52,7 @@ class SnapshotSender:
     def read_chunk(self, state: State, request: ReadChunk, now_us: int) -> ChunkRead | None:
         """Return the requested chunk, or None if this replica is behind. The member will retry."""
         copy = self._copies_by_member.get(request.member)
-        if request.copy_index and copy is not None and copy.applied_index == request.copy_index:
+        if copy is not None and copy.is_continued_by(request):
             copy.last_request_us = now_us
             return self._read_records(request, copy, request.record_offset, versions=())
         # A version's id is its revision times MAX_SUB_REVISIONS, plus its sub-revision.
@@ -62,7 +67,14 @@ class SnapshotSender:
         self._drop_abandoned_copies(now_us)
         packed_meta = pack_meta(state, request.configuration)
         records = state.records.packed()
-        copy = _StateCopy(state.applied_index, state.purged_id, packed_meta, records, now_us)
+        copy = _StateCopy(
+            state.applied_index,
+            request.configuration,
+            state.purged_id,
+            packed_meta,
+            records,
+            now_us,
+        )
         # Records from different copies must not be mixed. If the member has received records from a
         # copy with another applied index, start again at the first record.
         offset = request.record_offset if request.copy_index == copy.applied_index else 0
@@ -118,4 +130,4 @@ def _build_chunk(
         has_more=has_more,
         purged_id=purged_id,
     )
-    return ChunkRead(member=request.member, chunk=chunk)
+    return ChunkRead(member=request.member, configuration=request.configuration, chunk=chunk)

@@ -17,7 +17,7 @@ from dkv.kv.steps import StepSizes
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.codec import decode_frame
-from dkv.messages.messages import AppendEntries, Chunk, DiskPressure
+from dkv.messages.messages import AppendEntries, Chunk, DiskPressure, ReadChunk
 from dkv.protocol.status import NodeStatus
 from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, is_purged, put_values
 from tests.support.requests import session_header
@@ -411,3 +411,23 @@ def test_member_stops_waiting_for_space_after_catching_up_from_log() -> None:
     assert not NodeStatus.from_wire(
         world.call(lagging, "status").result
     ).state_machine.waiting_for_space
+
+
+def test_snapshot_includes_a_membership_change_that_commits_while_it_is_read() -> None:
+    delayed: list[ReadChunk] = []
+
+    def delay_reads(_name: str, _actor: object, msg: object) -> bool:
+        if isinstance(msg, ReadChunk):
+            delayed.append(msg)
+        return not isinstance(msg, ReadChunk)
+
+    world = World(1, retention=SHORT_LOG)
+    leader, lagging = start_with_lagging_follower(world)
+    world.message_filter = delay_reads
+    world.heal()
+    world.run_until(lambda: bool(delayed))
+    world.call_admin(leader, "member_add", name="n4")
+    world.message_filter = accept_all
+    world.deliver(leader, Local.STATE_MACHINE, delayed[0])
+    world.run_until(lambda: count_installs(world, lagging) > 0)
+    assert "n4" in world.nodes[lagging].raft.config.names

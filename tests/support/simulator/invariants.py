@@ -61,6 +61,7 @@ class Invariants:
         self.tampered_nodes: set[str] = set()  # Nodes whose disks a test has tampered with.
         self.leaders: dict[int, str] = {}  # The leader of each term.
         self._config = initial_configuration(nodes)  # The latest applied configuration.
+        self._config_indexes = [0]  # The indexes of all applied configurations.
         self.applied: dict[int, bytes] = {}  # The checksum of each applied entry, by index.
         self.retry_count = 0  # How often a session's request was committed again.
         # Called once per committed entry, in log order.
@@ -114,6 +115,7 @@ class Invariants:
                         self._check_leader_stickiness(node, role)
                 self._check_monotonic((name, node.incarnation, "term"), raft.term)
                 self._check_monotonic((name, node.incarnation, "commit"), raft.commit_index)
+                self._check_committed_config(node)
                 if node.is_leader:
                     self._check_new_leader(node)
         elif address is _STATE_MACHINE and name not in self.tampered_nodes:
@@ -145,6 +147,13 @@ class Invariants:
                 silence_us >= raft.timing.election_us_min or raft.now.us >= old_role.deadline,
                 f"{node.name} gave up on the running leader {leader.name} after {silence_us} us",
             )
+
+    def _check_committed_config(self, node: Any) -> None:
+        """Check that a node has skipped no configuration, as a snapshot could make it do."""
+        raft = node.raft
+        if raft.config.index < self._config.index and node.name not in self.tampered_nodes:
+            index = max(index for index in self._config_indexes if index <= raft.commit_index)
+            self._require(raft.config.index >= index, node.name, "lacks configuration", index)
 
     def _check_new_leader(self, node: Any) -> None:
         name = node.name
@@ -200,6 +209,7 @@ class Invariants:
             if name not in self.tampered_nodes:
                 if entry.kind in CONFIGURATION_KINDS and entry.index > self._config.index:
                     self._config = apply_entry(entry, self._config)
+                    self._config_indexes.append(entry.index)
                 is_durable = node.disk.has_durable_entry(entry.index, entry.checksum)
                 self._require(is_durable, name, "has not persisted", entry.index)
 

@@ -17,7 +17,7 @@ import pytest
 from msgspec.structs import astuple, replace
 
 from dkv.counters import Counters
-from dkv.kv.snapshot_format import running_checksum
+from dkv.kv.snapshot_format import pack_meta, running_checksum
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, run_to_completion
 from dkv.kv.store import Meta, RecordKind, Store, Stores
@@ -275,6 +275,15 @@ def test_sender_that_is_behind_receiver_does_not_respond(source: Replica) -> Non
     assert SnapshotSender(CHUNK_BYTES).read_chunk(source.state, request, 1) is None
     request = build_chunk_request("n9", 0)
     assert SnapshotSender(CHUNK_BYTES).read_chunk(source.state, request, 1) is not None
+
+
+def test_sender_discards_a_copy_whose_configuration_is_outdated(source: Replica) -> None:
+    sender = SnapshotSender(CHUNK_BYTES)
+    request = build_chunk_request("n9", id_at(source.state.revision, MAX_SUB_REVISIONS - 1))
+    assert sender.read_chunk(source.state, request, 1).chunk.has_more
+    request = replace(request, configuration=b"new", copy_index=source.state.applied_index)
+    meta = sender.read_chunk(source.state, request, 2).chunk.meta
+    assert meta == pack_meta(source.state, b"new")
 
 
 def test_sender_discards_session_copies_of_timed_out_transfers(source: Replica) -> None:
