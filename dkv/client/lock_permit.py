@@ -37,6 +37,9 @@ _QUEUE_REFRESH_S = 600.0
 _HANDOVER_WAIT_S = 1.0
 # A poll's response grants the lock only if the state that it describes is at most this old.
 _MAX_HANDOVER_DELAY_S = 0.025
+# The round trip that joined the queue is added, up to this limit. On a busy or distant cluster, the
+# response to a read would be that old too.
+_MAX_ROUND_TRIP_S = 0.075
 # A holder starts to watch its own key after this delay, so briefly held locks need no watch.
 _OWN_KEY_WATCH_DELAY_S = 0.25
 _OUT_OF_QUEUE = "the lock's key was deleted or detached from the lease"
@@ -201,6 +204,7 @@ class LockPermit(AsyncPermit):
     async def _poll_for_handover(self, predecessor: QueuePosition, deadline: float) -> bool:
         """Poll the predecessor's key once, and return whether the response grants the lock."""
         clock = self._kv._clock
+        max_delay = _MAX_HANDOVER_DELAY_S + min(clock() - self._created_at, _MAX_ROUND_TRIP_S)
         poll = ops.Watch(
             start=predecessor.key,
             end=predecessor.key + b"\0",
@@ -220,7 +224,7 @@ class LockPermit(AsyncPermit):
         # If this process was paused or the node lags, the lease may have been revoked since. The
         # key was put after `_created_at`, so this is an upper bound for both delays together.
         delay = clock() - self._created_at - holder.age_ms / 1_000
-        return delay <= _MAX_HANDOVER_DELAY_S
+        return delay <= max_delay
 
     async def _wait_until_first(self) -> None:
         # The queue must be read after each event. The predecessor may have been a waiter that gave

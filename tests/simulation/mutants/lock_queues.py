@@ -53,7 +53,7 @@ LOCK_QUEUES = (
         lambda _seed: test_lock_queue.test_late_response_does_not_grant_lock(
             "revoked", "suspended"
         ),
-        (Edit(LockPermit, "_poll_for_handover", "delay <= _MAX_HANDOVER_DELAY_S", "True"),),
+        (Edit(LockPermit, "_poll_for_handover", "delay <= max_delay", "True"),),
     ),
     Mutant(
         "any_holder_grants_lock",

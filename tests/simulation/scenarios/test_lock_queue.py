@@ -83,27 +83,31 @@ class Handover(NamedTuple):
 
 
 @contextmanager
-def prepare_handover() -> Iterator[Handover]:
+def prepare_handover(join_delay_us: int = 0) -> Iterator[Handover]:
     world = World(seed=1, names=["n1"])
     world.serve()
     with ClientProcess(world, "anna") as anna, ClientProcess(world, "ben") as ben:
         permit = anna.run(anna.kv.lock("job", ttl=600).acquire())
         ben.run(ben.kv.put("session", "opened"))
         waiter = ben.start(ben.kv.lock("job", ttl=600).acquire())
+        world.pause("n1")
+        world.run(join_delay_us)
+        world.resume("n1")
         world.run(500 * MS)
         item = max(anna.run(anna.kv.page("job/")).items, key=lambda item: item.create_revision)
         yield Handover(world, anna, ben, permit, waiter, item)
 
 
-def test_handover_takes_one_request() -> None:
+@pytest.mark.parametrize(("join_delay_ms", "reads"), [(0, 0), (60, 0), (200, 1)])
+def test_handover_needs_a_read_only_after_a_very_slow_join(join_delay_ms: int, reads: int) -> None:
     with (
-        prepare_handover() as (_world, anna, ben, permit, waiter, item),
+        prepare_handover(join_delay_ms * MS) as (_world, anna, ben, permit, waiter, item),
         patch.object(anna.engine, "begin", wraps=anna.engine.begin) as annas_requests,
         patch.object(ben.engine, "begin", wraps=ben.engine.begin) as bens_requests,
     ):
         anna.run(permit.release())
         assert ben.run(waiter).token == item.create_revision
-        assert (annas_requests.call_count, bens_requests.call_count) == (1, 0)
+        assert (annas_requests.call_count, bens_requests.call_count) == (1, reads)
 
 
 @pytest.mark.parametrize("delay", ["blocked", "suspended", "network"])
