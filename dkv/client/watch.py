@@ -21,7 +21,7 @@ from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, NamedTuple, Self
 
-from msgspec import Struct, convert
+from msgspec import Struct
 
 from dkv.client.concurrency.forks import keep_for_parent
 from dkv.client.engine.calls import LINEARIZABLE, Key, as_bytes, as_seconds
@@ -85,7 +85,7 @@ def _parse_poll(result: tuple[Any, ...]) -> _PollResult:
     entries = []
     next_revision = 0
     # An event is the last of its revision if the next event has another, so work backwards.
-    for change in reversed(convert(poll.events, list[WatchEvent])):
+    for change in map(WatchEvent.from_wire, reversed(poll.events)):
         revision = change.mod_revision
         event = to_event(change, revision != next_revision, change.prev_kv)
         version_id = revision * MAX_SUB_REVISIONS + change.sub_revision

@@ -59,6 +59,8 @@ class Cache:
             size: The result may end early, but only once it holds at least this many bytes.
             is_scan: Whether the versions are part of a range, which may be larger than the cache.
         """
+        if len(ids) == 1 and not is_scan:  # A watch usually reads one new version.
+            return [self.get(ids[0])]
         cached = list(map(self._versions.get, ids))
         if all(cached):
             return list(filter(None, cached))
