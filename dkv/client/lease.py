@@ -164,7 +164,7 @@ class AsyncLease:
         if self.inherited:
             return
         was_held = bool(self._tasks)
-        self._stop("it was revoked")
+        self._stop("this client has already released or revoked it")
         if not self._pending_cleanups():
             with suppress(RequestError):
                 self._cleanups = [self._kv._start_cleanup(calls.lease_revoke(self.id))]

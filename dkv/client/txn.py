@@ -67,7 +67,8 @@ class Compare:
     def __bool__(self) -> NoReturn:
         raise TypeError(
             "a transaction condition cannot be used as a boolean; pass `txn` a list of conditions "
-            "instead of using `and` or `a < x < b`"
+            "instead of using `and` or `a < x < b`, and write `if permit.remaining` instead of "
+            "`if permit.held`"
         )
 
 

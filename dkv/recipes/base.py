@@ -194,11 +194,11 @@ class AsyncBackgroundRecipe(ABC):
         """Wait until the recipe stops.
 
         Raises:
-            Invalid: It runs only in the parent of this forked process.
+            Invalid: It has not been started, or runs only in the parent of this forked process.
             Exception: The error that stopped it, if any.
         """
         await self._wait_until(lambda: not self.running)
-        self._check_not_inherited()
+        self._check_started()
         if self._error is not None:
             raise self._error
 
@@ -256,6 +256,15 @@ class AsyncBackgroundRecipe(ABC):
         if not condition():
             self._check_running()
         return True
+
+    def _check_started(self) -> None:
+        if self._task is None:
+            raise Invalid(
+                Code.BAD_REQUEST,
+                f"{self._description} has not been started; use it as a context manager, or call "
+                "`start()` first",
+            )
+        self._check_not_inherited()
 
     def _check_not_inherited(self) -> None:
         if self._is_inherited:

@@ -143,13 +143,13 @@ class BackgroundRecipe(Generic[InnerT]):
         """Wait until the recipe stops.
 
         Raises:
-            Invalid: It runs only in the parent of this forked process.
+            Invalid: It has not been started, or runs only in the parent of this forked process.
             Exception: The error that stopped it, if any.
         """
         # Closing the client is a normal way to stop.
         with suppress(Rejected):
             self._background.run(self._inner.wait_closed)
-        self._inner._check_not_inherited()
+        self._inner._check_started()
         if self.error is not None:
             raise self.error
 

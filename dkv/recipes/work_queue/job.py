@@ -112,6 +112,11 @@ class AsyncJob(BaseJob):
                 will be delivered again. Call `ack` again to find out which.
             Rejected: The cluster rejected one of `operations`. The job is still claimed.
         """
+        if not all(isinstance(operation, Do) for operation in operations):
+            raise TypeError(
+                '`ack` takes operations as separate arguments, as in ack(Do.put("a", "1")); '
+                "to pass a list, write ack(*operations)"
+            )
         if self._is_acknowledged:
             return
         try:

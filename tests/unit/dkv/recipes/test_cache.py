@@ -141,6 +141,8 @@ async def test_runs_from_start_until_the_client_closes(app: Application) -> None
     cache = app.create("Cache", "app/")
     with pytest.raises(Invalid, match="not loaded"):
         cache.get("a")
+    with pytest.raises(Invalid, match="has not been started"):
+        await invoke(cache.wait_closed)
     await invoke(cache.start)
     with pytest.raises(Invalid, match="already running"):
         await invoke(cache.start)

@@ -214,10 +214,12 @@ def test_only_its_permit_releases_a_shared_object(create: Callable[[Client], Bas
         with lock as permit:
             assert lock.acquire(0) is None
             old.release()
-            with pytest.raises(LeaseLost), old:
+            with pytest.raises(LeaseLost, match="already released"), old:
                 pytest.fail("entered the block of a released permit")
             with pytest.raises(Invalid, match=r"lock\.hold"), lock:
                 pytest.fail("entered a second block")
+            with pytest.raises(TypeError, match="remaining"):
+                bool(permit.held)
             assert kv.txn([permit.held])
             assert not kv.txn([old.held])
         assert not lock.locked()

@@ -141,6 +141,9 @@ def test_bad_arguments_are_rejected(kv: Client, queue: WorkQueue) -> None:
             call()
     with pytest.raises(TypeError, match="use WorkQueue"):
         AsyncWorkQueue(kv, "q")
+    queue.put("a")
+    with queue.claim() as job, pytest.raises(TypeError, match="separate arguments"):
+        job.ack([queue.put_operation("b")])
     with pytest.raises(Denied):
         WorkQueue(kv, "forbidden").worker(print).start()
 
