@@ -269,7 +269,8 @@ class Do:
             sequential: Append the revision and the change's index within it to the key. Such keys
                 are unique, and sort in the order of their creation.
             suffix: With `sequential`, what to append after that. A random suffix makes the key
-                unique across clusters, so that an import cannot overwrite it.
+                unique across clusters, so that it cannot collide with an imported key. If the key
+                exists, the transaction raises `ConditionFailed`.
 
         Returns:
             An operation whose result is 1.

@@ -55,7 +55,8 @@ class Job(BaseJob):
         """Count this attempt as failed, and move the job to the back of the queue with a delay.
 
         After `max_attempts` failures, the job moves to the dead-letter queue instead. This does
-        nothing if the claim has ended. If the request fails, the job counts as `interrupted`.
+        nothing if the claim has ended. If the move is rejected, the job stays claimed for the
+        delay. If its outcome is unknown, the job may count as `interrupted`.
 
         Args:
             delay: Seconds before the job can be claimed again. The cluster raises any delay but 0
@@ -240,7 +241,7 @@ class WorkQueue:
                 acknowledged. If it raises, the error is logged and the job is retried. It should
                 stop when `job.lost` is set.
             concurrency: The maximum number of jobs in progress. A job that was `interrupted` runs
-                alone, in case it crashes the process.
+                alone at first, in case it crashes the process.
             shutdown_timeout: Seconds for which closing the worker waits for jobs in progress,
                 before it sets their `lost` events and releases them.
 

@@ -12,6 +12,8 @@ from dkv.recipes.work_queue.retry_policy import RetryPolicy
 _DELAYED = b"waiting for a retry"
 # If a claim is lost, the cluster is probably unreachable, so its release is not worth a long wait.
 _LOST_RELEASE_TIMEOUT_S = 0.5
+# A rejection may persist, so the job waits even if its queue has no retry delay.
+_MIN_DELAY_AFTER_REJECTION_S = 2.0
 
 
 class Claim:
@@ -25,7 +27,8 @@ class Claim:
       0, because the cause may be another job, an outage, or a copy of the queue. Only
       `start_attempt` raises it, which a worker calls once the job is its only one.
     - Every write after `acquire` is conditional on `held`.
-    - Every way of ending the claim revokes its lease, even if the caller is cancelled.
+    - Every way of ending the claim revokes its lease, even if the caller is cancelled. If a move
+      is rejected, that happens only after the job's delay.
 
     Args:
         kv: The client.
@@ -38,7 +41,7 @@ class Claim:
         value: The job's value.
         was_interrupted: Whether an earlier claim at this position was interrupted.
         crashes: How many of those interruptions count as failures.
-        has_ended: Whether `release` or `revoke` has been called.
+        has_ended: Whether the job has been acknowledged, failed, released or interrupted.
         is_cancelled: Set by a worker when it cancels the handler. However that then ends, the job
             has neither finished nor failed.
     """
@@ -111,23 +114,38 @@ class Claim:
         await self.release()
         return False
 
-    async def move_to_back(self, delay: float) -> None:
-        """Count a failure, and move the job to the back of its queue with a delay in seconds."""
-        target = self.keys.moved_to(self.keys.queue, self.revision, self.failures + 1)
+    async def move_to_back(self, failures: int, delay: float) -> None:
+        """Move the job to the back of its queue, with a failure count and a delay in seconds."""
+        target = self.keys.moved_to(self.keys.queue, self.revision, failures)
         operations = []
         if delay:
             # The delay is a claim that nobody renews, so it does not depend on any client's clock.
             lease = self._kv.lease(delay).id
             operations = [Do.lease_grant(lease, delay), Do.put(target.claim, _DELAYED, lease=lease)]
-        await self._move(target, *operations)
-
-    async def move_to_dead_letters(self, reason: str) -> None:
-        """Move the job to the dead-letter queue, and log the reason."""
-        queue = self.policy.dead_letter_queue
-        if await self._move(self.keys.moved_to(queue, self.revision, failures=0)):
-            logger.error(
-                "moved %s to dead-letter queue %r: %s", self.keys.description, queue.name, reason
+        try:
+            await self._move(target, *operations)
+        except Rejected as error:
+            logger.warning(
+                "cannot move %s, so it stays claimed until its retry: %s",
+                self.keys.description,
+                error,
             )
+            self.has_ended = True
+            # If the client closes, now or during the delay, the claim expires instead.
+            with suppress(Rejected):
+                self._kv.create_task(self._move_later(target, delay))
+
+    async def move_to_dead_letters(self, failures: int) -> None:
+        """Move the job to the dead-letter queue, or to the back if that is rejected."""
+        queue = self.policy.dead_letter_queue
+        move = f"{self.keys.description} to dead-letter queue {queue.name!r}"
+        try:
+            if await self._move(self.keys.moved_to(queue, self.revision, failures=0)):
+                logger.error("moved %s: attempt %d failed or was interrupted", move, failures)
+        except Rejected as error:
+            logger.error("cannot move %s, and will try again later: %s", move, error)
+            delay = max(self.policy.delay_after(failures), _MIN_DELAY_AFTER_REJECTION_S)
+            await self.move_to_back(failures, delay)
 
     async def release(self) -> None:
         """End the claim as if it had not been made. In an outage, continue in the background."""
@@ -175,15 +193,30 @@ class Claim:
         return Do.put(self.keys.attempts, b"%04d" % count)
 
     async def _move(self, target: JobKeys, *operations: Do) -> bool:
+        """Return whether the job was moved. This ends the claim, unless it raises `Rejected`."""
         keys = self.keys
         deletes = [Do.delete(key) for key in (keys.job, keys.claim, keys.attempts)]
         # A job that an operator has deleted must not come back.
         put = Do.txn([If.exists(keys.job)], [Do.put(target.job, self.value), *operations])
         try:
             outcome = await self._kv.txn([self.held], [put, *deletes])
-        finally:
-            await self.revoke()
+        except (Exception, asyncio.CancelledError) as error:
+            if not isinstance(error, Rejected):
+                await self.revoke()
+            raise
+        await self.revoke()
         return bool(outcome and outcome.results[0])
+
+    async def _move_later(self, target: JobKeys, delay: float) -> None:
+        """Hold the claim for the delay, after which the move needs no lease and no space."""
+        await asyncio.sleep(max(delay, _MIN_DELAY_AFTER_REJECTION_S))
+        try:
+            await self._move(target)
+        except RequestError as error:
+            logger.warning("cannot record the failure of %s: %s", self.keys.description, error)
+            await self._undo()
+        else:
+            await self.lease.revoke()
 
     async def _undo(self) -> None:
         """Restore the attempts key, and revoke the lease.

@@ -136,7 +136,8 @@ class AsyncJob(BaseJob):
         """Count this attempt as failed, and move the job to the back of the queue with a delay.
 
         After `max_attempts` failures, the job moves to the dead-letter queue instead. This does
-        nothing if the claim has ended. If the request fails, the job counts as `interrupted`.
+        nothing if the claim has ended. If the move is rejected, the job stays claimed for the
+        delay. If its outcome is unknown, the job may count as `interrupted`.
 
         Args:
             delay: Seconds before the job can be claimed again. The cluster raises any delay but 0
@@ -153,10 +154,9 @@ class AsyncJob(BaseJob):
             return
         try:
             if self._claim.policy.is_exhausted(self.attempt):
-                reason = f"attempt {self.attempt} failed"
-                await self._claim.move_to_dead_letters(reason)
+                await self._claim.move_to_dead_letters(self.attempt)
             else:
-                await self._claim.move_to_back(delay)
+                await self._claim.move_to_back(self.attempt, delay)
         except RequestError as error:
             logger.warning("cannot record the failure of %s: %s", self._description, error)
 

@@ -2,7 +2,7 @@
 
     NAME/.jobs/POSITION      the job's value
     NAME/.claims/POSITION    exists, with a lease, while the job is claimed or waits for a retry
-    NAME/.attempts/ID        exists while the job is claimed, or was interrupted (see `Claim`)
+    NAME/.attempts/POSITION  exists while the job is claimed, or was interrupted (see `Claim`)
     NAME/.workers/LEASE      the lock on which idle workers wait
 
 A position starts with a revision in hexadecimal, so key order is queue order. A job's id is its
@@ -65,7 +65,7 @@ class JobKeys:
         self.earlier_failures = int(count) if count.isdigit() else 0
         self.job = queue.jobs + position
         self.claim = queue.claims + position
-        self.attempts = queue.attempts + self.id
+        self.attempts = queue.attempts + position
 
     @property
     def description(self) -> str:

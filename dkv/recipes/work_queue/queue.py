@@ -165,7 +165,7 @@ class AsyncWorkQueue:
                 acknowledged. If it raises, the error is logged and the job is retried. It is
                 cancelled if the claim expires.
             concurrency: The maximum number of jobs in progress. A job that was `interrupted` runs
-                alone, in case it crashes the process.
+                alone at first, in case it crashes the process.
             shutdown_timeout: Seconds for which closing the worker waits for jobs in progress,
                 before it cancels their handlers and releases them.
 
@@ -288,13 +288,12 @@ class AsyncWorkQueue:
         return next((job for job in jobs if job.claim not in claimed), None)
 
     async def _try_claim(self, keys: JobKeys) -> Claim | None:
-        """Claim a job. Return None if it is taken, or has crashed in its last attempt."""
+        """Claim a job. Return None if it is taken, or has no attempts left."""
         claim = Claim(self._kv, keys, self._ttl, self._policy)
         if not await claim.acquire():
             return None
-        if claim.crashes and self._policy.is_exhausted(claim.failures):
-            reason = f"its worker died or lost the claim in attempt {claim.failures}"
-            await claim.move_to_dead_letters(reason)
+        if self._policy.is_exhausted(claim.failures):
+            await claim.move_to_dead_letters(claim.failures)
             return None
         return claim
 

@@ -2,10 +2,15 @@
 
 If a process dies, any of its jobs may be the cause. So a job that was interrupted runs alone, and
 only a further interruption counts as its failure.
+
+Handlers may wait for each other's jobs, so this isolation has a timeout. A crash after the timeout
+still counts, or a slow job could crash workers forever. It also doubles the timeout, so that slow
+jobs are eventually separated too.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
@@ -16,6 +21,8 @@ from dkv.recipes.work_queue.job import AsyncJob
 from dkv.recipes.work_queue.retry_policy import check_count, check_seconds
 
 _LEASE_LIMIT_RETRY_S = 5.0
+_ISOLATION_TIMEOUT_S = 60.0
+_MAX_ISOLATION_DOUBLINGS = 10
 # The workers of an event loop die together, so they take turns with their interrupted jobs.
 _isolation_locks: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = (
     WeakValueDictionary()
@@ -60,8 +67,10 @@ class AsyncWorker(AsyncBackgroundRecipe):
         try:
             while True:
                 claim = await self._reserve()
-                self._start_job(claim)
-                while len(self._jobs) >= (1 if claim.was_interrupted else self._concurrency):
+                task = self._start_job(claim)
+                if claim.was_interrupted and self._concurrency > 1:
+                    await self._pause_claiming(claim, task)
+                while len(self._jobs) >= self._concurrency:
                     await asyncio.wait(self._jobs, return_when=asyncio.FIRST_COMPLETED)
         finally:
             await self._finish_jobs()
@@ -78,19 +87,36 @@ class AsyncWorker(AsyncBackgroundRecipe):
                 logger.warning("%s cannot claim a job: %s", self._description, error)
             await asyncio.sleep(_LEASE_LIMIT_RETRY_S)
 
-    def _start_job(self, claim: Claim) -> None:
+    def _start_job(self, claim: Claim) -> asyncio.Task[None]:
         if claim.was_interrupted:
             task = self._kv.create_task(self._process_alone(claim, list(self._jobs)))
         else:
             task = self._kv.create_task(self._process(claim))
         self._jobs[task] = claim
         task.add_done_callback(self._jobs.pop)
+        return task
+
+    async def _pause_claiming(self, claim: Claim, task: asyncio.Task[None]) -> None:
+        # The job may spend one timeout waiting for its turn.
+        await asyncio.wait([task], timeout=2 * _isolation_timeout(claim))
+        if not task.done():
+            logger.warning(
+                "%s is taking too long, and no longer runs alone", claim.keys.description
+            )
 
     async def _process_alone(self, claim: Claim, earlier_tasks: list[asyncio.Task[None]]) -> None:
         logger.warning("%s was interrupted, and will run alone", claim.keys.description)
-        if earlier_tasks:
-            await asyncio.wait(earlier_tasks)
-        async with _isolation_locks.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
+        lock = _isolation_locks.setdefault(asyncio.get_running_loop(), asyncio.Lock())
+        async with AsyncExitStack() as stack:
+            try:
+                async with asyncio.timeout(_isolation_timeout(claim)):
+                    if earlier_tasks:
+                        await asyncio.wait(earlier_tasks)
+                    await stack.enter_async_context(lock)
+            except TimeoutError:
+                logger.warning(
+                    "%s cannot run alone: other jobs take too long", claim.keys.description
+                )
             await self._process(claim)
 
     async def _process(self, claim: Claim) -> None:
@@ -138,6 +164,10 @@ class AsyncWorker(AsyncBackgroundRecipe):
             # A task that was cancelled before it started the attempt has not released its job.
             for claim in claims:
                 await claim.release()
+
+
+def _isolation_timeout(claim: Claim) -> float:
+    return _ISOLATION_TIMEOUT_S * 2.0 ** min(claim.crashes, _MAX_ISOLATION_DOUBLINGS)
 
 
 def _cancel_once(task: asyncio.Task[None], claim: Claim) -> None:

@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-from dkv.client import Do, RequestError
+from dkv.client import ConditionFailed, Do, RequestError
 from dkv.limits import SECOND
 from dkv.recipes import AsyncJob, AsyncWorkQueue
 from tests.support.simulator.client_process import ClientProcess
@@ -65,6 +65,34 @@ def test_failing_job_backs_off_and_becomes_a_dead_letter(world: World, app: Clie
     assert (dead.id, dead.text, dead.attempt) == (job_id, "job", 1)
     assert [int(later - earlier) for earlier, later in pairwise(times)] == [2, 4, 5]
     assert app.run(queue.count()) == 0
+
+
+def test_job_backs_off_at_the_lease_limit(
+    world: World, app: ClientProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dkv.kv.txn.MAX_LEASES", 1)
+    queue = AsyncWorkQueue(app.kv, "q", ttl=2)
+    app.run(queue.put("job"))
+    app.run(app.run(queue.claim()).retry(4))
+    world.run(3 * SECOND)
+    assert app.run(queue.claim(timeout=0)) is None
+    world.run(2 * SECOND)
+    job = app.run(queue.claim(timeout=0))
+    assert (job.attempt, job.interrupted) == (2, False)
+
+
+@pytest.mark.parametrize("max_attempts", [1, 2])
+def test_job_that_cannot_be_moved_waits_and_keeps_its_attempts(
+    world: World, app: ClientProcess, monkeypatch: pytest.MonkeyPatch, max_attempts: int
+) -> None:
+    # This makes the target key of every move too long.
+    monkeypatch.setattr("dkv.recipes.work_queue.keys._RETRY_SEPARATOR", b"-" * 10_000)
+    queue = AsyncWorkQueue(app.kv, "q", max_attempts=max_attempts, retry_delay=0)
+    app.run(queue.put("job"))
+    app.run(app.run(queue.claim()).retry())
+    assert app.run(queue.claim(timeout=1)) is None
+    job = app.run(queue.claim())
+    assert (job.attempt, job.interrupted) == (1, False)
 
 
 def test_dead_letters_are_retried_forever(app: ClientProcess, queue: AsyncWorkQueue) -> None:
@@ -128,6 +156,57 @@ def test_interrupted_job_does_not_overlap_with_others(world: World, app: ClientP
     app.run(queue.worker(handle, concurrency=4).start())
     world.run(SECOND)
     assert "".join(events) == "aabbcdcd"
+
+
+@pytest.fixture
+def short_isolation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dkv.recipes.work_queue.worker._ISOLATION_TIMEOUT_S", 0.5)
+
+
+@pytest.mark.usefixtures("short_isolation")
+@pytest.mark.parametrize(
+    ("names", "interrupted"), [("qq", [True, False]), ("qq", [False, True]), ("qr", [True, True])]
+)
+def test_jobs_that_wait_for_each_other_finish_after_an_interruption(
+    world: World, app: ClientProcess, names: str, interrupted: list[bool]
+) -> None:
+    barrier = asyncio.Barrier(2)
+    queues = {name: AsyncWorkQueue(app.kv, name) for name in names}
+    for name, is_interrupted in zip(names, interrupted, strict=True):
+        job_id = app.run(queues[name].put("job"))
+        if is_interrupted:
+            app.run(app.kv.put(f"{name}/.attempts/{job_id}", "0"))
+    for queue in queues.values():
+        app.run(queue.worker(lambda _job: barrier.wait(), concurrency=2).start())
+    world.run(2 * SECOND)
+    assert not any(app.run(queue.count()) for queue in queues.values())
+
+
+@pytest.mark.ci
+@pytest.mark.usefixtures("short_isolation")
+def test_slow_job_that_crashes_is_separated_from_another_slow_job(
+    world: World, app: ClientProcess
+) -> None:
+    crashed = asyncio.Event()
+
+    async def handle(job: AsyncJob) -> None:
+        await asyncio.sleep(1.2 if job.text == "poison" else 4)
+        if job.text == "poison":
+            crashed.set()
+            await asyncio.Event().wait()
+
+    queue = AsyncWorkQueue(app.kv, "q", max_attempts=3)
+    for value in ("slow", "poison"):
+        app.run(queue.put(value))
+    for restart in range(4):
+        crashed.clear()
+        with ClientProcess(world, f"worker-{restart}") as process:
+            worker = AsyncWorkQueue(process.kv, "q", ttl=2).worker(handle, concurrency=2)
+            process.start(worker.start())
+            world.run_until(crashed.is_set)
+        world.run(3 * SECOND)
+    assert app.run(drain(queue)) == []
+    assert app.run(drain(queue.dead_letters)) == ["poison"]
 
 
 @pytest.mark.parametrize("closes_client", [False, True])
@@ -222,11 +301,21 @@ def test_imported_and_new_jobs_with_equal_revisions_are_all_delivered(
     assert sorted(app.run(drain(queue))) == list("abcdef")
 
 
+def test_duplicate_from_a_repeated_import_has_its_own_attempts(app: ClientProcess) -> None:
+    queue = AsyncWorkQueue(app.kv, "q")
+    job_id = app.run(queue.put("job"))
+    app.run(app.run(queue.claim()).retry(0))
+    app.run(app.kv.put(f"q/.jobs/{job_id}", "job"))
+    jobs = [app.run(queue.claim()) for _ in range(2)]
+    assert [(job.attempt, job.interrupted) for job in jobs] == [(1, False), (2, False)]
+
+
 def test_sequential_put_does_not_overwrite_an_imported_key(app: ClientProcess) -> None:
     revision = app.run(app.kv.txn(then=[Do.put("other", "")])).revision
     key = b"log/%016x-000.x" % (revision + 2)
     app.run(app.kv.put(key, "imported"))
-    app.run(app.kv.txn(then=[Do.put("log/", "new", sequential=True, suffix=".x")]))
-    assert [item.key for item in app.run(app.kv.page("log/")).items] == [key, key + b"+"]
+    with pytest.raises(ConditionFailed):
+        app.run(app.kv.txn(then=[Do.put("log/", "new", sequential=True, suffix=".x")]))
+    assert [item.text for item in app.run(app.kv.page("log/")).items] == ["imported"]
     with pytest.raises(RequestError, match="conflicting put options"):
         app.run(app.kv.txn(then=[Do.put("log/", "", suffix=".x")]))

@@ -50,7 +50,7 @@ class WorkQueueWorkload(Workload):
         async with await queue.claim() as job:
             await job.retry(0)
         # This marks the job as interrupted, with fewer cancellation points than another claim.
-        await client.kv.put(f"emails/.attempts/{job.id}", "0")
+        await client.kv.put(f"emails/.attempts/{job.token:016x}.1-retry-{job.id}", "0")
         async with await queue.claim() as job:
             await self._acknowledge(job)
         await self._produce(delay=0, producer=client)

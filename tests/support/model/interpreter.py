@@ -150,8 +150,7 @@ class Interpreter:
         reject_if(suffix and not flags["sequential"], "invalid")
         if flags["sequential"]:
             key += f"{self._revision:016x}-{len(self.changes):03x}".encode() + suffix
-            while self._get_for_write(key).version:
-                key += b"+"
+            self._check_revision(key, 0)
         old = self._get_for_write(key)
         reject_if(lease in self._revoked, CONFLICT)
         self._check_revision(key, expected)

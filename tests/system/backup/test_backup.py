@@ -10,16 +10,19 @@ from collections.abc import Iterable
 from io import TextIOWrapper
 from pathlib import Path
 
+import pytest
+
 from dkv.client import Client, Item
 from dkv.errors import ExitCode
 from dkv.kv.revision_gaps import FIXED_JUMP
 from dkv.kv.state import MAX_RECENT_HASHES
 from dkv.protocol import ops
+from dkv.recipes import WorkQueue
 from dkv_cli.exit_codes import Exit
 from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.restore import restore, restore_cluster
-from tests.support.waiting import wait_until
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 
 class BackgroundWriter:
@@ -119,6 +122,42 @@ def test_backup_taken_under_load_restores_to_the_same_hash(
         new_cluster.stop("n2")
         new_cluster.start("n2")
         new_cluster.wait_serving("n2")
+
+
+@pytest.mark.nightly
+def test_work_queue_continues_after_a_restore(node: Cluster, tmp_path: Path) -> None:
+    with node.client() as kv:
+        queue = WorkQueue(kv, "q")
+        ids = {value: queue.put(value) for value in ("dead", "claimed", "delayed", "waiting")}
+        WorkQueue(kv, "q", max_attempts=1).claim().retry()
+        with queue.claim() as old_job:
+            queue.claim().retry(3_600)
+            assert Ctl(node, tmp_path).run("snapshot", "save", "a.dkv").code == Exit.OK
+    with Cluster(tmp_path / "new") as new_cluster:
+        restore_cluster(new_cluster, tmp_path / "a.dkv")
+        new_cluster.start()
+        new_cluster.wait_serving()
+        with new_cluster.client() as kv:
+            queue = WorkQueue(kv, "q")
+            ids["new"] = queue.put("new")
+            assert ids["new"] > ids["waiting"]
+
+            def finish_job(source: WorkQueue) -> tuple[str, int, bool]:
+                job = source.claim(WAIT_TIMEOUT_S)
+                assert job is not None
+                assert job.id == ids[job.text]
+                assert job.token > old_job.token
+                job.ack()
+                return job.text, job.attempt, job.interrupted
+
+            finished = {finish_job(queue) for _ in range(3)}
+            assert finished == {("waiting", 1, False), ("new", 1, False), ("claimed", 1, True)}
+            assert queue.claim(timeout=0) is None
+            (delay,) = kv.list("q/.claims/")
+            kv.lease_revoke(delay.lease)
+            assert finish_job(queue) == ("delayed", 2, False)
+            assert finish_job(queue.dead_letters) == ("dead", 1, False)
+            assert kv.count("q/") == 0
 
 
 def test_backup_with_a_flipped_bit_is_rejected(node: Cluster, tmp_path: Path) -> None:

@@ -494,10 +494,24 @@ def test_a_claim_names_its_worker(kv: Client, queue: WorkQueue) -> None:
         assert [item.text for item in kv.list("q/.claims/")] == [kv.default_lock_value()]
 
 
-def test_job_is_kept_if_its_dead_letter_queue_is_forbidden(kv: Client) -> None:
-    queue = WorkQueue(kv, "q", ttl=TTL_S, max_attempts=1, dead_letter_queue="forbidden")
-    queue.put("a")
-    with pytest.raises(Denied), queue.worker(Job.retry) as worker:
-        worker.wait_closed()
+@pytest.mark.parametrize("crashes", [False, True])
+def test_forbidden_dead_letter_queue_keeps_the_job_and_stops_no_worker(
+    cluster: MemoryCluster, kv: Client, caplog: pytest.LogCaptureFixture, crashes: bool
+) -> None:
+    queue = WorkQueue(
+        kv, "q", ttl=TTL_S, max_attempts=1, retry_delay=0, dead_letter_queue="forbidden"
+    )
+    queue.put("bad")
+    if crashes:
+        for _ in range(2):
+            queue.claim()
+            revoke_claim(kv)
+    else:
+        queue.claim().retry()
+    for _ in range(2):
+        queue.put("good")
+        assert drain(queue) == ["good"]
+        cluster.advance(6)
+    assert "dead-letter queue 'forbidden', and will try again" in caplog.text
     corrected = WorkQueue(kv, "q", ttl=TTL_S, max_attempts=1)
-    assert (drain(corrected), drain(corrected.dead_letters)) == ([], ["a"])
+    assert (drain(corrected), drain(corrected.dead_letters)) == ([], ["bad"])
