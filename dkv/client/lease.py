@@ -6,7 +6,6 @@ acknowledged renewal, and relies on only 90 % of the TTL, to allow for clock dri
 """
 
 import asyncio
-import os
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from typing import Any, Literal, Self
@@ -18,6 +17,7 @@ from dkv.client.tracing import background_work
 from dkv.client.txn import Do, Outcome, generate_lease_id
 from dkv.client.watch import RETRY_DELAY_S
 from dkv.errors import Code, LeaseLost, RequestError
+from dkv.host.process_identity import current_process
 
 _SAFE_TTL_FRACTION = 0.9
 _RENEWALS_PER_TTL = 3
@@ -38,11 +38,11 @@ class AsyncLossEvent(asyncio.Event):
 
     def __init__(self) -> None:
         super().__init__()
-        self._pid = os.getpid()
+        self._owner_process = current_process()
 
     def is_set(self) -> bool:
         """Return whether the event is set, or was created before a fork."""
-        return super().is_set() or self._pid != os.getpid()
+        return super().is_set() or self._owner_process != current_process()
 
     async def wait(self) -> Literal[True]:
         """Wait until `is_set` is true."""
@@ -82,7 +82,7 @@ class AsyncLease:
         # A nonzero `lease` is the id of an existing lease, which is renewed instead of granted.
         self._exists = bool(lease)
         self._is_owner = not lease
-        self._pid = os.getpid()
+        self._owner_process = current_process()
         # When the last acknowledged renewal was sent.
         self._renewed_at = 0.0
         # The background tasks. The list is empty unless the lease is held.
@@ -102,7 +102,7 @@ class AsyncLease:
     @property
     def inherited(self) -> bool:
         """Whether this process is a forked child of the holder, and so does not hold the lease."""
-        return self._pid != os.getpid()
+        return self._owner_process != current_process()
 
     @property
     def remaining(self) -> float:

@@ -6,7 +6,6 @@ is never held again, and a forked child holds none of its parent's permits.
 """
 
 import asyncio
-import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -18,6 +17,7 @@ from dkv.client.engine.calls import as_seconds
 from dkv.client.lease import AsyncLossEvent
 from dkv.client.txn import Compare
 from dkv.errors import Code, Invalid, LeaseLost, LockTimeout
+from dkv.host.process_identity import current_process
 
 
 class AsyncPermit(ABC):
@@ -32,7 +32,7 @@ class AsyncPermit(ABC):
         self.token = 0
         self.lost: asyncio.Event = AsyncLossEvent()
         self._description = description
-        self._pid = os.getpid()
+        self._owner_process = current_process()
         # This is set when the permit is handed out, so failed attempts report no loss.
         self._on_lost: Callable[[Any], object] | None = None
         self._is_released = False
@@ -52,7 +52,7 @@ class AsyncPermit(ABC):
         Raises:
             LeaseLost: The permit belongs to the parent process.
         """
-        if self._pid != os.getpid():
+        if self._owner_process != current_process():
             self.check()
         return self._fence()
 
@@ -82,7 +82,7 @@ class AsyncPermit(ABC):
         The release continues if the caller is cancelled. If the cluster is unreachable, nothing is
         raised, and the permit expires after its TTL.
         """
-        if self._has_finished_release or self._pid != os.getpid():
+        if self._has_finished_release or self._owner_process != current_process():
             return
         self._is_released = True
         await self._revoke()
@@ -113,7 +113,7 @@ class AsyncPermit(ABC):
 
     def _known_loss(self) -> str:
         """Return why this process has lost the permit, or "" if it holds or has released it."""
-        if not self._is_released and self._pid == os.getpid():
+        if not self._is_released and self._owner_process == current_process():
             try:
                 self.check()
             except LeaseLost as loss:

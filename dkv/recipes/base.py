@@ -3,7 +3,6 @@
 import asyncio
 import inspect
 import logging
-import os
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -22,6 +21,7 @@ from dkv.client import (
     Uncertain,
     background_work,
 )
+from dkv.host.process_identity import current_process
 
 logger = logging.getLogger("dkv.recipes")
 
@@ -111,7 +111,7 @@ class AsyncBackgroundRecipe(ABC):
         self._kv = kv
         self._description = description
         self._task: asyncio.Task[None] | None = None
-        self._pid = 0
+        self._owner_process = current_process()
         # The runner of a blocking recipe, whose thread would stop if it were garbage collected.
         self._runner: BackgroundRunner | None = None
         self._is_ready = False
@@ -126,12 +126,16 @@ class AsyncBackgroundRecipe(ABC):
     @property
     def running(self) -> bool:
         """Whether the recipe has started in this process, and has not stopped."""
-        return self._task is not None and not self._task.done() and self._pid == os.getpid()
+        return (
+            self._task is not None
+            and not self._task.done()
+            and self._owner_process == current_process()
+        )
 
     @property
     def _is_inherited(self) -> bool:
         """Whether the recipe was running at a fork, and this child has not started or closed it."""
-        if self._pid == os.getpid() or self._task is None:
+        if self._owner_process == current_process() or self._task is None:
             return False
         return self._is_ready and not self._is_closed and not self._task.done()
 
@@ -171,7 +175,7 @@ class AsyncBackgroundRecipe(ABC):
         self._changed = asyncio.Event()
         self._task = self._kv.create_task(self._run_and_record_error())
         self._task.add_done_callback(lambda _task: self._notify())
-        self._pid = os.getpid()
+        self._owner_process = current_process()
 
     async def close(self) -> None:
         """Stop the recipe and wait for its cleanup, which continues if the caller is cancelled."""

@@ -31,6 +31,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Self
 
 from dkv.client import AsyncClient, AsyncWatch, Client, Code, Event, Invalid, Rejected
+from dkv.host.process_identity import ProcessIdentity, current_process
 from dkv.recipes.base import (
     RETRY_DELAY_S,
     TRANSIENT_ERRORS,
@@ -63,7 +64,7 @@ _CHUNK_EVENTS = 500
 _MAX_SLEEP_S = 1.0
 
 # Set while a thread runs a callback. A plain flag would stay set if the callback forks.
-_callback_pid = ContextVar("callback_pid", default=0)
+_callback_process: ContextVar[ProcessIdentity | None] = ContextVar("callback_process", default=None)
 # The descriptions of the running caches that have `on_change`, by the cache's `id`.
 _pending_fork_warnings: dict[int, str] = {}
 
@@ -93,7 +94,7 @@ def _is_in_event_loop() -> bool:
 
 def _run_callback(callback: Callable[..., object], *args: object) -> object:
     """Call application code on a new thread, whose reads must not wait for the cache."""
-    _callback_pid.set(os.getpid())
+    _callback_process.set(current_process())
     return callback(*args)
 
 
@@ -552,7 +553,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         if self._inner._is_inherited:
             # Gunicorn applies gevent's patches after the fork, and callbacks then need greenlets.
             self._inner._invoke = in_thread(self._background, _run_callback)
-        elif not self._inner._is_catching_up or _callback_pid.get() == os.getpid():
+        elif not self._inner._is_catching_up or _callback_process.get() == current_process():
             return
         try:
             self._background.run(self._inner._catch_up)

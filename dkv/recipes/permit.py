@@ -84,9 +84,11 @@ class SharedPermit(AsyncPermit):
             )
         except RequestError:
             return True  # The lease was valid when the block finished.
+        else:
+            # A release by another task may have overtaken the read.
+            return outcome.succeeded or (self._is_released and not self.lost.is_set())
         finally:
             await self.release()
-        return outcome.succeeded
 
     async def _revoke(self) -> None:
         self._stop_watching()

@@ -16,8 +16,8 @@ release wakes one waiter, which in turn wakes the next when it leaves the line. 
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from dkv.client import (
@@ -220,7 +220,8 @@ class Contender:
         if (place := await self._line.waiters.acquire(self._time_left())) is None:
             return None
         try:
-            return await self._wait_for_room(place)
+            with _release_on_close(self._kv, place):
+                return await self._wait_for_room(place)
         finally:
             await _clean_up(place.release())
 
@@ -268,6 +269,23 @@ class Contender:
         if (permit := self._pending) is not None:
             self._pending = None
             await _clean_up(permit.release())
+
+
+@contextmanager
+def _release_on_close(kv: AsyncClient, place: AsyncPermit) -> Iterator[None]:
+    """Leave the line if the client closes, instead of blocking it until the place expires."""
+
+    async def release_when_cancelled() -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        await place.release()
+
+    # A closing client lets its own tasks clean up, but rejects the later requests of others.
+    task = kv.create_task(release_when_cancelled())
+    try:
+        yield
+    finally:
+        task.cancel()
 
 
 async def _clean_up(revocation: Awaitable[None]) -> None:

@@ -1,9 +1,10 @@
 """Carry a permit from a lock's `__enter__` to its `__exit__`."""
 
-import os
+import threading
 from typing import Generic, TypeVar
 
 from dkv.errors import Code, Invalid
+from dkv.host.process_identity import ProcessIdentity, current_process
 
 PermitT = TypeVar("PermitT")
 
@@ -11,7 +12,9 @@ PermitT = TypeVar("PermitT")
 class Block(Generic[PermitT]):
     """One `with` statement. Its permit is None while it waits."""
 
-    permit: PermitT | None = None
+    def __init__(self) -> None:
+        self.permit: PermitT | None = None
+        self.thread = threading.current_thread()
 
 
 class BlockSlot(Generic[PermitT]):
@@ -23,11 +26,11 @@ class BlockSlot(Generic[PermitT]):
 
     def __init__(self, description: str) -> None:
         self._description = description
-        self._block_by_pid: dict[int, Block[PermitT]] = {}
+        self._block_by_process: dict[ProcessIdentity, Block[PermitT]] = {}
 
     def occupy(self, block: Block[PermitT]) -> None:
         """Store a block atomically. Raise `Invalid` if there is another."""
-        if self._block_by_pid.setdefault(os.getpid(), block) is not block:
+        if self._block_by_process.setdefault(current_process(), block) is not block:
             raise Invalid(
                 Code.BAD_REQUEST,
                 f"another `with` statement is using this object for {self._description}; to share "
@@ -36,10 +39,20 @@ class BlockSlot(Generic[PermitT]):
 
     def vacate(self, block: Block[PermitT]) -> None:
         """Remove a block, if it is the current one."""
-        if self._block_by_pid.get(os.getpid()) is block:
-            del self._block_by_pid[os.getpid()]
+        if self._block_by_process.get(current_process()) is block:
+            del self._block_by_process[current_process()]
 
     def pop_permit(self) -> PermitT | None:
         """Remove the current block, and return its permit. A parent process's block has none."""
-        block = self._block_by_pid.pop(os.getpid(), None)
-        return block.permit if block else None
+        block = self._block_by_process.get(current_process())
+        if block is None or self._is_leaving_inherited_block(block):
+            return None
+        self.vacate(block)
+        return block.permit
+
+    def _is_leaving_inherited_block(self, current: Block[PermitT]) -> bool:
+        """Return whether this thread entered a block before a fork, and another has `current`."""
+        return any(
+            block.thread is not current.thread and block.thread is threading.current_thread()
+            for block in self._block_by_process.copy().values()
+        )

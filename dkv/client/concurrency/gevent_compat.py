@@ -14,7 +14,6 @@ for gevent again.
 """
 
 import _queue
-import os
 import select
 import sys
 import threading
@@ -26,6 +25,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from dkv.host.polling import MAX_SLEEP_S, MIN_SLEEP_S, POLL_FUNCTION
+from dkv.host.process_identity import current_process
 
 
 def _gevent() -> Any:
@@ -189,8 +189,8 @@ class LossEvent(SharedEvent):
 
     def __init__(self) -> None:
         super().__init__()
-        self._pid = os.getpid()
+        self._owner_process = current_process()
 
     def is_set(self) -> bool:
         """Return whether the event is set, or was created before a fork."""
-        return super().is_set() or self._pid != os.getpid()
+        return super().is_set() or self._owner_process != current_process()

@@ -5,9 +5,10 @@ application may configure or terminate.
 """
 
 import itertools
-import os
 
 import zmq
+
+from dkv.host.process_identity import ProcessIdentity, current_process
 
 Socket = zmq.Socket[bytes]
 
@@ -47,8 +48,8 @@ class _SharedContext:
             self.context.destroy()
 
 
-# The latest context by process id. A forked child has none of the threads of its parent's context.
-_contexts: dict[int, _SharedContext] = {}
+# The latest context by process. A forked child has none of the threads of its parent's context.
+_contexts: dict[ProcessIdentity, _SharedContext] = {}
 
 
 class SocketFactory:
@@ -68,11 +69,11 @@ class SocketFactory:
 
         Threads that race may each create a context, which is harmless.
         """
-        self._shared = _contexts.get(os.getpid())
+        self._shared = _contexts.get(current_process())
         if self._shared is None or not self._shared.join(self):
             self._shared = _SharedContext()
             self._shared.join(self)
-            _contexts[os.getpid()] = self._shared
+            _contexts[current_process()] = self._shared
 
     def create(self, socket_type: int) -> Socket:
         """Return a new socket, which the caller may close at any time.

@@ -204,3 +204,86 @@ with jobs.worker(handle, shutdown_timeout=30) as worker:
 print(jobs.count(), logs)
 """)
     assert output == ["child", "1 []", "0 []"]
+
+
+def test_async_cache_reports_old_contents_until_it_has_caught_up(run: Run) -> None:
+    output = run("""
+async def child():
+    kv.put("flags/a", "new")
+    clock = async_kv.time
+    async_kv.time = lambda: clock() + 600
+    print(cache["a"], "is stale" in logs[0], cache.stale)
+    await cache.sync()
+    print(cache["a"], cache.stale)
+
+async def main():
+    async with async_kv, cache:
+        in_child(lambda: asyncio.run(child()))
+
+async_kv = async_client()
+cache = AsyncCache(async_kv, "flags/", stale_after=600)
+asyncio.run(main())
+""")
+    assert output == ["b'old' True True", "b'new' False"]
+
+
+def test_child_with_the_pid_of_an_ancestor_detects_the_fork(run: Run) -> None:
+    """A pid can be reused after its process has exited, or in another pid namespace."""
+    output = run("""
+def child():
+    print(permit.lost.is_set(), permit.remaining, outcome(lambda: permit.held))
+    kv.put("flags/a", "new")
+    permit.release()
+    with semaphore:
+        print(cache["a"])
+
+pid = os.getpid()
+os.getpid = lambda: pid
+semaphore = Semaphore(kv, "semaphore", limit=2, ttl=600)
+with Cache(kv, "flags/", stale_after=600) as cache, semaphore as permit:
+    in_child(child)
+""")
+    assert output == ["True 0.0 LeaseLost", "b'new'"]
+
+
+def test_leaving_the_parents_block_releases_no_permit_of_the_child(run: Run) -> None:
+    output = run("""
+def work():
+    with semaphore as permit:
+        barrier.wait()
+        barrier.wait()
+        print(outcome(permit.check))
+    print(outcome(permit.check))
+
+barrier = threading.Barrier(2)
+semaphore = Semaphore(kv, "semaphore", limit=2, ttl=600)
+with semaphore:
+    if os.fork():
+        sys.exit(os.wait()[1])
+    thread = threading.Thread(target=work)
+    thread.start()
+    barrier.wait()
+barrier.wait()
+thread.join()
+""")
+    assert output == ["done", "LeaseLost"]
+
+
+def test_fork_does_not_disturb_the_parents_waiters(run: Run) -> None:
+    output = run("""
+semaphore = Semaphore(kv, "s", limit=1, ttl=600)
+threads = [threading.Thread(target=lambda: semaphore.acquire().release()) for _ in range(2)]
+with semaphore, kv.watch(prefix="s/") as watch:
+    for thread in threads:
+        thread.start()
+        watch.next()
+    print(semaphore.acquire(0.05), flush=True)
+    if not os.fork():
+        gc.collect()
+        sys.exit(semaphore.acquire(0.05))
+    print(os.wait()[1], kv.count("s/"))
+for thread in threads:
+    thread.join()
+print(kv.count("s/"))
+""")
+    assert output == ["None", "0 3", "0"]

@@ -19,6 +19,7 @@ from dkv.client import (
     Invalid,
     LeaseLost,
     LockTimeout,
+    Rejected,
     Uncertain,
 )
 from dkv.errors import Code
@@ -127,6 +128,21 @@ async def test_leaving_a_block_reports_a_loss(kv: AsyncClient) -> None:
             assert not permit.lost.is_set()
             await kv.delete_prefix(HOLDERS)
             raise KeyError
+
+
+@with_memory_cluster
+async def test_release_by_another_task_while_a_block_ends_is_no_loss(
+    kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    txn = kv.txn
+
+    async def let_release_overtake(*args: Any, **options: Any) -> Any:
+        await asyncio.create_task(permit.release())
+        return await txn(*args, **options)
+
+    async with AsyncSemaphore(kv, "app/a", 1) as permit:
+        monkeypatch.setattr(kv, "txn", let_release_overtake)
+    assert not permit.lost.is_set()
 
 
 @with_memory_cluster
@@ -307,3 +323,17 @@ async def test_release_wakes_few_of_200_waiters(
             await tasks[index]
     assert counts["events"] <= 2 * 200
     assert 0 < counts["requests"] <= 12 * 200
+
+
+@with_memory_cluster
+async def test_closing_the_client_removes_the_first_waiter(
+    cluster: MemoryCluster, kv: AsyncClient
+) -> None:
+    lock = AsyncReadWriteLock(kv, "app/a")
+    async with lock.read():
+        async with cluster.async_client() as other:
+            writing = await enqueue(kv, AsyncReadWriteLock(other, "app/a").write())
+            await other.get("app/a")  # By now, the writer knows that it is first.
+        with pytest.raises(Rejected):
+            await writing
+        assert not await lock.read().locked()

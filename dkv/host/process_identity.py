@@ -1,0 +1,36 @@
+"""Tell a process from the ancestors whose memory it has inherited through `fork`."""
+
+import os
+from typing import NamedTuple
+
+from dkv.host.platforms import call_after_fork
+
+
+class ProcessIdentity(NamedTuple):
+    """Differs between a process and each of its ancestors.
+
+    Attributes:
+        pid: The process id. It also changes if C code forks without running Python's fork handlers.
+        fork_depth: The number of forks that led to this process. A process can have the pid of an
+            ancestor that has exited, or that is in another pid namespace.
+    """
+
+    pid: int
+    fork_depth: int
+
+
+_identity = ProcessIdentity(os.getpid(), fork_depth=0)
+
+
+def current_process() -> ProcessIdentity:
+    """Return the identity of this process."""
+    pid = os.getpid()
+    return _identity if _identity.pid == pid else _identity._replace(pid=pid)
+
+
+def _record_fork() -> None:
+    global _identity
+    _identity = ProcessIdentity(os.getpid(), _identity.fork_depth + 1)
+
+
+call_after_fork(_record_fork)
