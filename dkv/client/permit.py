@@ -189,23 +189,26 @@ class AsyncBaseLock(ABC):
                 the cluster. In all other outages the method keeps waiting.
             Invalid: `timeout` is negative.
         """
-        permit = await self._acquire(self._timeout if timeout is None else wait_seconds(timeout))
+        permit = await self._acquire(self._wait_seconds(timeout))
         if permit is not None:
             permit._on_lost = self._on_lost
         return permit
 
     @asynccontextmanager
-    async def hold(self) -> AsyncIterator[AsyncPermit]:
+    async def hold(self, timeout: float | None = None) -> AsyncIterator[AsyncPermit]:
         """Hold a permit for one `with` block. Any number of tasks may do so at once.
+
+        Args:
+            timeout: Seconds to wait, where 0 tries once. Default: the object's `timeout`.
 
         Yields:
             The permit.
 
         Raises:
-            LockTimeout: The object's `timeout` expired.
+            LockTimeout: The timeout expired.
             LeaseLost: The permit was lost before the block finished.
         """
-        async with await self._require_permit() as permit:
+        async with await self._require_permit(timeout) as permit:
             yield permit
 
     async def __aenter__(self) -> AsyncPermit:
@@ -224,14 +227,18 @@ class AsyncBaseLock(ABC):
         if permit := self._slot.pop_permit():
             await permit.__aexit__(error_type, error, trace)
 
-    async def _require_permit(self) -> AsyncPermit:
-        if (permit := await self.acquire()) is None:
-            raise self._timeout_error()
+    async def _require_permit(self, timeout: float | None = None) -> AsyncPermit:
+        if (permit := await self.acquire(timeout)) is None:
+            raise self._timeout_error(timeout)
         return permit
 
-    def _timeout_error(self) -> LockTimeout:
+    def _wait_seconds(self, timeout: float | None) -> float:
+        return self._timeout if timeout is None else wait_seconds(timeout)
+
+    def _timeout_error(self, timeout: float | None) -> LockTimeout:
+        seconds = self._wait_seconds(timeout)
         return LockTimeout(
-            f"could not acquire {self._description} within {self._timeout:g}s; try again later, "
+            f"could not acquire {self._description} within {seconds:g}s; try again later, "
             "or increase `timeout`"
         )
 

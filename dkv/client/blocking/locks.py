@@ -183,17 +183,20 @@ class BaseLock:
         return _acquire(self._background, Permit, acquire_inner, self._on_lost)
 
     @contextmanager
-    def hold(self) -> Iterator[Permit]:
+    def hold(self, timeout: float | None = None) -> Iterator[Permit]:
         """Hold a permit for one `with` block. Any number of threads may do so at once.
+
+        Args:
+            timeout: Seconds to wait, where 0 tries once. Default: the object's `timeout`.
 
         Yields:
             The permit.
 
         Raises:
-            LockTimeout: The object's `timeout` expired.
+            LockTimeout: The timeout expired.
             LeaseLost: The permit was lost before the block finished.
         """
-        with self._require_permit() as permit:
+        with self._require_permit(timeout) as permit:
             yield permit
 
     def locked(self, *, timeout: float | None = None) -> bool:
@@ -221,9 +224,9 @@ class BaseLock:
         if permit := self._slot.pop_permit():
             permit.__exit__(error_type, error, trace)
 
-    def _require_permit(self) -> Permit:
-        if (permit := self.acquire()) is None:
-            raise self._inner._timeout_error()
+    def _require_permit(self, timeout: float | None = None) -> Permit:
+        if (permit := self.acquire(timeout)) is None:
+            raise self._inner._timeout_error(timeout)
         return permit
 
 

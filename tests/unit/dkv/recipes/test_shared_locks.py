@@ -337,3 +337,13 @@ async def test_closing_the_client_removes_the_first_waiter(
         with pytest.raises(Rejected):
             await writing
         assert not await lock.read().locked()
+
+
+@with_memory_cluster
+async def test_hold_takes_a_timeout(cluster: MemoryCluster, kv: AsyncClient) -> None:
+    async with kv.lock("app/a").hold(timeout=0):
+        with pytest.raises(LockTimeout, match="within 0s"):
+            async with kv.lock("app/a").hold(timeout=0):
+                pass
+        with pytest.raises(LockTimeout, match="within 0s"), cluster.client().lock("app/a").hold(0):
+            pass
