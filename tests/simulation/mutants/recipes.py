@@ -195,6 +195,7 @@ RECIPES = (
             Edit(
                 Contender, "_wait_in_line", "await _clean_up(", "self._pending and await _clean_up("
             ),
+            Edit(Contender, "_wait_in_line", "_release_on_close(self._kv, place)", "suppress()"),
         ),
     ),
     Mutant(

@@ -147,15 +147,19 @@ def purging_keeps_up_with_writes(seed: int) -> None:
     node = world.nodes["n1"]
     node.spec = update_spec(node.spec, policy=StorageLimits(history_versions=500))
     world.serve()
-    for _ in range(40):
-        assert all(outcome.ok for outcome in world.call_many("n1", *[("put", b"k", b"")] * 250))
-        # Compactions follow the commits of state.db, each of which covers 1,000 operations.
-        assert node.state.keys.usage.unpurged_versions < 4_000, "purging falls behind"
+    puts = [("put", b"k", b"")] * 250
+    request = world.send("n1", *puts)
+    for _ in range(80):
+        # With two requests in flight, purging gets no idle time.
+        previous, request = request, world.send("n1", *puts)
+        assert world.wait_for_outcome(previous).ok
+        # Compactions follow the commits of state.db. A slow one covers thousands of operations.
+        assert node.state.keys.usage.unpurged_versions < 8_000, "purging falls behind"
 
 
 @pytest.mark.ci
 def test_purging_keeps_up_with_writes() -> None:
-    purging_keeps_up_with_writes(1)
+    purging_keeps_up_with_writes(2)
 
 
 def put_large_value(world: World, node: str, number: int) -> Any:
