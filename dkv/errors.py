@@ -324,7 +324,7 @@ class ObsoleteDirectoryError(FatalError):
             "its data, start the cluster with dkv 0.5 and run `dkvctl snapshot save backup.dkv` "
             "with that version. Then stop the cluster, move the directory aside, and run "
             f"`{restore_command}` with this version and new certificates (see "
-            "docs/operations/upgrade.md). To start empty instead, only move the directory aside",
+            "CHANGELOG.md). To start empty instead, only move the directory aside",
         )
 
 

@@ -161,7 +161,7 @@ def reject_obsolete(blob: bytes, source: str, roles: Sequence[str] = ROLES) -> N
     if version == 1 and claimed is not None and claimed.role in roles:
         raise ObsoleteFormatError(
             f"{source} was issued by dkv 0.5, where the role was an upper bound; reissue it with "
-            f'`{format_issue_command(blob)}` (see "Move from 0.5" in docs/operations/upgrade.md)'
+            f'`{format_issue_command(blob)}` (see "Move from 0.5" in CHANGELOG.md)'
         )
 
 

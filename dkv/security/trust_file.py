@@ -220,7 +220,7 @@ def _read_domain(text: bytes, source: str) -> tuple[bytes, int]:
         raise ObsoleteFormatError(
             f"{source} belongs to a CA of dkv 0.5, which this version cannot use; create "
             "certificates in a new directory with `dkvctl certs cluster`, and restore a backup "
-            '(see "Move from 0.5" in docs/operations/upgrade.md)'
+            '(see "Move from 0.5" in CHANGELOG.md)'
         )
     message = f"{source} is corrupt: expected exactly one valid trust domain"
     try:
