@@ -41,7 +41,6 @@ subtrees:
       - file: docs/operations/monitoring
       - file: docs/dashboard
       - file: docs/operations/backup
-      - file: docs/operations/snapshots
       - file: docs/operations/restore
       - file: docs/operations/etcd-snapshots
       - file: docs/operations/import-export
@@ -50,7 +49,6 @@ subtrees:
       - file: docs/operations/disks
       - file: docs/troubleshooting
       - file: docs/operations/runbooks
-      - file: docs/operations/disaster-recovery
 
   - caption: Securing
     entries:

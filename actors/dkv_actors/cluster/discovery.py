@@ -138,13 +138,13 @@ def _describe_member(me: NodeInfo, peer: NodeInfo) -> str:
         return (
             f"{peer.name} still has the data of another cluster, which may be newer. To keep that "
             f"cluster, run `dkvctl member replace {me.name}` if it has a quorum, or else see "
-            f"docs/operations/disaster-recovery.md; to abandon it, restart {peer.name} with an "
+            f"docs/operations/restore.md; to abandon it, restart {peer.name} with an "
             "empty data directory"
         )
     return (
         f"{peer.name} is in a cluster that began to bootstrap without this data directory of "
         f"{me.name}. Start all members. Only if none of them has ever served clients, empty all "
-        "data directories and start over; otherwise see docs/operations/disaster-recovery.md"
+        "data directories and start over; otherwise see docs/operations/restore.md"
     )
 
 

@@ -473,7 +473,7 @@ class PeerFilter:
                 ". QUORUM LOST: too many members have lost their data "
                 f"({', '.join(sorted(self.replaced_disks))}); this node's data is unaffected. Put "
                 "their original data directories back, or see "
-                "docs/operations/disaster-recovery.md"
+                "docs/operations/restore.md"
             )
             if not config.bootstrapped_index:
                 message += (

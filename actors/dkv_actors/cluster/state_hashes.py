@@ -148,7 +148,7 @@ class StateHashChecker:
             message = (
                 f"data inconsistency detected: the state hashes of {', '.join(names)} differ and "
                 "no majority agrees, so clients may read different values from different "
-                'members. See "Replicas differ" in docs/operations/disaster-recovery.md'
+                'members. See "Replicas differ" in docs/operations/restore.md'
             )
             self._raft.send(
                 Local.EVENT_LOOP,

@@ -72,7 +72,7 @@ class UnattendedRestore(NamedTuple):
         """Return a reason to skip if a peer belongs to a cluster, or "". See `ask_peers`."""
         advice = (
             f"If it has quorum, run `dkvctl member replace {self.name}`; otherwise see "
-            "docs/operations/disaster-recovery.md"
+            "docs/operations/restore.md"
         )
         try:
             peers = ask_peers(contacts, credentials).peers

@@ -14,7 +14,7 @@ from dkv.protocol.status import MemberReport, NodeStatus
 
 _DIVERGED_MESSAGE = (
     "has data that differs from another member's, and neither copy has a majority; "
-    'see "Replicas differ" in docs/operations/disaster-recovery.md'
+    'see "Replicas differ" in docs/operations/restore.md'
 )
 
 

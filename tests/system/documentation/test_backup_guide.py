@@ -1,4 +1,4 @@
-"""Follows the continuous backup guide on a `dkv local` cluster."""
+"""Follows the backup and restore guides on a `dkv local` cluster."""
 
 import shlex
 from pathlib import Path
@@ -25,6 +25,7 @@ def wait_for_backup(local: Local, revision: int) -> None:
 def test_continuous_backup_guide(tmp_path: Path) -> None:
     local = Local(tmp_path)
     with local.terminal("operations/backup.md") as terminal:
+        terminal.steps += local.terminal("operations/restore.md").steps
         terminal.callback(lambda: local.process and local.stop())
         terminal.varying_text = r"[0-9a-f]{16,}|[\d-]+T[\d:.]+Z|\d segments?, [\d.,]+ \w+"
         local.start()

@@ -28,11 +28,11 @@ pytestmark = [
 ROOT = Path(__file__).parents[3]
 EXPECTED_PAGES = {
     "backup": "operations/backup",
-    "point in time restore": "operations/backup",
+    "point in time restore": "operations/restore",
     "audit trail": "operations/backup",
     "s3": "operations/backup",
     "add member": "operations/members",
-    "lost quorum": "operations/disaster-recovery",
+    "lost quorum": "operations/restore",
     "rbac": "access-control",
     "mTLS": "certificates",
     "troubleshooting": "troubleshooting",
@@ -47,9 +47,9 @@ EXPECTED_PAGES = {
     "authorization": "access-control",
     # Options, commands and metrics.
     "--quota": "operations/disks",
-    "--force-new-cluster": "operations/disaster-recovery",
+    "--force-new-cluster": "operations/restore",
     "--listen-client-urls": "etcd-equivalents",
-    "etcdctl snapshot save": "operations/snapshots",
+    "etcdctl snapshot save": "operations/backup",
     "defrag": "operations/disks",
     "grpc-proxy": "etcd-equivalents",
     "wal_fsync_duration_seconds": "etcd-equivalents",
@@ -114,7 +114,7 @@ def test_expected_page_is_among_first_three_results(page: Page, site_url: str) -
 
 
 def test_sidebar_search_leads_to_matching_section(page: Page, site_url: str) -> None:
-    page.goto(f"{site_url}/docs/operations/snapshots.html")
+    page.goto(f"{site_url}/docs/operations/backup.html")
     page.fill(".sidebar-search", "defrag")
     page.keyboard.press("Enter")
     page.locator("#search-results a").first.click()
