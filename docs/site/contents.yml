@@ -42,7 +42,6 @@ subtrees:
       - file: docs/dashboard
       - file: docs/operations/backup
       - file: docs/operations/restore
-      - file: docs/operations/etcd-snapshots
       - file: docs/operations/import-export
       - file: docs/operations/members
       - file: docs/operations/upgrade
@@ -60,9 +59,7 @@ subtrees:
   - caption: Replacing etcd
     entries:
       - file: docs/migrating-from-etcd
-      - file: docs/etcd-port
       - file: docs/etcd-api
-      - file: docs/etcd-equivalents
       - file: docs/patroni
       - file: docs/kubernetes-store
 

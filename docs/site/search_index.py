@@ -24,7 +24,6 @@ PAGE_WEIGHTS = {
     "bindings/": 0.6,
     "docs/README": 0.5,
     "docs/decisions/": 0.25,
-    "docs/etcd-equivalents": 0.85,
     "docs/protocol": 0.45,
     "docs/reference/async-client": 0.3,
     "docs/reference/client": 0.45,

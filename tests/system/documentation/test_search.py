@@ -48,11 +48,11 @@ EXPECTED_PAGES = {
     # Options, commands and metrics.
     "--quota": "operations/disks",
     "--force-new-cluster": "operations/restore",
-    "--listen-client-urls": "etcd-equivalents",
+    "--listen-client-urls": "migrating-from-etcd",
     "etcdctl snapshot save": "operations/backup",
     "defrag": "operations/disks",
-    "grpc-proxy": "etcd-equivalents",
-    "wal_fsync_duration_seconds": "etcd-equivalents",
+    "grpc-proxy": "etcd-api",
+    "wal_fsync_duration_seconds": "etcd-api",
     "dkv_raft_term": "operations/reference",
     # Pasted error messages.
     "etcdserver: mvcc: database space exceeded": "operations/disks",
