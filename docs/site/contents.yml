@@ -51,9 +51,8 @@ subtrees:
 
   - caption: Securing
     entries:
-      - file: docs/certificates
       - file: docs/access-control
-      - file: docs/encryption
+      - file: docs/certificates
       - file: docs/security
 
   - caption: Replacing etcd
