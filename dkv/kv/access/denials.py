@@ -12,6 +12,8 @@ from dkv.protocol.txn import TARGETS
 _SHELL_SAFE = re.compile(rb"[\w./:-]+")
 # A lock's key ends with a lease ID, so granting that key would not help the next attempt.
 _ENDS_WITH_LEASE_ID = re.compile(rb"/[0-9a-f]{12,16}\Z")
+# A recipe uses several prefixes under its name, so granting one would only lead to the next denial.
+_RECIPE_SUBPREFIX = re.compile(rb"(?<=/)\.(?:semaphore|rwlock|jobs|claims|attempts|workers)/")
 # Client libraries open a session before their first write, unknown to the user.
 _ACTIONS = {"open_session": "writing", **dict.fromkeys(TARGETS, "a transaction condition")}
 
@@ -91,10 +93,16 @@ class MissingPermission(NamedTuple):
         prefix = "PREFIX" if self.keys is None else _suggest_prefix(*self.keys)
         access = "write" if self.write else "read"
         operation = _ACTIONS.get(self.operation, self.operation)
+        goal = "it"
+        option = f"--{access} {prefix}"
+        if self.keys is not None and (match := _RECIPE_SUBPREFIX.search(self.keys[0])):
+            recipe_prefix = self.keys[0][: match.start()]
+            goal = "full use of this lock or queue"
+            option = f"--write {_suggest_prefix(recipe_prefix, end_of_prefix(recipe_prefix))}"
         return (
             f"permission denied: {self.name} has no {access} access to {keys} (required for "
-            f"{operation}; current roles: {self.role_summary}). An admin can allow it with "
-            f"`dkvctl access grant {self.name} --{access} {prefix}`"
+            f"{operation}; current roles: {self.role_summary}). An admin can allow {goal} with "
+            f"`dkvctl access grant {self.name} {option}`"
         )
 
 

@@ -10,6 +10,7 @@ from copy import deepcopy
 import pytest
 
 from dkv.client import Client, ConditionFailed, Denied, Do, Rejected, Unavailable
+from dkv.recipes import ReadWriteLock, Semaphore, WorkQueue
 from dkv.testing import MemoryCluster
 
 
@@ -53,6 +54,28 @@ def test_denial_suggests_a_safe_command(store: MemoryCluster, key: str, prefix: 
         store.client(name="web", read=["web/"]).get(key)
     assert f'web has no read access to "{key}"' in str(caught.value)
     assert f"`dkvctl access grant web --read {prefix}`" in str(caught.value)
+
+
+@pytest.mark.parametrize("readable", ["web/", "other/"])
+@pytest.mark.parametrize(
+    "acquire",
+    [
+        lambda kv: Semaphore(kv, "other", limit=2).acquire(),
+        lambda kv: ReadWriteLock(kv, "other").read().acquire(),
+        lambda kv: WorkQueue(kv, "other").claim(),
+    ],
+    ids=["semaphore", "read-write lock", "queue"],
+)
+def test_denied_recipe_suggests_a_sufficient_grant(
+    store: MemoryCluster, acquire: Callable[[Client], object], readable: str
+) -> None:
+    admin = store.client()
+    WorkQueue(admin, "other").put("job")
+    web = store.client(name="web", read=[readable], write=["own/"])
+    with pytest.raises(Denied, match="`dkvctl access grant web --write other/`"):
+        acquire(web)
+    admin.access.grant("web", write=["other/"])
+    assert acquire(web)
 
 
 def test_timeout_names_the_duration_and_the_node(store: MemoryCluster) -> None:
