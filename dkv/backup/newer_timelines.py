@@ -1,4 +1,4 @@
-"""Keep an unattended restore from discarding writes that a backup still has.
+"""Keep a restore from discarding writes that a backup still has.
 
 An init container runs its restore again if the cluster loses all volumes. By then, the restored
 cluster has a timeline of its own, with writes that the original source lacks.
@@ -84,6 +84,25 @@ def _list_timelines(url: str) -> list[Timeline]:
         return find_timelines(open_store(url).list(""))
     except StorageError as error:
         raise type(error)(f"cannot check DKV_BACKUP_URL for newer writes: {error}") from error
+
+
+def require_newest_timeline(timelines: Sequence[Timeline], source: Timeline) -> None:
+    """Raise `BackupError` if another cluster's timeline may have newer writes than `source`.
+
+    A command that is repeated from an earlier restore still names the timeline of that time.
+    """
+    newer = [
+        item
+        for item in timelines
+        if item.cluster != source.cluster
+        and (item.revision > source.revision or item.ran_beside(source))
+    ]
+    if newer:
+        raise BackupError(
+            f"timeline {source.id} may lack the newest writes; to restore it anyway, add "
+            f"--to-revision {source.revision}, or else choose one of these with --timeline:"
+            + describe_timelines(newer)
+        )
 
 
 def require_single_timeline(timelines: Sequence[Timeline]) -> None:

@@ -17,7 +17,11 @@ from dkv.backup.chain import RestorePoint, read_versions, verify_chain
 from dkv.backup.download_cache import DownloadCache
 from dkv.backup.encryption import Identity
 from dkv.backup.file_format import BackupSummary, verify_backup
-from dkv.backup.newer_timelines import TimelineCheck, require_single_timeline
+from dkv.backup.newer_timelines import (
+    TimelineCheck,
+    require_newest_timeline,
+    require_single_timeline,
+)
 from dkv.backup.repository import Repository
 from dkv.backup.restore_point import RestorePlan, Target, read_point, select_timeline
 from dkv.backup.snapshot_files import is_snapshot, open_snapshot, snapshot_name
@@ -187,6 +191,8 @@ def _verify_point(
     if check := source.timeline_check:
         later_revision = check.run(timeline.revision, {source.url: timelines}, timeline)
     else:
+        if source.target == Target():
+            require_newest_timeline(timelines, timeline)
         later_revision = max(item.revision for item in timelines)
     point = read_point(repository, timeline, source.target, verify, reporter.warn)
     newest = max(timelines, key=lambda item: item.revision)

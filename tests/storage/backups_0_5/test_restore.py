@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from dkv.backup.encryption import read_identities
+from dkv.backup.restore_point import Target
 from dkv.client import Client
 from dkv.kv.access import Access, unpack_access
 from dkv.kv.key_index import is_live
@@ -90,7 +91,7 @@ def test_repository_restores_keys_history_and_leases(state: str, tmp_path: Path)
     pytest.importorskip("pyrage")
     expected = recorded_states()[state]
     options = [f"--identity={IDENTITY_FILE}", f"--timeline={expected.cluster_id}"]
-    if state == "before-gap":
+    if state != "second-timeline":
         options.append(f"--to-revision={expected.revision}")
     with _restored(tmp_path, "repository", *options) as kv:
         _check_state(kv, expected)
@@ -158,7 +159,8 @@ def test_converted_rules_keep_credentials_and_decisions(
     expected = recorded_states()[state]
     timeline = expected.cluster_id if file == "repository" else None
     identities = read_identities(IDENTITY_FILE)
-    source = RestoreSource(str(extract(file, tmp_path)), identities, timeline=timeline)
+    target = Target(revision=expected.revision) if timeline else Target()
+    source = RestoreSource(str(extract(file, tmp_path)), identities, target, timeline)
     with open_verified(source, tmp_path, Reporter()) as backup:
         access = unpack_access(backup.summary.header.access)
 

@@ -70,7 +70,11 @@ def test_restore_while_objects_arrive_forms_a_cluster_with_a_new_timeline(
     ):
         assert list(kv.list(b"", full=True)) == new_items
     with (
-        repository.restored_node(tmp_path / "old", f"--timeline={old_timeline}") as node,
+        repository.restored_node(
+            tmp_path / "old",
+            f"--timeline={old_timeline}",
+            f"--to-revision={workload.history.revision}",
+        ) as node,
         node.client() as kv,
     ):
         workload.assert_restored(kv, workload.history.revision)

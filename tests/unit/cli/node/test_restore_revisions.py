@@ -83,7 +83,14 @@ def test_unsafe_options_are_refused(arguments: tuple[str, ...], message: str) ->
 
 def test_attended_restore_starts_above_all_timelines() -> None:
     add_timeline("source", NEW, 9)
-    assert run("source", f"--timeline={OLD}") > 9
+    assert run("source", f"--timeline={OLD}", "--to-revision=3") > 9
+
+
+def test_attended_restore_of_an_older_timeline_needs_a_point() -> None:
+    add_timeline("source", NEW, 9)
+    with pytest.raises(Misconfigured, match=f"(?s)--to-revision 3,.*{NEW}"):
+        run("source", f"--timeline={OLD}")
+    assert run("source", f"--timeline={NEW}") > 9
 
 
 @pytest.mark.parametrize("backup_url", ["", "absent", "source", "./source"])
@@ -129,6 +136,8 @@ def test_drill_beside_production_is_not_taken_for_its_successor() -> None:
     add_timeline("source", NEW, 9, timestamp_ms=2_000)
     with pytest.raises(Misconfigured, match=f"(?s)side by side.*{OLD}"):
         run("source", *UNATTENDED)
+    with pytest.raises(Misconfigured, match=f"(?s)--to-revision 9,.*{OLD}"):
+        run("source", f"--timeline={NEW}")
     with pytest.raises(Misconfigured, match=f"--supersede {OLD}"):
         run("source", f"--timeline={NEW}", *UNATTENDED)
     assert run("source", f"--timeline={NEW}", f"--supersede={OLD}", *UNATTENDED) > 9
