@@ -50,7 +50,7 @@ ci: check  ## All that must pass before a merge; .ci/run first installs its tool
 # `make PART-test` runs the nightly tests under PART_PATHS. The part with the longest matching path
 # owns a test, so each test is in exactly one part.
 PARALLEL_PARTS := simulation seeds mutants components
-SERIAL_PARTS := system floods chaos bindings etcd etcd-applications compose kubernetes
+SERIAL_PARTS := system floods chaos bindings etcd etcd-applications systemd compose kubernetes
 PARTS := $(PARALLEL_PARTS) $(SERIAL_PARTS) order macos windows
 .PHONY: $(PARTS:%=%-test)
 
@@ -64,6 +64,7 @@ chaos_PATHS := $(addprefix tests/system/,chaos guarantees)
 bindings_PATHS := $(addprefix tests/system/,bindings conformance)
 etcd_PATHS := tests/system/etcd
 etcd-applications_PATHS := tests/system/etcd/applications
+systemd_PATHS := tests/system/systemd
 compose_PATHS := tests/system/compose
 kubernetes_PATHS := tests/system/kubernetes
 

@@ -25,7 +25,7 @@ from dkv.host.resources import request_open_files
 from tests.support.privileges import drop_capabilities
 
 _SYSTEM = Path(__file__).parent / "system"
-_CONTAINER_PATHS = [_SYSTEM / "compose", _SYSTEM / "kubernetes"]
+_CONTAINER_PATHS = [_SYSTEM / "compose", _SYSTEM / "kubernetes", _SYSTEM / "systemd"]
 _WINDOWS_PATHS = [
     Path(__file__).parent / path
     for path in (

@@ -89,6 +89,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
+          - part: systemd
           - part: compose
           - part: kubernetes
     steps:

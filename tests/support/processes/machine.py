@@ -70,20 +70,16 @@ class Machine:
 
     Args:
         root: The directory to create.
-        wrapper: A prefix for every command, for example to enter a network namespace.
         programs: Programs on our PATH that the machine needs too.
 
     Attributes:
         profile: Commands that set up each shell.
     """
 
-    def __init__(
-        self, root: Path, wrapper: Sequence[str] = (), programs: Sequence[str] = ()
-    ) -> None:
+    def __init__(self, root: Path, programs: Sequence[str] = ()) -> None:
         self.root = root
         self.name = root.name
         self.profile = f"NAME={self.name}\n"
-        self._wrapper = wrapper
         self._mounts = {
             "opt/python": Path(sys.base_prefix),
             "opt/packages": Path(zmq.__file__).parents[1],
@@ -160,4 +156,4 @@ class Machine:
         mounts += [f"mount -c --rbind {path} /{path}" for path in _PRIVATE_DIRECTORIES]
         enter = "; ".join([f"cd '{self.root}'", *mounts, "cd /root", 'exec "$@"'])
         shell = ["env", "-i", "HOME=/root", f"PATH={_PATH}", "bash", "-c", self.profile + commands]
-        return [*self._wrapper, "unshare", "--mount", "sh", "-ec", enter, "sh", *shell]
+        return ["unshare", "--mount", "sh", "-ec", enter, "sh", *shell]

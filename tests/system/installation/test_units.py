@@ -1,4 +1,4 @@
-"""Tests of the installation guide and of the systemd units that it installs."""
+"""Static checks of the systemd units. `make systemd-test` runs them under systemd."""
 
 import re
 import shutil
@@ -9,27 +9,9 @@ import pytest
 
 from dkv.errors import ExitCode
 from tests.support.markdown import ROOT
-from tests.support.processes.machine import machine_skip_reason
-from tests.support.processes.namespaces import run_in_sandbox
 from tests.support.processes.systemd_unit import read_unit
 
 UNIT = ROOT / "docs" / "systemd" / "dkv@.service"
-
-
-@pytest.mark.nightly
-def test_installation_and_restore_guides_work_on_four_hosts(tmp_path: Path) -> None:
-    if reason := machine_skip_reason():
-        pytest.skip(reason)
-    result = run_in_sandbox(
-        "tests.system.installation.hosts",
-        str(tmp_path),
-        capture_output=True,
-        text=True,
-        cwd=ROOT,
-    )
-    assert result.returncode == 0, result.stdout + result.stderr
-    assert "Data directory OK" in result.stdout
-    assert "4 of 4" in result.stdout  # `dkvctl health` counts the added voter.
 
 
 def test_unit_restarts_node_only_after_transient_errors() -> None:
