@@ -79,7 +79,7 @@ def test_services_are_sandboxed(site: Site) -> None:
         pid = n1.run(f"systemctl show --value --property MainPID {unit}")
         assert n1.run(f"ps -o user= {pid}") == "dkv"
         assert n1.run(f"findmnt --task {pid} --noheadings --output OPTIONS /").startswith("ro,")
-        assert "subset=pid" in n1.run(f"findmnt --task {pid} --raw /proc")
+        assert "hidepid=invisible" in n1.run(f"findmnt --task {pid} --raw /proc")
         assert n1.run(f"cat /proc/{pid}/uid_map") != n1.run("cat /proc/1/uid_map")
         assert n1.run(f"systemctl show --value --property NRestarts {unit}") == "0"
 
