@@ -30,9 +30,8 @@ class PendingResult(Generic[T]):
         self._response: CallResult | None = None
         self._error: RequestError | None = None
 
-    @property
-    def is_known(self) -> bool:
-        """Whether the call has completed, so that `result` does not block."""
+    def done(self) -> bool:
+        """Return whether the call has completed, so that `result` does not block."""
         return self._response is not None or self._error is not None
 
     def result(self) -> T:
@@ -44,8 +43,8 @@ class PendingResult(Generic[T]):
         Raises:
             RequestError: The call failed.
         """
-        if not self.is_known:
-            self._run(lambda: self.is_known)
+        if not self.done():
+            self._run(self.done)
         if self._error is not None:
             raise self._error
         assert self._response is not None
@@ -194,7 +193,7 @@ class Pipeline:
         pending = PendingResult(request, self._run)
 
         def done(response: CallResult | None, error: RequestError | None) -> None:
-            if not pending.is_known:
+            if not pending.done():
                 self._completed_count += 1
                 pending._complete(response, error)
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 DIRECTORY = Path(__file__).parent
-_DIAGNOSTIC = re.compile(r"(dkvctl |operation )?(tail|status|top|bench)\b|dkv_(actor|thread)_")
+_DIAGNOSTIC = re.compile(r"(dkvctl |operation )?(tail|status|top|bench)\b|dkv_actor_")
 
 
 def filter_stable(lines: Iterable[str]) -> set[str]:

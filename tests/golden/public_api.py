@@ -6,6 +6,7 @@ lines, while a breaking change makes a line disappear. JSON output is covered by
 
 import inspect
 import json
+import re
 from collections.abc import Callable, Iterator
 from contextlib import redirect_stderr
 from enum import StrEnum
@@ -18,6 +19,7 @@ from msgspec import Struct
 import dkv.client
 import dkv.recipes
 import dkv.testing
+from dkv.backup.agent.metrics import BACKUP_METRICS
 from dkv.errors import RULES, Code, DkvError, ExitCode
 from dkv.etcd.metrics import ETCD_METRICS
 from dkv.messages.messages import Reason
@@ -42,9 +44,7 @@ def describe_options() -> Iterator[str]:
         yield name
         prefix = command.context_settings.get("auto_envvar_prefix")
         for param in command.params:
-            # A hidden option with an environment variable is kept for compatibility, so it is
-            # public. Other hidden options are internal.
-            if not getattr(param, "hidden", False) or prefix or param.envvar:
+            if not getattr(param, "hidden", False):
                 yield from _describe_parameter(name, prefix, param)
 
 
@@ -56,13 +56,14 @@ def _describe_parameter(name: str, prefix: str | None, param: click.Parameter) -
         yield f"{name} {spelling}{kind}{multiple}"
     if isinstance(param.type, click.Choice):
         yield from (f"{name} {param.opts[-1]}={choice}" for choice in param.type.choices)
-    variable = param.envvar or (f"{prefix}_{param.name}".upper() if prefix and is_option else "")
+    has_variable = prefix and getattr(param, "allow_from_autoenv", False)
+    variable = param.envvar or (f"{prefix}_{param.name}".upper() if has_variable else "")
     if variable:
         yield f"{name} {param.opts[-1]} ${variable}"
 
 
 def describe_metrics() -> Iterator[str]:
-    for metric in (*metrics.METRICS, *(metric.description for metric in ETCD_METRICS)):
+    for metric in (*metrics.METRICS, *BACKUP_METRICS, *(metric.description for metric in ETCD_METRICS)):
         yield f"{metric.name} {metric.kind}"
         yield from (f"{metric.name} label {label}" for label in metric.labels)
 
@@ -107,6 +108,8 @@ def describe_python_client() -> Iterator[str]:
     exports = {name: getattr(module, name) for module in modules for name in module.__all__}
     for name, cls in exports.items():
         yield name
+        if cls is not NodeStatus:
+            yield from (f"{name}.{attribute}" for attribute in _find_attributes(cls))
         if inspect.isfunction(cls):
             yield from _describe_signature(name, cls)
         elif issubclass(cls, StrEnum):
@@ -132,6 +135,19 @@ def describe_python_client() -> Iterator[str]:
                         yield from _describe_signature(f"{name}.{method}", value)
     error = dkv.client.RequestError(Code.BUSY, "")
     yield from (f"RequestError has {attribute}" for attribute in vars(error))
+
+
+def _find_attributes(cls: type) -> Iterator[str]:
+    """Yield the properties, and the instance attributes that the docstrings list."""
+    for base in getattr(cls, "__mro__", ()):
+        yield from (
+            name
+            for name, value in vars(base).items()
+            if isinstance(value, property) and not name.startswith("_")
+        )
+        section = re.search(r"^Attributes:\n((?: .*\n?)+)", inspect.getdoc(base) or "", re.M)
+        if section and not issubclass(cls, tuple):
+            yield from re.findall(r"^    ([a-z]\w*):", section[1], re.M)
 
 
 def _is_recipe(cls: type) -> bool:

@@ -92,7 +92,8 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
         raise Misconfigured(f"{path} is not UTF-8 text; convert the file to UTF-8")
     values = dotenv_values(stream=StringIO(text))
     reject_removed_variables(values, str(path))
-    options = {param.name: values.get(f"DKV_{param.name}".upper()) for param in ctx.command.params}
+    names = [param.name for param in ctx.command.params if param.expose_value]
+    options = {name: values.get(f"DKV_{name}".upper()) for name in names}
     defaults = {name: value for name, value in options.items() if value}  # Empty means unset.
     ctx.default_map = {**defaults, "restore": defaults, "recover": defaults}
 
@@ -370,7 +371,8 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     show_default=True,
     help="Minimum severity of the messages to log.",
 )
-@click.version_option(__version__, prog_name="dkv")
+# Deployment scripts often set DKV_VERSION for their own use.
+@click.version_option(__version__, prog_name="dkv", allow_from_autoenv=False)
 @click.pass_context
 def dkv(ctx: click.Context, /, **params: Any) -> None:
     """Run a node of a dkv cluster.

@@ -63,8 +63,8 @@ def test_pipeline_returns_results_in_call_order(shared_node: Cluster, prefix: st
             pipeline.delete(f"{prefix}nothing")
             large = pipeline.put(f"{prefix}large", bytes(300_000))
         # Leaving the block waits until the result of every call is known.
-        assert first.is_known
-        assert large.is_known
+        assert first.done()
+        assert large.done()
         put, conflict, item, missing_item, delete, large_put = pipeline.results()
         assert isinstance(conflict, ConditionFailed)
         with pytest.raises(ConditionFailed):

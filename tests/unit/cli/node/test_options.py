@@ -24,6 +24,12 @@ def parse_settings(monkeypatch: pytest.MonkeyPatch, *args: str, **variables: str
     return settings
 
 
+def test_dkv_version_variable_is_ignored(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    file = tmp_path / "env"
+    file.write_text("DKV_VERSION=1.0.0")
+    parse_settings(monkeypatch, f"--env-file={file}", version="1.0.0")
+
+
 def test_election_timeout_alone_sets_step_down_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     timing = parse_settings(monkeypatch, "--election-timeout-ms=5000").raft.timing
     assert timing.step_down_us == 10 * SECOND

@@ -77,9 +77,8 @@ def test_result_waits_only_for_its_own_call() -> None:
         first = pipeline.put("a", "1")
         second = pipeline.put("b", "1")
         assert first.result().mod_revision == 1
-        # `is_known` is whether the result has arrived.
-        assert (first.is_known, second.is_known) == (True, False)
-    assert second.is_known
+        assert (first.done(), second.done()) == (True, False)
+    assert second.done()
 
 
 def test_calls_are_sent_256_at_a_time() -> None:
