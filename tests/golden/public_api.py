@@ -63,7 +63,11 @@ def _describe_parameter(name: str, prefix: str | None, param: click.Parameter) -
 
 
 def describe_metrics() -> Iterator[str]:
-    for metric in (*metrics.METRICS, *BACKUP_METRICS, *(metric.description for metric in ETCD_METRICS)):
+    for metric in (
+        *metrics.METRICS,
+        *BACKUP_METRICS,
+        *(metric.description for metric in ETCD_METRICS),
+    ):
         yield f"{metric.name} {metric.kind}"
         yield from (f"{metric.name} label {label}" for label in metric.labels)
 
