@@ -47,7 +47,7 @@ trap 'exit 130' INT TERM
 # fail MESSAGE: prints the message and the cluster's log, then exits.
 fail() {
   echo "$1:" >&2
-  cat "$dir/log" >&2
+  cat "$dir"/cluster/logs/*.log "$dir/log" >&2 || true
   exit 1
 }
 
@@ -72,7 +72,7 @@ start_cluster() {
     --etcd-port 0 >"$dir/log" 2>&1 &
   cluster=$!
   tries=0
-  until grep -qs 'The cluster is up' "$dir/log"; do
+  until grep -qs 'The cluster is ready' "$dir/log"; do
     if ! kill -0 "$cluster" 2>/dev/null; then
       exited_pid=$cluster
       cluster=

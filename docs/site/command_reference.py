@@ -13,6 +13,7 @@ from sphinx.application import Sphinx
 
 from dkv_cli.ctl.main import COMMANDS_BY_SECTION, cli
 from dkv_cli.entry_point import LazyCommand
+from dkv_cli.node.help_sections import option_sections
 from dkv_cli.node.main import dkv
 
 PROGRAMS = {"dkv": dkv, "dkvctl": cli}
@@ -27,6 +28,11 @@ def to_markdown(text: str) -> str:
     pieces[::2] = [re.sub(r"([][\\*_<&#`])", r"\\\1", piece) for piece in pieces[::2]]
     pieces[1::2] = [f"`{piece.strip('`')}`" for piece in pieces[1::2]]
     return "".join(pieces)
+
+
+def render_option(syntax: str, text: str) -> str:
+    """Return an option as an item of a definition list."""
+    return f"`{syntax}`\n: {to_markdown(text)}"
 
 
 def render_command(
@@ -46,9 +52,14 @@ def render_command(
         # In click, a paragraph that starts with \b must not be rewrapped.
         verbatim = paragraph.removeprefix("\b\n")
         yield to_markdown(paragraph) if verbatim == paragraph else f"```\n{verbatim}\n```"
-    for parameter in command.params:
-        if record := parameter.get_help_record(context):
-            yield f"`{record[0]}`\n: {to_markdown(record[1])}"
+    if command is dkv:
+        for heading, records in option_sections(context).items():
+            yield f"## {heading}"
+            yield from (render_option(*record) for record in records)
+    else:
+        for parameter in command.params:
+            if record := parameter.get_help_record(context):
+                yield render_option(*record)
     if command is cli:
         for task, children in COMMANDS_BY_SECTION.items():
             yield f"## {task}"

@@ -9,8 +9,8 @@ from pathlib import Path
 from dkv.host.clock import now_ms
 from dkv.host.parent_death import ParentWatchdog
 from dkv.security.issuing.directory import CertificateDirectory
-from dkv.security.issuing.provisioning import describe_result
 from dkv_actors.local.console import Console
+from dkv_actors.local.logs import Logs
 
 _CLIENT_NAME = "backup-agent"
 _RESTART_DELAY_S = 1.0
@@ -26,18 +26,22 @@ class LocalAgent:
         certs: The directory of the certificate authority.
         endpoints: The client addresses of the nodes.
         console: Receives the output.
+        logs: Keeps the agent's log.
 
     Raises:
         CertificateError: The certificate cannot be created.
     """
 
     def __init__(
-        self, command: Sequence[str], certs: Path, endpoints: Sequence[str], console: Console
+        self,
+        command: Sequence[str],
+        certs: Path,
+        endpoints: Sequence[str],
+        console: Console,
+        logs: Logs,
     ) -> None:
         with CertificateDirectory(certs, now_ms(), console.get_passphrase) as directory:
-            result = directory.certify(_CLIENT_NAME, "backup")
-            if result.action:
-                console.info(describe_result(directory, result))
+            directory.certify(_CLIENT_NAME, "backup")
         self._command = [
             *command,
             f"--endpoint={','.join(endpoints)}",
@@ -46,6 +50,7 @@ class LocalAgent:
             f"--cacert={certs / 'trust'}",
         ]
         self._console = console
+        self._logs = logs
         self._process: subprocess.Popen[bytes] | None = None
         self._start_at_s = 0.0
 
@@ -61,6 +66,7 @@ class LocalAgent:
         elif (code := self._process.poll()) is not None:
             self._process = None
             self._watchdog.close()
+            self._logs.show_problems()
             if code == _USAGE_EXIT_CODE:
                 return code
             self._console.warn("The backup agent exited; restarting it")
@@ -75,13 +81,15 @@ class LocalAgent:
             if name.startswith("DKV_BACKUP_") or not name.startswith("DKV")
         }
         self._watchdog = ParentWatchdog()
-        self._process = subprocess.Popen(
-            self._command,
-            stdin=subprocess.DEVNULL,
-            start_new_session=True,
-            preexec_fn=self._watchdog.register_self,
-            env=environment,
-        )
+        with self._logs.open(_CLIENT_NAME) as log:
+            self._process = subprocess.Popen(
+                self._command,
+                stdin=subprocess.DEVNULL,
+                stderr=log,
+                start_new_session=True,
+                preexec_fn=self._watchdog.register_self,
+                env=environment,
+            )
         self._console.info(f"Started the backup agent (pid {self._process.pid})")
 
     def kill(self) -> None:

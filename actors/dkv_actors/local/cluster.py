@@ -1,6 +1,6 @@
 """Run and supervise a secured three-node cluster on this machine, for `dkv local`.
 
-The nodes are ordinary `dkv` processes. Their certificates and data are kept in one directory.
+The nodes are ordinary `dkv` processes. Their certificates, data and logs are kept in one directory.
 """
 
 import os
@@ -27,8 +27,9 @@ from dkv.security.issuing.provisioning import provision_cluster
 from dkv.security.trust_file import load_trust
 from dkv_actors.backoff_timer import BackoffTimer
 from dkv_actors.local.backup_agent import LocalAgent
-from dkv_actors.local.console import Console
+from dkv_actors.local.console import Console, format_path
 from dkv_actors.local.etcd_ports import LocalEtcd
+from dkv_actors.local.logs import Logs
 from dkv_actors.storage.restore import begin_restore
 from dkv_actors.storage.restore_file import RestoreResult, generate_restore_id, restore_verified
 from dkv_actors.storage.restore_marker import has_data
@@ -68,8 +69,7 @@ def _lock_directory(directory: Path) -> None:
 def _check_ports(peer_port: int, client_port: int) -> None:
     """Raise `FatalError` unless all peer and client ports are free.
 
-    The nodes would notice a conflict too, but they do not know the options of `dkv local`, and the
-    nodes that did start would bury the error in their own output.
+    The nodes would notice a conflict too, but they do not know the options of `dkv local`.
     """
     if abs(peer_port - client_port) < len(_NODE_NAMES):
         raise FatalError(
@@ -93,9 +93,7 @@ def _ensure_certificates(directory: Path, console: Console) -> None:
             f"missing. Restore {certs}, or start a new cluster with a different --dir. If the "
             "certificates are lost, see docs/troubleshooting.md to recover the data"
         )
-    provision_cluster(
-        certs, _NODE_NAMES, get_passphrase=console.get_passphrase, report=console.info
-    )
+    provision_cluster(certs, _NODE_NAMES, get_passphrase=console.get_passphrase, warn=console.warn)
 
 
 def check_no_cluster(directory: Path) -> None:
@@ -118,7 +116,7 @@ class LocalCluster:
     The constructor locks the directory and creates any missing certificates.
 
     Args:
-        directory: The absolute path of the directory for certificates and data.
+        directory: The absolute path of the directory for certificates, data and logs.
         peer_port: The first of three consecutive peer ports.
         client_port: The first of three consecutive client ports.
         etcd_port: The first of the ports on which the nodes serve etcd's API, or 0 for none.
@@ -156,6 +154,7 @@ class LocalCluster:
         self._context_name = context_name
         self._node_command = node_command
         self._console = console
+        self._logs = Logs(directory / "logs", console.warn)
         self._initial_state = "new"
         self._exit_code = 0
         self._error = ""
@@ -178,7 +177,9 @@ class LocalCluster:
         self._agent: LocalAgent | None = None
         if agent_command:
             endpoints = self.context().endpoints
-            self._agent = LocalAgent(agent_command, directory / "certs", endpoints, console)
+            self._agent = LocalAgent(
+                agent_command, directory / "certs", endpoints, console, self._logs
+            )
 
     def restore(self, source: RestoreSource, reporter: Reporter) -> RestoreResult:
         """Create the first node's data from a backup, before `run`.
@@ -206,9 +207,11 @@ class LocalCluster:
         """Run until SIGINT, SIGTERM or a node's fatal error, and return the exit code."""
         for signum in (signal.SIGINT, signal.SIGTERM):
             signal.signal(signum, self._handle_signal)
+        self._console.info("Starting a three-node cluster...")
         is_etcd_ready = False
         try:
             while not self._is_stopping:
+                self._logs.show_problems()
                 self._supervise()
                 if not self._is_ready:
                     self._is_ready = self._announce_if_ready()
@@ -221,10 +224,11 @@ class LocalCluster:
             if self._agent:
                 self._agent.stop()
             self._stop_nodes()
-        # Report the error last, so that it is not lost among the nodes' shutdown messages.
+            self._logs.show_problems()
         if self._error:
             self._console.warn(
-                f"dkv: stopped the cluster because {self._error}; see the output above for details"
+                f"dkv: stopped the cluster because {self._error}; "
+                f"see the logs in {format_path(self._logs.directory)}"
             )
         return self._exit_code
 
@@ -242,6 +246,7 @@ class LocalCluster:
             code = node.poll()
             if code is None:
                 continue
+            self._logs.show_problems()  # Show the cause before the exit.
             del self._nodes[name]
             self._watchdogs.pop(name).close()
             if code == ExitCode.REMOVED:
@@ -304,13 +309,15 @@ class LocalCluster:
         }
         flags = [f"--{option}={value}" for option, value in options.items()]
         self._watchdogs[name] = ParentWatchdog()
-        return subprocess.Popen(
-            [*self._node_command, *flags],
-            stdin=subprocess.DEVNULL,
-            start_new_session=True,
-            preexec_fn=self._watchdogs[name].register_self,
-            env={k: v for k, v in os.environ.items() if not k.startswith("DKV_")},
-        )
+        with self._logs.open(name) as log:
+            return subprocess.Popen(
+                [*self._node_command, *flags],
+                stdin=subprocess.DEVNULL,
+                stderr=log,
+                start_new_session=True,
+                preexec_fn=self._watchdogs[name].register_self,
+                env={k: v for k, v in os.environ.items() if not k.startswith("DKV_")},
+            )
 
     def _connect(self) -> Client:
         context = self.context()
@@ -338,15 +345,31 @@ class LocalCluster:
             # A bundle is a single file with a client's credentials and the cluster's endpoints.
             write_bundle(certs / "admin.dkvkey", certs, "admin", TargetOptions(context.endpoints))
         except DkvError as error:
-            self._console.info(f"warning: cannot write the admin bundle: {error}")
+            self._console.warn(f"warning: cannot write the admin bundle: {error}")
         # Try to save the connection settings for dkvctl, and get the options that select them.
         options, note = offer_context(context)
-        self._console.info(
-            _format_instructions(self._nodes, self._client_addresses, self._directory, options)
-        )
+        self._console.info(self._format_instructions(options))
         if note:
             self._console.info(f"{note}\n")
         return True
+
+    def _format_instructions(self, options: str) -> str:
+        command = format_path(Path(sys.executable).with_name("dkvctl")) + options
+        node_lines = "\n".join(
+            f"  {name}  {self._client_addresses[name]}  pid {node.pid}"
+            for name, node in self._nodes.items()
+        )
+        return (
+            f"The cluster is ready, with authentication and encryption enabled:\n{node_lines}\n\n"
+            f"Try these commands in another terminal:\n"
+            f"  {command} put greeting hello\n"
+            f"  {command} get greeting\n"
+            f"  {command} status\n"
+            f"  {command} dashboard\n\n"
+            f"Logs are in {format_path(self._logs.directory)}. "
+            "Warnings and errors also appear here.\n"
+            f"Press Ctrl-C to stop. Data and certificates stay in {format_path(self._directory)}.\n"
+        )
 
     def _report_not_ready(self, error: DkvError) -> None:
         """Report why the cluster is not ready yet, at increasing intervals."""
@@ -369,27 +392,3 @@ class LocalCluster:
 
 def _describe_exit(code: int) -> str:
     return f"signal {-code}" if code < 0 else f"exit code {code}"
-
-
-def _format_instructions(
-    nodes: "dict[str, subprocess.Popen[bytes]]",
-    clients: dict[str, str],
-    directory: Path,
-    options: str,
-) -> str:
-    dkvctl = Path(sys.executable).with_name("dkvctl")
-    command = min(os.path.relpath(dkvctl), str(dkvctl), key=len) + options
-    node_lines = "\n".join(
-        f"  {member}  listening on {clients[member]}  pid {process.pid}"
-        for member, process in nodes.items()
-    )
-    return (
-        f"\nThe cluster is up, with authentication and encryption enabled:\n{node_lines}\n\n"
-        f"Try these commands in another terminal:\n"
-        f"  {command} put greeting hello\n"
-        f"  {command} get greeting\n"
-        f"  {command} status\n"
-        f"  {command} dashboard\n\n"
-        f"Data and certificates are stored in {directory}\n"
-        "Press Ctrl-C to stop the cluster. The data is kept for the next run.\n"
-    )

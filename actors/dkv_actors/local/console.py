@@ -1,7 +1,10 @@
 """The interface through which the local cluster interacts with the user."""
 
+import os
+import shlex
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import NamedTuple
 
 from dkv.security.issuing.directory import GetPassphrase
@@ -19,3 +22,8 @@ class Console(NamedTuple):
     info: Callable[[str], None] = print
     warn: Callable[[str], None] = lambda message: print(message, file=sys.stderr)
     get_passphrase: GetPassphrase = lambda _path: None
+
+
+def format_path(path: Path) -> str:
+    """Return the shorter of a path's relative and absolute forms, quoted for a shell."""
+    return shlex.quote(min(os.path.relpath(path), str(path), key=len))

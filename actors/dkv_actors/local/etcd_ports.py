@@ -3,8 +3,6 @@
 The cluster is useful without these ports, so any failure to set them up is only a warning.
 """
 
-import os
-import shlex
 import ssl
 import time
 from collections.abc import Callable, Sequence
@@ -22,7 +20,7 @@ from dkv.ids import Address
 from dkv.kv.access import ADMIN
 from dkv.security.issuing.provisioning import provision_cluster
 from dkv_actors.backoff_timer import BackoffTimer
-from dkv_actors.local.console import Console
+from dkv_actors.local.console import Console, format_path
 from dkv_actors.process.child import CHILD_NAME
 
 _USER = "admin"
@@ -62,9 +60,7 @@ class LocalEtcd:
             require_etcd_extra()
             for address in addresses.values():
                 _check_free(address)
-            provision_cluster(
-                certs, names, etcd=True, get_passphrase=console.get_passphrase, report=console.info
-            )
+            provision_cluster(certs, names, etcd=True, get_passphrase=console.get_passphrase)
             self._addresses = addresses
         except DkvError as error:
             self._console.warn(f"warning: starting the cluster without the etcd API: {error}")
@@ -88,7 +84,7 @@ class LocalEtcd:
         return False
 
     def announce_if_ready(self, connect: Callable[[], Client]) -> bool:
-        """If the ports are ready, create the admin user and print example commands.
+        """If the ports are ready, create the admin user and print an example command.
 
         Args:
             connect: Creates a client with the admin role.
@@ -123,19 +119,15 @@ class LocalEtcd:
             if self._log_backoff.is_due(now_us):
                 self._console.warn(f"Waiting for the etcd port to become ready: {error}")
             return False
-        url = f"https://{addresses[0]}"
-        files = " ".join(
-            f"--{option} {_format_path(self._certs / name)}"
-            for option, name in (
-                ("cacert", "etcd-ca.crt"),
-                ("cert", f"{_USER}.etcd.crt"),
-                ("key", f"{_USER}.etcd.key"),
-            )
+        ca, cert, key = (
+            format_path(self._certs / name)
+            for name in ("etcd-ca.crt", f"{_USER}.etcd.crt", f"{_USER}.etcd.key")
         )
         self._console.info(
-            f"\nThe etcd API is available at {', '.join(map(str, addresses))}:\n"
-            f"  etcdctl {files} --endpoints {url} put greeting hello\n"
-            f"""  curl {files} {url}/v3/kv/range -d '{{"key": "Z3JlZXRpbmc="}}'\n"""
+            f"The etcd API is at {', '.join(map(str, addresses))}:\n"
+            f"  etcdctl --endpoints https://{addresses[0]} --cacert {ca} \\\n"
+            f"    --cert {cert} --key {key} \\\n"
+            "    put greeting hello\n"
         )
         return True
 
@@ -158,7 +150,3 @@ class LocalEtcd:
 def _check_free(address: Address) -> None:
     # `listen` raises if the port is taken. The last two arguments are for its error message.
     listen(address, CHILD_NAME, "--etcd-port").close()
-
-
-def _format_path(path: Path) -> str:
-    return shlex.quote(min(os.path.relpath(path), str(path), key=len))

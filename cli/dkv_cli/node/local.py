@@ -41,7 +41,7 @@ _AGENT_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.ctl.main", "backup", "run
     type=DIRECTORY,
     default=Path(".local"),
     show_default=True,
-    help="Directory for the cluster's certificates and data.",
+    help="Directory for the cluster's certificates, data and logs.",
 )
 @click.option(
     "--peer-port",
@@ -109,6 +109,8 @@ def local(
 
     Data persists between runs. A node that crashes is restarted after one second. If a node
     cannot start, the cluster stops and the command exits with an error.
+
+    Each node logs to logs/NAME.log in --dir. Warnings and errors are also printed.
     """
     # Windows cannot import this module, but must be able to show the help.
     from dkv_actors.local.cluster import LocalCluster

@@ -31,8 +31,9 @@ from dkv.limits import (
     Timing,
 )
 from dkv.redaction import redact
-from dkv_cli.entry_point import LazyCommand, Program, restore_default_signals, run
+from dkv_cli.entry_point import LazyCommand, restore_default_signals, run
 from dkv_cli.exclusive_options import resolve_exclusive_options
+from dkv_cli.node.help_sections import NodeProgram
 from dkv_cli.node.removed_options import reject_removed_variables
 from dkv_cli.node.settings import (
     CERTIFICATE_OPTIONS,
@@ -99,7 +100,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 
 
 @click.group(
-    cls=Program,
+    cls=NodeProgram,
     invoke_without_command=True,
     context_settings={"auto_envvar_prefix": "DKV", "max_content_width": 100},
 )

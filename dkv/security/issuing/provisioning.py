@@ -29,7 +29,7 @@ def provision_cluster(
     *,
     etcd: bool = False,
     get_passphrase: GetPassphrase = lambda _path: None,
-    report: Callable[[str], None] = lambda _line: None,
+    warn: Callable[[str], None] = lambda _line: None,
 ) -> None:
     """Create a cluster's missing certificates and renew the expiring ones.
 
@@ -38,22 +38,17 @@ def provision_cluster(
         nodes: The node names.
         etcd: Whether to include X.509 certificates for the nodes and the admin.
         get_passphrase: Returns the passphrase of an encrypted key file.
-        report: Receives a description of each change.
+        warn: Receives a line for each name that is skipped because it is revoked.
 
     Raises:
         CertificateError: The files are inconsistent or cannot be written.
     """
     with CertificateDirectory(path, now_ms(), get_passphrase, create=True) as directory:
-        for result in ensure_cluster_certificates(directory, nodes):
-            if result.action:
-                report(describe_result(directory, result))
+        list(ensure_cluster_certificates(directory, nodes))
         for line in describe_revoked(directory, nodes):
-            report(line)
+            warn(line)
         if etcd:
-            issuer = create_x509_issuer(directory)
-            status = issuer.ensure_cluster(nodes, hosts=(), days=None)
-            if issuer.is_changed:
-                report(status)
+            create_x509_issuer(directory).ensure_cluster(nodes, hosts=(), days=None)
 
 
 def renew_certificates(

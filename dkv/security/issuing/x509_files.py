@@ -49,16 +49,12 @@ class X509Issuer:
     The public methods return status lines for display, and raise `CertificateError` on failure.
     Their `days` argument is the lifetime. None keeps the lifetime of the previous certificate, or
     uses the default if there is none.
-
-    Attributes:
-        is_changed: Whether any file has been written.
     """
 
     def __init__(self, directory: CertificateDirectory) -> None:
         self._directory = directory
         self._now_s = directory.now_s
         self._authority_path = directory.path / "etcd-ca.crt"
-        self.is_changed = False
 
     def ensure_all(
         self, users: Iterable[str], nodes: Iterable[str], hosts: Sequence[str], days: int | None
@@ -297,7 +293,6 @@ class X509Issuer:
 
     def _write(self, path: Path, *certificates: x509.Certificate) -> None:
         replace_file(path, b"".join(cert.public_bytes(_PEM) for cert in certificates), 0o644)
-        self.is_changed = True
 
     def _authority_key(self) -> ec.EllipticCurvePrivateKey:
         secret = int.from_bytes(self._directory.authority().derive(b"etcd x509"))

@@ -56,7 +56,7 @@ class Local:
         """Start the cluster, and wait until it is up."""
         with self._output_path.open("wb") as output:
             self.process = self.launch(output, *options)
-        self.wait_for("The cluster is up")
+        self.wait_for("The cluster is ready")
 
     def launch(self, output: IO[bytes], *options: str) -> subprocess.Popen[bytes]:
         """Start a process that writes to `output`. The caller must stop it."""
@@ -71,6 +71,8 @@ class Local:
             wait_until(lambda: text in self.output, text, timeout_s=2 * WAIT_TIMEOUT_S)
         except AssertionError as error:
             error.add_note(self.output)
+            for log in sorted(self.directory.glob("*/logs/*.log")):
+                error.add_note(log.read_text())
             raise
 
     def stop(self) -> int:

@@ -44,6 +44,8 @@ def test_tutorial(local: Local) -> None:
         terminal.run_until()
     local.wait_for(f"{leader} restarted (pid ")
     assert local.stop() == 0
+    assert " info " in (local.directory / ".local/logs/n1.log").read_text()
+    assert not re.search(" info |serial", local.output)
     save_context = ("context", "save", "production", "--insecure", "--endpoint", "127.0.0.1:1")
     assert local.ctl(*save_context).returncode == 0
     local.start()
@@ -66,6 +68,7 @@ def test_configuration_guide(local: Local) -> None:
         assert service.stdout.readline() == "running with {'colour': 'green'}\n"
         assert local.ctl("access", "remove", "web", "--timeout", "60s").returncode == 0
         assert "dkv.errors.Denied" in service.communicate()[0]
+    local.wait_for("warning denied: ")
 
 
 @pytest.mark.parametrize("node_count", [1, 2, 3])
@@ -124,6 +127,15 @@ def test_port_in_use_names_the_option_and_starts_no_node(local: Local, option: s
     [line] = output.splitlines()
     assert f"127.0.0.1:{port}" in line
     assert option in line
+
+
+def test_error_of_a_node_that_cannot_start_is_shown(local: Local) -> None:
+    (local.directory / ".local").mkdir()
+    (local.directory / ".local/n2").touch()
+    code, output = _run_until_exit(local)
+    assert code == 2
+    assert "is a file" in output
+    assert output.endswith("n2 exited with code 2; see the logs in .local/logs\n")
 
 
 def _install_crash_switch(local: Local) -> Path:

@@ -21,7 +21,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 
 @pytest.mark.skipif(not all(map(shutil.which, ("etcdctl", "curl"))), reason="install etcdctl, curl")
-def test_printed_commands_work(tmp_path: Path) -> None:
+def test_printed_command_and_certificates_work(tmp_path: Path) -> None:
     local = Local(tmp_path, etcd=True)
     first_port = local.etcd_port
 
@@ -32,8 +32,11 @@ def test_printed_commands_work(tmp_path: Path) -> None:
 
     try:
         local.start()
-        local.wait_for("  curl ")
-        etcdctl, curl = re.findall(r"^  ((?:etcdctl|curl) .*)$", local.output, re.MULTILINE)
+        local.wait_for("  etcdctl ")
+        [etcdctl] = re.findall(r"^  etcdctl (?:.*\\\n)*.*", local.output, re.MULTILINE)
+        files = " ".join(re.findall(r"--(?:cacert|cert|key) \S+", etcdctl))
+        url = f"https://127.0.0.1:{first_port}/v3/kv/range"
+        curl = f"""curl {files} {url} -d '{{"key": "Z3JlZXRpbmc="}}'"""
         assert f" https://127.0.0.1:{first_port} " in etcdctl
         assert run(etcdctl).stdout == "OK\n"
         assert '"aGVsbG8="' in run(curl).stdout

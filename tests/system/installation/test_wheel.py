@@ -98,7 +98,7 @@ def test_dkv_and_dkvctl_work_when_installed(project: Path) -> None:
         command, cwd=project, env=_environment(project), **popen_options
     ) as process:
         try:
-            assert any("The cluster is up" in line for line in process.stdout or ())
+            assert any("The cluster is ready" in line for line in process.stdout or ())
             _run(project, "env/bin/dkvctl", "put", "k", "v")
             assert _run(project, "env/bin/dkvctl", "get", "k").strip() == "v"
         finally:

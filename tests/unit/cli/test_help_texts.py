@@ -37,6 +37,13 @@ def test_all_commands_are_found() -> None:
     assert {"dkv restore", "dkvctl member add", "dkvctl completion"} <= COMMANDS.keys()
 
 
+def test_every_node_option_is_in_one_section() -> None:
+    dkv = COMMANDS["dkv"]
+    _, _, sections = dkv.get_help(click.Context(dkv)).partition("Common options:")
+    listed = re.findall(r"^  (--[\w-]+)", sections, re.MULTILINE)
+    assert sorted(listed) == sorted([*_get_option_help(dkv), "--help"])
+
+
 @pytest.mark.ci
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_option_has_self_contained_help(name: str) -> None:
