@@ -128,7 +128,7 @@ def test_event_is_read_from_the_store_once_for_all_watches() -> None:
         world.put("n1", b"k", b"")
         keys = [event_keys(world.wait_for_outcome(request_id)) for request_id in request_ids]
     calls = {getattr(stat.code, "co_name", ""): stat.callcount for stat in profile.getstats()}
-    assert (keys, calls["versions"]) == ([[b"k"]] * 5, 1)
+    assert (keys, calls["version"]) == ([[b"k"]] * 5, 1)
 
 
 def test_full_connection_gets_no_more_pushes() -> None:

@@ -65,7 +65,8 @@ def test_recipes_import_only_the_public_api() -> None:
     assert not [
         name
         for name in imports - public_names
-        if not name.startswith(("dkv.recipes.", "dkv.errors."))
+        # `process_identity` only wraps `os.getpid`, and gives no access to the client.
+        if not name.startswith(("dkv.recipes.", "dkv.errors.", "dkv.host.process_identity."))
     ]
 
 
