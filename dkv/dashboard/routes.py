@@ -39,12 +39,12 @@ from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import format_lease_id
 from dkv.host.clock import now_ms
 from dkv.kv.revision_gaps import gaps_from_pairs
-from dkv.limits import INT_MAX
+from dkv.limits import INT_MAX, MAX_VALUE_BYTES
 from dkv.protocol import ops
 from dkv.protocol.results import HistoryResult, LeasesResult
 
 MAX_STREAMS = 32
-_MAX_BODY_BYTES = 10 * 1024 * 1024  # Values are base64-encoded, and up to 1.5 MiB by default.
+_MAX_BODY_BYTES = MAX_VALUE_BYTES * 3 // 2  # Base64 adds a third to the key and the value.
 _MAX_FORM_BYTES = 4 * 1024
 _MAX_LOG_ROWS_PER_REQUEST = 1_000
 _HISTORY_PAGE_SIZE = 20

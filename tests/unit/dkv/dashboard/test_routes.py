@@ -237,10 +237,11 @@ def test_oldest_version_can_be_read_and_restored_after_compaction() -> None:
 
 
 @pytest.mark.ci
-def test_body_limit_allows_default_maximum_value_size() -> None:
+def test_body_limit_leaves_the_value_size_to_the_node() -> None:
     async def test(dashboard: Dashboard) -> None:
         token = {"X-Dkv-Token": dashboard.auth.csrf_token}
-        for mib, status in ((1.5, 200), (8, 413)):
+        # No node accepts more than 16 MiB. This one has the default limit, so it rejects that too.
+        for mib, status in ((1.5, 200), (16, 400), (18, 413)):
             body = {
                 "key": to_base64(b"k"),
                 "value": to_base64(bytes(int(mib * 2**20))),
