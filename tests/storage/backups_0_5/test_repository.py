@@ -10,8 +10,8 @@ from dkv.backup.repository import Repository
 from dkv.backup.restore_point import Target, plan_restore
 from dkv.backup.stores import open_store
 from dkv.backup.verification import verify_timeline
-from tests.storage.backups_0_5 import IDENTITY_FILE, extract, recorded_states
 from tests.support.backup.agent_harness import agent_harness
+from tests.support.backup.version_0_5 import IDENTITY_FILE, extract, recorded_states
 
 pytest.importorskip("pyrage")
 pytestmark = pytest.mark.ci

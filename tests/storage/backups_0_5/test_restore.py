@@ -20,7 +20,13 @@ from dkv.limits import MS, SECOND
 from dkv.messages.entries import Caller, Credential
 from dkv.protocol import ops
 from dkv_actors.storage.restore_source import Reporter, RestoreSource, open_verified
-from tests.storage.backups_0_5 import IDENTITY_FILE, Recorded, extract, read_file, recorded_states
+from tests.support.backup.version_0_5 import (
+    IDENTITY_FILE,
+    Recorded,
+    extract,
+    read_file,
+    recorded_states,
+)
 from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.restore import restore

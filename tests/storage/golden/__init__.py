@@ -14,7 +14,7 @@ those of the release that introduced them.
     released           An empty file that keeps the directory from being recorded again.
 
 The data directory of 0.5 is kept to test that it is refused. Its backups are in
-`tests.storage.backups_0_5`. `python -m tests.storage.golden` records the current release.
+`tests.support.backup.version_0_5`. `python -m tests.storage.golden` records the current release.
 """
 
 from pathlib import Path

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.storage.backups_0_5 import read_file
+from tests.support.backup.version_0_5 import read_file
 from tests.support.processes.machine import Machine, Step, machine_skip_reason, read_steps
 from tests.support.processes.ports import free_ports
 
