@@ -16,7 +16,7 @@ runs that core as a node, and `dkv_cli` contains the command-line programs.
 
 from typing import TYPE_CHECKING
 
-__version__ = "1.0.0.dev0"
+__version__ = "1.0.0rc1"
 
 # Type checkers must not see `__getattr__`, or they would accept every misspelt name.
 if TYPE_CHECKING:

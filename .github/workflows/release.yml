@@ -115,10 +115,11 @@ jobs:
       - name: Create the release with checksums
         env:
           GH_TOKEN: ${{ github.token }}
+          PRERELEASE: ${{ contains(github.ref_name, 'rc') }}
         run: |
           sha256sum dkv-* >SHA256SUMS
           gh release create "$GITHUB_REF_NAME" dkv-* SHA256SUMS --repo "$GITHUB_REPOSITORY" \
-            --verify-tag --title "dkv ${GITHUB_REF_NAME#v}" \
+            --verify-tag --prerelease="$PRERELEASE" --title "dkv ${GITHUB_REF_NAME#v}" \
             --notes "[Changelog and upgrade notes]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md)"
 
   # This job comes last, because PyPI never lets a file be replaced.

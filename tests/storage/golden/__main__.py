@@ -1,6 +1,6 @@
 """`python -m tests.storage.golden`: record the golden files of the current release.
 
-A development version replaces its files. The files of a released version are never overwritten.
+A pre-release replaces its files. The files of a final release are never overwritten.
 
 Golden files are samples of the disk and wire formats, which every later release must be able to
 read.
@@ -12,6 +12,8 @@ import sys
 import tempfile
 from pathlib import Path
 from typing import Any
+
+from packaging.version import Version
 
 from dkv import __version__
 from tests.storage.golden import RELEASES, log, peer_messages, sample_node, sample_repository
@@ -31,7 +33,7 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as node_directory:
             contents = sample_repository.record_repository(Path(node_directory), staging)
         _write_json(staging / "repository.json", contents)
-        if ".dev" not in __version__:
+        if not Version(__version__).is_prerelease:
             (staging / "released").touch()
         lines = (json.dumps(record, ensure_ascii=False) + "\n" for record in log.generate_records())
         (staging / "log.jsonl").write_text("".join(lines))

@@ -106,7 +106,7 @@ def _hooks(job: Any) -> set[str]:
 def test_chart_version_matches_package() -> None:
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     assert chart["appVersion"] == __version__
-    assert chart["version"] == __version__.replace(".dev", "-dev")
+    assert chart["version"] == __version__.replace(".dev", "-dev").replace("rc", "-rc")
 
 
 def test_chart_alerts_match_compose_alerts() -> None:
