@@ -327,11 +327,11 @@ def test_json_stream_does_not_retain_served_requests(fresh_node: Cluster) -> Non
         assert memory.peak_growth_mib < 16
 
 
-def test_partial_requests_use_bounded_memory_and_block_no_client(node: Cluster) -> None:
+def test_partial_reads_use_bounded_memory_and_block_no_client(node: Cluster) -> None:
     memory = MemoryMonitor(node.etcd.pid())
-    headers = raw.header_block("KV.Range")  # Flow control would hold back a put.
-    partial_grpc = PREFACE + raw.call(1, headers, (2 * MIB).to_bytes(5) + bytes(MIB), 0)
-    partial_json = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
+    # These are reads, because large writes queue for memory instead of being buffered.
+    partial_grpc = PREFACE + raw.call(1, RANGE_HEADERS, (2 * MIB).to_bytes(5) + bytes(MIB), 0)
+    partial_json = b"POST /v3/kv/range HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
     with ExitStack() as stack, node.etcd.json() as bystander:
         assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
         # Send twice as much as the port will buffer.
@@ -346,6 +346,19 @@ def test_partial_requests_use_bounded_memory_and_block_no_client(node: Cluster) 
     # Hundreds of connections were closed, but the log message is rate-limited.
     wait_until(lambda: "closed a connection" in node.read_log("n1"), "a warning is logged")
     assert node.read_log("n1").count("closed a connection") < 30
+
+
+def test_partial_writes_use_bounded_memory_and_delay_only_large_writes(node: Cluster) -> None:
+    memory = MemoryMonitor(node.etcd.pid())
+    partial = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n" + bytes(MIB)
+    with node.etcd.json() as bystander:
+        with ExitStack() as stack:
+            for _ in range(2 * ETCD_MIN_MEMORY_BYTES // MIB):
+                connection = stack.enter_context(raw.connect(node.etcd.address(), b""))
+                connection.send(partial)  # Only as much as the socket accepts.
+                assert bystander("/v3/kv/put", {"key": "c21hbGw="})[0] == 200
+        assert bystander("/v3/kv/put", {"key": "bGFyZ2U=", "value": "A" * 1_360_000})[0] == 200
+    assert memory.peak_growth_mib < 1.4 * ETCD_MIN_MEMORY_BYTES / MIB
 
 
 @pytest.mark.nightly

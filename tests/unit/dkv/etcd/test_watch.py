@@ -15,7 +15,6 @@ from unittest.mock import Mock, patch
 import pytest
 
 from dkv.client import Do
-from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES
 from dkv.etcd.budgets import ResourceAccount
 from dkv.etcd.call import Call
 from dkv.etcd.errors import UNAVAILABLE, EtcdError
@@ -267,6 +266,7 @@ async def test_feed_receives_pushes_instead_of_polling(port: WatchFixture) -> No
     assert batch_numbers[-2] == batch_numbers[-1] != []
 
 
+@patch("dkv.etcd.services.watch_feed._LONG_POLL_MS", 10)  # Ends the poll at the old cluster.
 @with_watch_port
 async def test_recreated_cluster_cancels_watches(port: WatchFixture) -> None:
     stream = port.stream()
@@ -275,11 +275,8 @@ async def test_recreated_cluster_cancels_watches(port: WatchFixture) -> None:
         async with other.async_client() as kv:
             for _ in range(4):
                 await kv.put("k", "of another history")
-            old = port.node.kv
             port.node.kv = kv
             stream.call.kv = kv
-            # Use up the credit, which completes the pending poll at the old cluster.
-            await old.put("other", bytes(DEFAULT_CREDIT_BYTES))
             cancelled = {"revision": 0, "watch_id": 0, "canceled": True, "compact_revision": 1}
             assert await stream.read() == cancelled
             assert (await stream.create(b"k"))["revision"] == 5
