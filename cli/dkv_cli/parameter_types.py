@@ -142,7 +142,8 @@ class Size(click.ParamType[int]):
 
     name = "size"
 
-    def __init__(self, maximum: int = 2**63 - 1) -> None:
+    def __init__(self, maximum: int = 2**63 - 1, *, minimum: int = 0) -> None:
+        self._minimum = minimum
         self._maximum = maximum
 
     def convert(self, value: Any, param: Any, ctx: Any) -> int:
@@ -154,6 +155,8 @@ class Size(click.ParamType[int]):
             message = f"{value!r} is not a valid size (examples: 4096, 64KiB, 10MiB, 2GiB)"
             self.fail(message, param, ctx)
         size = int(match[1]) * _BYTES_PER_UNIT.get(match[2], 1)
+        if size < self._minimum:
+            self.fail(f"must be at least {self._minimum} bytes, got {value}", param, ctx)
         if size > self._maximum:
             self.fail(f"must be at most {self._maximum} bytes, got {value}", param, ctx)
         return size

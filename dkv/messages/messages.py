@@ -773,7 +773,6 @@ class StallChanged(LocalMessage, frozen=True):
 Reason = Literal[
     "admin",  # an admin requested an access or membership change, a compaction or a snapshot
     "archived",  # data from an earlier membership was moved to the directory `former`
-    "bootstrap",  # this node would bootstrap a second cluster if it lost its data directory
     "bootstrapping",  # bootstrap is waiting for the listed members
     "certificate",  # a certificate is expiring or unusable, or the clock is behind
     "client_certificate",  # the certificate of a connected client expires within 30 days
@@ -805,6 +804,7 @@ Reason = Literal[
     "removed",  # a member reports that this node was removed; a majority must confirm that
     "replicas_consistent",  # all voters have the same data again
     "replicas_diverged",  # the voters' data has diverged, and no copy has a majority
+    "single_node_mode",  # this node would bootstrap a second cluster if it lost its data directory
     "slow_request",  # a request took longer than --slow-request-ms
     "snapshot_corrupt",  # an incoming snapshot was corrupt, so the transfer restarts
     "snapshot_expired",  # history was purged during a backup or a snapshot transfer

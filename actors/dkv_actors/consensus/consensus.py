@@ -172,7 +172,8 @@ class Consensus:
         # cluster after losing its disk. Warn about that if the cluster has grown since.
         if warning := bootstrap_guard.own_warning(self._raft):
             self._raft.send(
-                Local.EVENT_LOOP, LogLine(severity="warning", reason="bootstrap", message=warning)
+                Local.EVENT_LOOP,
+                LogLine(severity="warning", reason="single_node_mode", message=warning),
             )
         self._announcer.broadcast_hello()
         self._publish_peer_list(outbox)

@@ -54,7 +54,7 @@ OPTIONS_BY_SECTION = {
         "heartbeat_interval_ms",
         "election_timeout_ms",
         "log_keep_entries",
-        "log_keep_mib",
+        "log_keep_bytes",
     ),
     "Certificate file options": tuple(CERTIFICATE_OPTIONS),
 }

@@ -41,7 +41,7 @@ from dkv_cli.node.settings import (
     build_settings,
     explicit_options,
 )
-from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, SIZE
+from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, SIZE, Size
 
 if TYPE_CHECKING:
     from dkv_actors.process.crash_dump import ActorCrashError
@@ -216,12 +216,13 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     "further behind receives a snapshot.",
 )
 @click.option(
-    "--log-keep-mib",
-    type=click.IntRange(min=1),
-    default=RETENTION.bytes // MIB,
+    "--log-keep-bytes",
+    type=Size(minimum=MIB),
+    default=f"{RETENTION.bytes // MIB}MiB",
     show_default=True,
-    help="Maximum total size of the applied Raft log entries to keep, in MiB. The log is trimmed "
-    "when it reaches either this limit or --log-keep-entries.",
+    metavar="SIZE",
+    help="Maximum total size of the applied Raft log entries to keep, at least 1MiB. The log is "
+    "trimmed when it reaches either this limit or --log-keep-entries.",
 )
 @click.option(
     "--history-versions-max",
@@ -401,7 +402,7 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
         params, ctx.get_parameter_source, ("insecure",), ("certs", *CERTIFICATE_OPTIONS)
     )
     resolve_exclusive_options(
-        params, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib")
+        params, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_bytes")
     )
     settings = build_settings(params)
     # The settings of the etcd port, if it is enabled.

@@ -14,6 +14,7 @@ _ADVICE_BY_VARIABLE = {
     "DKV_COMPACT_KEEP_REVISIONS": _HISTORY_ADVICE,
     "DKV_JOIN": "list the existing members in --initial-cluster",
     "DKV_KEY_BYTES_MAX": _CONSTANT_ADVICE,
+    "DKV_LOG_KEEP_MIB": "use --log-keep-bytes, with a size such as 1GiB",
     "DKV_REQUEST_BYTES_MAX": "its value now follows from --value-bytes-max",
     "DKV_SESSION_TTL_MS": _CONSTANT_ADVICE,
     "DKV_SESSIONS_MAX": _CONSTANT_ADVICE,

@@ -14,7 +14,7 @@ from dkv.ids import (
     parse_members,
 )
 from dkv.kv.retention import StorageLimits
-from dkv.limits import MIB, MS, RETENTION, LogRetention, RequestLimits, Timing
+from dkv.limits import MS, RETENTION, LogRetention, RequestLimits, Timing
 from dkv.security.errors import CertificateError
 from dkv_actors.raft.settings import RaftSettings
 from dkv_actors.settings import CertificateFiles, Settings
@@ -59,7 +59,7 @@ def build_settings(params: dict[str, Any]) -> Settings:
         election_us_max=2 * params["election_timeout_ms"] * MS,
         step_down_us=2 * params["election_timeout_ms"] * MS,
     )
-    retention = _build_log_retention(params["log_keep_entries"], params["log_keep_mib"])
+    retention = _build_log_retention(params["log_keep_entries"], params["log_keep_bytes"])
     topology = _resolve_topology(params, listen_peer, listen_client)
     return Settings(
         name=name,
@@ -110,11 +110,11 @@ def _parse_metrics_address(text: str) -> Address | None:
     return parse_address(text, "--metrics-address", needs_host=False) if text else None
 
 
-def _build_log_retention(entries: int, mib: int) -> LogRetention:
+def _build_log_retention(entries: int, size_bytes: int) -> LogRetention:
     """Build the log retention, scaling down its other thresholds if `entries` is small."""
     catch_up_entries = min(RETENTION.catch_up_entries, entries // 2)
     step = min(RETENTION.step, max(entries // 8, 1))
-    return LogRetention(catch_up_entries, entries, step, mib * MIB)
+    return LogRetention(catch_up_entries, entries, step, size_bytes)
 
 
 class _Topology(NamedTuple):

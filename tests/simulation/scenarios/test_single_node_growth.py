@@ -49,7 +49,7 @@ def test_grown_cluster_warns_about_unsafe_options_but_allows_changes() -> None:
     restart_first_node(world, bootstraps_alone=True)
     # A log line's `reason` names the kind of event.
     (warning,) = [
-        line.message for line in world.nodes["n1"].log_lines if line.reason == "bootstrap"
+        line.message for line in world.nodes["n1"].log_lines if line.reason == "single_node_mode"
     ]
     for leader in ("n2", "n1"):
         world.call_admin("n1", "leader_transfer", name=leader)

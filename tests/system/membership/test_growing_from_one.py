@@ -45,7 +45,7 @@ def test_first_node_of_grown_cluster_rejoins_after_disk_loss(tmp_path: Path) -> 
             lambda: RESTART_ADVICE in admin.run("member", "list").stderr, "the member list warns"
         )
         wait_until(lambda: RESTART_ADVICE in admin.run("health").stderr, "the health check warns")
-        wait_until(lambda: cluster.log_messages("n1", "bootstrap"), "the log warns")
+        wait_until(lambda: cluster.log_messages("n1", "single_node_mode"), "the log warns")
 
         cluster.kill("n1")
         shutil.rmtree(cluster.data_dir("n1"))

@@ -252,7 +252,7 @@ def test_access_test_predicts_result_of_command(ctl: InProcessCtl, name: str) ->
             is_allowed = can_write if is_write else can_read
             output = ctl.json(f"access test NAME {line % prefix}", 0 if is_allowed else Exit.FAILED)
             result = ctl.run(line % prefix + extra_args, 0 if is_allowed else Exit.DENIED, name)
-            assert is_allowed or output["reason"].split(";")[1].partition(")")[0] in result.stderr
+            assert is_allowed or output["message"].split(";")[1].partition(")")[0] in result.stderr
     ctl.run("access test NAME lock NAME/w")
     ctl.run("access test NAME lock NAME/r", Exit.FAILED)
     ctl.run("access test NAME watch NAME/r/ --prefix")
@@ -286,7 +286,7 @@ def test_revocation_covers_future_dated_certificate_until_it_expires(
     ctl.run("certs revoke NAME --dir DIR")
     (row,) = ctl.json("access list NAME")["revoked"]
     assert (row["serial"], row["key"]) == (future_ms, key.hex())
-    assert row["until"] >= long_lived_cert.not_after
+    assert row["until_ms"] >= long_lived_cert.not_after * 1_000
     assert "revoked" in ctl.output("access list NAME")
     assert "revoked" in ctl.output("access test NAME get k", Exit.FAILED)
     assert "--role" not in ctl.output("access test NAME put k", Exit.FAILED)

@@ -99,6 +99,7 @@ def test_size_is_in_bytes_or_in_powers_of_1024(text: str, size: int) -> None:
 def test_invalid_sizes_are_rejected(text: str) -> None:
     assert "is not a valid size" in _get_error(SIZE, text)
     assert "at most 1024 bytes" in _get_error(Size(1024), "1MiB")
+    assert "at least 1024 bytes" in _get_error(Size(minimum=1024), "1023")
 
 
 # Precedence. Values from --env-file have click's source DEFAULT_MAP.

@@ -193,7 +193,14 @@ def _rules_to_json(rules: AccessList) -> JsonObject:
             for name, permissions in rules.roles.items()
         ],
         "revoked": [
-            revocation._asdict() | {"key": revocation.key.hex() or None}
+            {
+                "name": revocation.name,
+                "serial": revocation.serial,
+                "until_ms": revocation.until * 1_000,
+                "key": revocation.key.hex() or None,
+                "author": revocation.author,
+                "timestamp_ms": revocation.timestamp_ms,
+            }
             for revocation in rules.revoked
         ],
         "users": [
@@ -324,7 +331,7 @@ def _print_decision(
         "certificate_role": certificate_role or None,
         "allowed": not reason,
         "roles": decision.roles,
-        "reason": reason or None,
+        "message": reason or None,
     }
     noun = "role" if len(decision.roles) == 1 else "roles"
     text = f"no: {reason}" if reason else f"yes ({noun} {', '.join(decision.roles)})"

@@ -96,7 +96,11 @@ def run(
         if once:
             agent.run_once()
             revision = agent.status.revision
-            record = {"url": store.url, "revision": revision, "bytes": agent.status.uploaded_bytes}
+            record = {
+                "url": store.url,
+                "revision": revision,
+                "uploaded_bytes": agent.status.uploaded_bytes,
+            }
             message = f"Backed up revision {revision} to {store.url}"
             print_result(global_options.output_format, record, message)
         else:

@@ -89,7 +89,7 @@ def _check_destination(file: str) -> None:
 def _print_saved(
     global_options: GlobalOptions, file: str, summary: BackupSummary, is_encrypted: bool
 ) -> None:
-    record = {"file": file, "versions": summary.versions, "bytes": summary.size}
+    record = {"file": file, "versions": summary.versions, "size_bytes": summary.size}
     destination = "standard output" if is_stdout(Path(file)) else file
     kind = "encrypted backup" if is_encrypted else "backup"
     message = (
@@ -168,6 +168,6 @@ def _to_json(summary: BackupSummary) -> JsonObject:
         **access_summary(header.access),
         "state_hash": f"{header.state_hash:016x}",
         "timestamp_ms": header.timestamp_ms,
-        "bytes": summary.size,
+        "size_bytes": summary.size,
         "hash": summary.digest.hex(),
     }

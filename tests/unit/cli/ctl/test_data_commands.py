@@ -360,7 +360,7 @@ def test_backup_that_fails_verification_is_not_saved(ctl: Ctl, tmp_path: Path) -
     summary = ctl.json(f"snapshot save {file}")
     valid_backup = file.read_bytes()
     assert summary["hash"] == ctl.json(f"snapshot inspect {file}")["hash"]
-    assert summary["bytes"] == len(valid_backup)
+    assert summary["size_bytes"] == len(valid_backup)
     # Corrupt the index, so that the next version of b links to the wrong predecessor.
     state.key_index[b"b"] = state.key_index[b"a"]
     ctl.kv.put("b", "2")
