@@ -1,7 +1,7 @@
 #!/bin/sh
 # The entry point of the services backup-setup, backup and restore in compose.yaml.
 #
-# dkv-backup run|list|verify|log|export …   Run `dkvctl backup` on the repository at DKV_BACKUP_URL.
+# dkv-backup run|list|verify|…              Run `dkvctl backup` on the repository at DKV_BACKUP_URL.
 # dkv-backup setup                          Prepare the backup directory and the Prometheus target.
 # dkv-backup wait SECONDS                   Wait until the agent in this container has a base snapshot.
 # dkv-backup stage [OPTION…]                Run `dkv restore` for n1, beside its current data.
@@ -92,9 +92,9 @@ fi
 case $command in
 setup | stage | activate) "$command" "$@" ;;
 wait) wait_for_agent "$@" ;;
-run | list | verify | log | export)
+run | list | verify | log | export | delete-branch)
     locate_repository
     exec dkvctl backup "$command" "$repository" "$@"
     ;;
-*) fail "unknown command $command; use list, verify, log or export" ;;
+*) fail "unknown command $command; use list, verify, log, export or delete-branch" ;;
 esac

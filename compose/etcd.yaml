@@ -29,5 +29,5 @@ services:
   etcd-admin: # Creates the admin user for the etcd API, then exits.
     extends: {file: node.yaml, service: setup}
     depends_on: [n1, n2, n3]
-    command: [dkvctl, access, user, admin, --role, admin]
+    command: [dkvctl, access, role, assign, admin, admin]
     volumes: ["admin-certs:/certs:ro"]

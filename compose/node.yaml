@@ -26,6 +26,7 @@ services:
       DKV_INITIAL_CLUSTER: n1,n2,n3 # Nodes not listed here wait to be added to the cluster.
       DKV_INITIAL_CLUSTER_TOKEN: ${DKV_INITIAL_CLUSTER_TOKEN}
       DKV_VALUE_BYTES_MAX: ${DKV_VALUE_BYTES_MAX}
+      DKV_TXN_OPS_MAX: ${DKV_TXN_OPS_MAX}
       DKV_METRICS_ADDRESS: :9464 # Used by the health check and Prometheus. Not published on the host.
       DKV_LOG_LEVEL: ${DKV_LOG_LEVEL}
       DKV_LOG_FORMAT: ${DKV_LOG_FORMAT}

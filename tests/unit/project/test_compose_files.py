@@ -8,6 +8,7 @@ import os
 import re
 import subprocess
 from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -63,6 +64,25 @@ def test_node_settings_are_dkv_options_with_the_same_defaults() -> None:
             assert name in options, f"{file}: {name} is not an option of dkv"
             if reference and name != "DKV_INITIAL_CLUSTER_TOKEN":
                 assert settings[reference[1]] == str(options[name]), name
+
+
+def test_size_limits_reach_the_nodes() -> None:
+    """docs/limits.md says to set them in .env, where Compose ignores unknown variables."""
+    for name in ("DKV_VALUE_BYTES_MAX", "DKV_TXN_OPS_MAX"):
+        assert f"{name}: ${{{name}}}" in (COMPOSE_DIRECTORY / "node.yaml").read_text()
+
+
+@pytest.mark.parametrize("command", ["list", "verify", "log", "export", "delete-branch"])
+def test_backup_service_fills_in_the_url(tmp_path: Path, command: str) -> None:
+    dkvctl = tmp_path / "dkvctl"
+    dkvctl.write_text('#!/bin/sh\necho "$@"\n')
+    dkvctl.chmod(0o755)
+    output = subprocess.check_output(
+        ["/bin/sh", COMPOSE_DIRECTORY / "backup.sh", command, "--timeline=5f"],
+        env={"PATH": str(tmp_path), "DKV_BACKUP_URL": "./b", "DKV_BACKUP_DIRECTORY": "./b"},
+        text=True,
+    )
+    assert output == f"backup {command} /backups --timeline=5f\n"
 
 
 # -- the merged configuration ----------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Checks that the `dkv` and `dkvctl` commands and options in every Markdown file exist."""
+"""Checks that the `dkv` and `dkvctl` commands and options in Markdown and Compose files exist."""
 
 import re
 from collections.abc import Iterator
@@ -73,6 +73,15 @@ def test_documented_commands_and_options_exist() -> None:
         if not line.startswith(NOT_COMMANDS) and (word := find_unknown_word(line))
     ]
     assert not problems, "\n".join(problems)
+
+
+def test_commands_of_compose_services_exist() -> None:
+    """`docker compose up --detach` succeeds even if a one-off service fails."""
+    files = [*ROOT.glob("compose/*.yaml"), *ROOT.glob("examples/*/compose.yaml")]
+    text = "".join(file.read_text() for file in files).replace(",", "")
+    commands = re.findall(r"command: \[?(dkvctl [^\]\n]+)", text)
+    assert commands
+    assert [line for line in commands if find_unknown_word(line)] == []
 
 
 @pytest.mark.parametrize(
