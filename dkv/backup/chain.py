@@ -111,7 +111,7 @@ class _LeaseTracker:
             del self._leases[old_lease]
             self._fallbacks.pop(old_lease, None)
         if lease and lease not in self._leases:
-            # Apart from admins, only the owner of a lease can attach a key to it.
+            # Apart from admins, only the owner of a lease can attach its first key.
             self._fallbacks[lease] = BackupLease(lease, DEFAULT_LEASE_TTL_MS, version.author)
             self._leases[lease] = self._header_leases.get(lease, self._fallbacks[lease])
 

@@ -67,7 +67,7 @@ storage:
   className: ""
 
 # Resource requests and limits of each dkv node. The memory limit and storage.size suit the default
-# quota of 768MiB. Raise them with env.DKV_QUOTA (see docs/operations/tuning.md).
+# quota of 768MiB. Raise both if you raise env.DKV_QUOTA (see docs/operations/tuning.md).
 # Half of the memory limit is for the process that serves the etcd API, if that is enabled.
 resources:
   requests: {cpu: 100m, memory: 256Mi}
