@@ -6,8 +6,9 @@ that key shows whether this worker finished the job, or another one that claimed
 
 import asyncio
 import json
-from collections.abc import Sequence
-from typing import Any, Self
+from collections.abc import Awaitable, Callable, Sequence
+from functools import wraps
+from typing import Any, Self, TypeVar, cast
 
 from dkv.client import AsyncClient, Code, Compare, Do, LeaseLost, RequestError, Uncertain
 from dkv.recipes.base import TRANSIENT_ERRORS, RetryPause, logger, to_text
@@ -15,6 +16,24 @@ from dkv.recipes.work_queue.claim import Claim
 from dkv.recipes.work_queue.retry_policy import check_delay
 
 _ACKNOWLEDGED = b"acknowledged"
+
+_Method = TypeVar("_Method", bound=Callable[..., Awaitable[None]])
+
+
+def _run_at_exit_unless_awaited(method: _Method) -> _Method:
+    """Record each call until it starts, so that a forgotten `await` cannot lose the job."""
+
+    @wraps(method)
+    def record(self: "AsyncJob", *args: object, **kwargs: object) -> Awaitable[None]:
+        @wraps(method)
+        async def run() -> None:
+            self._unawaited_call = None
+            await method(self, *args, **kwargs)
+
+        self._unawaited_call = run
+        return run()
+
+    return cast("_Method", record)
 
 
 class BaseJob:
@@ -96,7 +115,9 @@ class AsyncJob(BaseJob):
         self._is_acknowledged = False
         # Whether an acknowledgement was sent without a definite response.
         self._may_be_acknowledged = False
+        self._unawaited_call: Callable[[], Awaitable[None]] | None = None
 
+    @_run_at_exit_unless_awaited
     async def ack(self, *operations: Do) -> None:
         """Acknowledge the job, which removes it from the queue. A second call does nothing.
 
@@ -132,6 +153,7 @@ class AsyncJob(BaseJob):
             )
         await self._claim.revoke()
 
+    @_run_at_exit_unless_awaited
     async def retry(self, delay: float | None = None) -> None:
         """Count this attempt as failed, and move the job to the back of the queue with a delay.
 
@@ -160,6 +182,7 @@ class AsyncJob(BaseJob):
         except RequestError as error:
             logger.warning("cannot record the failure of %s: %s", self._description, error)
 
+    @_run_at_exit_unless_awaited
     async def release(self) -> None:
         """Return the job to its place without using an attempt, unless the claim has ended.
 
@@ -176,6 +199,10 @@ class AsyncJob(BaseJob):
             await self.retry()
         elif error is not None or self._claim.is_cancelled:
             await self.release()
+        elif self._unawaited_call is not None:
+            # If the call fails, the job is treated as if the block had raised the error.
+            async with self:
+                await self._unawaited_call()
         elif not self._claim.has_ended and not self._claim.lease.inherited:
             try:
                 await self.ack()

@@ -345,6 +345,40 @@ async def test_worker_continues_after_a_failure(
     assert f"{error.__name__}: bad" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("call", "next_attempt"),
+    [
+        pytest.param(lambda job: job.retry(delay=0), 2, id="retry"),
+        pytest.param(lambda job: job.release(), 1, id="release"),
+        pytest.param(lambda job: job.ack(Do.put("denied", "")), 2, id="rejected ack"),
+    ],
+)
+async def test_call_without_await_does_not_lose_the_job(
+    async_kv: AsyncClient, call: Any, next_attempt: int
+) -> None:
+    attempts = []
+
+    async def handle(job: AsyncJob) -> None:
+        attempts.append(job.attempt)
+        if len(attempts) == 1:
+            call(job).close()  # Closing the coroutine only avoids Python's warning.
+
+    queue = AsyncWorkQueue(async_kv, "q", ttl=TTL_S, retry_delay=0)
+    await queue.put("a")
+    async with queue.worker(handle):
+        await async_wait_until(lambda: len(attempts) == 2, "the job has run again")
+    assert attempts == [1, next_attempt]
+
+
+async def test_ack_without_await_commits_its_writes(
+    async_queue: AsyncWorkQueue, queue: WorkQueue
+) -> None:
+    queue.put("first")
+    async with await async_queue.claim() as job:
+        job.ack(queue.put_operation("second")).close()
+    assert drain(queue) == ["second"]
+
+
 async def test_closing_worker_finishes_its_jobs_and_claims_no_more(
     async_queue: AsyncWorkQueue, queue: WorkQueue
 ) -> None:
