@@ -126,8 +126,8 @@ class Project:
         self._environment["DKV_IMAGE"] = image
         self.compose("up", "--detach", "--no-deps", node)
 
-    def fetch_certificates(self) -> None:
-        """Copy the admin's credentials to this machine, in the documented way."""
+    def fetch_certificates(self) -> Path:
+        """Copy the admin's credentials here in the documented way, and return their directory."""
         tar = ("run", "--rm", "-T", "--entrypoint", "tar", "ctl", "-c", "-C", "/certs", ".")
         command = [*self._compose, *tar]
         result = subprocess.run(
@@ -140,6 +140,7 @@ class Project:
                     file = Path(self._certs.name, Path(member.name).name)
                     file.touch(member.mode)
                     file.write_bytes(content.read())
+        return Path(self._certs.name)
 
     def close(self) -> None:
         self.files = ["compose.yaml", "five.yaml"]
