@@ -100,14 +100,14 @@ class AsyncLease:
         self._cleanups: list[asyncio.Future[Any]] = []
 
     @property
-    def inherited(self) -> bool:
+    def _is_inherited(self) -> bool:
         """Whether this process is a forked child of the holder, and so does not hold the lease."""
         return self._owner_process != current_process()
 
     @property
     def remaining(self) -> float:
         """Seconds for which the lease is guaranteed not to expire, or 0 if it is not held."""
-        if not self._tasks or self.inherited:
+        if not self._tasks or self._is_inherited:
             return 0.0
         return max(self._renewed_at + _SAFE_TTL_FRACTION * self.ttl - self._kv._clock(), 0.0)
 
@@ -118,14 +118,14 @@ class AsyncLease:
             LeaseLost: The lease is not held.
         """
         if not self.remaining:
-            reason = _INHERITED if self.inherited else self._not_held_reason
+            reason = _INHERITED if self._is_inherited else self._not_held_reason
             raise LeaseLost(f"lease {self.id:x} is not held: {reason}")
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
-        if self.inherited:
+        if self._is_inherited:
             self.check()  # All children would otherwise grant the same id.
         if not self._exists:
             try:
@@ -161,7 +161,7 @@ class AsyncLease:
 
     def _start_revoke(self) -> None:
         """Stop renewing and start to revoke the lease, unless a revocation is in flight."""
-        if self.inherited:
+        if self._is_inherited:
             return
         was_held = bool(self._tasks)
         self._stop("this client has already released or revoked it")

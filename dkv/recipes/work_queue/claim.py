@@ -5,6 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from dkv.client import AsyncClient, Code, Compare, Do, If, LeaseLost, Rejected, RequestError
+from dkv.host.process_identity import current_process
 from dkv.recipes.base import TRANSIENT_ERRORS, RetryPause, logger
 from dkv.recipes.work_queue.keys import JobKeys
 from dkv.recipes.work_queue.retry_policy import RetryPolicy
@@ -58,6 +59,12 @@ class Claim:
         self.is_cancelled = False
         self._kv = kv
         self._on_lost: list[Callable[[], object]] = []
+        self._owner_process = current_process()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process is a forked child of the worker, and so does not hold the claim."""
+        return self._owner_process != current_process()
 
     @property
     def failures(self) -> int:
@@ -72,7 +79,7 @@ class Claim:
     @property
     def held(self) -> Compare:
         """A condition that is true until the claim ends. Raises `LeaseLost` in a forked child."""
-        if self.lease.inherited:
+        if self.is_inherited:
             self.lease.check()
         return If.mod_revision(self.keys.claim) == self.revision
 
@@ -149,7 +156,7 @@ class Claim:
 
     async def release(self) -> None:
         """End the claim as if it had not been made. In an outage, continue in the background."""
-        if self.has_ended or self.lease.inherited:
+        if self.has_ended or self.is_inherited:
             return
         timeout = self._kv.timeout if self.remaining else _LOST_RELEASE_TIMEOUT_S
         self.has_ended = True

@@ -203,7 +203,7 @@ class AsyncJob(BaseJob):
             # If the call fails, the job is treated as if the block had raised the error.
             async with self:
                 await self._unawaited_call()
-        elif not self._claim.has_ended and not self._claim.lease.inherited:
+        elif not self._claim.has_ended and not self._claim.is_inherited:
             try:
                 await self.ack()
             finally:
