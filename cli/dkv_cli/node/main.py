@@ -388,6 +388,8 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
     reject_removed_variables(os.environ, "the environment")
     if ctx.invoked_subcommand is not None:
         _reject_node_options(ctx, params)
+        # Otherwise, click gives each parameter of a subcommand a variable, such as DKV_RECOVER_YES.
+        ctx.auto_envvar_prefix = None
         return
     require_posix("running a node")
     if all(ctx.get_parameter_source(name) is _FROM_DEFAULT for name in params):

@@ -111,3 +111,8 @@ def test_option_before_a_subcommand_is_rejected(shell: Shell) -> None:
         result.returncode,
         "--data-dir has no effect before `restore`" in _last_error_line(result),
     ) == (2, True)
+
+
+def test_subcommands_read_no_undocumented_variables(shell: Shell) -> None:
+    result = shell.run("dkv", "inspect", ".", env={"DKV_INSPECT_OUTPUT_FORMAT": "invalid"})
+    assert _last_error_line(result) == _last_error_line(shell.run("dkv", "inspect", "."))

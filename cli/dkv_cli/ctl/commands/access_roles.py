@@ -12,7 +12,7 @@ from dkv_cli.ctl.commands.access_shared import (
     read_all_rules,
     require_roles,
 )
-from dkv_cli.ctl.options import CtlGroup, GlobalOptions
+from dkv_cli.ctl.options import CtlCommand, CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import BYTES
@@ -134,7 +134,7 @@ def unassign(global_options: GlobalOptions, role: str, user: str) -> None:
     print_remaining_certificate_role(global_options, rules, user)
 
 
-@click.command()
+@click.command(cls=CtlCommand)
 @click.argument("state", metavar="on|off", type=click.Choice(("on", "off")))
 @click.pass_obj
 def auth(global_options: GlobalOptions, state: str) -> None:
