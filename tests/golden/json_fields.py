@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import chdir, contextmanager
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from threading import Event, Thread
@@ -19,9 +20,13 @@ from unittest.mock import patch
 
 from click.testing import CliRunner
 
+from dkv.backup import forks
+from dkv.backup.repository import Repository
+from dkv.backup.stores import open_store
 from dkv.client import Do
 from dkv.protocol import ops
 from dkv_cli.ctl.main import cli
+from dkv_cli.exit_codes import Exit
 from tests.support.processes.cluster import Cluster
 
 TYPE_NAMES = {str: "string", bytes: "binary", bool: "boolean", int: "number", float: "number"}
@@ -66,13 +71,60 @@ COMMANDS = {
     "leader show": "",
     "leader transfer": "",
     "member list": "",
+    "member add --dry-run": "n4",
     "member remove --dry-run": "n3",
+    "member replace --dry-run": "n3 n4",
+    "member set --dry-run": "n1 n2 n3",
+    "member update --dry-run": "n3 --peer-address 127.0.0.1:1",
     "check hash": "",
     "check linearizable": "--seconds 1 --history FILE.jsonl",
     "check history": "FILE.jsonl",
     "bench": "mixed --seconds 1 --warmup 0 --keys 10",
     "context list": "",
     "context show": "",
+    "access grant": "app --read a/",
+    "access role add": "team",
+    "access role grant": "team b/ --prefix",
+    "access role assign": "team app",
+    "access user add": "root --role admin --role team",
+    "access user password": "root --none",
+    "access test": "app get a/b --certificate-role reader",
+    "access remove": "app",
+    "access auth": "off",
+    "certs revoke": "reader",
+    "access list": "",
+    "access role unassign": "team app",
+    "access role remove": "team b/ --prefix",
+    "access role delete": "team",
+    "access user delete": "app",
+    "access reset": "--yes",
+    "backup keygen": "IDENTITY",
+    "backup run --once": "backups --no-encryption",
+}
+_PRINTS_TEXT = "has no JSON result"
+_WRITES_EXPORT = "writes an export, whose format tests/storage/golden records"
+# The stable commands of `dkvctl` that have no line in the golden file, each with the reason.
+UNRECORDED_COMMANDS = {
+    "backup export": _WRITES_EXPORT,
+    "certs client": _PRINTS_TEXT,
+    "certs cluster": _PRINTS_TEXT,
+    "certs etcd": _PRINTS_TEXT,
+    "certs init": _PRINTS_TEXT,
+    "certs kubernetes": _PRINTS_TEXT,
+    "certs node": _PRINTS_TEXT,
+    "certs renew": _PRINTS_TEXT,
+    "certs rotate": _PRINTS_TEXT,
+    "certs server": _PRINTS_TEXT,
+    "certs show": _PRINTS_TEXT,
+    "certs verify": _PRINTS_TEXT,
+    "completion": _PRINTS_TEXT,
+    "context delete": _PRINTS_TEXT,
+    "context save": _PRINTS_TEXT,
+    "context use": _PRINTS_TEXT,
+    "dashboard": _PRINTS_TEXT,
+    "export": _WRITES_EXPORT,
+    "member promote": "needs a learner, and its --dry-run prints the same rows as the others",
+    "set": "is an alias for put",
 }
 # These objects are keyed by data, such as node names, so their keys are recorded as "*".
 DYNAMIC_OBJECTS = (
@@ -105,6 +157,9 @@ def describe_json_fields(directory: Path) -> Iterator[str]:
             yield from _describe_streaming_commands(directory, environment)
             for name in cluster.names:
                 yield from _describe_operations(cluster, name)
+        denial = _run_dkvctl(directory, environment, "access test app get a -o json", Exit.FAILED)
+        yield from describe_fields(json.loads(denial), "access test ")
+        yield from _describe_damaged_backup(directory, environment)
         cluster.stop()
         for name in cluster.names:
             inspect = [sys.executable, "-m", "dkv_cli.node.main", "inspect", name, "-o", "json"]
@@ -126,6 +181,27 @@ def _write_history(cluster: Cluster) -> None:
             kv.txn(then=[Do.put("old/leased", value, lease=1), Do.put("old/plain", value)])
 
 
+def _describe_damaged_backup(directory: Path, environment: dict[str, str]) -> Iterator[str]:
+    """Yield the fields of the commands that read a backup. Only damage gives them all a value."""
+    run = partial(_run_dkvctl, directory, environment)
+    for _ in range(2):
+        run("put leased value --lease 1")
+        run("backup run --once backups --no-encryption")
+    store = open_store(str(directory / "backups"))
+    [timeline] = Repository(store).timelines()
+    store.delete([timeline.segments[-2].name])
+    for command, code in (("backup list", Exit.OK), ("backup verify", Exit.UNHEALTHY)):
+        yield from describe_fields(
+            json.loads(run(f"{command} backups -o json", code)), f"{command} "
+        )
+    for line in run("backup log backups --prefix leased --values", Exit.UNHEALTHY).splitlines():
+        yield from describe_fields(json.loads(line), "backup log ")
+    # A real fork would need a second cluster.
+    with patch.object(forks, "branch_object_names", return_value=[timeline.segments[-1].name]):
+        output = run("backup delete-branch backups --yes -o json")
+    yield from describe_fields(json.loads(output), "backup delete-branch ")
+
+
 def _describe_operations(cluster: Cluster, node: str) -> Iterator[str]:
     """Yield the fields of those operations whose results are maps."""
     with cluster.client(node) as kv:
@@ -141,6 +217,7 @@ def describe_fields(value: Any, path: str) -> Iterator[str]:
             if name != "counters":
                 yield from describe_fields(child, f"{path}.{'*' if is_dynamic else name}")
     elif isinstance(value, list | tuple):
+        yield f"{path.rstrip()} array"  # Some are empty on a healthy cluster.
         for element in value:
             yield from describe_fields(element, f"{path}[]")
     elif value is not None:
@@ -184,11 +261,13 @@ def _build_environment(cluster: Cluster) -> dict[str, str]:
     return environment | {f"DKVCTL_{name.upper()}": str(value) for name, value in settings.items()}
 
 
-def _run_dkvctl(directory: Path, environment: dict[str, str], command: str) -> str:
+def _run_dkvctl(
+    directory: Path, environment: dict[str, str], command: str, code: Exit = Exit.OK
+) -> str:
     """Run a command in this process, because starting Python takes longer than most commands."""
     with chdir(directory), patch.dict(os.environ, environment, clear=True):
         result = CliRunner().invoke(cli, command, catch_exceptions=False)
-    assert result.exit_code == 0, f"{command}: {result.stderr}"
+    assert result.exit_code == code, f"{command}: {result.stderr}"
     return result.stdout
 
 

@@ -6,11 +6,13 @@ lines about diagnostics, which may change in any release.
 
 from pathlib import Path
 
+import click
 import pytest
 
 from tests.golden.golden_files import filter_stable, read_golden
-from tests.golden.json_fields import describe_json_fields
+from tests.golden.json_fields import UNRECORDED_COMMANDS, describe_json_fields
 from tests.golden.public_api import GENERATORS
+from tests.support.cli_commands import COMMANDS
 
 REMOVAL_MESSAGE = "these parts of the stable API (docs/stability.md) were removed or changed"
 ADDITION_MESSAGE = (
@@ -29,6 +31,19 @@ def assert_matches_golden(name: str, actual: set[str]) -> None:
 @pytest.mark.parametrize("name", GENERATORS)
 def test_public_api_matches_golden_file(name: str) -> None:
     assert_matches_golden(name, filter_stable(GENERATORS[name]()))
+
+
+def test_every_command_has_recorded_json_fields_or_a_reason() -> None:
+    commands = filter_stable(
+        name.removeprefix("dkvctl ")
+        for name, command in COMMANDS.items()
+        if name.startswith("dkvctl ") and not isinstance(command, click.Group)
+    )
+    lines = read_golden("json_fields")
+    unrecorded = {
+        name for name in commands if not any(line.startswith(f"{name} ") for line in lines)
+    }
+    assert unrecorded == set(UNRECORDED_COMMANDS), "update the tables in json_fields.py"
 
 
 @pytest.mark.ci
