@@ -168,7 +168,8 @@ def interrupt_at(call, position):
 
     def trace(frame, event, arg):
         nonlocal remaining
-        if event != "line" and frame.f_code.co_name != "__del__":
+        # Python discards exceptions in finalizers, as of a generator that `all` has abandoned.
+        if event != "line" and frame.f_code.co_name not in ("__del__", "<genexpr>"):
             remaining -= 1
         if not remaining:
             raise Stop
