@@ -119,15 +119,16 @@ def open_verified(
             repository = Repository(open_store(source.url), source.identities, cache, reporter.warn)
             yield _verify_point(repository, source, reporter)
         return
-    if source.target != Target() or source.timeline:
-        raise Misconfigured(
-            f"{snapshot_name(source.url)} is a single snapshot; --to-time, --to-revision and "
-            "--timeline need the URL that `dkvctl backup run` was given"
-        )
     with ExitStack() as exit_stack:
         stream = exit_stack.enter_context(
             open_snapshot(source.url, source.identities, reporter.warn)
         )
+        # Open it first, because a mistyped directory also counts as a snapshot.
+        if source.target != Target() or source.timeline:
+            raise Misconfigured(
+                f"{snapshot_name(source.url)} is a single snapshot; --to-time, --to-revision and "
+                "--timeline need the URL that `dkvctl backup run` was given"
+            )
         if not stream.seekable():
             reporter.progress("Reading", 0, None)
             copy = exit_stack.enter_context(_open_temporary_file(directory))

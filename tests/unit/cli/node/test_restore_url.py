@@ -88,3 +88,8 @@ def test_planted_unencrypted_objects_are_reported() -> None:
     assert run("n2").count("is not encrypted, although") == 1
     snapshot = str(REPOSITORY / forged.first_base.name)
     assert "is not encrypted, although" in run("n1", "--data-dir=other", url=snapshot)
+
+
+def test_missing_path_is_not_called_a_snapshot() -> None:
+    with pytest.raises(Misconfigured, match="missing does not exist"):
+        run("n1", "--to-time=24h", url="missing")
