@@ -27,7 +27,7 @@ from dkv.security.issuing.provisioning import provision_cluster
 from dkv.security.trust_file import load_trust
 from dkv_actors.backoff_timer import BackoffTimer
 from dkv_actors.local.backup_agent import LocalAgent
-from dkv_actors.local.console import Console, format_path
+from dkv_actors.local.console import Console, format_path, format_waiting
 from dkv_actors.local.etcd_ports import LocalEtcd
 from dkv_actors.local.logs import Logs
 from dkv_actors.storage.restore import begin_restore
@@ -173,7 +173,7 @@ class LocalCluster:
         self._failed_starts = dict.fromkeys(_NODE_NAMES, 0)
         self._is_ready = False
         self._is_stopping = False
-        self._log_backoff = BackoffTimer(_now_us())
+        self._log_backoff: BackoffTimer | None = None
         self._agent: LocalAgent | None = None
         if agent_command:
             endpoints = self.context().endpoints
@@ -373,8 +373,10 @@ class LocalCluster:
 
     def _report_not_ready(self, error: DkvError) -> None:
         """Report why the cluster is not ready yet, at increasing intervals."""
+        # The timer starts here, so that the duration of a restore does not count as waiting.
+        self._log_backoff = self._log_backoff or BackoffTimer(_now_us())
         if not self._is_stopping and self._log_backoff.is_due(_now_us()):
-            self._console.warn(f"Waiting for the cluster to become ready: {error}")
+            self._console.warn(format_waiting("the cluster", error))
 
     def _stop_nodes(self) -> None:
         for node in self._nodes.values():

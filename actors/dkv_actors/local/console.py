@@ -1,6 +1,7 @@
 """The interface through which the local cluster interacts with the user."""
 
 import os
+import re
 import shlex
 import sys
 from collections.abc import Callable
@@ -27,3 +28,9 @@ class Console(NamedTuple):
 def format_path(path: Path) -> str:
     """Return the shorter of a path's relative and absolute forms, quoted for a shell."""
     return shlex.quote(min(os.path.relpath(path), str(path), key=len))
+
+
+def format_waiting(subject: str, error: Exception) -> str:
+    """Describe a failed readiness probe, omitting its timeout, which would read as a failure."""
+    cause = re.sub(r"^request timed out [^:]*: ", "", str(error))
+    return f"Waiting for {subject} to become ready: {cause}"

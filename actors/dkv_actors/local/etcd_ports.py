@@ -20,7 +20,7 @@ from dkv.ids import Address
 from dkv.kv.access import ADMIN
 from dkv.security.issuing.provisioning import provision_cluster
 from dkv_actors.backoff_timer import BackoffTimer
-from dkv_actors.local.console import Console, format_path
+from dkv_actors.local.console import Console, format_path, format_waiting
 from dkv_actors.process.child import CHILD_NAME
 
 _USER = "admin"
@@ -117,7 +117,7 @@ class LocalEtcd:
             now_us = time.monotonic_ns() // 1_000
             self._log_backoff = self._log_backoff or BackoffTimer(now_us)
             if self._log_backoff.is_due(now_us):
-                self._console.warn(f"Waiting for the etcd port to become ready: {error}")
+                self._console.warn(format_waiting("the etcd port", error))
             return False
         ca, cert, key = (
             format_path(self._certs / name)

@@ -2,11 +2,13 @@
 
 import socket
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from dkv.errors import ExitCode, FatalError, Misconfigured
+from dkv.errors import DkvError, ExitCode, FatalError, Misconfigured
 from dkv.host.file_lock import lock_file
+from dkv.limits import SECOND
 from dkv_actors.local.cluster import LocalCluster, check_no_cluster
 from dkv_actors.local.console import Console
 from dkv_actors.local.etcd_ports import LocalEtcd
@@ -58,3 +60,26 @@ def test_taken_etcd_port_disables_the_etcd_api(tmp_path: Path) -> None:
         f"starting the cluster without the etcd API: cannot listen on 127.0.0.1:{port}" in warning
     )
     assert warning.endswith("; choose another address with --etcd-port")
+
+
+def test_slow_start_is_reported_without_counting_the_restore(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Mock(return_value=0)
+    monkeypatch.setattr("dkv_actors.local.cluster._now_us", clock)
+    monkeypatch.setattr("dkv_actors.local.cluster._check_ports", Mock())
+    warnings: list[str] = []
+    cluster = LocalCluster(
+        tmp_path,
+        peer_port=2380,
+        client_port=3000,
+        etcd_port=0,
+        context_name="local",
+        node_command=(),
+        console=Console(warn=warnings.append),
+    )
+    for now_s in (60, 66):  # The restore took a minute.
+        assert not warnings
+        clock.return_value = now_s * SECOND
+        cluster._report_not_ready(DkvError("request timed out after 0.5s: n1: no leader"))
+    assert warnings == ["Waiting for the cluster to become ready: n1: no leader"]
