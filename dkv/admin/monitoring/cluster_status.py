@@ -122,6 +122,19 @@ def settings_warnings(reports: Iterable[NodeReport]) -> list[str]:
     )
 
 
+def find_stale_endpoints(reports: Sequence[NodeReport]) -> list[NodeReport]:
+    """Return the reports of failed endpoints, if every member has responded at another address.
+
+    Otherwise a failed endpoint may be an alias of a dead member, which the leader may not have
+    noticed yet.
+    """
+    members = {member.name for report in reports for member in report.known_members}
+    responded = {report.name for report in reports if report.status}
+    if not members or members - responded:
+        return []
+    return [report for report in reports if not report.name]
+
+
 async def collect_cluster_status(client_options: dict[str, Any]) -> list[NodeReport]:
     """Return a report for each endpoint and each other member, sorted by name.
 

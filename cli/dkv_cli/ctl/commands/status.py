@@ -10,6 +10,7 @@ from dkv.admin.certificate_status import expiry_warnings, rotation_warning
 from dkv.admin.monitoring.cluster_status import (
     NodeReport,
     collect_cluster_status,
+    find_stale_endpoints,
     settings_warnings,
     summarize_actors,
 )
@@ -56,6 +57,8 @@ def status(global_options: GlobalOptions, actors: bool) -> None:
     """
     output_format = global_options.output_format
     reports = asyncio.run(collect_cluster_status(global_options.client_options()))
+    stale = find_stale_endpoints(reports)
+    reports = [report for report in reports if report not in stale]
     rows = [_report_to_json(report) for report in reports]
     if actors:
         actor_rows = [
@@ -75,6 +78,7 @@ def status(global_options: GlobalOptions, actors: bool) -> None:
             f"Cannot connect to {names} from this machine ({reason}); "
             "showing the status reported by the leader"
         )
+    _warn_about_stale_endpoints(stale, reports)
     _warn_about_certificates(reports)
     _print_feature_level_caps(rows)
     for warning in settings_warnings(reports):
@@ -84,6 +88,17 @@ def status(global_options: GlobalOptions, actors: bool) -> None:
         print_note(problem)
     if problems:
         raise CommandError(f"{len(problems)} of {len(rows)} nodes unhealthy", Exit.UNHEALTHY)
+
+
+def _warn_about_stale_endpoints(stale: list[NodeReport], members: list[NodeReport]) -> None:
+    for report in stale:
+        print_warning(f"endpoint {report.address} reaches no member of the cluster")
+    if stale:
+        addresses = ",".join(member.address for member in members)
+        print_note(
+            "All members responded at other addresses. To update a context, run "
+            f"`dkvctl context save NAME --endpoint {addresses}`."
+        )
 
 
 def _warn_about_certificates(reports: list[NodeReport]) -> None:
