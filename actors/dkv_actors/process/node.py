@@ -162,7 +162,12 @@ class Node:
         if join_client is not None and not actors.consensus.node_info().is_member:
             threading.Thread(
                 target=watch_bootstrap,
-                args=(actors, join_client, lambda error: report(ActorFailed("start", [], error))),
+                args=(
+                    actors,
+                    credentials,
+                    join_client,
+                    lambda error: report(ActorFailed("start", [], error)),
+                ),
                 name="cluster_discovery",
                 daemon=True,
             ).start()

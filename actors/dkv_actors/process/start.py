@@ -199,7 +199,10 @@ def _join(
 
 
 def watch_bootstrap(
-    actors: Actors, join_client: JoinClient, on_evicted: Callable[[EvictedError], None]
+    actors: Actors,
+    credentials: NodeCredentials,
+    join_client: JoinClient,
+    on_evicted: Callable[[EvictedError], None],
 ) -> None:
     """Until this node is a member, check whether it is bootstrapping the wrong cluster.
 
@@ -210,11 +213,24 @@ def watch_bootstrap(
         with suppress(JoinPendingError, DkvError):
             # Ask the peers first: their cluster may complete its bootstrap with this node.
             peers = join_client.discover().peers
-            decision = decide(actors.consensus.node_info(), peers, is_joining=False)
+            me = actors.consensus.node_info()
+            decision = decide(me, peers, is_joining=False)
             if not isinstance(decision, Wait):
                 message = _OTHER_RESTORE if isinstance(decision, Adopt) else _UNKNOWN_DIRECTORY
                 on_evicted(EvictedError(ExitCode.DISK_REPLACED, message))
                 return
-            actors.gateway.set_bootstrap_wait_reason(decision.reason)
+            reason = decision.reason or _describe_missing_certificates(me.seed, credentials)
+            actors.gateway.set_bootstrap_wait_reason(reason)
         time.sleep(_DISCOVERY_INTERVAL_S)
     actors.gateway.set_bootstrap_wait_reason("")
+
+
+def _describe_missing_certificates(seed: ClusterSeed, credentials: NodeCredentials) -> str:
+    known = {certificate.name for certificate in credentials.keys.public.nodes}
+    missing = [name for name in seed.names if name not in known]
+    if not missing or not credentials.is_secure:
+        return ""
+    files = ", ".join(f"{name}.cert" for name in missing)
+    return (
+        f"it has no certificate for {', '.join(missing)}; copy {files} to its certificate directory"
+    )

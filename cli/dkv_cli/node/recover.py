@@ -72,7 +72,8 @@ def recover(
     reset = pop_reset_options(params).load(params["certs"])
     if new_directory and not (params["name"] and params["initial_cluster"]):
         raise Misconfigured("--new-data-dir requires --name and --initial-cluster")
-    seed = parse_restore_options(params).seed(generate_restore_id()) if new_directory else None
+    options = parse_restore_options(params) if new_directory else None
+    seed = options.seed(generate_restore_id()) if options else None
     if new_directory and file and is_stdout(file):
         raise Misconfigured(
             "--new-data-dir cannot be used when saving to standard output; pass "
@@ -80,12 +81,13 @@ def recover(
         )
     click.get_current_context().with_resource(reserve_stdout_for(file))
     _check_outputs(file, new_directory)
-    if new_directory:
+    if new_directory and options:
         if new_directory.resolve() in map(Path.resolve, directories):
             raise Misconfigured(
                 "--new-data-dir is one of the surviving directories; choose another"
             )
         begin_restore(new_directory)
+        options.check_member_certificates()
     source_directory = _choose_directory(directories, source, strict=bool(new_directory or file))
     with tempfile.TemporaryDirectory(prefix="dkv-recover-") as temp_directory:
         backup = file or Path(temp_directory) / "backup.dkv"

@@ -15,6 +15,7 @@ from dkv.errors import Misconfigured
 from dkv.formatting.text import format_timestamp_ms
 from dkv.ids import Address, ClusterSeed, check_name, parse_address, parse_members
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS
+from dkv.security.identity import load_node_certificates
 from dkv.security.trust_file import load_trust
 from dkv_actors.process.join_client import PeerCredentials
 from dkv_actors.process.unattended_restore import UnattendedRestore, resolve_all
@@ -140,6 +141,23 @@ class RestoreOptions(NamedTuple):
             raise Misconfigured(f"--name {self.name} is not listed in --initial-cluster ({names})")
         authority = load_trust(trust).domain if trust else b""
         return ClusterSeed(authority, self.initial_cluster_token, initial_members, restore_id)
+
+    def check_member_certificates(self) -> None:
+        """Raise `Misconfigured` if the node lacks a certificate that it needs to bootstrap."""
+        if self.certs is None:
+            return
+        trust = load_trust(self.peer_trusted_ca_file or self.certs / "trust")
+        certificates, _errors = load_node_certificates(self.certs, trust)
+        if self.name not in certificates:
+            return  # The node will run with another directory, as it does under Compose.
+        known = {*certificates, *(certificate.name for certificate in trust.node_certificates)}
+        if missing := [name for name in self.initial_members() if name not in known]:
+            files = ", ".join(f"{name}.cert" for name in missing)
+            raise Misconfigured(
+                f"{self.name} has no certificate for {', '.join(missing)}, so the new cluster "
+                f"could not start; copy {files} to {self.certs}, and rerun the command. Every "
+                "member in --initial-cluster needs the .cert files of the others"
+            )
 
 
 class _ProbeOptions(NamedTuple):
@@ -311,6 +329,7 @@ def restore(
             return
         restore_id = unattended.fingerprint + restore_id
     seed = options.seed(restore_id)
+    options.check_member_certificates()
     identities = load_identities(identity_files)
     source = RestoreSource(
         url,
