@@ -1,5 +1,7 @@
 """`dkvctl status` with an endpoint that is not the advertised address of any member."""
 
+import re
+
 from click.testing import CliRunner
 
 from dkv_cli.ctl.main import cli
@@ -12,7 +14,7 @@ def test_endpoint_is_ignored_only_if_all_members_respond(cluster: Cluster) -> No
     command = ["status", f"--certs={cluster.certs}", "--timeout=3s", *aliases]
     result = CliRunner().invoke(cli, [*command, "--endpoint=127.0.0.1:1"])
     assert result.exit_code == 0, result.output
-    assert "endpoint 127.0.0.1:1 reaches no member" in result.stderr
+    assert re.search("endpoint 127.0.0.1:1 reaches no member.*cannot connect", result.stderr)
     assert "dkvctl context save" in result.stderr
     assert "unreachable" not in result.stdout
 

@@ -92,7 +92,7 @@ def status(global_options: GlobalOptions, actors: bool) -> None:
 
 def _warn_about_stale_endpoints(stale: list[NodeReport], members: list[NodeReport]) -> None:
     for report in stale:
-        print_warning(f"endpoint {report.address} reaches no member of the cluster")
+        print_warning(f"endpoint {report.address} reaches no member of the cluster: {report.error}")
     if stale:
         addresses = ",".join(member.address for member in members)
         print_note(
