@@ -27,7 +27,7 @@ class Logs:
 
     def open(self, name: str) -> BinaryIO:
         """Open a process's log for appending. Lines from earlier runs are not shown again."""
-        self.directory.mkdir(exist_ok=True)
+        self.directory.mkdir(mode=0o700, exist_ok=True)  # Logs name keys and users.
         path = self.directory / f"{name}.log"
         file = path.open("ab")
         self._read_offsets[path] = file.tell()

@@ -43,3 +43,9 @@ def test_each_new_line_is_shown_once_it_is_complete(tmp_path: Path) -> None:
     path.unlink()
     logs.show_problems()
     assert shown == ["one", "two", "three"]
+
+
+def test_other_users_cannot_read_the_logs(tmp_path: Path) -> None:
+    logs = Logs(tmp_path / "logs", print)
+    logs.open("n1").close()
+    assert logs.directory.stat().st_mode & 0o077 == 0
