@@ -21,16 +21,23 @@ _Method = TypeVar("_Method", bound=Callable[..., Awaitable[None]])
 
 
 def _run_at_exit_unless_awaited(method: _Method) -> _Method:
-    """Record each call until it starts, so that a forgotten `await` cannot lose the job."""
+    """Record each call until it ends, so that a forgotten `await` cannot lose the job.
+
+    The end of the block may repeat a call that another task is running, so `method` must be
+    idempotent.
+    """
 
     @wraps(method)
     def record(self: "AsyncJob", *args: object, **kwargs: object) -> Awaitable[None]:
         @wraps(method)
         async def run() -> None:
-            self._unawaited_call = None
-            await method(self, *args, **kwargs)
+            try:
+                await method(self, *args, **kwargs)
+            finally:
+                if run in self._unfinished_calls:
+                    self._unfinished_calls.remove(run)
 
-        self._unawaited_call = run
+        self._unfinished_calls.append(run)
         return run()
 
     return cast("_Method", record)
@@ -115,7 +122,9 @@ class AsyncJob(BaseJob):
         self._is_acknowledged = False
         # Whether an acknowledgement was sent without a definite response.
         self._may_be_acknowledged = False
-        self._unawaited_call: Callable[[], Awaitable[None]] | None = None
+        # A concurrent `ack` would mistake the first one's success for the loss of the claim.
+        self._ack_lock = asyncio.Lock()
+        self._unfinished_calls: list[Callable[[], Awaitable[None]]] = []
 
     @_run_at_exit_unless_awaited
     async def ack(self, *operations: Do) -> None:
@@ -138,10 +147,11 @@ class AsyncJob(BaseJob):
                 '`ack` takes operations as separate arguments, as in ack(Do.put("a", "1")); '
                 "to pass a list, write ack(*operations)"
             )
-        if self._is_acknowledged:
-            return
         try:
-            self._is_acknowledged = await self._ack_with_retries(operations)
+            async with self._ack_lock:
+                if self._is_acknowledged:
+                    return
+                self._is_acknowledged = await self._ack_with_retries(operations)
         except (Uncertain, asyncio.CancelledError):
             await self.release()
             raise
@@ -199,10 +209,10 @@ class AsyncJob(BaseJob):
             await self.retry()
         elif error is not None or self._claim.is_cancelled:
             await self.release()
-        elif self._unawaited_call is not None:
+        elif self._unfinished_calls:
             # If the call fails, the job is treated as if the block had raised the error.
             async with self:
-                await self._unawaited_call()
+                await self._unfinished_calls[0]()
         elif not self._claim.has_ended and not self._claim.is_inherited:
             try:
                 await self.ack()

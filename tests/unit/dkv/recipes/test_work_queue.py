@@ -379,6 +379,48 @@ async def test_ack_without_await_commits_its_writes(
     assert drain(queue) == ["second"]
 
 
+async def test_calls_without_await_run_in_order(
+    async_queue: AsyncWorkQueue, queue: WorkQueue
+) -> None:
+    queue.put("a")
+    job = await async_queue.claim()
+    job.retry(delay=0).close()
+    job.ack().close()
+    with pytest.raises(LeaseLost):
+        await job.__aexit__(None, None, None)
+    assert drain(queue) == ["a"]
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+@pytest.mark.parametrize(("method", "jobs_left"), [("ack", ["second"]), ("retry", ["first"])])
+async def test_call_in_another_task_takes_effect_once(
+    async_queue: AsyncWorkQueue,
+    queue: WorkQueue,
+    method: str,
+    jobs_left: list[str],
+    has_started: bool,
+) -> None:
+    queue.put("first")
+    async with await async_queue.claim() as job:
+        call = job.ack(queue.put_operation("second")) if method == "ack" else job.retry(delay=0)
+        task = asyncio.create_task(call)
+        if has_started:
+            await asyncio.sleep(0)
+    await task
+    assert drain(queue) == jobs_left
+
+
+async def test_rejected_ack_in_flight_does_not_lose_the_job(async_kv: AsyncClient) -> None:
+    queue = AsyncWorkQueue(async_kv, "q", ttl=TTL_S, retry_delay=0)
+    await queue.put("a")
+    job = await queue.claim()
+    task = asyncio.create_task(job.ack(Do.put("denied", "")))
+    await asyncio.sleep(0)
+    await asyncio.gather(task, job.__aexit__(None, None, None), return_exceptions=True)
+    async with await queue.claim(timeout=0) as job:
+        assert job.attempt == 2
+
+
 async def test_closing_worker_finishes_its_jobs_and_claims_no_more(
     async_queue: AsyncWorkQueue, queue: WorkQueue
 ) -> None:
