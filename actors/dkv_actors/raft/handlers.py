@@ -282,7 +282,7 @@ _ROUTES: dict[type[Message], _Route] = {
     InstallSnapshot: _Route(Follower, snapshots.handle_install_snapshot, step_down_and_handle),
     ChunkRequest: _Route(Leader, snapshots.handle_chunk_request, snapshots.forward_chunk_request),
     ChunkRead: _Route(Leader, snapshots.handle_chunk_read),
-    Chunk: _Route(Follower, snapshots.handle_chunk),
+    Chunk: _Route(Role, snapshots.handle_chunk),
     Installed: _Route(Role, snapshots.handle_installed),
     # Reports from the local actors
     Persisted: _Route(Role, _handle_persisted),

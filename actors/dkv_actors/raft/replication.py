@@ -250,7 +250,10 @@ def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
         _send_heartbeat(raft, leader, progress, raft.commit_index, raft.member_acks)
         member_health.track_replication(raft, progress)
         resend_after_us = timing.heartbeat_us if progress.has_inflight else timing.election_us_min
-        if raft.now.us - progress.last_sent_us >= resend_after_us:
+        if progress.is_payload_in_transit:
+            # On a slow link, copies would queue up faster than they are delivered.
+            progress.restart_resend_timer(raft.now.us)
+        elif raft.now.us - progress.last_sent_us >= resend_after_us:
             _retransmit(raft, progress)
 
     # Record the commit index in the watermark file, which is separate from the log. If the log ends

@@ -69,6 +69,7 @@ def handle_chunk_read(raft: Raft, leader: Leader, _sender: Peer, msg: ChunkRead)
     progress = leader.progress.get(msg.member)
     if progress is not None and progress.installing:
         progress.restart_resend_timer(raft.now.us)
+        progress.record_payload_sent()
         raft.counters.add("snapshot_chunk_bytes", len(msg.chunk.versions))
         raft.send(progress.peer, msg.chunk)
 
@@ -104,9 +105,13 @@ def forward_chunk_request(raft: Raft, role: Role, sender: Peer, msg: ChunkReques
         raft.send(role.leader, msg)
 
 
-def handle_chunk(raft: Raft, follower: Follower, sender: Peer, msg: Chunk) -> None:
-    """Pass a chunk on to the state machine, unless it comes from a former leader."""
-    if follower.leader is None or sender.name != follower.leader.name:
+def handle_chunk(raft: Raft, role: Role, sender: Peer, msg: Chunk) -> None:
+    """Pass a chunk on to the state machine, unless another leader has taken over.
+
+    A chunk holds only committed state, so a node without a leader can use it too. On a slow link
+    it must, because each chunk delays the heartbeats behind it beyond the election timeout.
+    """
+    if role.leader is not None and sender.name != role.leader.name:
         return
     if raft.disk_pressure >= DiskPressure.CRITICAL:
         raft.counters.add("chunks_rejected_disk_critical")

@@ -431,3 +431,52 @@ def test_snapshot_includes_a_membership_change_that_commits_while_it_is_read() -
     world.deliver(leader, Local.STATE_MACHINE, delayed[0])
     world.run_until(lambda: count_installs(world, lagging) > 0)
     assert "n4" in world.nodes[lagging].raft.config.names
+
+
+def slow_down_link(world: World, slow_receiver: str) -> list[Chunk | AppendEntries]:
+    """Make each chunk or batch of entries occupy the link for two seconds, and collect them."""
+    payloads: list[Chunk | AppendEntries] = []
+    busy_until_us = 0
+    transmit = world.transmit
+
+    def transmit_slowly(sender: str, receiver: str, frame: bytes, **options: bool) -> None:
+        nonlocal busy_until_us
+        if receiver != slow_receiver:
+            transmit(sender, receiver, frame, **options)
+            return
+        busy_until_us = max(busy_until_us, world.now_us)
+        _envelope, messages = decode_frame(frame)
+        for msg in messages:
+            if isinstance(msg, Chunk) or (isinstance(msg, AppendEntries) and msg.entries):
+                payloads.append(msg)
+                busy_until_us += 2 * SECOND
+        world.at(busy_until_us, world.receive, sender, receiver, frame)
+
+    world.transmit = transmit_slowly  # type: ignore[method-assign]
+    return payloads
+
+
+@pytest.mark.parametrize("seed", seeds(6))
+def test_chunks_are_sent_once_on_slow_link(seed: int) -> None:
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    _leader, lagging = start_with_lagging_follower(world)
+    payloads = slow_down_link(world, lagging)
+    world.heal()
+    world.run_until(lambda: count_installs(world, lagging) == 1, 120 * SECOND)
+    positions = [(msg.version_id, msg.record_offset) for msg in payloads if isinstance(msg, Chunk)]
+    assert len(positions) == len(set(positions)) > 3
+
+
+@pytest.mark.parametrize("seed", seeds(6))
+def test_probe_is_sent_once_on_slow_link(seed: int) -> None:
+    world = World(seed)
+    leader = world.serve()
+    lagging = next(name for name in world.names if name != leader)
+    world.partition(lagging)
+    put_values(world, leader, 3)
+    world.run(SECOND)
+    payloads = slow_down_link(world, lagging)
+    world.heal()
+    last = world.nodes[leader].raft.log.last
+    world.run_until(lambda: world.nodes[lagging].raft.log.last == last)
+    assert len(payloads) == 1
