@@ -223,10 +223,12 @@ def check_saved_access(packed: bytes) -> None:
     for value, kind in (
         (access.auth_enabled, bool),
         (access.revoked, list[Revocation]),
-        (access.users, dict[str, User]),
-        (access.roles, dict[str, list[RangePermission]]),
+        (dict(access.users), dict[str, User]),
+        (dict(access.roles), dict[str, list[RangePermission]]),
     ):
-        msgspec.convert(value, kind, builtin_types=[bytes])
+        # `convert` would accept a named tuple of the right class without checking its fields.
+        plain = msgspec.to_builtins(value, builtin_types=[bytes])
+        msgspec.convert(plain, kind, builtin_types=[bytes])
 
 
 def _limit_error() -> BackupError:

@@ -12,7 +12,12 @@ import pytest
 from dkv.backup.file_format import BackupError, BackupHeader, BackupSummary, verify_backup
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.snapshot import layout
-from dkv.etcd.snapshot.access_rules import EtcdAuth, export_access, import_access
+from dkv.etcd.snapshot.access_rules import (
+    EtcdAuth,
+    check_saved_access,
+    export_access,
+    import_access,
+)
 from dkv.etcd.snapshot.bolt import BoltReader, BoltWriter
 from dkv.etcd.snapshot.detection import open_backup
 from dkv.etcd.snapshot.writer import SnapshotWriter
@@ -273,3 +278,10 @@ def test_random_changes_are_accepted_or_reported(rounds: int) -> None:
             except BackupError:
                 rejected += 1
         assert 0 < rejected < rounds
+
+
+def test_saved_access_with_field_of_wrong_type_is_rejected() -> None:
+    check_saved_access(ACCESS.pack())
+    users = [user._replace(password=1) for user in ACCESS.users.values()]
+    with pytest.raises(ValueError, match="Expected `str`"):
+        check_saved_access(ACCESS.replace(users=users).pack())
