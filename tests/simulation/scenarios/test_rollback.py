@@ -322,9 +322,6 @@ def test_snapshot_does_not_mask_rollback(seed: int) -> None:
     # the victim will need a snapshot.
     world.restart(leader)
     world.run_until(world.is_serving)
-    for _ in range(20):
-        assert world.put(leader, b"more", b"").ok
-        world.run(SECOND // 2)
     world.invariants.tampered_nodes.add(victim)
     world.nodes[victim].disk = old_disk
     message_types: set[type] = set()
@@ -337,7 +334,9 @@ def test_snapshot_does_not_mask_rollback(seed: int) -> None:
 
     world.peer_filter = should_deliver
     world.start(victim)
-    world.run(3 * SECOND)
+    for _ in range(20):
+        assert world.put(leader, b"more", b"").ok
+        world.run(SECOND // 2)
     assert InstallSnapshot in message_types
     world.peer_filter = accept_all
     world.run(SECOND)
