@@ -82,6 +82,9 @@ class SnapshotReceiver:
         self._disk_id = runner.state.meta().disk_id  # The id of this node's data directory.
         self._counters = counters
         self._staged_bytes = staged_bytes
+        # Raft passes on an offer only once it has checked that this disk was not rolled back. A
+        # chunk that the previous run requested must not complete a transfer before that.
+        self._has_offer = False
         self._reset(stores.staged())
         runner.start(RECEIVE_JOB, self._load_staged)
 
@@ -114,6 +117,7 @@ class SnapshotReceiver:
 
     def accept_offer(self, base_index: int) -> None:
         """Start or resume a transfer. A new staging store is named after the offer's log index."""
+        self._has_offer = True
         if RECEIVE_JOB not in self._runner:
             if self.store is None:
                 self._reset(self._stores.stage(base_index))
@@ -157,7 +161,8 @@ class SnapshotReceiver:
         Returns:
             The snapshot's metadata if the snapshot is now complete, otherwise None.
         """
-        if self.store is None or chunk.version_id != self.last_id or RECEIVE_JOB in self._runner:
+        is_expected = self._has_offer and chunk.version_id == self.last_id
+        if self.store is None or not is_expected or RECEIVE_JOB in self._runner:
             return None
         # Different metadata means that the sender has made a new copy of the records.
         is_new_copy = chunk.meta != self._packed_meta

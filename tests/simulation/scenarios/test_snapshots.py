@@ -17,7 +17,7 @@ from dkv.kv.steps import StepSizes
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.codec import decode_frame
-from dkv.messages.messages import AppendEntries, Chunk, DiskPressure, ReadChunk
+from dkv.messages.messages import AppendEntries, Chunk, DiskPressure, InstallSnapshot, ReadChunk
 from dkv.protocol.status import NodeStatus
 from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, is_purged, put_values
 from tests.support.requests import session_header
@@ -480,3 +480,28 @@ def test_probe_is_sent_once_on_slow_link(seed: int) -> None:
     last = world.nodes[leader].raft.log.last
     world.run_until(lambda: world.nodes[lagging].raft.log.last == last)
     assert len(payloads) == 1
+
+
+def test_chunk_for_previous_run_is_ignored_until_an_offer() -> None:
+    """Only an accepted offer shows that the restarted member's disk was not rolled back."""
+    world = World(1, retention=SHORT_LOG)
+    leader, lagging = start_with_lagging_follower(world)
+    requests: list[ReadChunk] = []
+
+    def hold_request(_name: str, _actor: object, msg: object) -> bool:
+        if isinstance(msg, ReadChunk):
+            requests.append(msg)
+        return not isinstance(msg, ReadChunk)
+
+    world.message_filter = hold_request
+    world.heal()
+    world.run_until(lambda: bool(requests))
+    world.message_filter = accept_all
+    world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, InstallSnapshot)
+    world.restart(lagging)
+    world.run(3 * SECOND)
+    world.deliver(leader, Local.STATE_MACHINE, requests[0])
+    world.run(SECOND)
+    assert count_installs(world, lagging) == 0
+    world.peer_filter = accept_all
+    check_convergence(world)
