@@ -501,7 +501,7 @@ def test_chunk_for_previous_run_is_ignored_until_an_offer() -> None:
     world.restart(lagging)
     world.run(3 * SECOND)
     world.deliver(leader, Local.STATE_MACHINE, requests[0])
-    world.run(SECOND)
+    world.run(5 * SECOND)
     assert count_installs(world, lagging) == 0
     world.peer_filter = accept_all
     check_convergence(world)
