@@ -13,7 +13,11 @@ def test_invariants_hold_under_random_faults(seed: int) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("batch", [range(21, 221), fresh_seeds(80)], ids=["21 to 220", "fresh"])
+@pytest.mark.parametrize(
+    "batch",
+    [range(21, 121), range(121, 221), fresh_seeds(80)],
+    ids=["21 to 120", "121 to 220", "fresh"],
+)
 def test_many_seeds_pass_and_cover_rare_events(batch: range) -> None:
     totals = Totals()
     for seed in batch:
