@@ -346,7 +346,7 @@ class _Stream:
                     await self._reject(reason)
             elif request.HasField("cancel_request"):
                 if watch := self._watches.get(request.cancel_request.watch_id):
-                    self._cancel(watch, max(self._highest_revision, self.feed.position.revision))
+                    self._cancel(watch, await self._read_store_revision())
             elif request.HasField("progress_request"):
                 self._last_progress_target = await self._read_store_revision()
                 if not self._pending_progress_requests:

@@ -266,6 +266,16 @@ async def test_feed_receives_pushes_instead_of_polling(port: WatchFixture) -> No
     assert batch_numbers[-2] == batch_numbers[-1] != []
 
 
+@patch.object(Feed, "_poll", lambda *_: asyncio.Future())
+@with_watch_port
+async def test_cancellation_has_current_revision_while_feed_lags(port: WatchFixture) -> None:
+    stream = port.stream()
+    await stream.create(b"k")
+    await port.kv.put("other", "v")
+    stream.send(cancel_request={})
+    assert await stream.read() == {"revision": 2, "watch_id": 0, "canceled": True}
+
+
 @patch("dkv.etcd.services.watch_feed._LONG_POLL_MS", 10)  # Ends the poll at the old cluster.
 @with_watch_port
 async def test_recreated_cluster_cancels_watches(port: WatchFixture) -> None:
