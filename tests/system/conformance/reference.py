@@ -485,7 +485,9 @@ class Client:
 
     # -- sending -----------------------------------------------------------------------------------
     def _send_attempt(self, message: Message, connection: Connection, now: float) -> None:
-        message_id = next(self.ids) % (2 if has_fault("reuses_ids") else 2**63)
+        message_id = next(self.ids)
+        if has_fault("reuses_ids"):
+            message_id = 2**32 + message_id % 2  # Never the id of an `authenticate` request.
         message.id = message_id
         message.sent_at = now
         aggregate = min if has_fault("uses_shortest_deadline") else max
