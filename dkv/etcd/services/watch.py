@@ -493,7 +493,7 @@ class _Stream:
         """Read a watch's next batch from history.
 
         Raises:
-            Compacted: The events are gone. The error's `first` is the compact revision.
+            Compacted: The events are gone. The error's `oldest_revision` is the compact revision.
             RevisionTooLargeError: The next revision exceeds the size limit.
         """
         after = watch.position
