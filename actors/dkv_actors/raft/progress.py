@@ -251,23 +251,22 @@ class Progress:
     def record_sent(self, last_index: int, size: int, now_us: int) -> None:
         """Record that `size` bytes of entries, ending at `last_index`, were sent."""
         self._inflights.add(last_index, size, now_us)
-        if self.probing:
-            self.record_payload_sent()
-        else:
+        self.record_payload_sent()
+        if not self.probing:
             self.next_index = max(self.next_index, last_index + 1)
 
     def record_payload_sent(self) -> None:
-        """Record that a probe or a chunk was sent, which a retransmission would repeat in full."""
+        """Record that entries or a chunk were sent, which a retransmission may repeat in full."""
         self._round_after_payload = self.sent_round + 1
 
     @property
     def is_payload_in_transit(self) -> bool:
-        """Whether the last probe or chunk may still arrive.
+        """Whether the last batch of entries, or chunk, may still arrive.
 
         A connection delivers in order, so it has arrived or is lost once the member acknowledges a
         later heartbeat.
         """
-        return (self.probing or self.installing) and self.acked_round < self._round_after_payload
+        return self.acked_round < self._round_after_payload
 
     def record_commit_sent(self, commit_index: int) -> None:
         """Record that the member was sent this commit index along with another message."""

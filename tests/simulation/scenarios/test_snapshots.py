@@ -19,6 +19,7 @@ from dkv.messages.address import Local
 from dkv.messages.codec import decode_frame
 from dkv.messages.messages import AppendEntries, Chunk, DiskPressure, InstallSnapshot, ReadChunk
 from dkv.protocol.status import NodeStatus
+from dkv_actors.raft.progress import MAX_INFLIGHT_MESSAGES
 from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, is_purged, put_values
 from tests.support.requests import session_header
 from tests.support.seeds import seeds
@@ -433,8 +434,10 @@ def test_snapshot_includes_a_membership_change_that_commits_while_it_is_read() -
     assert "n4" in world.nodes[lagging].raft.config.names
 
 
-def slow_down_link(world: World, slow_receiver: str) -> list[Chunk | AppendEntries]:
-    """Make each chunk or batch of entries occupy the link for two seconds, and collect them."""
+def slow_down_link(
+    world: World, slow_receiver: str, payload_us: int = 2 * SECOND
+) -> list[Chunk | AppendEntries]:
+    """Make each chunk or batch of entries occupy the link for `payload_us`, and collect them."""
     payloads: list[Chunk | AppendEntries] = []
     busy_until_us = 0
     transmit = world.transmit
@@ -449,7 +452,7 @@ def slow_down_link(world: World, slow_receiver: str) -> list[Chunk | AppendEntri
         for msg in messages:
             if isinstance(msg, Chunk) or (isinstance(msg, AppendEntries) and msg.entries):
                 payloads.append(msg)
-                busy_until_us += 2 * SECOND
+                busy_until_us += payload_us
         world.at(busy_until_us, world.receive, sender, receiver, frame)
 
     world.transmit = transmit_slowly  # type: ignore[method-assign]
@@ -505,3 +508,23 @@ def test_chunk_for_previous_run_is_ignored_until_an_offer() -> None:
     assert count_installs(world, lagging) == 0
     world.peer_filter = accept_all
     check_convergence(world)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", seeds(3))
+def test_entries_from_disk_are_sent_once_on_slow_link(seed: int) -> None:
+    world = World(seed, append_bytes=1)
+    leader = world.serve()
+    lagging = next(name for name in world.names if name != leader)
+    world.run(SECOND)
+    world.partition(lagging)
+    put_values(world, leader, MAX_INFLIGHT_MESSAGES + 10)
+    world.run(SECOND)
+    log = world.nodes[leader].raft.log
+    last_index = log.last.index
+    log.evict(0, last_index)
+    payloads = slow_down_link(world, lagging, 300 * MS)
+    world.heal()
+    world.run_until(lambda: world.nodes[lagging].raft.log.last.index >= last_index, 60 * SECOND)
+    positions = [msg.prev_index for msg in payloads if isinstance(msg, AppendEntries)]
+    assert len(positions) == len(set(positions)) > MAX_INFLIGHT_MESSAGES
