@@ -225,6 +225,12 @@ def _retransmit(raft: Raft, progress: Progress) -> None:
         _send_append(raft, progress, prev_checksum, entries=(), size=0)
 
 
+def _would_repeat_payload(raft: Raft, progress: Progress) -> bool:
+    """Return whether `_retransmit` would cause entries or a chunk to be sent again."""
+    is_from_disk = raft.log.checksum_at(progress.next_index - 1) is None
+    return progress.probing or progress.installing or is_from_disk
+
+
 # -- Heartbeats ----------------------------------------------------------------------------------
 def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
     """Send the periodic heartbeat to every member, and retransmit what may have been lost."""
@@ -250,7 +256,7 @@ def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
         _send_heartbeat(raft, leader, progress, raft.commit_index, raft.member_acks)
         member_health.track_replication(raft, progress)
         resend_after_us = timing.heartbeat_us if progress.has_inflight else timing.election_us_min
-        if progress.is_payload_in_transit:
+        if progress.is_payload_in_transit and _would_repeat_payload(raft, progress):
             # On a slow link, copies would queue up faster than they are delivered.
             progress.restart_resend_timer(raft.now.us)
         elif raft.now.us - progress.last_sent_us >= resend_after_us:
