@@ -47,7 +47,8 @@ class Job(BaseJob):
             LeaseLost: The claim has expired or was released. Nothing was applied.
             Uncertain: The outage outlasted the claim. Either everything was applied, or the job
                 will be delivered again. Call `ack` again to find out which.
-            Rejected: The cluster rejected one of `operations`. The job is still claimed.
+            Rejected: The cluster rejected one of `operations`. The job is still claimed. Unless
+                another `ack` succeeds, it is retried when the block ends.
         """
         self._background.run(self._inner.ack, *operations)
 

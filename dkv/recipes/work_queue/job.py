@@ -8,7 +8,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable, Sequence
 from functools import wraps
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self
 
 from dkv.client import AsyncClient, Code, Compare, Do, LeaseLost, RequestError, Uncertain
 from dkv.recipes.base import TRANSIENT_ERRORS, RetryPause, logger, to_text
@@ -16,31 +16,6 @@ from dkv.recipes.work_queue.claim import Claim
 from dkv.recipes.work_queue.retry_policy import check_delay
 
 _ACKNOWLEDGED = b"acknowledged"
-
-_Method = TypeVar("_Method", bound=Callable[..., Awaitable[None]])
-
-
-def _run_at_exit_unless_awaited(method: _Method) -> _Method:
-    """Record each call until it ends, so that a forgotten `await` cannot lose the job.
-
-    The end of the block may repeat a call that another task is running, so `method` must be
-    idempotent.
-    """
-
-    @wraps(method)
-    def record(self: "AsyncJob", *args: object, **kwargs: object) -> Awaitable[None]:
-        @wraps(method)
-        async def run() -> None:
-            try:
-                await method(self, *args, **kwargs)
-            finally:
-                if run in self._unfinished_calls:
-                    self._unfinished_calls.remove(run)
-
-        self._unfinished_calls.append(run)
-        return run()
-
-    return cast("_Method", record)
 
 
 class BaseJob:
@@ -125,8 +100,11 @@ class AsyncJob(BaseJob):
         # A concurrent `ack` would mistake the first one's success for the loss of the claim.
         self._ack_lock = asyncio.Lock()
         self._unfinished_calls: list[Callable[[], Awaitable[None]]] = []
+        self._has_failed_call = False
+        # With a decorator, `unittest.mock` would not see that the class's methods are async.
+        for name in ("ack", "retry", "release"):
+            setattr(self, name, self._track_calls(getattr(self, name)))
 
-    @_run_at_exit_unless_awaited
     async def ack(self, *operations: Do) -> None:
         """Acknowledge the job, which removes it from the queue. A second call does nothing.
 
@@ -140,7 +118,8 @@ class AsyncJob(BaseJob):
             LeaseLost: The claim has expired or was released. Nothing was applied.
             Uncertain: The outage outlasted the claim. Either everything was applied, or the job
                 will be delivered again. Call `ack` again to find out which.
-            Rejected: The cluster rejected one of `operations`. The job is still claimed.
+            Rejected: The cluster rejected one of `operations`. The job is still claimed. Unless
+                another `ack` succeeds, it is retried when the block ends.
         """
         if not all(isinstance(operation, Do) for operation in operations):
             raise TypeError(
@@ -163,7 +142,6 @@ class AsyncJob(BaseJob):
             )
         await self._claim.revoke()
 
-    @_run_at_exit_unless_awaited
     async def retry(self, delay: float | None = None) -> None:
         """Count this attempt as failed, and move the job to the back of the queue with a delay.
 
@@ -192,7 +170,6 @@ class AsyncJob(BaseJob):
         except RequestError as error:
             logger.warning("cannot record the failure of %s: %s", self._description, error)
 
-    @_run_at_exit_unless_awaited
     async def release(self) -> None:
         """Return the job to its place without using an attempt, unless the claim has ended.
 
@@ -214,10 +191,46 @@ class AsyncJob(BaseJob):
             async with self:
                 await self._unfinished_calls[0]()
         elif not self._claim.has_ended and not self._claim.is_inherited:
-            try:
-                await self.ack()
-            finally:
-                await self.release()
+            await self._finish()
+
+    async def _finish(self) -> None:
+        """End a claim that has outlasted its block."""
+        if self._has_failed_call:
+            # Acknowledging the job would drop the writes or the retry that the block asked for.
+            logger.warning("%r failed, because its `ack` or `retry` raised an error", self)
+            await self.retry()
+            return
+        try:
+            await self.ack()
+        finally:
+            await self.release()
+
+    def _track_calls(
+        self, method: Callable[..., Awaitable[None]]
+    ) -> Callable[..., Awaitable[None]]:
+        """Wrap a method so that neither a forgotten `await` nor an ignored error loses the job.
+
+        The end of the block may repeat a call that another task is running, so `method` must be
+        idempotent.
+        """
+
+        @wraps(method)
+        def track(*args: object, **kwargs: object) -> Awaitable[None]:
+            @wraps(method)
+            async def run() -> None:
+                try:
+                    await method(*args, **kwargs)
+                except Exception:
+                    self._has_failed_call = True
+                    raise
+                finally:
+                    if run in self._unfinished_calls:
+                        self._unfinished_calls.remove(run)
+
+            self._unfinished_calls.append(run)
+            return run()
+
+        return track
 
     async def _ack_with_retries(self, operations: Sequence[Do]) -> bool:
         """Return whether this claim has acknowledged the job, or raise `Uncertain`."""

@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import create_autospec, patch
 
 import pytest
 
@@ -419,6 +419,46 @@ async def test_rejected_ack_in_flight_does_not_lose_the_job(async_kv: AsyncClien
     await asyncio.gather(task, job.__aexit__(None, None, None), return_exceptions=True)
     async with await queue.claim(timeout=0) as job:
         assert job.attempt == 2
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        pytest.param(lambda job: job.ack(Do.put("denied", "")), id="rejected ack"),
+        pytest.param(lambda job: job.retry(delay=-1), id="invalid retry"),
+    ],
+)
+async def test_call_that_failed_in_another_task_does_not_lose_the_job(
+    async_kv: AsyncClient, call: Any
+) -> None:
+    queue = AsyncWorkQueue(async_kv, "q", ttl=TTL_S, retry_delay=0)
+    await queue.put("a")
+    async with await queue.claim() as job:
+        await asyncio.gather(call(job), return_exceptions=True)
+    assert await queue.count() == 1
+    async with await queue.claim() as job:
+        assert job.attempt == 2
+
+
+@pytest.mark.parametrize(("acks_again", "jobs_left"), [(False, ["a"]), (True, [])])
+def test_only_an_explicit_ack_removes_a_job_whose_ack_was_rejected(
+    kv: Client, acks_again: bool, jobs_left: list[str]
+) -> None:
+    queue = WorkQueue(kv, "q", ttl=TTL_S, retry_delay=0)
+    queue.put("a")
+    with queue.claim() as job:
+        with pytest.raises(Denied):
+            job.ack(Do.put("denied", ""))
+        if acks_again:
+            job.ack()
+    assert drain(queue) == jobs_left
+
+
+@pytest.mark.parametrize("method", ["ack", "retry", "release"])
+async def test_mock_of_a_job_can_be_awaited(method: str) -> None:
+    mock = getattr(create_autospec(AsyncJob, instance=True), method)
+    await mock()
+    mock.assert_awaited_once_with()
 
 
 async def test_closing_worker_finishes_its_jobs_and_claims_no_more(
