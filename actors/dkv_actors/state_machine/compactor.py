@@ -30,6 +30,8 @@ from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
 # How long a client may take between two parts of a backup. One that streams the backup to an object
 # store stops reading while it uploads several megabytes, which takes long on a slow link.
 BACKUP_TIMEOUT_US = 60 * SECOND
+# How long a member has to ask again for the last chunk of a snapshot, which may have been lost.
+_LAST_CHUNK_TIMEOUT_US = 5 * SECOND
 _MAX_TRACKED_BACKUPS = 64
 _SPACE_CHECK_INTERVAL_US = 100 * MS
 _PURGE_JOB = "compaction"
@@ -70,7 +72,7 @@ class Compactor:
         self._limits = limits
         self._grace = DeletionGrace()
         self._updates_per_step = updates_per_step
-        self._transfer_deadline_us = 0
+        self._transfer_deadlines_us: dict[str, int] = {}
         self._backups: dict[_BackupId, _Backup] = {}
         self._purged_count = 0
         # Purging ignores readers until it has reached this version id.
@@ -94,12 +96,16 @@ class Compactor:
         return (pack_request(author="", session=0, first_sequence=0, lowest_sequence=0, ops=(op,)),)
 
     # -- readers ---------------------------------------------------------------------------------
-    def track_transfer(self) -> bool:
+    def track_transfer(self, member: str) -> bool:
         """Suspend purging for a member's snapshot, and return whether a chunk may be sent now."""
         if self._is_overdue:
             return False
-        self._transfer_deadline_us = self._runner.now_us + TRANSFER_TIMEOUT_US
+        self._transfer_deadlines_us[member] = self._runner.now_us + TRANSFER_TIMEOUT_US
         return True
+
+    def finish_transfer(self, member: str) -> None:
+        """Let purging resume soon, because the last chunk of a member's snapshot was sent."""
+        self._transfer_deadlines_us[member] = self._runner.now_us + _LAST_CHUNK_TIMEOUT_US
 
     def track_backup(self, client: bytes, op: Snapshot) -> bool:
         """Suspend purging from the first part of a full backup until it ends or times out.
@@ -136,7 +142,8 @@ class Compactor:
     def is_paused(self) -> bool:
         """Whether purging is waiting for a reader."""
         backups_us = max((backup.deadline_us for backup in self._backups.values()), default=0)
-        has_readers = self._runner.now_us < max(backups_us, self._transfer_deadline_us)
+        transfers_us = max(self._transfer_deadlines_us.values(), default=0)
+        has_readers = self._runner.now_us < max(backups_us, transfers_us)
         return has_readers and not self._is_overdue
 
     @property
@@ -157,7 +164,7 @@ class Compactor:
         else:
             return
         self._overdue_id = state.compacted_id
-        self._transfer_deadline_us = 0
+        self._transfer_deadlines_us.clear()
         for backup_id, backup in self._backups.items():
             self._backups[backup_id] = backup._replace(deadline_us=0)
         message = f"running backups and snapshot transfers may have to start again, because {cause}"

@@ -22,8 +22,9 @@ from dkv.kv.version import Version, pack_versions, version_bytes
 from dkv.limits import MAX_SUB_REVISIONS, SECOND, take_within_size
 from dkv.messages.messages import Chunk, ChunkRead, ReadChunk, SnapshotRecord
 
-# A transfer counts as abandoned after this long without a request.
-TRANSFER_TIMEOUT_US = 5 * SECOND
+# A transfer counts as abandoned after this long without a request. On a slow link, one chunk can
+# take many seconds.
+TRANSFER_TIMEOUT_US = 60 * SECOND
 
 
 @dataclass

@@ -308,11 +308,13 @@ class StateMachine:
         while not state.is_loaded:
             # A job sleeps until the time that it yields. TURN_WORK_US is the budget of one turn.
             yield runner.now_us + TURN_WORK_US
-        if not self._compactor.track_transfer():
+        if not self._compactor.track_transfer(request.member):
             return  # The member asks again at the next offer.
         state.budget.charge(TURN_WORK_US)
-        if chunk := self._sender.read_chunk(state, request, runner.now_us):
-            runner.outbox.append((Local.CONSENSUS, chunk))
+        if response := self._sender.read_chunk(state, request, runner.now_us):
+            runner.outbox.append((Local.CONSENSUS, response))
+            if not response.chunk.has_more:
+                self._compactor.finish_transfer(request.member)
 
     def _install_snapshot(self, meta: Meta, old: State) -> Job:
         """Replace the state with the received snapshot, discarding any uncommitted changes."""

@@ -73,6 +73,6 @@ BACKUP = (
         "slow_backup_starves",
         "A node deletes the versions that a backup needs while its client is uploading.",
         scenarios.slow_backup_survives_auto_compaction,
-        (Edit(Compactor, "track_backup", "BACKUP_TIMEOUT_US", "TRANSFER_TIMEOUT_US"),),
+        (Edit(Compactor, "track_backup", "BACKUP_TIMEOUT_US", "5 * SECOND"),),
     ),
 )

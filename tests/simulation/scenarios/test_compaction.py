@@ -12,7 +12,6 @@ from dkv.kv.retention import StorageLimits
 from dkv.kv.steps import StepSizes
 from dkv.limits import KEY_OVERHEAD_BYTES, MS, SECOND
 from dkv.protocol.status import NodeStatus
-from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
 from tests.simulation.scenarios.helpers import is_purged
 from tests.support.requests import session_header
 from tests.support.results import parse_list
@@ -119,7 +118,7 @@ def test_running_backup_pauses_compaction() -> None:
 
     def compact_between_parts() -> None:
         assert world.call("n1", "compact").ok
-        world.run(TRANSFER_TIMEOUT_US // 2)
+        world.run(3 * SECOND)
         assert count_versions(world, "n1") == version_count, (
             "versions were purged during the backup"
         )

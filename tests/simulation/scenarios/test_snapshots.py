@@ -470,6 +470,19 @@ def test_chunks_are_sent_once_on_slow_link(seed: int) -> None:
     assert len(positions) == len(set(positions)) > 3
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", seeds(2))
+def test_purging_waits_for_slow_transfer_until_it_ends(seed: int) -> None:
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    leader, lagging = start_with_lagging_follower(world)
+    payloads = slow_down_link(world, lagging, 8 * SECOND)
+    start_transfer(world, lagging, chunks=1)
+    assert world.call(leader, "compact").ok
+    world.run_until(lambda: count_installs(world, lagging) == 1, 300 * SECOND)
+    assert {msg.purged_id for msg in payloads if isinstance(msg, Chunk)} == {0}
+    world.run_until(lambda: is_purged(world), 10 * SECOND)
+
+
 @pytest.mark.parametrize("seed", seeds(6))
 def test_probe_is_sent_once_on_slow_link(seed: int) -> None:
     world = World(seed)

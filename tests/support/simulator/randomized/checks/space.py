@@ -20,6 +20,7 @@ from typing import NamedTuple
 from dkv.kv.version import Version
 from dkv.limits import INT_MAX, KEY_OVERHEAD_BYTES, SECOND, TOMBSTONE_KEY_WEIGHT
 from dkv.messages.entries import Entry, read_batch
+from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
 from tests.support.model.interpreter import Item
 from tests.support.model.store import ModelStore
 from tests.support.simulator.randomized.seed_world import SeedWorld
@@ -232,12 +233,20 @@ class SpaceCheck:
 
     def wait_until_settled(self, names: list[str]) -> None:
         """Check that these nodes soon purge all that they should, now that no reader is left."""
-        self._wait_for_purges(names, lambda node: self._find_excess(node, self._model.revision, 1))
-        self._wait_for_purges(names, self._find_leftovers)
+        # A node learns that a member has abandoned its snapshot only when the transfer times out.
+        counters = [self._world.nodes[name].raft.counters for name in names]
+        has_offered = any(each.get("snapshots_offered") for each in counters)
+        delay_us = TRANSFER_TIMEOUT_US if has_offered else 0
+        self._wait_for_purges(
+            names, lambda node: self._find_excess(node, self._model.revision, 1), delay_us
+        )
+        self._wait_for_purges(names, self._find_leftovers, delay_us)
 
-    def _wait_for_purges(self, names: list[str], find_problem: Callable[[Node], str]) -> None:
+    def _wait_for_purges(
+        self, names: list[str], find_problem: Callable[[Node], str], delay_us: int = 0
+    ) -> None:
         world = self._world
-        deadline_us = world.now_us + _LOAN_SECONDS * SECOND
+        deadline_us = world.now_us + delay_us + _LOAN_SECONDS * SECOND
         for name in names:
             while problem := find_problem(world.nodes[name]):
                 assert world.now_us < deadline_us, f"in an idle cluster, {problem}"
