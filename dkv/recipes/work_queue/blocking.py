@@ -20,7 +20,8 @@ class Job(BaseJob):
     """A claimed job, returned by `WorkQueue.claim`.
 
     Use it in a `with` block. Unless the block has already ended the claim, leaving it calls `ack`.
-    After an exception it calls `retry` instead, and after Ctrl-C or a cancellation, `release`.
+    After an exception, or a failed `ack` or `retry`, it calls `retry` instead. After Ctrl-C or a
+    cancellation, it calls `release`.
 
     Attributes:
         lost: A `threading.Event` that is set if the claim expires, or if a closing `Worker` stops

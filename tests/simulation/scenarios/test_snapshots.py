@@ -483,6 +483,27 @@ def test_purging_waits_for_slow_transfer_until_it_ends(seed: int) -> None:
     world.run_until(lambda: is_purged(world), 10 * SECOND)
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", seeds(2))
+def test_purging_waits_for_a_lost_last_chunk(seed: int) -> None:
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    leader, lagging = start_with_lagging_follower(world)
+    payloads = slow_down_link(world, lagging)
+    start_transfer(world, lagging, chunks=1)
+    assert world.call(leader, "compact").ok
+    last_chunks: list[Chunk] = []
+
+    def drop_last_chunk_once(name: str, _actor: object, msg: object) -> bool:
+        if name == lagging and isinstance(msg, Chunk) and not msg.has_more:
+            last_chunks.append(msg)
+            return len(last_chunks) > 1
+        return True
+
+    world.message_filter = drop_last_chunk_once
+    world.run_until(lambda: count_installs(world, lagging) == 1, 120 * SECOND)
+    assert {msg.purged_id for msg in payloads if isinstance(msg, Chunk)} == {0}
+
+
 @pytest.mark.parametrize("seed", seeds(6))
 def test_probe_is_sent_once_on_slow_link(seed: int) -> None:
     world = World(seed)

@@ -233,14 +233,15 @@ class SpaceCheck:
 
     def wait_until_settled(self, names: list[str]) -> None:
         """Check that these nodes soon purge all that they should, now that no reader is left."""
+
+        def find_problem(node: Node) -> str:
+            return self._find_excess(node, self._model.revision, 1) or self._find_leftovers(node)
+
         # A node learns that a member has abandoned its snapshot only when the transfer times out.
-        counters = [self._world.nodes[name].raft.counters for name in names]
-        has_offered = any(each.get("snapshots_offered") for each in counters)
-        delay_us = TRANSFER_TIMEOUT_US if has_offered else 0
-        self._wait_for_purges(
-            names, lambda node: self._find_excess(node, self._model.revision, 1), delay_us
-        )
-        self._wait_for_purges(names, self._find_leftovers, delay_us)
+        nodes = self._world.nodes
+        senders = [name for name in names if nodes[name].raft.counters.get("snapshots_offered")]
+        self._wait_for_purges([name for name in names if name not in senders], find_problem)
+        self._wait_for_purges(senders, find_problem, TRANSFER_TIMEOUT_US)
 
     def _wait_for_purges(
         self, names: list[str], find_problem: Callable[[Node], str], delay_us: int = 0
