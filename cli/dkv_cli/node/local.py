@@ -11,6 +11,7 @@ from click.core import ParameterSource
 from dkv.backup.object_store import is_bucket
 from dkv.backup.restore_point import Target
 from dkv.ids import check_name
+from dkv.limits import DEFAULT_VALUE_BYTES
 from dkv_actors.local.console import Console
 from dkv_actors.storage.restore_source import RestoreSource
 from dkv_cli.backup_options import (
@@ -26,7 +27,7 @@ from dkv_cli.backup_options import (
 from dkv_cli.entry_point import PosixCommand
 from dkv_cli.node.quota_option import quota_option
 from dkv_cli.node.restore_output import print_result, show_progress
-from dkv_cli.parameter_types import DIRECTORY, IDENTIFIER
+from dkv_cli.parameter_types import DIRECTORY, IDENTIFIER, SIZE
 from dkv_cli.prompts import prompt_passphrase
 
 # -P keeps modules in the working directory from shadowing dkv's.
@@ -90,6 +91,14 @@ _AGENT_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.ctl.main", "backup", "run
 @timeline_option
 @identity_files_option
 @quota_option
+@click.option(
+    "--value-bytes-max",
+    type=SIZE,
+    default=DEFAULT_VALUE_BYTES,
+    show_default=True,
+    envvar="DKV_VALUE_BYTES_MAX",
+    help="Maximum size of a value, from 256KiB to 16MiB.",
+)
 def local(
     directory: Path,
     peer_port: int,
@@ -103,6 +112,7 @@ def local(
     timeline: str | None,
     identity_files: tuple[Path, ...],
     quota: int,
+    value_bytes_max: int,
     **encryption: Any,
 ) -> None:
     """Run a secure three-node cluster on this machine until interrupted.
@@ -128,7 +138,7 @@ def local(
         client_port=client_port,
         etcd_port=etcd_port,
         context_name=context,
-        node_command=(*_NODE_COMMAND, f"--quota={quota}"),
+        node_command=(*_NODE_COMMAND, f"--quota={quota}", f"--value-bytes-max={value_bytes_max}"),
         console=console,
         agent_command=_agent_command(backup, **encryption) if backup else (),
     )

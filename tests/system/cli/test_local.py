@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from dkv import Client
 from dkv.errors import ExitCode
 from tests.support.platforms import linux_only
 from tests.support.processes.local import Local
@@ -109,6 +110,13 @@ def test_removed_node_is_not_restarted_and_the_cluster_keeps_serving(local: Loca
     local.wait_for(f"dkvctl member add {follower}")
     assert local.ctl("get", "greeting", "--timeout", "20s").stdout.strip() == "hello"
     assert local.stop() == 0
+
+
+def test_value_size_can_be_raised(local: Local) -> None:
+    local.start("--value-bytes-max=4MiB")
+    with Client(bundle=local.directory / ".local/certs/admin.dkvkey", timeout=WAIT_TIMEOUT_S) as kv:
+        kv.put("large", bytes(4_000_000))
+        assert len(kv.get("large").value) == 4_000_000
 
 
 def _run_until_exit(local: Local) -> tuple[int, str]:
