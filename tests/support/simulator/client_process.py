@@ -14,7 +14,7 @@ client's I/O layer. Its `RetryEngine` chooses nodes and retries requests, withou
 """
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from random import Random
 from typing import Any, Self, TypeVar
@@ -25,9 +25,10 @@ from dkv.client.engine.calls import CONSISTENCY_LEVELS, CallSpec
 from dkv.client.engine.core import closed_error
 from dkv.client.engine.grouping import Call, DoneCallback
 from dkv.client.engine.retries import RetryEngine
-from dkv.limits import MS, NEVER_US, SECOND
+from dkv.limits import INT_MAX, MS, NEVER_US, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import FromClient
+from tests.support.simulator.uplink import Uplink
 from tests.support.simulator.virtual_loop import VirtualLoop
 from tests.support.simulator.world import World
 
@@ -41,15 +42,24 @@ class SimulatedEngine:
     Requests are lost while `can_send` is false, and replies while `can_receive` is false. A
     connection that has lost a frame is reset once both are true again. `request_us` and `reply_us`
     are the one-way latencies. With the probability `reply_loss`, a reply is dropped although its
-    connection stays open, as when the node's send queue is full.
+    connection stays open, as when the node's send queue is full. The client can reach only
+    `nodes`, or all if that is empty.
     """
 
     sockets_changed = False
     is_closed = False
     connections = True  # Stands in for the real engine's sockets. False once they are released.
 
-    def __init__(self, world: World, loop: VirtualLoop, name: str, certificate: bytes) -> None:
+    def __init__(
+        self,
+        world: World,
+        loop: VirtualLoop,
+        name: str,
+        certificate: bytes,
+        nodes: tuple[str, ...] = (),
+    ) -> None:
         self._world = world
+        self._nodes = nodes
         self._loop = loop
         self._name = name
         # The label in the seed is arbitrary, but changing it would alter every recorded run.
@@ -65,6 +75,8 @@ class SimulatedEngine:
         self.request_us = 200
         self.reply_us = 200
         self.reply_loss = 0.0
+        self.received_bytes = 0
+        self._links: dict[bool, Uplink] = {}  # For replies (True) and for requests, if limited.
         self.on_activity: Any = None  # Notifies the client that there may be requests to flush.
         # The incarnation (restart counter) of each endpoint's node, or 0 while disconnected.
         self._incarnations: dict[int, int] = {}
@@ -131,12 +143,18 @@ class SimulatedEngine:
         self.can_receive = False
 
     # -- connections -----------------------------------------------------------------------------
+    def limit_link(self, bytes_per_s: int) -> None:
+        """Limit the bandwidth of each direction, which all connections share."""
+        self._links = {
+            is_reply: Uplink(self._world, bytes_per_s, INT_MAX) for is_reply in (False, True)
+        }
+
     def send(self, endpoint: int, frame: bytes) -> bool:
         if not self.can_send:
             self._broken.add(endpoint)
         if endpoint not in self._broken:
-            arrival_us = self._next_arrival_us(endpoint, is_reply=False)
-            self._world.at(arrival_us, self._deliver, endpoint, self._incarnations[endpoint], frame)
+            deliver = partial(self._deliver, endpoint, self._incarnations[endpoint], frame)
+            self._transmit(endpoint, len(frame), deliver, is_reply=False)
         return True
 
     def verify_server(self, endpoint: int, text: bytes) -> None:
@@ -154,6 +172,17 @@ class SimulatedEngine:
 
     def _routing_id(self, node: str) -> bytes:
         return f"{self._name} {node}".encode()
+
+    def _transmit(
+        self, endpoint: int, size: int, deliver: Callable[[], None], *, is_reply: bool
+    ) -> None:
+        def propagate() -> None:
+            self._world.at(self._next_arrival_us(endpoint, is_reply=is_reply), deliver)
+
+        if self._links:
+            self._links[is_reply].send(endpoint, size, propagate)
+        else:
+            propagate()
 
     def _next_arrival_us(self, endpoint: int, *, is_reply: bool) -> int:
         direction = endpoint, is_reply
@@ -173,8 +202,9 @@ class SimulatedEngine:
         if not self.can_receive:
             self._broken.add(endpoint)
         elif not self.reply_loss or self._world.rng.random() >= self.reply_loss:
-            arrival_us = self._next_arrival_us(endpoint, is_reply=True)
-            self._world.at(arrival_us, self._call_in_loop, self.retries.received, endpoint, frame)
+            self.received_bytes += len(frame)
+            deliver = partial(self._call_in_loop, self.retries.received, endpoint, frame)
+            self._transmit(endpoint, len(frame), deliver, is_reply=True)
 
     def _update_connections(self) -> None:
         for endpoint, name in enumerate(self._world.names):
@@ -182,7 +212,8 @@ class SimulatedEngine:
                 self.retries.add_endpoint(name)
             node = self._world.nodes[name]
             # A node's `actors` are None while the node is down.
-            incarnation = node.incarnation if node.actors else 0
+            is_reachable = node.actors and name in (self._nodes or self._world.names)
+            incarnation = node.incarnation if is_reachable else 0
             old_incarnation = self._incarnations.get(endpoint, 0)
             if incarnation != old_incarnation or (
                 endpoint in self._broken and self.can_send and self.can_receive
@@ -213,7 +244,8 @@ class ClientProcess:
     """A client process that can be paused, partitioned and killed.
 
     `kv` is the client, an instance of `client_class`. `clock_rate` is the speed of the clock that
-    times its leases. That clock keeps running while the process is suspended.
+    times its leases. That clock keeps running while the process is suspended. If `nodes` are
+    given, the process cannot reach any others.
     """
 
     def __init__(
@@ -224,10 +256,11 @@ class ClientProcess:
         client_class: type[AsyncClient] = AsyncClient,
         certificate: bytes = b"",
         clock_rate: float = 1.0,
+        nodes: tuple[str, ...] = (),
     ) -> None:
         self._world = world
         self.loop = VirtualLoop(world)
-        self.engine = SimulatedEngine(world, self.loop, name, certificate)
+        self.engine = SimulatedEngine(world, self.loop, name, certificate, nodes)
         self.kv: Any = client_class._from_engine(self.engine)  # type: ignore[arg-type]
         self.kv.timeout = 5.0
         self.kv.consistency = CONSISTENCY_LEVELS[0]  # Linearizable.

@@ -4,17 +4,21 @@ Time is virtual: it jumps from one event to the next.
 
 Each node sends to each other node on a connection of its own. When a connection is closed, its
 receiver is notified, unless the link is blocked. A power failure or a partition closes nothing.
+
+By default links have no bandwidth, and reorder frames. `limit_links` makes them behave like TCP.
 """
 
 import heapq
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 
 from msgspec import Struct
 
 from dkv.limits import MS
 from dkv_actors.net.sockets import PEER_HWM
+from tests.support.simulator.uplink import Uplink
 
 Link = tuple[str, str]  # (sender, receiver)
 RECONNECT_US = (100 * MS, 200 * MS)  # ZeroMQ's reconnect interval, with jitter and the handshake.
@@ -57,6 +61,7 @@ class Network:
             as ZeroMQ does, instead of being dropped.
         notice_delay_us: The minimum and maximum time, on top of the latency, until a node notices
             that a connection has closed.
+        sent_bytes: The size of all frames that nodes have passed to a limited link.
     """
 
     def __init__(self, seed: int, names: Iterable[str]) -> None:
@@ -72,6 +77,8 @@ class Network:
         self.delay_us = (30, 300)
         self.queues_frames = False
         self.notice_delay_us = (0, 3 * MS)
+        self.sent_bytes = 0
+        self._uplinks: dict[str, Uplink] = {}
         self._queued: dict[Link, list[tuple[bytes, PeerConnectionState]]] = {}
         self._peer_connections: dict[Link, PeerConnectionState] = {}
         self._connection_count = 0
@@ -115,6 +122,11 @@ class Network:
     def is_running(self, name: str) -> bool:
         raise NotImplementedError
 
+    def limit_links(self, bytes_per_s: int, round_trip_us: int) -> None:
+        """Limit what each node can send, and deliver its frames in order after a fixed delay."""
+        self._uplinks = {name: Uplink(self, bytes_per_s, PEER_HWM) for name in self.names}
+        self.delay_us = (round_trip_us // 2, round_trip_us // 2)
+
     def transmit(
         self, sender: str, receiver: str, frame: bytes, *, at_most_once: bool = False
     ) -> None:
@@ -123,6 +135,17 @@ class Network:
         connection = self._peer_connections.get(link) or self._connect(link, self.now_us)
         if self.now_us < connection.established_us:
             return
+        propagate = partial(self._propagate, link, frame, connection, at_most_once)
+        # TCP stops sending to a host that does not respond, so such frames take no bandwidth.
+        if sender in self._uplinks and link not in self.blocked and self.is_running(receiver):
+            self.sent_bytes += len(frame)
+            self._uplinks[sender].send(link, len(frame), propagate)
+        else:
+            propagate()
+
+    def _propagate(
+        self, link: Link, frame: bytes, connection: PeerConnectionState, at_most_once: bool
+    ) -> None:
         copies = 1 + (self.rng.random() < self.duplication and not at_most_once)
         for _ in range(copies):
             if self.rng.random() >= self.loss:
@@ -157,13 +180,21 @@ class Network:
             connection = self._peer_connections.get(link)
             if connection is not None and connection.established_us <= self.now_us:
                 connection.is_reset = True
+                self._discard_unsent(link)
                 self._announce_close(link, connection)
                 self._connect(link, self.now_us + self.random_int(*RECONNECT_US))
 
     def _drop_connections(self, sender: str) -> dict[Link, PeerConnectionState]:
         """Remove and return the connections of a process. Its frames in flight still arrive."""
         links = [(name, receiver) for name, receiver in self._peer_connections if name == sender]
+        for link in links:
+            self._discard_unsent(link)
         return {link: self._peer_connections.pop(link) for link in links}
+
+    def _discard_unsent(self, link: Link) -> None:
+        sender, _receiver = link
+        if sender in self._uplinks:
+            self._uplinks[sender].close(link)
 
     def _connect(self, link: Link, established_us: int) -> PeerConnectionState:
         self._connection_count += 1

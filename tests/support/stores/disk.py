@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from dkv.kv.store import Meta, RecordId
 from dkv.kv.version import Version, version_bytes
 from dkv.limits import INT_MAX
-from dkv.messages.entries import Entry
+from dkv.messages.entries import Entry, entry_bytes
 from dkv_actors.storage.interfaces import HardState, Watermark
 from tests.support.stores import corruption
 from tests.support.stores.fault_injector import DiskError, FaultInjector
@@ -100,6 +100,8 @@ class SimDisk:
         self.available_bytes = INT_MAX
         # If set, space is low while the stored versions take more than this.
         self.capacity_bytes: int | None = None
+        # If set, the log and the versions share a volume of this size.
+        self.volume_bytes: int | None = None
         self.versions_per_scan: int | None = None  # Overrides the state store's default.
         self.sync_us = 0  # The duration that a log commit reports.
         self.full = False  # If true, every write fails, whatever `pressure` says.
@@ -133,7 +135,18 @@ class SimDisk:
         """What the stored versions leave of `capacity_bytes`. It can be negative."""
         if self.capacity_bytes is None:
             return INT_MAX
-        return self.capacity_bytes - sum(version_bytes(v) for v, _ in self.versions.values())
+        return self.capacity_bytes - self._state_bytes
+
+    @property
+    def free_bytes(self) -> int:
+        """What the log and the stored versions leave of `volume_bytes`."""
+        if self.volume_bytes is None:
+            return INT_MAX
+        return self.volume_bytes - self._state_bytes - sum(map(entry_bytes, self.entries.values()))
+
+    @property
+    def _state_bytes(self) -> int:
+        return sum(version_bytes(version) for version, _checksum in self.versions.values())
 
     def step(self, name: str, write: Callable[[], Any]) -> Any:
         """Run a write, subject to fault injection. Every change of durable data uses this."""

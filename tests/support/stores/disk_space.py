@@ -10,7 +10,7 @@ class MemoryDiskSpace:
 
     @property
     def available_bytes(self) -> int:
-        return self._disk.available_bytes
+        return min(self._disk.available_bytes, self._disk.free_bytes)
 
     def measure(self) -> DiskPressure:
         if self.available_bytes < 0:

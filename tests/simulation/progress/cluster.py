@@ -1,0 +1,204 @@
+"""A cluster in poor but supported conditions, with a bystander who notices every pause."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from random import Random
+from typing import Any, NamedTuple, Self, TypeVar
+
+from dkv.kv.retention import StorageLimits
+from dkv.limits import KIB, MS, RETENTION, SECOND, LogRetention, RequestLimits, Timing
+from dkv.messages.messages import DiskPressure
+from tests.support.simulator.client_process import ClientProcess
+from tests.support.simulator.node_specs import update_spec
+from tests.support.simulator.world import World
+
+T = TypeVar("T")
+
+MBIT = 125_000  # In bytes per second.
+_CALL_TIMEOUT_S = 120.0
+_PATIENCE_US = 300 * SECOND
+# What a link may carry per second besides payload: heartbeats, and the bystander's requests.
+_OVERHEAD_BYTES_PER_S = 8 * KIB
+
+
+def _fill_disk(world: World, name: str) -> None:
+    world.nodes[name].disk.pressure = DiskPressure.CRITICAL
+
+
+def _hang_disk(world: World, name: str) -> None:
+    world.nodes[name].stall_us = 10 * _PATIENCE_US
+
+
+def _mute(world: World, name: str) -> None:
+    world.blocked |= {(name, other) for other in world.names}
+
+
+FAULTS: dict[str, Callable[[World, str], None]] = {
+    "dead": World.crash,
+    "frozen": World.pause,
+    "partitioned": World.partition,
+    "mute": _mute,
+    "full disk": _fill_disk,
+    "hung disk": _hang_disk,
+}
+
+
+class Conditions(NamedTuple):
+    """The circumstances of a run.
+
+    Attributes:
+        seed: Determines everything that is random.
+        size: The number of members.
+        bytes_per_s: What each member and each client can send.
+        round_trip_us: The round trip between two members.
+        faults: One key of `FAULTS` for each follower that is broken for good.
+        via_follower: Whether the workload's client can reach only one node, a follower.
+    """
+
+    seed: int
+    size: int = 3
+    bytes_per_s: int = 10 * MBIT
+    round_trip_us: int = 1 * MS
+    faults: tuple[str, ...] = ()
+    via_follower: bool = False
+
+    @classmethod
+    def generate(cls, seed: int) -> Self:
+        rng = Random(f"conditions {seed}")
+        size = rng.choice((3, 5))
+        return cls(
+            seed,
+            size,
+            bytes_per_s=rng.choice((10, 10, 100)) * MBIT,
+            round_trip_us=rng.choice((1, 50, 150)) * MS,
+            faults=tuple(rng.choices(list(FAULTS), k=rng.randint(0, size // 2))),
+            via_follower=rng.random() < 0.4,
+        )
+
+    @property
+    def timing(self) -> Timing:
+        """The timeouts that docs/operations/tuning.md advises."""
+        largest_entry_bytes = RequestLimits().request_bytes_max * (self.size - 1)
+        largest_entry_us = largest_entry_bytes * SECOND // self.bytes_per_s
+        election_us = max(
+            Timing().election_us_min, 10 * self.round_trip_us, largest_entry_us * 5 // 4
+        )
+        heartbeat_us = max(Timing().heartbeat_us, 2 * self.round_trip_us)
+        return Timing(heartbeat_us, election_us, 2 * election_us, step_down_us=2 * election_us)
+
+
+class Cluster:
+    """A serving cluster. Leaving the `with` block checks that the bystander was served throughout.
+
+    The bystander holds a lease, and makes one small write at a time.
+
+    Attributes:
+        world: The simulation.
+        leader: The leader's name, which must not change.
+        followers: The names of the followers that work.
+        client: The workload's client.
+        max_pause_us: How long the bystander may have to wait for a write.
+    """
+
+    def __init__(
+        self,
+        conditions: Conditions,
+        limits: StorageLimits | None = None,
+        retention: LogRetention = RETENTION,
+    ) -> None:
+        self.conditions = conditions
+        names = [f"n{i + 1}" for i in range(conditions.size)]
+        world = World(
+            conditions.seed, names, timing=conditions.timing, retention=retention, traced=False
+        )
+        self.world = world
+        world.limit_links(conditions.bytes_per_s, conditions.round_trip_us)
+        for node in world.nodes.values():
+            node.spec = update_spec(node.spec, policy=limits or StorageLimits())
+        world.start()
+        world.run_until(world.is_serving, _PATIENCE_US)
+        self.leader = world.leader() or ""
+        self.followers = [name for name in names if name != self.leader]
+        self._term = world.nodes[self.leader].raft.term
+        for fault in conditions.faults:
+            FAULTS[fault](world, self.followers.pop())
+
+        self._processes: list[ClientProcess] = []
+        self.client = self.connect(*self.followers[:1] * conditions.via_follower)
+        self.max_pause_us = 2 * world.timing.election_us_min
+        self._longest_pause_us = 0
+        self._is_finishing = False
+        self._bystander = self.connect()
+        # Clients are told to choose a TTL of at least three election timeouts.
+        ttl_s = max(10, 3 * world.timing.election_us_min / SECOND)
+        self._lease = self._bystander.run(self._bystander.kv.lease(ttl_s).__aenter__())
+        self._writes = self._bystander.start(self._write_one_at_a_time())
+        self.run(self.client.kv.delete("the first write opens a session"))
+        self.reset_traffic()
+
+    def connect(self, *names: str) -> ClientProcess:
+        """Start a client that can reach these nodes, or by default all."""
+        process = ClientProcess(self.world, f"client{len(self._processes)}", nodes=names)
+        process.kv.timeout = _CALL_TIMEOUT_S
+        process.engine.limit_link(self.conditions.bytes_per_s)
+        self._processes.append(process)
+        self.world.run(10 * MS)  # The client finds the leader.
+        return process
+
+    def run(self, work: Awaitable[T]) -> T:
+        """Run a coroutine in the workload's client, and return its result."""
+        return self.client.run(work, _PATIENCE_US)
+
+    async def _write_one_at_a_time(self) -> None:
+        while not self._is_finishing:
+            start_us = self.world.now_us
+            await self._bystander.kv.delete("bystander")  # Even a low disk accepts this write.
+            self._longest_pause_us = max(self._longest_pause_us, self.world.now_us - start_us)
+            await asyncio.sleep(0.25)
+
+    def require(self, condition: object, problem: str) -> None:
+        __tracebackhide__ = True
+        assert condition, f"{problem}, with {self.conditions}"
+
+    def reset_traffic(self) -> None:
+        """Start counting the bytes that the members send each other."""
+        self.world.sent_bytes = 0
+        self._traffic_start_us = self.world.now_us
+
+    def check_traffic(self, needed_bytes: int) -> None:
+        """Check that the members have sent little more than they had to, and so no copies."""
+        self.world.run(self.max_pause_us)  # Copies would still be on their way.
+        seconds = (self.world.now_us - self._traffic_start_us) / SECOND
+        overhead = seconds * _OVERHEAD_BYTES_PER_S * self.conditions.size
+        self.require(
+            self.world.sent_bytes <= 1.25 * needed_bytes + overhead,
+            f"the members sent {self.world.sent_bytes:,} bytes instead of {needed_bytes:,}",
+        )
+
+    @property
+    def copies_per_write(self) -> int:
+        """How often the payload of the workload's writes has to cross a link between members."""
+        # A broken member is sent entries too, until the leader notices.
+        return self.conditions.size - 1 + self.conditions.via_follower
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, error_type: Any, *_error: object) -> None:
+        try:
+            if error_type is None:
+                self._check_bystander()
+        finally:
+            for process in self._processes:
+                process.kill()
+
+    def _check_bystander(self) -> None:
+        self._is_finishing = True
+        self._bystander.run(self._writes, _PATIENCE_US)
+        new_terms = self.world.nodes[self.leader].raft.term - self._term
+        self.require(not new_terms, f"there were {new_terms} new terms")
+        self.require(
+            self._longest_pause_us <= self.max_pause_us,
+            f"a small write took {self._longest_pause_us / SECOND:.1f} s",
+        )
+        self.require(self._lease.remaining, "a lease was lost")
