@@ -124,7 +124,8 @@ class WorkQueue:
         dead_letter_queue: The name of the dead-letter queue. Default: `name/dead-letters`.
 
     Raises:
-        Invalid: A name is empty or contains "/.", the names are equal, or a number is out of range.
+        Invalid: A name is empty, has over 4,000 bytes or contains "/.", the names are equal, or a
+            number is out of range.
     """
 
     def __init__(

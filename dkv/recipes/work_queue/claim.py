@@ -179,15 +179,16 @@ class Claim:
             # A claim without a lease is a copy, which nobody holds.
             [If.exists(keys.job), If.lease(keys.claim) == 0],
             [
-                Do.get(keys.job),
+                # The job is read last, because a large one uses up the transaction's read limit.
                 Do.get(keys.attempts),
+                Do.get(keys.job),
                 Do.put(keys.claim, self._kv.default_lock_value(), lease=self.lease),
                 Do.txn([If.absent(keys.attempts)], [self._put_crashes(0)]),
             ],
         )
         if not outcome:
             return False
-        job, attempts, *_writes = outcome.results
+        attempts, job, *_writes = outcome.results
         self.revision = outcome.revision
         self.value = job.value
         if attempts is not None:

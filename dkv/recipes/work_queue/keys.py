@@ -14,9 +14,11 @@ counter's key instead, a backlog could double in size, which the quota's margin 
 """
 
 from dkv.client import Code, Event, Invalid
-from dkv.recipes.base import Key, name_prefix, to_text
+from dkv.recipes.base import Key, name_prefix, to_bytes, to_text
 
 _RETRY_SEPARATOR = b"-retry-"
+# A key has at most 4,096 bytes. This leaves room for the longest: the attempts key of a retry.
+_MAX_NAME_BYTES = 4_000
 
 
 class QueueKeys:
@@ -36,6 +38,16 @@ class QueueKeys:
         self.claims = prefix + b".claims/"
         self.attempts = prefix + b".attempts/"
         self.workers = prefix + b".workers"
+
+    def check_length(self) -> None:
+        """Raise `Invalid` if the name is so long that a job could be added, but not finished."""
+        length = len(to_bytes(self.name))
+        if length > _MAX_NAME_BYTES:
+            raise Invalid(
+                Code.TOO_LARGE,
+                f"the name of queue {self.name[:20]!r}...{self.name[-20:]!r} has {length} bytes; "
+                f"use at most {_MAX_NAME_BYTES}",
+            )
 
     def dead_letters(self, name: Key | None) -> "QueueKeys":
         """Return the keys of this queue's dead-letter queue. None selects the default name."""

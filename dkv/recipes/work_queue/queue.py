@@ -48,7 +48,8 @@ class AsyncWorkQueue:
         dead_letter_queue: The name of the dead-letter queue. Default: `name/dead-letters`.
 
     Raises:
-        Invalid: A name is empty or contains "/.", the names are equal, or a number is out of range.
+        Invalid: A name is empty, has over 4,000 bytes or contains "/.", the names are equal, or a
+            number is out of range.
     """
 
     def __init__(
@@ -74,6 +75,9 @@ class AsyncWorkQueue:
         self._policy = RetryPolicy(
             max_attempts, retry_delay, max_retry_delay, self._keys.dead_letters(dead_letter_queue)
         )
+        self._keys.check_length()
+        if max_attempts is not None:
+            self._policy.dead_letter_queue.check_length()
 
     @property
     def name(self) -> str:

@@ -21,7 +21,7 @@ from tests.simulation.recipes.faults import kill_clients, kill_leaders, pause_cl
 from tests.simulation.recipes.leader_task import LeaderTaskWorkload
 from tests.simulation.recipes.matrix import FaultTest
 from tests.simulation.recipes.shared_locks import ReadWriteLockWorkload, SemaphoreWorkload
-from tests.simulation.recipes.work_queue import WorkQueueWorkload
+from tests.simulation.recipes.work_queue import WorkQueueAtLimitsWorkload, WorkQueueWorkload
 
 RECIPES = (
     Mutant(
@@ -264,6 +264,16 @@ RECIPES = (
         "An interrupted job becomes a dead letter because its worker is cancelled.",
         FaultTest(WorkQueueWorkload, cancel_clients),
         (Edit(Claim, "_undo", "[undo, ", "["),),
+    ),
+    Mutant(
+        "large_job_stops_its_queue",
+        "A claim exceeds a transaction's read limit, so a large job blocks all that follow it.",
+        FaultTest(WorkQueueAtLimitsWorkload, kill_clients),
+        (
+            Edit(
+                Claim, "_write_claim", "Do.get(keys.job),", "Do.get(keys.job), Do.get(keys.claim),"
+            ),
+        ),
     ),
     Mutant(
         "newest_job_is_claimed_first",

@@ -4,27 +4,38 @@ import asyncio
 from collections import Counter
 from contextlib import suppress
 from functools import partial
+from itertools import cycle
 
 from dkv.client import Do
 from dkv.errors import LeaseLost, Uncertain
+from dkv.limits import DEFAULT_VALUE_BYTES, MAX_TXN_READ_BYTES
 from dkv.recipes import AsyncJob, AsyncWorkQueue
 from tests.simulation.recipes.workload import OUTAGE_ERRORS, Workload, started
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 
-_JOBS = "emails/.jobs/"
-_CLAIMS = "emails/.claims/"
-_DEAD_LETTERS = "emails/dead-letters/.jobs/"
+# The name of its dead-letter queue has the documented maximum of 4,000 bytes.
+LONGEST_NAME = "q" * (4_000 - len("/dead-letters"))
 _MAX_ATTEMPTS = 2
-# Each acknowledgement stores its claim's token here, under the job's unique value.
+# Each acknowledgement stores its claim's token here, under the job's label.
 _RESULTS = "results/"
+
+
+def _label(value: bytes) -> str:
+    """Return the unique text at the start of a job's value, without the padding."""
+    return value[:32].decode().rstrip()
 
 
 class WorkQueueWorkload(Workload):
     """The operator adds jobs. Clients claim them directly, or run a worker for a while."""
 
+    name = "emails"
+
     def __init__(self, world: World, ttl: float) -> None:
         super().__init__(world, ttl)
+        self._jobs = f"{self.name}/.jobs/"
+        self._claims = f"{self.name}/.claims/"
+        self._dead_letters = f"{self.name}/dead-letters/.jobs/"
         self._added: set[str] = set()
         self._claimants: list[ClientProcess] = []
         self._served: set[ClientProcess] = set()
@@ -50,7 +61,7 @@ class WorkQueueWorkload(Workload):
         async with await queue.claim() as job:
             await job.retry(0)
         # This marks the job as interrupted, with fewer cancellation points than another claim.
-        await client.kv.put(f"emails/.attempts/{job.token:016x}.1-retry-{job.id}", "0")
+        await client.kv.put(f"{self.name}/.attempts/{job.token:016x}.1-retry-{job.id}", "0")
         async with await queue.claim() as job:
             await self._acknowledge(job)
         await self._produce(delay=0, producer=client)
@@ -59,7 +70,7 @@ class WorkQueueWorkload(Workload):
 
     def _open(self, client: ClientProcess) -> AsyncWorkQueue:
         return AsyncWorkQueue(
-            client.kv, "emails", ttl=self.ttl, max_attempts=_MAX_ATTEMPTS, retry_delay=2
+            client.kv, self.name, ttl=self.ttl, max_attempts=_MAX_ATTEMPTS, retry_delay=2
         )
 
     async def _produce_forever(self) -> None:
@@ -69,9 +80,13 @@ class WorkQueueWorkload(Workload):
 
     async def _produce(self, delay: float, producer: ClientProcess | None = None) -> None:
         await asyncio.sleep(delay)
-        value = self.unique_name("job")
-        await self._open(producer or self.operator).put(value)
-        self._added.add(value)
+        label = self.unique_name("job")
+        await self._open(producer or self.operator).put(label.ljust(self._choose_job_bytes()))
+        self._added.add(label)
+
+    def _choose_job_bytes(self) -> int:
+        """Return the size to which the next job is padded."""
+        return 0
 
     async def _claim_one(self, client: ClientProcess) -> None:
         start_revision = self.revision
@@ -101,7 +116,7 @@ class WorkQueueWorkload(Workload):
         # The second call finds out what became of the first, if the cluster is back by then.
         for _ in range(2):
             try:
-                await job.ack(Do.put(_RESULTS + job.text, str(job.token)))
+                await job.ack(Do.put(_RESULTS + _label(job.value), str(job.token)))
                 self._outcomes[job.token] = True
             except LeaseLost:
                 self._outcomes[job.token] = False
@@ -114,14 +129,14 @@ class WorkQueueWorkload(Workload):
         return self._claimants
 
     def _check_exclusive(self, job: AsyncJob) -> None:
-        for claim in self.stored(_CLAIMS, job.token - 1):
+        for claim in self.stored(self._claims, job.token - 1):
             assert not claim.key.endswith(job.id.encode()), f"{job} was already claimed"
 
     def _check_attempt(self, job: AsyncJob) -> None:
         leases = self._claim_leases(job)
         # A release or a retry deletes the claim's key. Otherwise the end of its lease does.
         interruptions = sum(
-            change.value is None and change.lease in leases for change in self.history(_CLAIMS)
+            change.value is None and change.lease in leases for change in self.history(self._claims)
         )
         failures = self._retries[job.id] + max(interruptions - 1, 0)
         assert job.attempt <= min(failures + 1, _MAX_ATTEMPTS), f"{job} after {failures} failures"
@@ -130,33 +145,33 @@ class WorkQueueWorkload(Workload):
         """Return the leases with which clients have claimed a job."""
         return {
             claim.lease
-            for claim in self.history(_CLAIMS)
+            for claim in self.history(self._claims)
             if claim.key.endswith(job.id.encode()) and (claim.value or b"").startswith(b"client")
         }
 
     def _check_order(self, start_revision: int, job: AsyncJob) -> None:
         """Check that no job ahead of this one was available during the whole call of `claim`."""
-        claims = self.stored(_CLAIMS, start_revision)
-        claims += [claim for claim in self.history(_CLAIMS) if claim.revision > start_revision]
-        taken = {claim.key.removeprefix(_CLAIMS.encode()) for claim in claims}
-        for other in sorted(self.stored(_JOBS, job.token), key=lambda other: other.key):
+        claims = self.stored(self._claims, start_revision)
+        claims += [claim for claim in self.history(self._claims) if claim.revision > start_revision]
+        taken = {claim.key.removeprefix(self._claims.encode()) for claim in claims}
+        for other in sorted(self.stored(self._jobs, job.token), key=lambda other: other.key):
             if other.value == job.value:
                 return
-            is_taken = other.key.removeprefix(_JOBS.encode()) in taken
+            is_taken = other.key.removeprefix(self._jobs.encode()) in taken
             assert is_taken or other.create_revision > start_revision, (
                 f"{job} overtook {other.key!r}"
             )
 
     def _finished(self) -> set[str]:
         done = {result.key.decode().removeprefix(_RESULTS) for result in self.history(_RESULTS)}
-        dead = {job.value.decode() for job in self.stored(_DEAD_LETTERS)}
+        dead = {_label(job.value) for job in self.stored(self._dead_letters)}
         assert done.isdisjoint(dead), "an acknowledged job is a dead letter"
         return done | dead
 
     def check_safety(self) -> None:
         if self.revision == self._checked_revision:
             return
-        queued = {job.value.decode() for job in self.stored(_JOBS)}
+        queued = {_label(job.value) for job in self.stored(self._jobs)}
         lost = self._added - queued - self._finished()
         assert not lost, f"jobs are lost: {lost}"
         self._check_acknowledgements()
@@ -182,4 +197,19 @@ class WorkQueueWorkload(Workload):
         while job := self.operator.run(queue.claim(timeout=0)):
             self.operator.run(self._acknowledge(job))
         self.check_safety()
-        assert not self.stored("emails/"), "keys are left in the drained queue"
+        assert not self.stored(f"{self.name}/"), "keys are left in the drained queue"
+
+
+class WorkQueueAtLimitsWorkload(WorkQueueWorkload):
+    """The same application, with the longest name and with jobs of up to the largest size."""
+
+    name = LONGEST_NAME
+
+    def __init__(self, world: World, ttl: float) -> None:
+        super().__init__(world, ttl)
+        sizes = [0, 0, 0, MAX_TXN_READ_BYTES - 1, MAX_TXN_READ_BYTES, DEFAULT_VALUE_BYTES]
+        self.rng.shuffle(sizes)
+        self._sizes = cycle(sizes)
+
+    def _choose_job_bytes(self) -> int:
+        return next(self._sizes)
