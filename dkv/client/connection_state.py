@@ -12,7 +12,9 @@ from collections.abc import Callable, Sized
 from enum import StrEnum
 
 from dkv.client.concurrency.callbacks import DEBUG, INFO, WARNING, ClientLog
+from dkv.errors import DkvError
 from dkv.limits import SECOND
+from dkv.retry_log import RetryLog
 
 # Failures count as an outage once they last this long, which a leader election does not.
 _OUTAGE_AFTER_US = 2 * SECOND
@@ -189,6 +191,12 @@ class ConnectionMonitor:
         level = INFO if is_news else DEBUG
         self._log(level, "retrying %s, which failed on node %s: %s", operation, address, reason)
 
+    def warn_of_retries(self, message: str, *args: object) -> None:
+        """Write a `RetryLog`'s record. Thousands of watches or locks may fail for one reason."""
+        # The first argument is the action, and the second, if any, the name of the cause.
+        topic = f"{message} {args[1:2]}"
+        self._log(WARNING if self._is_within_burst(topic) else DEBUG, message, *args)
+
     def is_log_due(self, topic: str, interval_us: int = _LOG_INTERVAL_US) -> bool:
         """Return True at most once per interval for each topic."""
         now_us = self._clock()
@@ -203,3 +211,16 @@ class ConnectionMonitor:
     def _log(self, level: int, message: str, *args: object) -> None:
         if not self._is_closed:
             self.log.write(level, message, *args)
+
+
+class ClientRetryLog(RetryLog):
+    """The `RetryLog` of a watch, lock or lease. It leaves outages to the client's monitor."""
+
+    def __init__(self, action: str, clock: Callable[[], float], monitor: ConnectionMonitor) -> None:
+        super().__init__(action, clock, monitor.warn_of_retries)
+        self._monitor = monitor
+
+    def record_failure(self, error: DkvError) -> None:
+        """Record that an attempt has failed, unless the log already says that all do."""
+        if self._monitor.state is not ConnectionState.DISCONNECTED:
+            super().record_failure(error)

@@ -16,7 +16,7 @@ from dkv.client.loop_client import LoopClient
 from dkv.client.tracing import background_work
 from dkv.client.txn import Do, Outcome, generate_lease_id
 from dkv.client.watch import RETRY_DELAY_S
-from dkv.errors import Code, LeaseLost, RequestError
+from dkv.errors import Code, LeaseLost, RequestError, Uncertain
 from dkv.host.process_identity import current_process
 
 _SAFE_TTL_FRACTION = 0.9
@@ -221,18 +221,29 @@ class AsyncLease:
 
     async def _start_renewing(self, sent_at: float) -> None:
         """Start the background tasks. First renew the lease if over half of its TTL has passed."""
-        clock = self._kv._clock
-        while clock() - sent_at > self.ttl / 2:
-            sent_at = clock()
-            ttl = await self._kv.lease_renew(self.id, timeout=self._grant_timeout)
-            if not ttl:
-                raise LeaseLost(f"lease {self.id:x} not found; it may have expired or been revoked")
-            self.ttl = ttl
+        if self._kv._clock() - sent_at > self.ttl / 2:
+            sent_at = await self._renew_until_timely()
         self._renewed_at = sent_at
         self._not_held_reason = "it was not renewed in time"
         self._held_leases[self] = None
         self._run_while_held(self._renew())
         self._run_later(RETRY_DELAY_S, self._wait_for_expiry)
+
+    async def _renew_until_timely(self) -> float:
+        """Renew until that takes at most half of the TTL. Return the time of the last request."""
+        clock = self._kv._clock
+        retry_log = self._kv._create_retry_log(f"hold {self._purpose or f'lease {self.id:x}'}")
+        while True:
+            sent_at = clock()
+            ttl = await self._kv.lease_renew(self.id, timeout=self._grant_timeout)
+            if not ttl:
+                raise LeaseLost(f"lease {self.id:x} not found; it may have expired or been revoked")
+            self.ttl = ttl
+            if clock() - sent_at <= ttl / 2:
+                retry_log.record_success()
+                return sent_at
+            message = f"a renewal takes over half of the TTL of {ttl:g}s; use a longer TTL"
+            retry_log.record_failure(Uncertain(Code.TIMEOUT, message))
 
     def _run_later(self, delay_s: float, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Call `_run_while_held` after a delay, which spares a briefly held lock the task."""

@@ -6,7 +6,7 @@
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import TypeVar
 
 from dkv.client.engine import calls
@@ -17,7 +17,7 @@ from dkv.client.lock_queue import LockQueue
 from dkv.client.permit import AsyncBaseLock, AsyncPermit, wait_seconds
 from dkv.client.tracing import trace_acquisition
 from dkv.client.watch import RETRY_DELAY_S, AsyncWatch
-from dkv.errors import Code, Invalid, LeaseLost, Unavailable, Uncertain
+from dkv.errors import Code, DkvError, Invalid, LeaseLost, Unavailable, Uncertain
 from dkv.protocol.results import Item
 
 PermitT = TypeVar("PermitT", bound=LockPermit)
@@ -25,7 +25,7 @@ PermitT = TypeVar("PermitT", bound=LockPermit)
 # How long requests may continue after the lock's timeout. Even a very short timeout thus acquires a
 # free lock, also during a failover.
 _REQUEST_GRACE_S = 2.0
-_OUTAGE_ERRORS: tuple[type[Exception], ...] = LeaseLost, Uncertain, Unavailable
+_OUTAGE_ERRORS: tuple[type[DkvError], ...] = LeaseLost, Uncertain, Unavailable
 
 
 class _Acquirer:
@@ -37,6 +37,7 @@ class _Acquirer:
             raise Invalid(Code.BAD_REQUEST, "the name of a lock or election must not be empty")
         self._spec = spec
         self._has_reached_cluster = False
+        self._retry_log = spec.kv._create_retry_log(f"acquire {spec.description}")
 
     async def acquire(self, kind: type[PermitT], value: Key, seconds: float) -> PermitT | None:
         """Return a new permit whose key has this value, or None after `seconds`."""
@@ -52,9 +53,12 @@ class _Acquirer:
         # including an outage that has just cost the caller its previous permit.
         transient_errors = _OUTAGE_ERRORS if self._has_reached_cluster else (LeaseLost, Uncertain)
         while True:
-            with suppress(*transient_errors):
-                permit = kind(spec, request_deadline)
+            permit = kind(spec, request_deadline, self._retry_log)
+            try:
                 is_acquired = await permit._acquire(value, deadline)
+            except transient_errors as error:
+                self._retry_log.record_failure(error)
+            else:
                 self._has_reached_cluster = True
                 return permit if is_acquired else None
             if clock() >= deadline:

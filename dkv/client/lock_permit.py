@@ -28,6 +28,7 @@ from dkv.client.watch import RETRY_DELAY_S, AsyncWatch, SharedPolls, start_task
 from dkv.errors import Code, Compacted, LeaseLost, RequestError, Unavailable
 from dkv.protocol import ops
 from dkv.protocol.results import WatchResult
+from dkv.retry_log import RetryLog
 
 # How long a failed attempt waits for its lease to be revoked.
 _REVOKE_TIMEOUT_S = 1.0
@@ -75,15 +76,17 @@ class LockPermit(AsyncPermit):
     Args:
         spec: The lock.
         request_deadline: When to stop waiting for responses, on the client's clock.
+        retry_log: Reports what keeps the lock from being acquired, other than its holder.
     """
 
-    def __init__(self, spec: LockSpec, request_deadline: float) -> None:
+    def __init__(self, spec: LockSpec, request_deadline: float, retry_log: RetryLog) -> None:
         super().__init__(spec.description)
         self._kv = spec.kv
         self._name = spec.name
         self._polls = spec.polls
         self._queue = LockQueue(spec.kv, spec.name)
         self._request_deadline = request_deadline
+        self._retry_log = retry_log
         self._created_at = spec.kv._clock()
         self._was_acquired = False
         grant_timeout = min(spec.kv.timeout, self._request_timeout() or math.inf)
@@ -147,6 +150,7 @@ class LockPermit(AsyncPermit):
         """Return when a contender has left the queue."""
         events = AsyncWatch(self._kv, self._polls, position.key, revision=position.revision + 1)
         async with events:
+            self._retry_log.record_success()
             async for event in events:
                 if not position.survives(event):
                     return
@@ -172,6 +176,7 @@ class LockPermit(AsyncPermit):
                 lease._start_revoke()
                 await lease._wait_for_revoke(_REVOKE_TIMEOUT_S)
         if self._was_acquired:
+            self._retry_log.record_success()
             lease._purpose = self._description
             lease._run_later(_OWN_KEY_WATCH_DELAY_S, self._watch_own_key)
         return self._was_acquired
@@ -198,7 +203,8 @@ class LockPermit(AsyncPermit):
                 is_first = await _completes_while_held(
                     self._wait_until_first(), self._lease, deadline - clock()
                 )
-            except (Unavailable, Compacted):
+            except (Unavailable, Compacted) as error:
+                self._retry_log.record_failure(error)
                 await asyncio.sleep(RETRY_DELAY_S)
 
     async def _poll_for_handover(self, predecessor: QueuePosition, deadline: float) -> bool:
@@ -240,6 +246,7 @@ class LockPermit(AsyncPermit):
         client may no longer read the key, because it could not detect such a change.
         """
         reason = _OUT_OF_QUEUE
+        self._retry_log = self._kv._create_retry_log(f"watch the key of {self._description}")
         with suppress(LeaseLost):
             while True:
                 try:
@@ -256,6 +263,7 @@ class LockPermit(AsyncPermit):
                     if error.code is Code.DENIED:
                         reason = str(error)
                         break
+                    self._retry_log.record_failure(error)
                     await asyncio.sleep(_OWN_KEY_WATCH_DELAY_S)
         self._lease._mark_lost(reason)
         # Without the lease, no later put can bring the key back into the queue.

@@ -22,6 +22,7 @@ import zmq
 
 from dkv.client.async_methods import AsyncMethods
 from dkv.client.concurrency.loop_readers import LoopReaders
+from dkv.client.connection_state import ClientRetryLog
 from dkv.client.engine import calls
 from dkv.client.engine.calls import CallSpec, HasId
 from dkv.client.engine.core import Engine
@@ -114,6 +115,10 @@ class LoopClient(AsyncMethods):
         self, requests: Sequence[CallSpec[T]], timeout: float | None
     ) -> Sequence[T]:
         return await asyncio.gather(*(self._call(request, timeout) for request in requests))
+
+    def _create_retry_log(self, action: str) -> ClientRetryLog:
+        """Return the log for a loop that retries `action` without a deadline."""
+        return ClientRetryLog(action, self._clock, self._engine.monitor)
 
     def _start_cleanup(self, request: CallSpec[Any]) -> asyncio.Future[CallResult]:
         """Start a call that belongs to no task, so that cancelling a task does not abort it.

@@ -276,6 +276,8 @@ class AsyncWatch:
         # The events that are ready for the application.
         self._events: deque[_BufferedEvent] = deque()
         self._fetch: _Fetch | None = None
+        # The log does not name the keys, which often include user ids or tokens.
+        self._retry_log = kv._create_retry_log("continue a watch")
         self._is_closed = False
 
     @property
@@ -436,6 +438,7 @@ class AsyncWatch:
         if is_compacted and self._initial:
             self._join(_TaskFetch(self._reset()))
         elif isinstance(error, Unavailable) and self._position is not None:
+            self._retry_log.record_failure(error)
             self._join(_TaskFetch(asyncio.sleep(RETRY_DELAY_S)))
         else:
             raise error
@@ -481,6 +484,7 @@ class AsyncWatch:
 
     def _buffer(self, entries: list[_BufferedEvent], cursor: Cursor) -> None:
         """Queue the events of complete revisions for delivery, and keep the rest in `_partial`."""
+        self._retry_log.record_success()
         if entries and cursor.is_at_revision_end and not self._partial:
             # This is the common case, in which no revision is split.
             self._events += entries
@@ -516,6 +520,7 @@ class AsyncWatch:
                 # if the cluster was recreated meanwhile, and has not reached this revision.
                 if error.code not in (Code.COMPACTED, Code.FUTURE_REVISION):
                     raise
+                self._retry_log.record_failure(error)
         if events:
             events[-1] = events[-1]._replace(last=True)
         elif not self._progress:
