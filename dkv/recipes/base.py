@@ -13,6 +13,7 @@ from dkv.client import (
     AsyncClient,
     BackgroundRunner,
     Code,
+    Denied,
     DkvError,
     Invalid,
     Rejected,
@@ -22,35 +23,44 @@ from dkv.client import (
     background_work,
 )
 from dkv.host.process_identity import current_process
+from dkv.retry_log import RetryLog
 
 logger = logging.getLogger("dkv.recipes")
 
 Key = str | bytes
-# The errors of an outage, after which a recipe tries again. Any other error stops it.
+# The errors of an outage, or of a lack of space. A call that waits tries again after these.
 TRANSIENT_ERRORS = (Unavailable, Uncertain)
+# A running recipe also outlasts a missing permission or an expired certificate. It has no caller
+# to tell, and would otherwise stay stopped after an operator has cured the cause.
+CURABLE_ERRORS = (*TRANSIENT_ERRORS, Denied)
 # The client has already retried a failed call with backoff, so a short pause is enough.
 RETRY_DELAY_S = 0.1
 _NO_SPACE_DELAY_S = 0.5
+# The client does not retry these rejections, and each denial adds a line to the node's audit log.
+_REJECTED_DELAY_S = 5.0
 
 
-class RetryPause:
-    """Paces the retries of one action, and logs once if they fail for lack of space.
+class RetryPause(RetryLog):
+    """Paces the retries of one action, and logs the causes that persist.
 
     Args:
+        kv: The client.
         action: What is retried, to complete the sentence "cannot ...".
     """
 
-    def __init__(self, action: str) -> None:
-        self._action = action
-        self._has_warned = False
+    def __init__(self, kv: AsyncClient, action: str) -> None:
+        super().__init__(action, kv.time, logger.warning)
 
-    async def after(self, error: RequestError) -> None:
+    async def after(self, error: DkvError) -> None:
         """Wait before the next attempt, after one that has failed with `error`."""
-        is_full = error.code in (Code.QUOTA_EXCEEDED, Code.DISK_LOW)
-        if is_full and not self._has_warned:
-            self._has_warned = True
-            logger.warning("cannot %s, retrying: %s", self._action, error)
-        await asyncio.sleep(_NO_SPACE_DELAY_S if is_full else RETRY_DELAY_S)
+        self.record_failure(error)
+        code = error.code if isinstance(error, RequestError) else None
+        if isinstance(error, Denied) or code is Code.LEASE_LIMIT_EXCEEDED:
+            await asyncio.sleep(_REJECTED_DELAY_S)
+        elif code in (Code.QUOTA_EXCEEDED, Code.DISK_LOW):
+            await asyncio.sleep(_NO_SPACE_DELAY_S)
+        else:
+            await asyncio.sleep(RETRY_DELAY_S)
 
 
 def require_async_client(kv: object, recipe: object) -> None:
@@ -141,7 +151,7 @@ class AsyncBackgroundRecipe(ABC):
 
     @property
     def error(self) -> BaseException | None:
-        """The error that stopped the recipe, such as `Denied`, or None."""
+        """The error that stopped the recipe, such as `Invalid`, or None."""
         return self._error
 
     async def start(self) -> Self:

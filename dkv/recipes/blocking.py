@@ -116,7 +116,7 @@ class BackgroundRecipe(Generic[InnerT]):
 
     @property
     def error(self) -> BaseException | None:
-        """The error that stopped the recipe, such as `Denied`, or None."""
+        """The error that stopped the recipe, such as `Invalid`, or None."""
         return self._inner.error
 
     def start(self) -> Self:

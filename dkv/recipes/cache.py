@@ -33,10 +33,11 @@ from typing import TYPE_CHECKING, Any, Self
 from dkv.client import AsyncClient, AsyncWatch, Client, Code, Event, Invalid, Rejected
 from dkv.host.process_identity import ProcessIdentity, current_process
 from dkv.recipes.base import (
+    CURABLE_ERRORS,
     RETRY_DELAY_S,
-    TRANSIENT_ERRORS,
     AsyncBackgroundRecipe,
     Key,
+    RetryPause,
     describe_error,
     invoke,
     logger,
@@ -186,6 +187,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         self._on_error = on_error
         self._on_stale = on_stale
         self._stale_after = stale_after
+        self._pause = RetryPause(kv, f"update the {self._description}")
         # Runs application code. The blocking cache replaces it with a call on another thread.
         self._invoke: Callable[..., Awaitable[Any]] = invoke
         self._state: State[T] | None = None
@@ -370,10 +372,10 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             # long pauses. If it falls silent short of the round's revision, start another.
             while self._confirmed is not round_ and self._time_left(round_) > 0:
                 await self._follow(round_)
-        except TRANSIENT_ERRORS:
+        except CURABLE_ERRORS as error:
             if not self._is_ready:
                 raise
-            await asyncio.sleep(RETRY_DELAY_S)
+            await self._pause.after(error)
 
     async def _begin_round(self) -> _Round:
         self._round_count += 1
@@ -398,6 +400,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
                 if not await self._apply_next_batch(watch, RETRY_DELAY_S):
                     return
             self._confirmed = round_
+            self._pause.record_success()
             self._is_catching_up = False
             self._set_ready()
             # From here on, `sync` may close the watch to end the round early.

@@ -24,17 +24,15 @@ from dkv.client import (
     Client,
     Code,
     Compare,
-    Denied,
     Invalid,
     RequestError,
     background_work,
 )
-from dkv.recipes.base import AsyncBackgroundRecipe, Key, logger, to_bytes, to_text
+from dkv.recipes.base import AsyncBackgroundRecipe, Key, RetryPause, logger, to_bytes, to_text
 from dkv.recipes.blocking import BackgroundRecipe, get_background, in_thread
 
 # The limit of the backoff. A run that lasts this long also resets it.
 _MAX_RESTART_DELAY_S = 30.0
-_CAMPAIGN_RETRY_DELAY_S = 1.0
 _SLOW_STOP_WARNING_S = 10.0
 
 
@@ -162,7 +160,7 @@ class AsyncLeaderTask(AsyncBackgroundRecipe):
         """Run the task in the foreground, until it is closed or the caller is cancelled.
 
         Raises:
-            RequestError: The first request failed, or an error such as `Denied` stopped the task.
+            RequestError: The first request failed, or an error such as `Invalid` stopped the task.
         """
         async with self:
             await self.wait_closed()
@@ -182,15 +180,16 @@ class AsyncLeaderTask(AsyncBackgroundRecipe):
 
     async def _campaign(self) -> AsyncLeaderPermit:
         value = self._kv.default_lock_value() if self._value is None else self._value
+        pause = RetryPause(self._kv, f"campaign for {self._description}")
         while True:
             try:
                 if permit := await self._election.campaign(value):
+                    pause.record_success()
                     return permit
-            except (Denied, Invalid):
+            except Invalid:
                 raise
             except RequestError as error:
-                logger.warning("%s cannot campaign, and will retry: %s", self._description, error)
-                await asyncio.sleep(_CAMPAIGN_RETRY_DELAY_S)
+                await pause.after(error)
 
     async def _lead(self, permit: AsyncLeaderPermit) -> float:
         """Run the function once and resign. Return the seconds until the next campaign."""
@@ -290,7 +289,7 @@ class LeaderTask(BackgroundRecipe[AsyncLeaderTask]):
         """Run the task in the foreground, until it is closed or the caller is interrupted.
 
         Raises:
-            RequestError: The first request failed, or an error such as `Denied` stopped the task.
+            RequestError: The first request failed, or an error such as `Invalid` stopped the task.
         """
         with self:
             self.wait_closed()

@@ -18,7 +18,7 @@ from dkv.client import (
     RequestError,
     background_work,
 )
-from dkv.recipes.base import RETRY_DELAY_S, logger, to_text
+from dkv.recipes.base import RetryPause, logger, to_text
 
 # A holder starts to watch its key after this delay, so briefly held permits need no watch.
 _WATCH_DELAY_S = 0.25
@@ -117,23 +117,33 @@ class SharedPermit(AsyncPermit):
 
     async def _wait_for_loss(self) -> str:
         """Return the reason once the key has changed, or a change could go unnoticed."""
+        pause = RetryPause(self._kv, f"watch the key of {self._description}")
         while True:
             try:
                 outcome = await self._kv.txn([self.held], consistency="linearizable")
                 if not outcome:
                     return _KEY_CHANGED
-                await wait_for_change(self._kv, outcome.revision, key=self._key)
+                await wait_for_change(self._kv, outcome.revision, pause, key=self._key)
             except Denied as error:
                 return str(error)
-            except RequestError:
-                await asyncio.sleep(RETRY_DELAY_S)
+            except RequestError as error:
+                await pause.after(error)
 
 
 async def wait_for_change(
-    kv: AsyncClient, revision: int, *, key: bytes | None = None, prefix: bytes | None = None
+    kv: AsyncClient,
+    revision: int,
+    pause: RetryPause,
+    *,
+    key: bytes | None = None,
+    prefix: bytes | None = None,
 ) -> None:
-    """Return when a key or prefix may have changed since `revision`, and must be read again."""
+    """Return when a key or prefix may have changed since `revision`, and must be read again.
+
+    Once the watch has started, the wait is normal, which is recorded in the caller's `pause`.
+    """
     # A compaction or a restore may have removed the change from the history.
     with suppress(Compacted):
         async with kv.watch(key, prefix=prefix, revision=revision + 1) as watch:
+            pause.record_success()
             await watch.next()

@@ -17,7 +17,6 @@ from dkv.client import (
     Client,
     Code,
     Compacted,
-    Denied,
     Invalid,
     LeaseLost,
     RequestError,
@@ -27,6 +26,7 @@ from dkv.recipes.base import (
     TRANSIENT_ERRORS,
     AsyncBackgroundRecipe,
     Key,
+    RetryPause,
     logger,
     name_prefix,
     to_bytes,
@@ -59,6 +59,7 @@ class AsyncRegistration(AsyncBackgroundRecipe):
         # Creating a lease validates the TTL, without contacting the cluster.
         self._lease = kv.lease(ttl)
         self._ttl = ttl
+        self._pause = RetryPause(kv, f"maintain the {self._description}")
         self._key = b""
         self._has_key = False
         self._value = to_bytes(value)
@@ -116,13 +117,13 @@ class AsyncRegistration(AsyncBackgroundRecipe):
                 if not self._should_retry(error):
                     raise
                 self._report_loss(str(error))
-            await asyncio.sleep(RETRY_DELAY_S)
+                await self._pause.after(error)
 
     def _should_retry(self, error: LeaseLost | RequestError) -> bool:
         # A pause of the process can outlast the lease even during the start.
         if isinstance(error, LeaseLost) or error.code is Code.LEASE_NOT_FOUND:
             return True
-        return self._is_ready and not isinstance(error, Denied | Invalid)
+        return self._is_ready and not isinstance(error, Invalid)
 
     async def _hold_lease(self) -> None:
         """Grant a lease, and maintain the key until the lease is lost."""
@@ -143,11 +144,11 @@ class AsyncRegistration(AsyncBackgroundRecipe):
                 await self._wait_until(
                     lambda: watcher.done() or self._updates or not lease.remaining
                 )
-        except TRANSIENT_ERRORS:
+        except TRANSIENT_ERRORS as error:
             if not self._is_ready:
                 raise
             # Keep the lease, because revoking it would remove an instance that is still listed.
-            await asyncio.sleep(RETRY_DELAY_S)
+            await self._pause.after(error)
 
     async def _publish(self, lease: AsyncLease) -> int:
         """Write the newest value that the cluster accepts, and return the key's revision."""
@@ -180,6 +181,7 @@ class AsyncRegistration(AsyncBackgroundRecipe):
         """Return when the key may have changed after this revision."""
         with suppress(Compacted):
             async with self._kv.watch(self._key, revision=revision + 1) as watch:
+                self._pause.record_success()
                 event = await anext(watch)
             action = "deleted" if event.kind == "delete" else "overwritten"
             self._report_loss(f"the key was {action}")

@@ -33,7 +33,7 @@ from dkv.client import (
     Page,
     Unavailable,
 )
-from dkv.recipes.base import RETRY_DELAY_S, TRANSIENT_ERRORS, logger, to_text
+from dkv.recipes.base import RETRY_DELAY_S, TRANSIENT_ERRORS, RetryPause, logger, to_text
 from dkv.recipes.permit import SharedPermit, wait_for_change
 
 # How long an acquisition waits for a lease to be revoked. The revocation continues afterwards.
@@ -110,6 +110,7 @@ class WaitingLine:
         self.permit_prefix = b"%bholders/%b-" % (rule.prefix, rule.mode)
         self.conflict_prefix = b"%bholders/%b" % (rule.prefix, rule.conflicts_with)
         self.has_reached_cluster = False
+        self.pause = RetryPause(kv, f"acquire {rule.description}")
         self._has_warned = False
 
     async def must_wait(self, timeout: float | None = None) -> bool:
@@ -190,7 +191,7 @@ class Contender:
                 # Like a plain lock, report a wrong endpoint, but wait through later outages.
                 if isinstance(error, Unavailable) and not self._line.has_reached_cluster:
                     raise
-                logger.debug("attempt to acquire %s failed: %s", self._rule.description, error)
+                self._line.pause.record_failure(error)
             finally:
                 await self._revoke_pending()
             if self._time_left() == 0:
@@ -209,6 +210,7 @@ class Contender:
         # The process may have been paused since the permit was created.
         permit.check()
         self._pending = None
+        self._line.pause.record_success()
         return permit
 
     async def _try_without_waiting(self) -> SharedPermit | None:
@@ -236,7 +238,8 @@ class Contender:
                     continue
                 if permit := await self._create_permit(place.held):
                     return permit
-            except TRANSIENT_ERRORS:
+            except TRANSIENT_ERRORS as error:
+                self._line.pause.record_failure(error)
                 await self._revoke_pending()
             await asyncio.sleep(RETRY_DELAY_S)
         return None
@@ -244,7 +247,7 @@ class Contender:
     async def _wait_for_release(self, place: AsyncPermit, revision: int) -> None:
         """Return when a conflicting permit changes, the place in line is lost, or time is up."""
         change = asyncio.create_task(
-            wait_for_change(self._kv, revision, prefix=self._line.conflict_prefix)
+            wait_for_change(self._kv, revision, self._line.pause, prefix=self._line.conflict_prefix)
         )
         loss = asyncio.create_task(place.lost.wait())
         try:

@@ -91,7 +91,7 @@ def create_app(client: AsyncClient | None = None) -> FastAPI:
 
     @app.get("/health")
     async def get_health() -> dict[str, bool]:
-        # Recipes outlast an outage. They stop only on a fatal error, such as a revoked certificate.
+        # Recipes outlast an outage. They stop only on an error that nobody can cure, or if closed.
         if not (config.running and reporter.running and worker.running):
             raise HTTPException(503, "a background task has stopped; see the log")
         return {"leader": reporter.is_leader, "stale": config.stale}

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 
 import pytest
 from fastapi.testclient import TestClient
@@ -67,11 +66,8 @@ def test_second_replica_takes_over(dkv_cluster: MemoryCluster, dkv_client: Clien
             dkv_cluster.reconnect(first_client)
 
 
-def test_health_check_fails_without_access(dkv_cluster: MemoryCluster) -> None:
-    with ExitStack() as service:
-        web = service.enter_context(TestClient(create_app(connect(dkv_cluster))))
-        assert web.get("/health").is_success
-        dkv_cluster.revoke("greeter")
-        wait_until(lambda: web.get("/health").status_code == 503)
-        with pytest.raises(Denied):
-            service.close()
+def test_service_does_not_start_without_access(dkv_cluster: MemoryCluster) -> None:
+    client = connect(dkv_cluster)
+    dkv_cluster.revoke("greeter")
+    with pytest.raises(Denied), TestClient(create_app(client)):
+        pass

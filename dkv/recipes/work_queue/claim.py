@@ -234,7 +234,7 @@ class Claim:
         """
         keys = self.keys
         undo = self._put_crashes(self.crashes) if self.was_interrupted else Do.delete(keys.attempts)
-        pause = RetryPause(f"release {keys.description}")
+        pause = RetryPause(self._kv, f"release {keys.description}")
         try:
             while True:
                 try:
@@ -242,6 +242,7 @@ class Claim:
                 except TRANSIENT_ERRORS as error:
                     await pause.after(error)
                 else:
+                    pause.record_success()
                     return
         except RequestError as error:
             logger.warning("cannot record the release of %s: %s", keys.description, error)

@@ -234,10 +234,11 @@ class AsyncJob(BaseJob):
 
     async def _ack_with_retries(self, operations: Sequence[Do]) -> bool:
         """Return whether this claim has acknowledged the job, or raise `Uncertain`."""
-        pause = RetryPause(f"acknowledge {self._description}")
+        pause = RetryPause(self._kv, f"acknowledge {self._description}")
         while self.remaining or self._may_be_acknowledged:
             try:
                 if await self._send_ack(operations):
+                    pause.record_success()
                     return True
                 # The claim has ended, so no earlier request can still be applied after this read.
                 was_acknowledged = self._may_be_acknowledged and await self._read_outcome()

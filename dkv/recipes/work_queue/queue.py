@@ -75,6 +75,7 @@ class AsyncWorkQueue:
         self._policy = RetryPolicy(
             max_attempts, retry_delay, max_retry_delay, self._keys.dead_letters(dead_letter_queue)
         )
+        self._pause = RetryPause(kv, f"claim a job from queue {self.name!r}")
         self._keys.check_length()
         if max_attempts is not None:
             self._policy.dead_letter_queue.check_length()
@@ -191,7 +192,7 @@ class AsyncWorkQueue:
         )
 
     def _as_source(self) -> JobSource:
-        return JobSource(self.name, self.count, self._reserve)
+        return JobSource(self.name, self.count, self._reserve, self._pause)
 
     def _build_put(self, value: Key, suffix: str) -> Do:
         return Do.put(self._keys.jobs, to_bytes(value), sequential=True, suffix=suffix)
@@ -202,18 +203,20 @@ class AsyncWorkQueue:
 
     async def _reserve(self, deadline: float = math.inf) -> Claim | None:
         """Claim a job, but leave it to the caller to start the attempt."""
-        pause = RetryPause(f"claim a job from queue {self.name!r}")
         while True:
             try:
-                return await self._claim_before(deadline)
-            except Compacted:
-                continue
+                claim = await self._claim_before(deadline)
+            except Compacted as error:
+                self._pause.record_failure(error)
             except TRANSIENT_ERRORS as error:
                 if _time_left(deadline) == 0:
                     # Even after an uncertain request, the caller certainly holds no claim.
                     message = f"cannot claim a job from queue {self.name!r}: {error}"
                     raise Unavailable(error.code, message) from error
-                await pause.after(error)
+                await self._pause.after(error)
+            else:
+                self._pause.record_success()
+                return claim
 
     async def _claim_before(self, deadline: float) -> Claim | None:
         while True:
@@ -257,6 +260,7 @@ class AsyncWorkQueue:
         """Return when a job may have become available since `revision`, or at the deadline."""
         with suppress(Compacted):
             async with self._kv.watch(prefix=self._keys.all, revision=revision + 1) as watch:
+                self._pause.record_success()
                 while events := await watch.batch(_time_left(deadline)):
                     if any(self._keys.may_offer_job(event) for event in events):
                         return

@@ -14,13 +14,12 @@ from contextlib import AsyncExitStack
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
-from dkv.client import AsyncClient, Code, DkvError, Rejected
-from dkv.recipes.base import AsyncBackgroundRecipe, invoke, logger
+from dkv.client import AsyncClient, Code, Denied, DkvError, Rejected
+from dkv.recipes.base import AsyncBackgroundRecipe, RetryPause, invoke, logger
 from dkv.recipes.work_queue.claim import Claim
 from dkv.recipes.work_queue.job import AsyncJob
 from dkv.recipes.work_queue.retry_policy import check_count, check_seconds
 
-_LEASE_LIMIT_RETRY_S = 5.0
 _ISOLATION_TIMEOUT_S = 60.0
 _MAX_ISOLATION_DOUBLINGS = 10
 # The workers of an event loop die together, so they take turns with their interrupted jobs.
@@ -35,6 +34,7 @@ class JobSource(NamedTuple):
     name: str
     count_jobs: Callable[[], Awaitable[int]]
     reserve: Callable[[], Awaitable[Claim | None]]
+    pause: RetryPause
 
 
 class AsyncWorker(AsyncBackgroundRecipe):
@@ -81,11 +81,10 @@ class AsyncWorker(AsyncBackgroundRecipe):
                 if claim := await self._queue.reserve():
                     return claim
             except Rejected as error:
-                # A worker outlasts this error, because it passes when other leases end.
-                if error.code is not Code.LEASE_LIMIT_EXCEEDED:
+                # Unlike a call of `claim`, a worker also outlasts what only an operator can cure.
+                if not isinstance(error, Denied) and error.code is not Code.LEASE_LIMIT_EXCEEDED:
                     raise
-                logger.warning("%s cannot claim a job: %s", self._description, error)
-            await asyncio.sleep(_LEASE_LIMIT_RETRY_S)
+                await self._queue.pause.after(error)
 
     def _start_job(self, claim: Claim) -> asyncio.Task[None]:
         if claim.was_interrupted:

@@ -65,8 +65,10 @@ def test_recipes_import_only_the_public_api() -> None:
     assert not [
         name
         for name in imports - public_names
-        # `process_identity` only wraps `os.getpid`, and gives no access to the client.
-        if not name.startswith(("dkv.recipes.", "dkv.errors.", "dkv.host.process_identity."))
+        # `process_identity` and `retry_log` give no access to the client.
+        if not name.startswith(
+            ("dkv.recipes.", "dkv.errors.", "dkv.host.process_identity.", "dkv.retry_log.")
+        )
     ]
 
 

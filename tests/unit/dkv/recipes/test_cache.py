@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.client import Denied, Do, Invalid, Rejected
+from dkv.client import AsyncWatch, Code, Denied, Do, Invalid, Rejected
 from dkv.recipes import AsyncCache, Cache, CacheChange
 from dkv.recipes.base import invoke
 from dkv.testing import MemoryCluster
@@ -119,20 +119,25 @@ async def test_is_stale_during_an_outage(app: Application) -> None:
 
 
 @with_either_client
-async def test_losing_access_stops_the_cache(app: Application) -> None:
+async def test_does_not_start_without_access(app: Application) -> None:
     with pytest.raises(Denied):
         await app.start("Cache", "other/")
+
+
+@with_either_client
+async def test_invalid_request_stops_the_cache(app: Application) -> None:
     reports = []
     cache = await app.start("Cache", "app/", on_stale=reports.append, stale_after=HOUR_S)
-    app.cluster.revoke("app")
-    for method in (cache.sync, cache.wait_closed):
-        with pytest.raises(Denied):
-            await invoke(method)
+    error = Invalid(Code.UNSUPPORTED, "unsupported")
+    with patch.object(AsyncWatch, "_start", side_effect=error):
+        for method in (cache.sync, cache.wait_closed):
+            with pytest.raises(Invalid):
+                await invoke(method)
     assert cache.stale
     assert reports == [True]
     leave = cache.__aexit__ if app.is_async else cache.__exit__
     assert not await invoke(leave, KeyError, KeyError(), None)
-    with pytest.raises(Denied):
+    with pytest.raises(Invalid):
         await invoke(leave, None, None, None)
 
 

@@ -7,7 +7,8 @@ from queue import Queue
 
 import pytest
 
-from dkv.client import AsyncClient, Denied, LeaseLost
+from dkv.client import AsyncClient, Denied, Invalid, LeaseLost
+from dkv.limits import DEFAULT_VALUE_BYTES
 from dkv.recipes import AsyncLeadership, AsyncLeaderTask, Leadership, LeaderTask
 from dkv.testing import MemoryCluster
 from tests.support.memory_cluster import with_memory_cluster
@@ -95,9 +96,14 @@ async def test_restarts_after_a_delay(
     assert ("a bug" in caplog.text) == fails
 
 
-def test_missing_permission_stops_the_task() -> None:
+def test_does_not_start_without_access() -> None:
     with MemoryCluster() as cluster, pytest.raises(Denied):
-        LeaderTask(cluster.client(name="app", role="reader"), "job", print).run()
+        LeaderTask(cluster.client(name="app", write=["other/"]), "job", print).run()
+
+
+def test_invalid_campaign_stops_the_task() -> None:
+    with MemoryCluster() as cluster, pytest.raises(Invalid):
+        LeaderTask(cluster.client(), "job", print, value=bytes(DEFAULT_VALUE_BYTES + 1)).run()
 
 
 def test_thread_is_signalled_on_loss_and_on_close() -> None:

@@ -74,11 +74,7 @@ async def test_oversized_update_keeps_the_previous_value(app: Application) -> No
 
 
 @with_either_client
-async def test_stops_without_access(app: Application) -> None:
+async def test_does_not_start_without_access(app: Application) -> None:
     with pytest.raises(Denied):
         await app.start("Registration", "other/web", "a:80")
     assert not list(app.admin.leases())
-    registration = await app.start("Registration", "app/web", "a:80", ttl=TTL_S)
-    app.cluster.revoke("app")
-    with pytest.raises(Denied):
-        await invoke(registration.wait_closed)
