@@ -196,12 +196,12 @@ class BackupAgent:
     def _attempt(self, schedule: Schedule, action: Callable[[], object]) -> bool:
         try:
             action()
-        except Denied:
-            # The client has already looked for a renewed certificate, so this needs an operator.
-            raise
         except DkvError as error:
+            # At the start, these errors mean a wrong configuration. Later, an operator can cure
+            # them, for example by renewing a certificate, and the backup must then continue.
             is_temporary = isinstance(error, StorageUnreachableError | StorageFullError)
-            if isinstance(error, StorageError) and not is_temporary and not self._has_shipped:
+            is_refused = isinstance(error, StorageError | Denied) and not is_temporary
+            if is_refused and not self._has_shipped:
                 raise
             schedule.record_failure(error)
             return False

@@ -5,6 +5,7 @@ import math
 
 from dkv.backup.agent.status import AgentStatus
 from dkv.backup.object_store import StorageFullError
+from dkv.errors import RequestError
 from dkv.formatting.text import format_count, join_sentences
 
 _FIRST_RETRY_DELAY_S = 1.0
@@ -37,8 +38,8 @@ class Schedule:
         self._due_s = -math.inf
         self._retry_delay_s = _FIRST_RETRY_DELAY_S
         self._failures = 0
-        # Messages contain object names and durations, so only the types of errors are compared.
-        self._logged_at_s: dict[type[Exception], float] = {}
+        # Messages contain object names and durations, so only types and codes are compared.
+        self._logged_at_s: dict[object, float] = {}
         self.error: Exception | None = None
 
     @property
@@ -72,7 +73,8 @@ class Schedule:
         self._status.errors += 1
         self.run_in(self._retry_delay_s)
         self._retry_delay_s = min(self._retry_delay_s * 2, self._max_retry_delay_s)
-        if self._now_s() - self._logged_at_s.get(type(error), -math.inf) >= _REMINDER_INTERVAL_S:
-            self._logged_at_s[type(error)] = self._now_s()
+        cause = error.code if isinstance(error, RequestError) else type(error)
+        if self._now_s() - self._logged_at_s.get(cause, -math.inf) >= _REMINDER_INTERVAL_S:
+            self._logged_at_s[cause] = self._now_s()
             advice = [_FULL_STORAGE_ADVICE] if isinstance(error, StorageFullError) else []
             logger.warning("cannot %s: %s", self._action, join_sentences(str(error), *advice))

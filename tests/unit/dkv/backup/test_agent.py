@@ -9,15 +9,23 @@ from typing import Any
 import pytest
 
 from dkv.backup.agent.agent import MAINTENANCE_INTERVAL_S
+from dkv.backup.agent.schedule import Schedule
+from dkv.backup.agent.status import AgentStatus, Clock
 from dkv.backup.catalog import Kind, find_timelines
 from dkv.backup.coverage import Span, Status, find_spans
 from dkv.backup.download import fetch_changes, fetch_head
 from dkv.backup.encryption import Identity
 from dkv.backup.object_store import StorageDeniedError, StorageUnreachableError
 from dkv.backup.repository import IdentityError
-from dkv.client import Response
-from dkv.errors import Denied
-from dkv.limits import MIB
+from dkv.client import Do, Response
+from dkv.errors import Code, Denied, Unavailable
+from dkv.limits import (
+    DEFAULT_VALUE_BYTES,
+    MAX_KEY_BYTES,
+    MAX_SUB_REVISIONS,
+    MAX_TXN_LIST_LENGTH,
+    MIB,
+)
 from dkv.protocol import ops
 from dkv.testing import MemoryCluster
 from tests.support.access import toggle_op
@@ -196,11 +204,48 @@ def test_denied_storage_is_fatal_only_at_the_start(harness: AgentHarness) -> Non
         harness.start_agent()
 
 
-def test_revoked_certificate_is_fatal(harness: AgentHarness) -> None:
-    agent = harness.start_agent()
-    harness.cluster.revoke("agent")
+def test_missing_permission_is_fatal_only_at_the_start(
+    harness: AgentHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    harness.agent_kv = harness.cluster.client(name="assigned", write=["other/"])
     with pytest.raises(Denied):
+        harness.start_agent()
+    harness.kv.access.assign("assigned", "backup")
+    agent = harness.start_agent()
+    harness.kv.access.unassign("assigned", "backup")
+    harness.kv.put("a", "2")
+    for _ in range(3):
         agent.settle()
+    (warning,) = caplog.messages
+    assert "backup or admin role" in warning
+    harness.kv.access.assign("assigned", "backup")
+    agent.settle()
+    assert harness.restore() == {b"a": b"2"}
+
+
+def test_new_cause_is_logged_although_its_error_has_the_same_type(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    schedule = Schedule("work", 1, AgentStatus(Clock()))
+    for code in (Code.NO_LEADER, Code.BUSY, Code.NO_LEADER):
+        schedule.record_failure(Unavailable(code, code.name))
+    assert len(caplog.messages) == 2
+
+
+@pytest.mark.ci
+def test_largest_keys_values_and_revisions_are_backed_up(harness: AgentHarness) -> None:
+    def write(prefix: bytes) -> None:
+        harness.kv.put(prefix.ljust(MAX_KEY_BYTES, b"k"), bytes(DEFAULT_VALUE_BYTES))
+        puts = [Do.put(b"%b/%d" % (prefix, key), "") for key in range(MAX_SUB_REVISIONS)]
+        for start in range(0, len(puts), MAX_TXN_LIST_LENGTH):
+            harness.kv.txn(then=puts[start : start + MAX_TXN_LIST_LENGTH])
+        harness.kv.txn(then=[Do.copy(prefix + b"/", b"copy of " + prefix + b"/")])
+
+    write(b"base")
+    agent = harness.start_agent()
+    write(b"segment")
+    agent.settle()
+    assert harness.restore() == {item.key: item.value for item in harness.kv.list("")}
 
 
 def test_lower_retention_frees_full_storage(
