@@ -1,6 +1,7 @@
 """The etcd port's cached view of its node: cluster members, leader, term and limits."""
 
 import asyncio
+import logging
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import TypeVar, cast
@@ -12,12 +13,15 @@ from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.settings import PortSettings
 from dkv.limits import SECOND, STALL_US
 from dkv.protocol import ops
+from dkv.retry_log import RetryLog
 
 T = TypeVar("T")
 
 _POLL_INTERVAL_S = 0.2
 # Longer than a typical election. Calls wait meanwhile, so clients do not notice most failovers.
 _LEADERLESS_GRACE_S = 0.6
+
+logger = logging.getLogger(__name__)
 
 
 class NodeView:
@@ -107,14 +111,17 @@ class NodeView:
         clients that require a leader fail over to another node.
         """
         clock = asyncio.get_running_loop().time
+        retry_log = RetryLog("reach the node from the etcd port", clock, logger.warning)
         leader_seen_s = clock()
         self.awaits_first_leader = True
         while True:
             try:
                 await self._refresh()
-            except RequestError:
+            except RequestError as error:
+                retry_log.record_failure(error)
                 self.has_leader &= clock() - leader_seen_s < STALL_US / SECOND
             else:
+                retry_log.record_success()
                 if self.cluster_info.leader:
                     leader_seen_s = clock()
                     self.awaits_first_leader = False

@@ -38,6 +38,7 @@ from dkv.kv.access import ADMIN, NO_RULES, SHARED_PASSWORD_ID, User, access_from
 from dkv.limits import MAX_NAME_BYTES
 from dkv.protocol import ops
 from dkv.protocol.results import UNKNOWN_ACCESS_VERSION, WatchResult
+from dkv.retry_log import RetryLog
 
 logger = logging.getLogger(__name__)
 
@@ -375,15 +376,21 @@ class Authenticator:
 
     async def _poll_access(self) -> None:
         cursor = b""
+        clock = asyncio.get_running_loop().time
+        retry_log = RetryLog("follow changes of users and permissions", clock, logger.warning)
         while True:
             try:
                 version, cursor = await self._watch_access(cursor)
                 if version != self._version:
                     async with self._refresh_lock:
                         await self._read()
-            except RequestError:
+            except RequestError as error:
+                if self._node.has_leader:  # Otherwise the node logs the outage.
+                    retry_log.record_failure(error)
                 cursor = b""  # The cursor's revision may have been compacted.
                 await asyncio.sleep(_RETRY_S)
+            else:
+                retry_log.record_success()
 
     async def _close_idle_clients(self) -> None:
         while True:
