@@ -773,7 +773,7 @@ class StallChanged(LocalMessage, frozen=True):
 Reason = Literal[
     "admin",  # an admin requested an access or membership change, a compaction or a snapshot
     "archived",  # data from an earlier membership was moved to the directory `former`
-    "bootstrapping",  # bootstrap is waiting for the listed members
+    "bootstrapping",  # bootstrap is waiting for the listed members, or one refuses this node
     "certificate",  # a certificate is expiring or unusable, or the clock is behind
     "client_certificate",  # the certificate of a connected client expires within 30 days
     "cluster_mismatch",  # a peer's initial members, token, CA or restore differ
@@ -796,6 +796,7 @@ Reason = Literal[
     "leader",  # a new leader was elected, or this node lost contact with the leader
     "listening",  # the node is listening on its client and peer ports
     "local_settings",  # peer addresses cannot be saved, or local_settings.db was corrupt
+    "member_update",  # the member list lacks this node's new addresses or key, or now has them
     "peer_version",  # a peer runs a version of dkv that cannot share a cluster with this one
     "quota",  # this node's data has reached --quota, or is below it again
     "reachable",  # a member is reachable again

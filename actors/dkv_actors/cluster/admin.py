@@ -78,12 +78,14 @@ class Admin:
 
     Attributes:
         pending: The request that has been started but has no response yet, if any.
+        internal_response: The response to the last request that this node made by itself, if any.
     """
 
     def __init__(
         self, raft: Raft, address_book: AddressBook, hash_checker: StateHashChecker
     ) -> None:
         self.pending: _PendingChange | _PendingTransfer | None = None
+        self.internal_response: AdminResponse | None = None
         self._raft = raft
         self._address_book = address_book
         self._hash_checker = hash_checker
@@ -109,7 +111,9 @@ class Admin:
 
     def handle_response(self, response: AdminResponse) -> None:
         """Relay the leader's response to the gateway."""
-        if response.batch != INTERNAL_BATCH_ID:
+        if response.batch == INTERNAL_BATCH_ID:
+            self.internal_response = response
+        else:
             self._raft.send(GATEWAY, response)
 
     def poll(self) -> None:

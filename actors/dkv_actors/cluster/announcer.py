@@ -1,8 +1,15 @@
 """Tells the other members this node's current addresses and key."""
 
+from contextlib import suppress
+
+from msgspec import DecodeError
+from msgspec.msgpack import decode
+
+from dkv.errors import Code
 from dkv.ids import UNKNOWN
-from dkv.messages.address import Peer
-from dkv.messages.messages import AdminCall, MemberAddress
+from dkv.messages.address import Local, Peer
+from dkv.messages.messages import AdminCall, LogLine, MemberAddress
+from dkv_actors.backoff_timer import BackoffTimer
 from dkv_actors.cluster.address_book import AddressBook
 from dkv_actors.cluster.admin import INTERNAL_BATCH_ID, Admin
 from dkv_actors.cluster.admin_requests import AdminRequest, pack_request
@@ -24,6 +31,9 @@ class Announcer:
         self._address_book = address_book
         self._admin = admin
         self._next_check_us = 0
+        # This is set while the member record is outdated.
+        self._log_backoff: BackoffTimer | None = None
+        self._has_warned = False
 
     def broadcast_hello(self) -> None:
         """Introduce this node to every known node with a Hello message.
@@ -58,6 +68,31 @@ class Announcer:
         address = self._address_book.own_address
         if address is not None and self._is_outdated(record, address):
             self._request_update(raft.role.leader, address)
+            self._warn_if_due()
+            return
+        self._log_backoff = None
+        self._admin.internal_response = None
+        if self._has_warned:
+            self._has_warned = False
+            self._log("info", "the member list now has this node's addresses and certificate")
+
+    def _warn_if_due(self) -> None:
+        now_us = self._raft.now.us
+        self._log_backoff = self._log_backoff or BackoffTimer(now_us)
+        if not self._log_backoff.is_due(now_us):
+            return
+        cause = "the leader has not confirmed the change; see `dkvctl member list`"
+        response = self._admin.internal_response
+        if response is not None and response.code != Code.OK:
+            with suppress(DecodeError, UnicodeDecodeError):
+                cause = decode(response.result, type=str)
+        self._has_warned = True
+        action = "update this node's addresses or certificate in the member list"
+        self._log("warning", f"cannot {action}, retrying: {cause}")
+
+    def _log(self, severity: str, message: str) -> None:
+        line = LogLine(severity=severity, reason="member_update", message=message)
+        self._raft.send(Local.EVENT_LOOP, line)
 
     def _is_outdated(self, record: MemberRecord, address: MemberAddress) -> bool:
         """Return whether the settings have a different address or key, or a newer certificate."""

@@ -13,7 +13,6 @@ a random disk id. The node then archives the old data, and joins with a new disk
 
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from random import SystemRandom
 
 from dkv.errors import DkvError, EvictedError, ExitCode, FatalError, Misconfigured
@@ -30,6 +29,7 @@ from dkv_actors.assembly import (
     lacks_own_entry,
     open_log,
 )
+from dkv_actors.backoff_timer import BackoffTimer
 from dkv_actors.cluster.discovery import (
     UNFINISHED_RESTORE,
     Adopt,
@@ -208,9 +208,10 @@ def watch_bootstrap(
 
     If so, `on_evicted` is called. This function blocks, so it needs its own thread.
     """
+    log_backoff = BackoffTimer(time.monotonic_ns() // 1_000)
     time.sleep(_DISCOVERY_INTERVAL_S)
     while not actors.consensus.node_info().is_member:
-        with suppress(JoinPendingError, DkvError):
+        try:
             # Ask the peers first: their cluster may complete its bootstrap with this node.
             peers = join_client.discover().peers
             me = actors.consensus.node_info()
@@ -221,6 +222,11 @@ def watch_bootstrap(
                 return
             reason = decision.reason or _describe_missing_certificates(me.seed, credentials)
             actors.gateway.set_bootstrap_wait_reason(reason)
+        except (JoinPendingError, DkvError) as error:
+            # Otherwise the log would only say that this node waits for the peer that refuses it.
+            if log_backoff.is_due(time.monotonic_ns() // 1_000):
+                message = f"cannot check whether the cluster already exists, retrying: {error}"
+                log_event("warning", "bootstrapping", message)
         time.sleep(_DISCOVERY_INTERVAL_S)
     actors.gateway.set_bootstrap_wait_reason("")
 

@@ -15,6 +15,9 @@ follower may have less. If the commit failed instead, it would fail again after 
 from dkv.kv.state import State
 from dkv.kv.store import STATE_COMMIT_BYTES
 from dkv.limits import MS, NEVER_US, SECOND
+from dkv.messages.address import Local, Outbox
+from dkv.messages.messages import LogLine
+from dkv_actors.backoff_timer import BackoffTimer
 
 # A commit is due after this many operations or this much time, whichever comes first.
 STATE_COMMIT_OPERATIONS = 1_000
@@ -38,6 +41,9 @@ class CommitScheduler:
         self.has_capacity = True
         self._pending_bytes = 0
         self._due_us = NEVER_US
+        # This is set while a commit waits for disk space.
+        self._space_log_backoff: BackoffTimer | None = None
+        self._has_warned = False
 
     @property
     def deadline(self) -> int:
@@ -62,18 +68,40 @@ class CommitScheduler:
         if self._due_us != NEVER_US:
             self._due_us = 0
 
-    def begin(self, state: State, now_us: int) -> None:
+    def begin(self, state: State, now_us: int, outbox: Outbox) -> None:
         """Start a commit if changes are pending and fit. No entry may be partially applied."""
         if self._due_us == NEVER_US:
             return
         if not state.store.has_space_to_commit():
             self._due_us = now_us + _SPACE_CHECK_INTERVAL_US
+            self._log_wait_for_space(now_us, outbox)
             return
+        self._end_wait_for_space(outbox)
         state.commit()
         self.in_flight_index = state.applied_index
         self.has_capacity = True
         self._pending_bytes = 0
         self._due_us = NEVER_US
+
+    def _log_wait_for_space(self, now_us: int, outbox: Outbox) -> None:
+        # A large commit may not fit although the free space is above the threshold for a low disk.
+        self._space_log_backoff = self._space_log_backoff or BackoffTimer(now_us)
+        if self._space_log_backoff.is_due(now_us):
+            self._has_warned = True
+            message = (
+                "cannot write state.db, because the disk has no room for the changes, so this node "
+                "may stop applying writes; free up space or enlarge the volume"
+            )
+            line = LogLine(severity="warning", reason="disk_low", message=message)
+            outbox.append((Local.EVENT_LOOP, line))
+
+    def _end_wait_for_space(self, outbox: Outbox) -> None:
+        self._space_log_backoff = None
+        if self._has_warned:
+            self._has_warned = False
+            message = "there is enough disk space to write state.db again"
+            line = LogLine(severity="info", reason="disk_ok", message=message)
+            outbox.append((Local.EVENT_LOOP, line))
 
     def poll(self, state: State, *, wait: bool) -> int | None:
         """Return the last log index of a newly completed commit, or None. `wait` makes it block."""

@@ -238,7 +238,7 @@ class StateMachine:
             self._reported_index = state.applied_index
             outbox.append((Local.LOG, AppliedUpTo(state.applied_index)))
         if now_us >= self._commits.deadline:
-            self._commits.begin(state, now_us)
+            self._commits.begin(state, now_us, outbox)
             # Abort a snapshot transfer if log replication has advanced the state past it.
             self._receiver.discard_if_overtaken()
         self.deadline = (
@@ -260,7 +260,7 @@ class StateMachine:
         self._poll_commit(state, outbox, wait=True)
         # A partially applied entry must not be committed. The next start replays the log instead.
         if self._entries.applying is None:
-            self._commits.begin(state, self._runner.now_us)
+            self._commits.begin(state, self._runner.now_us, outbox)
         self._poll_commit(state, outbox, wait=True)
         state.store.close()
         self.deadline = NEVER_US

@@ -11,6 +11,7 @@ its `peer_filter` returns False.
 
 from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from msgspec import structs
@@ -21,11 +22,14 @@ from dkv.messages.messages import (
     AdminCall,
     AppendAccepted,
     AppendEntries,
+    LogLine,
     Removed,
     RequestVote,
     TimeoutNow,
 )
+from dkv_actors.cluster.admin import Admin
 from dkv_actors.cluster.admin_requests import AdminRequest, pack_request
+from dkv_actors.raft.membership import MembershipError
 from tests.simulation.scenarios.helpers import get_exit_code
 from tests.support.requests import session_header
 from tests.support.seeds import seeds
@@ -545,6 +549,25 @@ def test_member_with_new_address_announces_it_to_all() -> None:
 
     world.run_until(lambda: all(get_known_address(name) == "elsewhere:1" for name in world.names))
     world.run_until(lambda: get_listed_addresses() == ["elsewhere:1"])
+
+
+@pytest.mark.ci
+def test_member_logs_why_its_new_address_is_rejected() -> None:
+    world, leader = start_cluster(9)
+    moved_node = next(name for name in world.names if name != leader)
+
+    def get_lines() -> list[LogLine]:
+        lines = world.nodes[moved_node].log_lines
+        return [line for line in lines if line.reason == "member_update"]
+
+    rejection = MembershipError(Code.CERTIFICATE_REFUSED, "the certificate is revoked")
+    with patch.object(Admin, "_validate_certificate", side_effect=rejection):
+        restart_with_address(world, moved_node, "elsewhere:1")
+        world.run(12 * SECOND)
+    (warning,) = get_lines()
+    assert warning.message.endswith("retrying: the certificate is revoked")
+    world.run(3 * SECOND)
+    assert [line.severity for line in get_lines()] == ["warning", "info"]
 
 
 def restart_with_address(world: World, name: str, peer: str) -> None:

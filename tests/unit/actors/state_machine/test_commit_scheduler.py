@@ -36,6 +36,7 @@ from dkv.messages.messages import (
     Durable,
     Installed,
     InstallSnapshot,
+    LogLine,
     Read,
     ReadChunk,
     ReadResponse,
@@ -116,6 +117,21 @@ class CommitHarness:
 
 def durable_indexes(messages: list[Any]) -> list[int]:
     return [msg.index for msg in messages if isinstance(msg, Durable)]
+
+
+def test_commit_that_waits_for_space_is_logged() -> None:
+    harness = CommitHarness()
+
+    def reasons_logged(seconds: int) -> list[str]:
+        messages = [msg for _ in range(seconds) for msg in harness.run(after_us=SECOND)]
+        return [msg.reason for msg in messages if isinstance(msg, LogLine)]
+
+    harness.disk.available_bytes = -1
+    harness.run(Apply(harness.build_puts([1])))
+    assert reasons_logged(3) == []
+    assert reasons_logged(10) == ["disk_low"]
+    harness.disk.available_bytes = MIB
+    assert reasons_logged(3) == ["disk_ok"]
 
 
 def test_entry_is_durable_only_after_its_commit_finishes() -> None:
