@@ -15,6 +15,7 @@ from signal import SIGCONT, SIGINT, SIGKILL, SIGSTOP, SIGTERM, SIGUSR2
 import pytest
 
 from dkv.client import Client, Do
+from dkv.testing import MemoryCluster
 from dkv_cli.exit_codes import Exit
 from tests.support.platforms import linux_only
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
@@ -45,6 +46,25 @@ def test_signal_interrupts_a_watch_blocked_on_a_full_pipe(
         watch = start("watch --prefix k/ --initial -o raw", preexec=lambda: os.dup2(writer, 1))
         wait_until(lambda: not select([], [writer], [], 0)[1], "the pipe is full")
         watch.finish(Exit.INTERRUPTED, signum)
+
+
+@pytest.mark.parametrize("command", ["watch --prefix a/ --initial", "elect a --observe", "lock a"])
+def test_waiting_command_reports_an_outage(
+    start: Start, kv: Client, memory: MemoryCluster, command: str
+) -> None:
+    kv.lock("a", ttl=600).acquire()
+    waiter = start(command)
+    if command.startswith("lock"):
+        wait_until(lambda: kv.count("a/") == 2, "the command has joined the queue")
+    else:
+        waiter.read_line()
+    memory.close()
+    stderr = waiter.process.stderr
+    assert stderr is not None
+    wait_until(
+        lambda: select([stderr], [], [], 0)[0] and b"cluster is unavailable" in stderr.readline(),
+        "the command names the cause",
+    )
 
 
 def test_command_runs_for_each_event_even_if_it_fails(start: Start, kv: Client) -> None:

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from threading import Event
 
@@ -12,12 +12,12 @@ import click
 from dkv.backup.agent.agent import AgentSettings, BackupAgent
 from dkv.backup.download import ProgressCallback
 from dkv.backup.stores import open_store
-from dkv.formatting.text import format_count, format_timestamp_ms
-from dkv.host.text import printable
+from dkv.formatting.text import format_count
 from dkv.ids import parse_address
 from dkv_cli.backup_options import encryption_options, resolve_recipients, url_argument
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
-from dkv_cli.output import print_note, print_result
+from dkv_cli.log_output import logging_to_stderr
+from dkv_cli.output import print_result
 from dkv_cli.parameter_types import Duration
 from dkv_cli.progress import ProgressBar
 
@@ -84,7 +84,7 @@ def run(
     store = open_store(url)
     with ExitStack() as stack:
         kv = stack.enter_context(global_options.client())
-        logger = stack.enter_context(_logging_to_stderr())
+        logger = stack.enter_context(logging_to_stderr("dkv.backup.agent", logging.INFO))
         executor = stack.enter_context(ThreadPoolExecutor(1))
         agent = BackupAgent(kv, store, settings, executor, show_progress=_show_progress)
         if metrics_address:
@@ -105,27 +105,6 @@ def run(
             print_result(global_options.output_format, record, message)
         else:
             agent.run(stop=Event())
-
-
-class _NoteHandler(logging.Handler):
-    def emit(self, record: logging.LogRecord) -> None:
-        timestamp = format_timestamp_ms(int(record.created * 1_000))
-        with suppress(OSError):  # Backups continue if the reader of the log goes away.
-            print_note(
-                printable(f"{timestamp} {record.levelname.lower():<7} {record.getMessage()}")
-            )
-
-
-@contextmanager
-def _logging_to_stderr() -> Iterator[logging.Logger]:
-    logger = logging.getLogger("dkv.backup.agent")
-    handler = _NoteHandler()
-    logger.setLevel(logging.INFO)
-    logger.addHandler(handler)
-    try:
-        yield logger
-    finally:
-        logger.removeHandler(handler)
 
 
 @contextmanager

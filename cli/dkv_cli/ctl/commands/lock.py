@@ -20,6 +20,7 @@ from dkv.formatting.text import escape, format_lease_id
 from dkv_cli.ctl.argument_parsing import WrapperCommand
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.ctl.streaming_output import RowStream
+from dkv_cli.log_output import logging_to_stderr
 from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import BYTES, COUNT, DURATION, KEY, TTL
 
@@ -166,11 +167,12 @@ def _hold(
         print_result(global_options.output_format, {"name": name, "token": token}, message)
 
     runner = LockRunner(request, on_waiting=print_waiting, on_acquired=print_token, log=print_note)
-    raise click.exceptions.Exit(asyncio.run(runner.run(global_options.client_options())))
+    with logging_to_stderr("dkv.client"):
+        raise click.exceptions.Exit(asyncio.run(runner.run(global_options.client_options())))
 
 
 def _observe(global_options: GlobalOptions, name: bytes, limit: int | None) -> None:
-    with global_options.client() as client:
+    with logging_to_stderr("dkv.client"), global_options.client() as client:
         stream = RowStream(global_options.output_format, ("token", "value"))
         for leader in islice(client.election(name).observe(), limit):
             record = {

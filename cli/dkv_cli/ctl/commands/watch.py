@@ -14,11 +14,9 @@ from dkv_cli.ctl.argument_parsing import WrapperCommand
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.ctl.streaming_output import RowStream
 from dkv_cli.exit_codes import CommandError, Exit
+from dkv_cli.log_output import logging_to_stderr
 from dkv_cli.output import print_note
 from dkv_cli.parameter_types import BYTES, COUNT, REVISION
-
-# A node sends a progress event every 5 s, so this much silence means that it is unresponsive.
-_SILENCE_WARNING_S = 15.0
 
 
 @click.command(cls=WrapperCommand)
@@ -95,6 +93,7 @@ def watch(
         "prefix" if prefix else "key": key,
         "revision": watch_options["revision"] or 0,
     }
+    click.get_current_context().with_resource(logging_to_stderr("dkv.client"))
     events = _watch_events(global_options.client_options(), watch_options, limit)
     try:
         if command:
@@ -116,24 +115,19 @@ def watch(
 async def _watch_events(
     client_options: dict[str, Any], watch_options: dict[str, Any], limit: int | None
 ) -> AsyncIterator[Event]:
-    """Yield up to `limit` events, and print a note while the cluster is unresponsive.
+    """Yield up to `limit` events.
 
     If --initial finds no keys, one progress event is yielded so that --batch still runs once.
     """
     async with (
         AsyncClient(**client_options) as client,
+        # With progress events, a frozen node is noticed within seconds.
         client.watch(**watch_options, progress=True) as watcher,
     ):
         count = 0
         is_initial = watch_options["initial"]
         while count != limit:
-            event = await watcher.next(_SILENCE_WARNING_S)
-            if event is None:
-                print_note(
-                    "the cluster is not responding; the watch will resume when it is reachable"
-                )
-                event = await anext(watcher)
-                print_note("the cluster is responding again; watch resumed")
+            event = await anext(watcher)
             if event.kind != "progress" or is_initial:
                 yield event
             if event.kind != "progress":
