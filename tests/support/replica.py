@@ -32,7 +32,7 @@ from dkv.packing import pack
 from dkv.protocol.ops import Get, operation, operation_name
 from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE
-from dkv_actors.state_machine.state_check import check_store
+from dkv_actors.state_machine.state_check import load_state
 from tests.support.stores import MemoryStateStore, SimDisk
 
 
@@ -175,8 +175,7 @@ class Replica:
 
     def scan(self) -> None:
         """Verify and index the store, as a node does at startup before it serves anything."""
-        run_to_completion(check_store(self.state.store, self.state.keys))
-        self.state.mark_loaded()
+        run_to_completion(load_state(self.state))
 
 
 def create_bootstrapped_replica(limits: StateLimits | None = None) -> Replica:

@@ -12,9 +12,24 @@ After this pass, the store knows which rows must exist and detects missing rows 
 
 from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv.kv.keys import Keys, VersionChainError
+from dkv.kv.state import State
 from dkv.kv.steps import Steps
 from dkv.kv.store import Store
 from dkv.kv.version import last_compacted_id
+
+
+def load_state(state: State) -> Steps[None]:
+    """Make a newly opened state ready for entries and reads, unless it already is.
+
+    The node, `dkv recover` and `dkv inspect` all use this function. A state that was loaded in any
+    other way might apply the same entries with different results.
+
+    Raises:
+        FatalError: The store is corrupt.
+    """
+    if not state.is_loaded:
+        yield from check_store(state.store, state.keys)
+        state.mark_loaded()
 
 
 def check_store(store: Store, keys: Keys) -> Steps[None]:

@@ -60,7 +60,7 @@ from dkv_actors.state_machine.quota import Quota
 from dkv_actors.state_machine.read_queue import ReadQueue
 from dkv_actors.state_machine.snapshot_receiver import RECEIVE_JOB, SnapshotReceiver
 from dkv_actors.state_machine.snapshot_sender import SnapshotSender
-from dkv_actors.state_machine.state_check import check_store
+from dkv_actors.state_machine.state_check import load_state
 from dkv_actors.state_machine.watches import Watches
 
 
@@ -269,8 +269,7 @@ class StateMachine:
     def _load_state(self, state: State) -> Job:
         """Verify the store and build the key indexes at startup."""
         if not state.is_loaded:
-            yield from self._runner.charge_steps(check_store(state.store, state.keys))
-            state.mark_loaded()
+            yield from self._runner.charge_steps(load_state(state))
             self.deadline = 0
 
     def _handle_control_message(self, state: State, msg: Any) -> None:

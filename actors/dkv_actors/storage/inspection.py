@@ -16,7 +16,11 @@ from dkv.host.file_lock import lock_file
 from dkv.kv.access import access_summary
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.records import ACCESS_RECORD, NONCE_RECORD, Records
+from dkv.kv.state import State
+from dkv.kv.steps import run_to_completion
 from dkv.kv.store import Store
+from dkv.limits import StateLimits
+from dkv_actors.state_machine.state_check import load_state
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import open_state
 from dkv_actors.storage.interfaces import HardState
@@ -110,12 +114,7 @@ def _fill_report(directory: Path, log_store: SqliteLogStore, report: JsonObject)
         **access_summary(dict(store.records()).get(ACCESS_RECORD, b"")),
     }
     report |= _describe_cluster(start_checks.verify(log_store, watermark_store, meta), store)
-    if meta.diverged:
-        message = (
-            "this node's data has diverged from the other members; replace it with `dkvctl "
-            "member replace`"
-        )
-        raise FatalError(ExitCode.DIVERGED, message)
+    run_to_completion(load_state(State(store, StateLimits())))
 
 
 def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> JsonObject:

@@ -29,7 +29,7 @@ from dkv.kv.version import Version
 from dkv.limits import StateLimits
 from dkv.messages.entries import LogPosition, entry_bytes
 from dkv.messages.messages import CHUNK_BYTES
-from dkv_actors.state_machine.state_check import check_store
+from dkv_actors.state_machine.state_check import load_state
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import open_state
 from dkv_actors.storage.interfaces import HardState
@@ -134,8 +134,7 @@ def _replay(directory: Path, exit_stack: ExitStack) -> tuple[Survivor, State]:
     recovered = start_checks.verify(log_store, watermark_store, store.meta())
     # The seed holds the cluster's bootstrap settings, which are stored in entry 1 (genesis).
     state = State(store, StateLimits(), recovered.seed.cluster_id())
-    if not state.is_loaded:
-        run_to_completion(check_store(store, state.keys))
+    run_to_completion(load_state(state))
     base = recovered.hard_state.base
     checksums = {base.index: base.checksum}
     for entry in log_store.entries(base.index + 1, recovered.last.index):

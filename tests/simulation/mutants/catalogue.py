@@ -32,7 +32,7 @@ from dkv_actors.raft import (
     turn,
 )
 from dkv_actors.raft import reads as read_index
-from dkv_actors.state_machine import snapshot_receiver, snapshot_sender, state_machine
+from dkv_actors.state_machine import snapshot_receiver, snapshot_sender, state_check, state_machine
 from dkv_actors.state_machine.commit_scheduler import CommitScheduler
 from dkv_actors.state_machine.entry_queue import EntryQueue
 from dkv_actors.storage import start_checks
@@ -567,8 +567,8 @@ CATALOGUE = (
         fault_profiles.CRASHES,
         (
             Edit(
-                state_machine.StateMachine,
-                "_load_state",
+                state_check,
+                "load_state",
                 "check_store(state.store, state.keys)",
                 "check_store(state.store, type(state.keys)())",
             ),

@@ -8,6 +8,8 @@ bootstrap settings from which the cluster id is derived.
 import fcntl
 import hashlib
 import json
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,6 +22,7 @@ from dkv.ids import ClusterSeed
 from dkv.kv.apply import Applier
 from dkv.kv.revision_gaps import Gap
 from dkv.kv.state import State
+from dkv.kv.steps import run_to_completion
 from dkv.limits import StateLimits
 from dkv.messages.entries import (
     TRUSTED_CALLER,
@@ -34,6 +37,7 @@ from dkv.messages.entries import (
 from dkv.packing import pack
 from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE
+from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.storage import interfaces, start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.inspection import copy_data_directory
@@ -390,3 +394,26 @@ def test_member_that_still_waits_for_a_restored_state_is_not_recovered(tmp_path:
     directory = create_directory(tmp_path / "n2", Log((), committed=1, applied=1))
     result = run_recover(directory, "--save", tmp_path / "backup.dkv")
     assert "never received any data" in str(result.exception)
+
+
+def test_replay_deletes_orphaned_keys_as_a_node_would(tmp_path: Path) -> None:
+    """A key is orphaned if its lease has ended. The entry that ends the bootstrap deletes it."""
+    directory = create_directory(
+        tmp_path / "a", Log((1, 1), committed=4, applied=3, nonce=b"n" * 16)
+    )
+    with closing(DataDirectory(directory)) as files, closing(files.state_store(7)) as store:
+        state = State(store, LIMITS)
+        run_to_completion(check_store(store, state.keys))
+        state.add_version(state.begin_revision(), b"orphan", b"", 5, "", 0)
+        state.commit()
+        store.poll_commit(wait=True)
+    with replay_directory(directory) as (survivor, _state):
+        assert (survivor.keys, survivor.revision) == (2, state.revision + 1)
+
+
+def test_inspect_finds_a_missing_version_as_a_node_would(tmp_path: Path) -> None:
+    directory = create_directory(tmp_path / "a", SHORT_LOG)
+    with closing(sqlite3.connect(directory / "state.db")) as file, file:
+        file.execute("DELETE FROM versions WHERE id = (SELECT max(id) FROM versions)")
+    result = CliRunner().invoke(inspect, [str(directory)])
+    assert result.exit_code == ExitCode.STORAGE_FAULT, result.output
