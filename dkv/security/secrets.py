@@ -8,8 +8,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
-from nacl import pwhash, secret
-from nacl.exceptions import CryptoError
+from nacl import exceptions, pwhash, secret
 from nacl.public import PrivateKey
 
 from dkv.packing import unpack
@@ -119,7 +118,12 @@ def _decrypt(record: KeyRecord, path: Path | str, passphrase: str | None) -> byt
     try:
         encryption_key = derive_encryption_key(passphrase, record.salt, record.ops, record.memory)
         return bytes(secret.SecretBox(encryption_key).decrypt(record.payload))
-    except (CryptoError, ValueError, TypeError) as error:
+    except exceptions.RuntimeError as error:  # With valid parameters, only an allocation can fail.
+        raise CertificateError(
+            f"cannot decrypt {path}: cannot allocate {record.memory} bytes; "
+            "raise this process's memory limit"
+        ) from error
+    except (exceptions.CryptoError, ValueError, TypeError) as error:
         raise CertificateError(f"cannot decrypt {path}: wrong passphrase") from error
 
 

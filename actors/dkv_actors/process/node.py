@@ -51,6 +51,7 @@ from dkv_actors.process.start import start, watch_bootstrap
 from dkv_actors.settings import Settings, check_settings
 from dkv_actors.storage import archive
 from dkv_actors.storage.data_dir import DataDirectory
+from dkv_actors.storage.errors import storage_error, storage_errors
 
 if TYPE_CHECKING:
     from dkv_actors.process.http_server import HttpServer
@@ -135,15 +136,16 @@ class Node:
         http = self._serve_http()
         if self._etcd is not None:  # Fail at startup if the port is in use, as for the other ports.
             check_available(self._etcd.listen, CHILD_NAME, "--listen-etcd")
-        self._member_addresses, actors = start(
-            settings,
-            credentials,
-            self._directory,
-            join_client,
-            report,
-            self._process_status,
-            self._log_join_pending,
-        )
+        with storage_errors(settings.data_dir):
+            self._member_addresses, actors = start(
+                settings,
+                credentials,
+                self._directory,
+                join_client,
+                report,
+                self._process_status,
+                self._log_join_pending,
+            )
         self._disk_id = actors.disk_id
         self._network = Network(settings, credentials, self._member_addresses, actors, report)
         self._get_committed_members = actors.consensus.committed_members
@@ -437,6 +439,9 @@ class Node:
         self._failed_actors.add(failure.actor)
         if isinstance(failure.error, DkvError):
             raise failure.error
+        is_storage_actor = failure.actor in (Local.LOG.value, Local.STATE_MACHINE.value)
+        if is_storage_actor and isinstance(failure.error, OSError):
+            raise storage_error(self._directory.path, failure.error) from failure.error
         path = write_crash_dump(
             self._directory.path, self._settings.name, failure.actor, failure.batch, failure.error
         )
@@ -508,7 +513,7 @@ class Node:
                 event = self._events.get(timeout=max(deadline_s - time.monotonic(), 0))
             except Empty:
                 raise FatalError(
-                    ExitCode.STORAGE_FAULT,
+                    ExitCode.DISK_UNWRITABLE,
                     f"shutdown timed out: {actor} did not stop within "
                     f"{_STOP_TIMEOUT_S:.0f}s; check for a slow or hung disk",
                 ) from None

@@ -22,7 +22,7 @@ from collections.abc import Generator, Iterator
 from msgspec import convert
 
 from dkv.counters import Counters
-from dkv.errors import FatalError
+from dkv.errors import ExitCode, FatalError
 from dkv.kv.keys import Keys, VersionChainError
 from dkv.kv.leases import Leases
 from dkv.kv.records import GAPS_RECORD, Records
@@ -112,7 +112,11 @@ class SnapshotReceiver:
         try:
             self._sender_purged_id = self.store.meta().purged_id
             yield from self._runner.charge_steps(load_keys(self.store, self.keys, _ALL_COMPACTED))
-        except (VersionChainError, FatalError, self.store.errors):
+        except (VersionChainError, FatalError):
+            self._discard_corrupt()
+        except self.store.errors as error:
+            if self.store.to_fatal_error(error).exit_code is not ExitCode.STORAGE_FAULT:
+                raise
             self._discard_corrupt()
 
     def accept_offer(self, base_index: int) -> None:

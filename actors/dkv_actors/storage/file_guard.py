@@ -7,15 +7,18 @@ A check normally costs one system call, because creating, deleting or renaming a
 ctime of its directory.
 """
 
+import errno
 import os
 import time
 from pathlib import Path
 
 from dkv.errors import ExitCode, FatalError
+from dkv_actors.storage.errors import storage_error
 
 # After the directory changes, every check compares all files for this long, because a second change
 # may get the same ctime. Its resolution ranges from milliseconds to two seconds.
 _FULL_CHECK_WINDOW_S = 3.0
+_MISSING_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
 
 
 class FileGuard:
@@ -36,10 +39,11 @@ class FileGuard:
         self._files.pop(str(path), None)
 
     def check(self) -> None:
-        """Raise `FatalError` if a guarded path is missing or refers to a different file."""
+        """Raise `FatalError` if a guarded path is missing, inaccessible or a different file."""
         try:
             ctime_ns = os.stat(self._directory).st_ctime_ns
         except OSError as error:
+            _raise_unless_missing(self._directory, error)
             raise _files_changed_error(self._directory) from error
         if ctime_ns != self._ctime_ns:
             self._compare_until = time.monotonic() + _FULL_CHECK_WINDOW_S
@@ -53,7 +57,8 @@ class FileGuard:
         for path, identity in list(self._files.items()):
             try:
                 is_unchanged = _identity(path) == identity
-            except OSError:
+            except OSError as error:
+                _raise_unless_missing(path, error)
                 is_unchanged = False
             # Another thread may have stopped guarding the file and deleted it in the meantime.
             if not is_unchanged and self._files.get(path) == identity:
@@ -63,6 +68,11 @@ class FileGuard:
 def _identity(path: str) -> tuple[int, int]:
     stat = os.stat(path)
     return stat.st_dev, stat.st_ino
+
+
+def _raise_unless_missing(path: str, error: OSError) -> None:
+    if error.errno not in _MISSING_ERRNOS:
+        raise storage_error(Path(path), error) from error
 
 
 def _files_changed_error(path: str) -> FatalError:

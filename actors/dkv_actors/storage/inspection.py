@@ -7,7 +7,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from dkv.errors import ExitCode, FatalError, Misconfigured, ObsoleteDirectoryError
@@ -23,6 +23,7 @@ from dkv.limits import StateLimits
 from dkv_actors.state_machine.state_check import load_state
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import open_state
+from dkv_actors.storage.errors import storage_errors
 from dkv_actors.storage.interfaces import HardState
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.watermark import FileWatermarkStore, is_obsolete_directory
@@ -37,17 +38,34 @@ def copy_data_directory(directory: Path) -> Iterator[Path]:
 
     Raises:
         Misconfigured: The path is not a data directory.
-        FatalError: A running node has locked the directory, or it is from before dkv 1.0.
+        FatalError: The directory is locked by a running node, is from before dkv 1.0, or cannot be
+            copied.
     """
+    with ExitStack() as exit_stack:
+        try:
+            files = _list_data_files(directory)
+            copy = Path(
+                exit_stack.enter_context(tempfile.TemporaryDirectory(prefix="dkv-inspect-"))
+            )
+            for file in files:
+                shutil.copy2(file, copy / file.name)
+        except OSError as error:
+            raise FatalError(
+                ExitCode.DISK_UNWRITABLE,
+                f"cannot make a temporary copy of {directory}: {error}; check that this user can "
+                "read all its files, and that TMPDIR names a directory with room for them",
+            ) from error
+        yield copy
+
+
+def _list_data_files(directory: Path) -> list[Path]:
     if not (directory / "log.db").exists():
         raise Misconfigured(f"{directory} is not a data directory: log.db not found")
     if is_obsolete_directory(directory):
         raise ObsoleteDirectoryError(str(directory))
     _check_not_in_use(directory)
-    with tempfile.TemporaryDirectory(prefix="dkv-inspect-") as copy:
-        for file in (file for pattern in _FILE_PATTERNS for file in directory.glob(pattern)):
-            shutil.copy2(file, Path(copy) / file.name)
-        yield Path(copy)
+    # `Path.glob` would treat a directory that cannot be listed as empty.
+    return [file for file in directory.iterdir() if any(map(file.match, _FILE_PATTERNS))]
 
 
 def _check_not_in_use(directory: Path) -> None:
@@ -75,12 +93,10 @@ def inspect_directory(directory: Path) -> tuple[JsonObject, FatalError | None]:
     """
     report: JsonObject = {}
     try:
-        log_store = SqliteLogStore(directory / "log.db")
-        _fill_report(directory, log_store, report)
+        with storage_errors(directory):
+            _fill_report(directory, SqliteLogStore(directory / "log.db"), report)
     except FatalError as error:
         return report, error
-    except SqliteLogStore.errors as error:
-        return report, FatalError(ExitCode.STORAGE_FAULT, f"a database file is corrupt: {error}")
     return report, None
 
 

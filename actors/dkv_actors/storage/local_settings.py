@@ -24,7 +24,8 @@ from sqlitedict import SqliteDict
 
 from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv.packing import pack, unpack
-from dkv_actors.storage.sqlite import find_corruption, storage_error
+from dkv_actors.storage.errors import storage_error
+from dkv_actors.storage.sqlite import find_corruption
 
 T = TypeVar("T")
 _TIMEOUT_S = 5.0
@@ -43,7 +44,7 @@ class LocalSettings:
         warn: Called with a message when a corrupt file has been renamed and replaced.
 
     Raises:
-        FatalError: The file can be neither read nor replaced.
+        FatalError: The file cannot be opened or read, or is corrupt and cannot be replaced.
     """
 
     def __init__(self, path: Path, warn: Callable[[str], None]) -> None:
@@ -58,6 +59,9 @@ class LocalSettings:
         try:
             self._values = _run_with_timeout(path, lambda: dict(self._file.items()))
         except FatalError as error:
+            if error.exit_code is not ExitCode.STORAGE_FAULT:
+                self.close()
+                raise  # The settings may be intact, and a new file would lose them.
             self._replace_file(str(error))
 
     def get(self, name: str) -> Any:
@@ -70,11 +74,12 @@ class LocalSettings:
         try:
             _write(self._path, self._file, values)
         except FatalError as error:
-            self._replace_file(str(error))
+            self._replace_file(str(error) if error.exit_code is ExitCode.STORAGE_FAULT else "")
 
-    def _replace_file(self, reason: str) -> None:
-        """Replace a corrupt or deleted file with a new file that contains all settings.
+    def _replace_file(self, corruption: str) -> None:
+        """Replace the file with a new one that contains all settings.
 
+        If `corruption` describes damage to the old file, that file is kept under another name.
         If the disk itself fails, this raises `FatalError` and leaves the old file in place.
         """
         new_path = self._path.with_name(f"{self._path.name}.new")
@@ -82,15 +87,15 @@ class LocalSettings:
         file = _open(new_path)
         _write(new_path, file, self._values)
         _run_with_timeout(new_path, file.close)
-        _run_with_timeout(self._path, lambda: self._install_file(new_path, reason))
+        _run_with_timeout(self._path, lambda: self._install_file(new_path, corruption))
         self._file = _open(self._path)
 
-    def _install_file(self, new_path: Path, reason: str) -> None:
+    def _install_file(self, new_path: Path, corruption: str) -> None:
         quarantine_path = self._path.with_name(f"{self._path.name}.damaged")
-        if self._path.exists():
+        if corruption and self._path.exists():
             os.replace(self._path, quarantine_path)
             self._warn(
-                f"renamed the corrupt file {self._path} to {quarantine_path.name} ({reason})"
+                f"renamed the corrupt file {self._path} to {quarantine_path.name} ({corruption})"
             )
         for suffix in _SIDECAR_SUFFIXES:
             self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
@@ -132,7 +137,8 @@ def _open(path: Path) -> SqliteDict:
 
 def _write(path: Path, file: SqliteDict, values: dict[str, Any]) -> None:
     def operation() -> None:
-        assert file.conn.is_alive(), "the database thread has exited"
+        if not file.conn.is_alive():
+            raise ConnectionError("the database thread has exited")
         for name, value in values.items():
             file[name] = value
         file.conn.select_one("SELECT 1")

@@ -15,13 +15,14 @@ from dkv.counters import Histogram
 from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, ObsoleteDirectoryError
 from dkv.messages.entries import Entry, LogPosition, compute_checksum
 from dkv.packing import unpack
+from dkv_actors.storage.errors import storage_error, storage_errors
 from dkv_actors.storage.file_guard import FileGuard
 from dkv_actors.storage.interfaces import (
     DIRECTORY_FORMAT,
     HardState,
     LogStats,
 )
-from dkv_actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, storage_error
+from dkv_actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database
 
 _CACHE_KIB = 8 * 1024
 CHECKPOINT_PAGES = 4_000  # Checkpointing this many pages delays acknowledgements by 30 to 40 ms.
@@ -121,13 +122,11 @@ class SqliteLogStore:
 
     def preallocate_wal(self, wal_bytes: int) -> None:
         """Checkpoint the WAL and extend it to this size: syncing a growing file is slower."""
-        try:
+        with storage_errors(self._db.path):
             if not self._db.can_checkpoint():
                 return
             self._db.checkpoint()
             self._db.grow_wal(wal_bytes)
-        except (sqlite3.Error, OSError) as error:
-            raise storage_error(self._db.path, error) from error
         self._dirty_pages = 0
         self._preallocated_pages = wal_bytes // PAGE_BYTES
 

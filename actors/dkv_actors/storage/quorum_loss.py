@@ -32,9 +32,9 @@ from dkv.messages.messages import CHUNK_BYTES
 from dkv_actors.state_machine.state_check import load_state
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import open_state
+from dkv_actors.storage.errors import storage_errors
 from dkv_actors.storage.interfaces import HardState
 from dkv_actors.storage.log_db import SqliteLogStore
-from dkv_actors.storage.sqlite import storage_error
 from dkv_actors.storage.watermark import FileWatermarkStore
 
 
@@ -106,13 +106,10 @@ def replay_directory(directory: Path) -> Iterator[tuple[Survivor, State]]:
         A summary of the directory, and its state, which is open until the context exits.
 
     Raises:
-        FatalError: The files are corrupt or inconsistent.
+        FatalError: The files are corrupt or inconsistent, or cannot be read or written.
     """
-    try:
-        with ExitStack() as exit_stack:
-            yield _replay(directory, exit_stack)
-    except SqliteLogStore.errors as error:
-        raise storage_error(directory, error) from error
+    with storage_errors(directory), ExitStack() as exit_stack:
+        yield _replay(directory, exit_stack)
 
 
 def _replay(directory: Path, exit_stack: ExitStack) -> tuple[Survivor, State]:

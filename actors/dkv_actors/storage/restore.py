@@ -36,6 +36,7 @@ from dkv.limits import INITIAL_REVISION
 from dkv.messages.entries import LogPosition, genesis
 from dkv_actors.storage import restore_marker
 from dkv_actors.storage.data_dir import DataDirectory
+from dkv_actors.storage.errors import storage_errors
 from dkv_actors.storage.interfaces import (
     DIRECTORY_FORMAT,
     HardState,
@@ -43,8 +44,6 @@ from dkv_actors.storage.interfaces import (
     Watermark,
     WatermarkStore,
 )
-from dkv_actors.storage.sqlite import storage_error
-from dkv_actors.storage.state_db import SqliteStateStore
 
 # The base must lie beyond the genesis entry, or an empty member's log would seem to be up to date.
 _MIN_BASE_INDEX = 2
@@ -85,14 +84,12 @@ def restore(
             "docs/limits.md; delete some and save a new backup, or discard them all with `dkv "
             "restore --reset-access`"
         )
-    with closing(DataDirectory(directory)) as data_directory:
+    with closing(DataDirectory(directory)) as data_directory, storage_errors(directory):
         restore_marker.create(directory)
         try:
             _fill_directory(data_directory, name, seed, summary, parts, generate_id(rng))
-        except BaseException as error:
+        except BaseException:
             restore_marker.discard_files(directory)
-            if isinstance(error, SqliteStateStore.errors):
-                raise storage_error(directory, error) from error
             raise
         restore_marker.remove(directory)
 
@@ -104,7 +101,7 @@ def begin_restore(directory: Path) -> None:
         Misconfigured: The directory may contain data.
         FatalError: The directory is in use or cannot be written.
     """
-    with closing(DataDirectory(directory)):
+    with closing(DataDirectory(directory)), storage_errors(directory):
         restore_marker.create(directory)
 
 

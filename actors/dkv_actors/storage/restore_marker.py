@@ -8,9 +8,10 @@ lock.
 from contextlib import closing
 from pathlib import Path
 
-from dkv.errors import FatalError
+from dkv.errors import ExitCode, FatalError
 from dkv.host.files import sync_directory
 from dkv_actors.storage.data_dir import check_no_node_files, list_node_files
+from dkv_actors.storage.errors import storage_errors
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.watermark import FileWatermarkStore
 
@@ -55,12 +56,16 @@ def discard_files(directory: Path) -> None:
 
 
 def has_data(directory: Path) -> bool:
-    """Return whether the directory may hold more than a genesis entry or a failed restore."""
+    """Return whether the directory may hold more than a genesis entry or a failed restore.
+
+    Raises:
+        FatalError: A fault of the environment keeps the files from being read.
+    """
     is_marked = (directory / _MARKER_FILE).exists()
     if not (directory / "log.db").exists():
         return (directory / "watermark").exists() if is_marked else bool(list_node_files(directory))
     try:
-        with closing(SqliteLogStore(directory / "log.db")) as log:
+        with storage_errors(directory), closing(SqliteLogStore(directory / "log.db")) as log:
             hard_state = log.hard_state()
             if hard_state and (hard_state.base.index or list(log.entries(2, 2))):
                 return True
@@ -69,7 +74,9 @@ def has_data(directory: Path) -> bool:
         # The log has no data, but it may have lost it.
         with closing(FileWatermarkStore(directory / "watermark")) as watermark_store:
             watermark = watermark_store.read()
-    except (FatalError, SqliteLogStore.errors):
+    except FatalError as error:
+        if error.exit_code is ExitCode.DISK_UNWRITABLE:
+            raise
         return True
     if watermark and watermark.index > 1:
         return True

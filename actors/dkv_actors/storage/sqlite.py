@@ -1,4 +1,4 @@
-"""Opens SQLite databases for durable use, and converts SQLite's errors into `FatalError`.
+"""Opens SQLite databases for durable use.
 
 This module sets and verifies the pragmas, runs checkpoints, and detects when another process
 truncates or removes a database or its WAL. It avoids these pitfalls:
@@ -28,6 +28,7 @@ from typing import NamedTuple
 from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv.host.disk import sync_file
 from dkv.host.files import sync_directory
+from dkv_actors.storage.errors import storage_error
 from dkv_actors.storage.file_guard import FileGuard
 
 PAGE_BYTES = 4096
@@ -65,6 +66,7 @@ _PRAGMAS = (
     _Pragma("secure_delete", "FAST", 2),  # By default, some builds write freed pages to the WAL.
     _Pragma("temp_store", "MEMORY", 2),
 )
+_HEADER_PRAGMAS = ("page_size", "auto_vacuum")  # An existing file's header fixes these values.
 _READER_PRAGMAS = ("query_only=ON", "cell_size_check=ON", "fullfsync=ON")
 
 
@@ -185,11 +187,14 @@ class Database:
             row = self.execute(f"PRAGMA {pragma.name}").fetchone()
             actual = row[0] if row else 0  # mmap_size returns no row if it is compiled out.
             if actual != pragma.expected:
-                raise FatalError(
-                    ExitCode.STORAGE_FAULT,
+                problem = (
                     f"cannot set SQLite PRAGMA {pragma.name} on {self.path}: the value is still "
-                    f"{actual!r}",
+                    f"{actual!r}"
                 )
+                if pragma.name in _HEADER_PRAGMAS:
+                    raise FatalError(ExitCode.STORAGE_FAULT, f"{problem}. {REPLACE_MEMBER_ADVICE}")
+                remedy = "use a local file system, and a standard build of SQLite"
+                raise FatalError(ExitCode.DISK_UNWRITABLE, f"{problem}; {remedy}")
         # SQLite does not report a failed sync while it switches to WAL mode.
         if self._read_format() != _WAL_FORMAT:
             raise FatalError(
@@ -350,30 +355,3 @@ def find_corruption(path: Path) -> str:
     except (sqlite3.Error, UnicodeDecodeError) as error:
         return str(error) if storage_error(path, error).exit_code is ExitCode.STORAGE_FAULT else ""
     return "" if result == "ok" else str(result)
-
-
-def storage_error(path: Path, error: BaseException) -> FatalError:
-    """Convert an SQLite or file system error on `path` into a `FatalError`.
-
-    No such error is retried: the transaction is lost, and after a failed fsync the kernel has
-    dropped the dirty pages.
-    """
-    text = str(error)
-    if "locked" in text:
-        message = (
-            f"{path} is locked by another process; stop any program that is using this file or a "
-            "hard link to it"
-        )
-        return FatalError(ExitCode.LOCKED, message)
-    if "full" in text:
-        message = f"cannot write to {path}: {text}; free up disk space, then restart the node"
-        return FatalError(ExitCode.DISK_UNWRITABLE, message)
-    if "readonly" in text or "I/O error" in text or "unable to open" in text:
-        message = (
-            f"cannot write to {path}: {text}; check the file's permissions, the file system and "
-            "the kernel log"
-        )
-        return FatalError(ExitCode.DISK_UNWRITABLE, message)
-    return FatalError(
-        ExitCode.STORAGE_FAULT, f"database error in {path}: {text}. {REPLACE_MEMBER_ADVICE}"
-    )

@@ -40,9 +40,10 @@ from dkv.kv.version import (
 )
 from dkv.limits import INT_MAX, MAX_LOW_WATER_BYTES, SPACE_AMPLIFICATION, VERSION_METADATA_BYTES
 from dkv.packing import pack, unpack
+from dkv_actors.storage.errors import storage_error
 from dkv_actors.storage.file_guard import FileGuard
 from dkv_actors.storage.row_index import RowIndex
-from dkv_actors.storage.sqlite import PAGE_BYTES, Database, storage_error
+from dkv_actors.storage.sqlite import PAGE_BYTES, Database
 from dkv_actors.storage.state_writer import (
     LOW_DISK_WAL_PAGES,
     Changes,

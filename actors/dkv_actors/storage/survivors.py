@@ -19,6 +19,9 @@ from dkv_actors.storage.quorum_loss import (
     save,
 )
 
+# A directory with such a problem may be intact and hold the newest data, so it must not be skipped.
+_CURABLE_EXIT_CODES = (ExitCode.LOCKED, ExitCode.WRONG_DIRECTORY, ExitCode.DISK_UNWRITABLE)
+
 
 class Comparison(NamedTuple):
     """The result of `compare_directories`.
@@ -38,7 +41,7 @@ def compare_directories(directories: Iterable[Path]) -> Comparison:
     """Replay the log of each directory, and find the most up-to-date one.
 
     Raises:
-        FatalError: A running node has locked a directory.
+        FatalError: A directory is locked by a running node, or cannot be read or copied.
         Misconfigured: The paths are not all data directories of the same cluster.
     """
     intact: dict[Path, Survivor] = {}
@@ -51,7 +54,7 @@ def compare_directories(directories: Iterable[Path]) -> Comparison:
             ):
                 intact[directory] = survivor
         except FatalError as error:
-            if error.exit_code in (ExitCode.LOCKED, ExitCode.WRONG_DIRECTORY):
+            if error.exit_code in _CURABLE_EXIT_CODES:
                 raise
             unusable[directory] = error
     best = list(intact)[most_up_to_date(list(intact.values()))] if intact else None
@@ -67,8 +70,8 @@ def back_up_directory(directory: Path, file: Path) -> Survivor:
     """
     with (
         copy_data_directory(directory) as copy,
-        open_output(file) as stream,
         replay_directory(copy) as (survivor, state),
+        open_output(file) as stream,
     ):
         # `unconfirmed` is the range of revisions that this node did not know to be committed.
         save(state, stream, time.time_ns() // 1_000_000, survivor.unconfirmed)

@@ -27,8 +27,8 @@ from dkv.host.disk import sync_data, sync_file
 from dkv.host.files import is_same_file, sync_directory
 from dkv.messages.entries import CHECKSUM_BYTES
 from dkv.messages.messages import DiskAck
+from dkv_actors.storage.errors import storage_error
 from dkv_actors.storage.interfaces import Watermark
-from dkv_actors.storage.sqlite import storage_error
 
 SLOT_BYTES = 4096
 _MAGIC = b"dkvmark2"

@@ -1,10 +1,11 @@
 """The base class of the in-memory stores."""
 
+import sqlite3
 from pathlib import Path
 from typing import Any
 
 from dkv.errors import FatalError
-from dkv_actors.storage.sqlite import storage_error
+from dkv_actors.storage.errors import storage_error
 from tests.support.stores.corruption import CorruptItem
 from tests.support.stores.disk import SimDisk
 from tests.support.stores.fault_injector import DiskError
@@ -20,7 +21,7 @@ class MemoryStoreBase:
     def read_pages(self) -> None:
         """Fail a read if a page of the file is corrupt in a way that SQLite would detect."""
         if CorruptItem(self.part, "pages") in self.disk.corrupt_items:
-            raise DiskError("database disk image is malformed")
+            raise DiskError("database disk image is malformed", sqlite3.SQLITE_CORRUPT)
 
     def to_fatal_error(self, error: Exception) -> FatalError:
         assert isinstance(error, DiskError)

@@ -7,6 +7,7 @@ Transactions are atomic across a crash, as in SQLite. The watermark file has two
 written alternately, and only such a slot can be torn.
 """
 
+import sqlite3
 from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, NamedTuple
@@ -151,7 +152,7 @@ class SimDisk:
     def step(self, name: str, write: Callable[[], Any]) -> Any:
         """Run a write, subject to fault injection. Every change of durable data uses this."""
         if self.full:
-            raise DiskError(f"database or disk is full at {name}")
+            raise DiskError(f"database or disk is full at {name}", sqlite3.SQLITE_FULL)
         return self.injector.step(name, write)
 
     # -- turns -----------------------------------------------------------------------------------

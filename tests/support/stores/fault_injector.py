@@ -1,5 +1,6 @@
 """Injects a power loss or an I/O error at a chosen write step of a simulated disk."""
 
+import sqlite3
 from collections.abc import Callable
 from typing import Any
 
@@ -8,8 +9,12 @@ class PowerLossError(BaseException):
     """The machine has lost power. As a BaseException, it bypasses the node's error handling."""
 
 
-class DiskError(OSError):
-    """The simulated equivalent of sqlite3.Error."""
+class DiskError(sqlite3.Error):
+    """A simulated error of SQLite, with its result code."""
+
+    def __init__(self, message: str, code: int = sqlite3.SQLITE_IOERR) -> None:
+        super().__init__(message)
+        self.sqlite_errorcode = code
 
 
 class FaultInjector:

@@ -5,6 +5,7 @@ and leases. Each `disk.step` is a point at which a test can inject a fault. `rea
 error if a test has corrupted a database page, and `file.forget` rolls back the open transaction.
 """
 
+import sqlite3
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
@@ -124,7 +125,7 @@ class MemoryStateStore(MemoryStoreBase):
     ) -> None:
         self.poll_commit(wait=True)
         if not self.has_space_to_commit():
-            raise DiskError("database or disk is full")
+            raise DiskError("database or disk is full", sqlite3.SQLITE_FULL)
         for record_id, packed in updates:
             self._write_record(record_id, packed)
         for record_id in deleted_ids:

@@ -11,6 +11,7 @@ The receiver writes to a staged store, which replaces the active store once it i
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import msgpack
 import pytest
@@ -29,7 +30,7 @@ from dkv_actors.state_machine.snapshot_receiver import SnapshotReceiver
 from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US, SnapshotSender
 from dkv_actors.storage.data_dir import DataDirectory
 from tests.support.replica import Replica
-from tests.support.stores import MemoryStores, SimDisk
+from tests.support.stores import DiskError, MemoryStores, SimDisk
 
 DISK_ID = 9  # The random id of the node's data directory.
 # These sizes are tiny, so that a small state needs many chunks and commits.
@@ -293,3 +294,15 @@ def test_sender_discards_session_copies_of_timed_out_transfers(source: Replica) 
         request = build_chunk_request(member, last_id)
         assert sender.read_chunk(source.state, request, now_us) is not None
     assert [*sender._copies_by_member] == ["n1", "n7"]
+
+
+def test_failed_read_does_not_discard_a_staged_snapshot_as_corrupt(source: Replica) -> None:
+    stores = MemoryStores(SimDisk())
+    stores.state_store(DISK_ID)
+    staged = stores.stage(5)
+    failing_read = patch.object(staged, "load", side_effect=DiskError("disk I/O error"))
+    with patch.object(stores, "staged", return_value=staged), failing_read:
+        transfer = Transfer(source, stores)
+        with pytest.raises(DiskError):
+            transfer.run()
+    assert transfer.receiver.store is staged

@@ -95,12 +95,12 @@ def test_a_later_write_restores_all_known_settings(path: Path, tamper: object) -
 
 def test_dead_writer_thread_does_not_block_callers(path: Path) -> None:
     """On a full disk, sqlitedict's thread dies in commit(), and later calls to it would hang."""
-    settings, _warnings = open_local_settings(path)
+    settings, warnings = open_local_settings(path)
     thread = settings._file.conn
     thread.close(force=True)  # Simulates the thread's death.
     thread.join()
     settings.write({"extra": 1})  # Succeeds, because the disk is not full.
-    assert settings.get("extra") == 1
+    assert (settings.get("extra"), warnings) == (1, [])
     shutil.rmtree(path.parent)
     with pytest.raises(FatalError):
         settings.write({"extra": 2})

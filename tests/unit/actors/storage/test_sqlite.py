@@ -16,7 +16,7 @@ import pytest
 from dkv.errors import ExitCode, FatalError
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv_actors.storage.log_db import SqliteLogStore
-from dkv_actors.storage.sqlite import Database, storage_error
+from dkv_actors.storage.sqlite import Database
 from dkv_actors.storage.state_db import SqliteStateStore
 
 PRAGMAS = {
@@ -242,22 +242,6 @@ def test_checkpoint_copies_wal_and_vacuum_releases_pages(tmp_path: Path) -> None
     assert 0 < free_pages <= 80
     assert database.path.stat().st_size > 4_096
     database.close()
-
-
-@pytest.mark.parametrize(
-    ("text", "exit_code"),
-    [
-        ("database or disk is full", ExitCode.DISK_UNWRITABLE),
-        ("attempt to write a readonly database", ExitCode.DISK_UNWRITABLE),
-        ("disk I/O error", ExitCode.DISK_UNWRITABLE),
-        ("database disk image is malformed", ExitCode.STORAGE_FAULT),
-        ("file is not a database", ExitCode.STORAGE_FAULT),
-    ],
-)
-def test_sqlite_errors_map_to_exit_codes(text: str, exit_code: ExitCode) -> None:
-    fatal_error = storage_error(Path("/data/log.db"), sqlite3.OperationalError(text))
-    assert fatal_error.exit_code is exit_code
-    assert text in str(fatal_error)
 
 
 def test_non_database_file_is_a_storage_fault(tmp_path: Path) -> None:

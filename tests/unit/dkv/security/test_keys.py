@@ -8,12 +8,13 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import msgpack
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from nacl import pwhash
+from nacl import exceptions, pwhash
 
 from dkv.errors import ExitCode
 from dkv.security.armor import decode_pem, encode_pem
@@ -129,6 +130,13 @@ def test_tampered_ciphertext_is_rejected(path: Path) -> None:
     ciphertext[-1] ^= 1
     record = record._replace(payload=bytes(ciphertext))
     assert_rejected(write_record(path, record), PASSPHRASE)
+
+
+@pytest.mark.ci
+def test_lack_of_memory_is_not_blamed_on_the_passphrase(path: Path) -> None:
+    write_secret(path, CURVE_KEY_KIND, SECRET, PASSPHRASE)
+    with patch("dkv.security.secrets.derive_encryption_key", side_effect=exceptions.RuntimeError):
+        assert "memory limit" in assert_rejected(path, PASSPHRASE)
 
 
 def test_oversized_file_is_rejected(path: Path) -> None:
