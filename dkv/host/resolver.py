@@ -111,7 +111,7 @@ class Resolver:
     """Starts background lookups and caches their results. Threads may share a resolver.
 
     Args:
-        fallback: The `cache` of an earlier process, used for hosts that cannot be resolved now.
+        fallback: The `best_known` of an earlier process, for hosts that cannot be resolved now.
         look_up: The blocking lookup function.
         timeout_s: After this time a lookup reports a timeout, although its thread continues.
         start: Runs a function on a new thread.
@@ -131,12 +131,22 @@ class Resolver:
         self.timeout_s = timeout_s
         self.start = start or _start_thread
         self.cache: dict[str, str] = {}
-        self._fallback = fallback or {}
+        self._working = dict(fallback or {})  # Where a connection last succeeded.
         self._queries: dict[tuple[Address, bool], Query] = {}
 
-    def last_known_ip(self, address: Address) -> str:
-        """Return the `ip:port` that the address last resolved to, or ""."""
-        return self.cache.get(str(address)) or self._fallback.get(str(address), "")
+    @property
+    def best_known(self) -> dict[str, str]:
+        """The `ip:port` that last worked for each `host:port`, or else its latest lookup's."""
+        return self.cache | self._working
+
+    def note_working(self, address: Address, ip: str) -> None:
+        """Record that a connection to the address has succeeded at this `ip:port`."""
+        self._working[str(address)] = ip
+
+    def fallback_ips(self, address: Address) -> tuple[str, ...]:
+        """Return what to try if a lookup fails: the latest result, and the last one that worked."""
+        ips = (self.cache.get(str(address)), self._working.get(str(address)))
+        return tuple(dict.fromkeys(filter(None, ips)))
 
     def query(
         self, address: Address, current_ip: str, *, probe: bool, keep_current: bool
@@ -204,6 +214,11 @@ class Route:
             )
         self.is_resolving = True
 
+    def note_working(self, ip: str) -> None:
+        """Record that the connection has succeeded at this `ip:port`."""
+        if self._address and not self._address.is_ip:
+            self._resolver.note_working(self._address, ip)
+
     def with_host(self, host: str) -> str:
         """Return the address with its host name replaced, or "" if it has no host name."""
         address = self._address
@@ -240,7 +255,7 @@ class Query:
         self._current_ip = current_ip
         self.probe = probe
         self._keep_current = keep_current
-        self._fallback_ip = resolver.last_known_ip(address)
+        self._fallback_ips = resolver.fallback_ips(address)
         self._result: Resolution | None = None
         self._deadline_s = time.monotonic() + resolver.timeout_s
 
@@ -264,7 +279,8 @@ class Query:
         return self._result
 
     def _failure(self, reason: str) -> Resolution:
-        return Resolution(self._fallback_ip, _lookup_error(self._address, reason))
+        ip = self._fallback_ips[0] if self._fallback_ips else ""
+        return Resolution(ip, _lookup_error(self._address, reason))
 
     def _run(self) -> None:
         lookup_error = ""
@@ -272,7 +288,7 @@ class Query:
             ips = self._resolver.look_up(self._address)
         except (OSError, ValueError) as error:
             lookup_error = _lookup_error(self._address, _error_message(error))
-            ips = (self._fallback_ip,) if self._fallback_ip else ()
+            ips = self._fallback_ips
         self._deadline_s = float("inf")  # The connection attempts have their own timeouts.
         if self._keep_current and self._current_ip in ips:
             ips = (self._current_ip,)

@@ -592,7 +592,7 @@ class Link:
         return self.down_since_us > 0 and now_us - self._last_failure_us < _FAILURE_WINDOW_US
 
     def check(self, now_us: int) -> None:
-        """Start a DNS lookup if one is due.
+        """Remember an IP address that works, and start a DNS lookup if one is due.
 
         A link that is down needs lookups, because the host may have moved or may have other
         addresses that work. A link that is up needs one only if the member has just connected from
@@ -601,6 +601,7 @@ class Link:
         """
         is_eager = now_us < self._eager_until_us
         if self.is_up:
+            self._route.note_working(self.ip)
             self._next_lookup_us = now_us + _LOOKUP_INTERVAL_US
             if is_eager and self._incoming_ip not in ("", self.ip):
                 self._start_lookup(keep_current=True)

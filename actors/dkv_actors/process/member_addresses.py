@@ -29,7 +29,7 @@ class MemberAddresses:
     Attributes:
         addresses: Peer addresses by member name.
         join_config: The cluster's configuration at the time this node joined, if it did.
-        resolver: A DNS resolver that falls back to the IP addresses from the previous run.
+        resolver: A DNS resolver that falls back to the IP addresses that last worked, in any run.
     """
 
     def __init__(self, settings: Settings, *, is_member: bool) -> None:
@@ -45,7 +45,8 @@ class MemberAddresses:
         self._client_addresses = {
             name: str(address) for name, address in settings.advertised.items()
         }
-        self.resolver = Resolver(self._load(_DNS_CACHE_KEY))
+        self._saved_ips = self._load(_DNS_CACHE_KEY) or {}
+        self.resolver = Resolver(self._saved_ips)
         for address in self.addresses.values():
             # Creating a `Route` starts a DNS lookup, which runs while the node reads its files.
             Route(self.resolver, address)
@@ -100,10 +101,16 @@ class MemberAddresses:
             self.addresses = addresses
             self.save()
 
+    def save_changed_ips(self) -> None:
+        """Save the addresses if a host has turned out to have another IP address."""
+        if self.resolver.best_known != self._saved_ips:
+            self.save()
+
     def save(self) -> None:
         """Write everything into the local settings. A failure is only logged."""
         if self._file is None:
             return
+        self._saved_ips = self.resolver.best_known
         parts = {name: address.rpartition(":") for name, address in self.addresses.items()}
         values = {
             "members": {
@@ -112,7 +119,7 @@ class MemberAddresses:
                 if port.isdecimal()
             },
             "joined": pack_configuration(self.join_config) if self.join_config else b"",
-            _DNS_CACHE_KEY: self.resolver.cache,
+            _DNS_CACHE_KEY: self._saved_ips,
             "listening": str(self._settings.listen_peer),
         }
         try:
@@ -127,6 +134,7 @@ class MemberAddresses:
         log_event("warning", "local_settings", message)
 
     def close(self) -> None:
-        """Close the local settings file."""
+        """Save what has changed, and close the local settings file."""
+        self.save_changed_ips()
         if self._file is not None:
             self._file.close()

@@ -390,6 +390,7 @@ class Node:
             if time.monotonic() >= next_file_check_s:
                 next_file_check_s = time.monotonic() + _CHECK_FILES_S
                 self._log_stall()
+                self._member_addresses.save_changed_ips()
                 if self._credentials.have_files_changed():
                     self._reload("warning")  # The files may be only partly copied.
             if time.monotonic() >= next_client_check_s:
