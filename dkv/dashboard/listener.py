@@ -61,15 +61,15 @@ class Listener:
         # Each connection's authentication timer, oldest connection first.
         self._unauthenticated: dict[_Connection, asyncio.TimerHandle] = {}
 
-    async def open(self, host: str | None, port: int) -> int:
-        """Listen on `host`, or on all interfaces if it is None, and return the bound port.
+    async def open(self, hosts: list[str] | None, port: int) -> int:
+        """Listen on `hosts`, or with None on all interfaces, and return the bound port.
 
         Raises:
             OSError: The address cannot be bound.
         """
         self._server = await asyncio.get_running_loop().create_server(
             lambda: _Connection(self._http(), self._unauthenticated, self._auth_timeout_s),
-            host,
+            hosts,
             port,
             backlog=_ACCEPTS_PER_ITERATION,
         )

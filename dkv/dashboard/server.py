@@ -2,7 +2,6 @@
 
 import asyncio
 import ipaddress
-import os
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
@@ -16,9 +15,9 @@ from dkv.dashboard.model import ClusterModel
 from dkv.dashboard.poller import poll_cluster
 from dkv.dashboard.routes import Routes
 from dkv.errors import Misconfigured
-from dkv.host.resolver import look_up_with_timeout
 from dkv.host.resources import request_open_files
 from dkv.host.signals import add_signal_handlers, existing_signals
+from dkv.host.tcp_port import describe_listen_error, find_local_ips
 from dkv.ids import Address
 
 
@@ -78,17 +77,13 @@ async def serve(
 
 
 async def _listen(listener: Listener, address: Address) -> None:
-    # A host of None listens on all interfaces, with both IPv4 and IPv6.
-    host = None if address.host in ("", "::") else address.host
-    if host and not address.is_ip:
-        # Fail early if the DNS server is unresponsive, because asyncio's lookup has no timeout.
-        look_up_with_timeout(address)
+    # Without hosts, asyncio listens on all interfaces, with both IPv4 and IPv6.
+    is_wildcard = address.host in ("", "::")
     try:
-        await listener.open(host, address.port)
-    except OSError as error:
-        # asyncio's own text repeats the address. Resolver errors have negative numbers.
-        reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
-        message = f"cannot listen on {address}: {reason.lower()}"
+        hosts = None if is_wildcard else [ip.host for ip in find_local_ips(address)]
+        await listener.open(hosts, address.port)
+    except (OSError, Misconfigured) as error:
+        message = f"cannot listen on {address}: {describe_listen_error(error).lower()}"
         raise Misconfigured(f"{message}; choose another address with --listen") from None
 
 

@@ -12,7 +12,7 @@ import sys
 if sys.platform != "win32":
     import fcntl
 
-_UNSUPPORTED_ERRNOS = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)
+UNSUPPORTED_ERRNOS = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY, errno.ENOSYS)
 # From macOS's <sys/fcntl.h>. Python does not export these.
 _F_PREALLOCATE = 42
 _F_ALLOCATEALL = 4
@@ -61,6 +61,6 @@ def _try_fcntl(fd: int, command: int, argument: int | bytes) -> bool:
             fcntl.fcntl(fd, command, argument)
             return True
         except OSError as error:
-            if error.errno not in _UNSUPPORTED_ERRNOS:
+            if error.errno not in UNSUPPORTED_ERRNOS:
                 raise
     return False

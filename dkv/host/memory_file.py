@@ -8,18 +8,30 @@ from threading import Thread
 def create_memory_file(content: bytes) -> int:
     """Return a descriptor from which `content` can be read.
 
-    It is an anonymous file if possible. macOS and portable builds of Python get a pipe.
+    It is an anonymous file if possible. macOS, portable builds of Python and sandboxes that forbid
+    such files get a pipe.
     """
-    fd: int
-    if hasattr(os, "memfd_create"):
-        fd = os.memfd_create("dkvctl")
-        os.chmod(fd, 0o600)
+    fd = _create_anonymous_file()
+    if fd is None:
+        fd, writer = os.pipe()
+        Thread(target=_fill_pipe, args=(writer, content), daemon=True).start()
+    else:
         with open(fd, "wb", closefd=False) as file:
             file.write(content)
             file.seek(0)
-    else:
-        fd, writer = os.pipe()
-        Thread(target=_fill_pipe, args=(writer, content), daemon=True).start()
+    return fd
+
+
+def _create_anonymous_file() -> int | None:
+    fd: int | None = None
+    if hasattr(os, "memfd_create"):
+        try:
+            fd = os.memfd_create("dkvctl")
+            os.chmod(fd, 0o600)
+        except OSError:
+            if fd is not None:
+                os.close(fd)
+            return None
     return fd
 
 

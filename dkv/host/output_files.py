@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
-from dkv.host.disk import sync_file
+from dkv.host.disk import UNSUPPORTED_ERRNOS, sync_file
 from dkv.host.file_lock import lock_file
 from dkv.host.files import FileError, inherited_descriptor, is_same_file, sync_directory
 
@@ -32,6 +32,9 @@ if sys.platform == "win32":
 TEMP_SUFFIX = ".partial"
 # These errors mean that the directory is not writable, or that the target is a bind mount.
 _CANNOT_REPLACE_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EBUSY)
+# Network and FUSE file systems may not support syncing a directory, and a directory that is not
+# readable cannot be opened for it.
+_CANNOT_SYNC_DIRECTORY_ERRNOS = (*UNSUPPORTED_ERRNOS, errno.EBADF, errno.EACCES)
 # The target's name is truncated in the temporary name, to stay within the file name limit.
 _MAX_STEM_CHARS = 50
 
@@ -61,7 +64,8 @@ def open_output(
 
     Args:
         path: The target file, or `-` for standard output.
-        replace: Whether an existing file may be replaced. The new file inherits its mode.
+        replace: Whether an existing file may be replaced. The new file inherits its owner and mode,
+            as far as the file system allows.
         mode: The permission bits of a file that did not exist before.
         exists_hint: The remedy that the error suggests if the file exists and `replace` is false.
 
@@ -99,7 +103,8 @@ def _open_target(path: Path, replace: bool, mode: int) -> Iterator[IO[bytes]]:
     else:
         target = os.path.realpath(path)
         directory, name = os.path.split(target)
-        remove_abandoned_temp_files(directory, lambda stem: stem == name[:_MAX_STEM_CHARS])
+        with suppress(PermissionError):  # A drop directory can be written, but not listed.
+            remove_abandoned_temp_files(directory, lambda stem: stem == name[:_MAX_STEM_CHARS])
         with write_atomically(target, replace, mode) as stream:
             yield stream
 
@@ -151,8 +156,7 @@ def _sync_directory_if_supported(directory: str | Path) -> None:
     try:
         sync_directory(directory)
     except OSError as error:
-        # A directory shared between a VM and its host may not support fsync.
-        if error.errno != errno.EINVAL:
+        if error.errno not in _CANNOT_SYNC_DIRECTORY_ERRNOS:
             raise
 
 
@@ -230,14 +234,19 @@ else:
         _move_into_place(temp_path, target, replace)
 
     def _copy_permissions(fd: int, target: str) -> None:
-        """Copy owner, group and mode from the file that will be replaced, if there is one."""
+        """Copy owner, group and mode from the file that will be replaced, if there is one.
+
+        Some file systems refuse these changes. The file then keeps the mode that it was created
+        with, which the caller has chosen as safe for its content.
+        """
         with suppress(FileNotFoundError):
             old = os.stat(target)
             for owner, group in ((old.st_uid, -1), (-1, old.st_gid)):
-                with suppress(PermissionError):
+                with suppress(OSError):
                     os.fchown(fd, owner, group)
             same_group = os.fstat(fd).st_gid == old.st_gid
-            os.fchmod(fd, stat.S_IMODE(old.st_mode) & (0o777 if same_group else 0o707))
+            with suppress(OSError):
+                os.fchmod(fd, stat.S_IMODE(old.st_mode) & (0o777 if same_group else 0o707))
 
     def _move_into_place(temp_path: str, target: str, replace: bool) -> None:
         """Move the temporary file to its final name.

@@ -10,7 +10,6 @@ The node's own components (actors) never send each other messages through a port
 frames have no User-Id, so they would look like the frames of an unauthenticated sender.
 """
 
-import errno
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -22,7 +21,8 @@ from zmq.utils import z85
 
 from dkv.counters import Counters
 from dkv.errors import ExitCode, FatalError, Misconfigured
-from dkv.host.resolver import Resolver, Route, look_up_with_timeout
+from dkv.host.resolver import Resolver, Route
+from dkv.host.tcp_port import find_local_ips
 from dkv.ids import Address
 from dkv.limits import MAX_REQUESTS_PER_CONNECTION, MAX_UNAUTHENTICATED_MESSAGES, SECOND
 from dkv.messages.messages import FromClient, FromPeer
@@ -92,7 +92,7 @@ def _resolve_listen_addresses(address: Address) -> tuple[str, ...]:
     """Return the `ip:port` addresses to bind. The wildcard covers IPv4, and IPv6 if available."""
     if address.host in ("", "::"):
         return (f"*:{address.port}",)
-    return (str(address),) if address.is_ip else look_up_with_timeout(address)
+    return tuple(map(str, find_local_ips(address)))
 
 
 class Port:
@@ -132,6 +132,7 @@ class Port:
         # connection to its User-Id, so that the sender is identified only once.
         self._closed_user_ids: dict[bytes, str] = {}
         self._address = address
+        self._ips: tuple[str, ...] = ()
         self._option = (
             "--listen-client-address" if domain == CLIENT_DOMAIN else "--listen-peer-address"
         )
@@ -174,10 +175,10 @@ class Port:
             self.socket.set(zmq.CURVE_SECRETKEY, self._bound_keys.secret)
         self._endpoints: list[str] = []
         try:
-            for ip in _resolve_listen_addresses(self._address):
+            # The host is resolved only once, so that reloading the keys does not depend on DNS.
+            self._ips = self._ips or _resolve_listen_addresses(self._address)
+            for ip in self._ips:
                 self._bind_one(ip, time.monotonic() + retry_s)
-            if not self._endpoints:
-                raise Misconfigured("the address is not assigned to this host")
         except (zmq.ZMQError, Misconfigured) as error:
             self.socket.close()
             reason = zmq.strerror(error.errno or 0) if isinstance(error, zmq.ZMQError) else error
@@ -188,7 +189,7 @@ class Port:
             raise FatalError(ExitCode.PORT_IN_USE, message) from error
 
     def _bind_one(self, ip: str, deadline_s: float) -> None:
-        """Listen on one address, unless this machine does not have it.
+        """Listen on one address.
 
         Retrying is necessary because an address becomes free only a moment after it is unbound.
         """
@@ -199,8 +200,6 @@ class Port:
                 self._endpoints.append(str(self.socket.get_string(zmq.LAST_ENDPOINT)))
                 return
             except zmq.ZMQError as error:
-                if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
-                    return
                 if error.errno != zmq.EADDRINUSE or time.monotonic() >= deadline_s:
                     raise
                 time.sleep(0.005)

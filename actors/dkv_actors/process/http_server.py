@@ -32,7 +32,7 @@ from typing import NamedTuple
 
 from dkv.etcd.probes import LINEARIZABLE_READ, ProbeQuery, health_response
 from dkv.health import PARTS, PROBE_CACHE_S, VITAL_PARTS, lacks_space
-from dkv.host.tcp_port import drop_stalled_clients, listen
+from dkv.host.tcp_port import drop_stalled_clients, listen, try_set_option
 from dkv.ids import Address
 from dkv.limits import KIB
 from dkv.protocol.status import NodeStatus
@@ -142,7 +142,7 @@ class HttpServer(threading.Thread):
         self._socket.setblocking(False)
         # Accepted sockets inherit these options.
         drop_stalled_clients(self._socket, _TIMEOUT_S)
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
+        try_set_option(self._socket, socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
 
     def run(self) -> None:
         """Serve until the process exits."""

@@ -44,11 +44,10 @@ def copy_data_directory(directory: Path) -> Iterator[Path]:
     with ExitStack() as exit_stack:
         try:
             files = _list_data_files(directory)
-            copy = Path(
-                exit_stack.enter_context(tempfile.TemporaryDirectory(prefix="dkv-inspect-"))
-            )
+            temp_directory = tempfile.TemporaryDirectory(prefix="dkv-inspect-")
+            copy = Path(exit_stack.enter_context(temp_directory))
             for file in files:
-                shutil.copy2(file, copy / file.name)
+                shutil.copyfile(file, copy / file.name)
         except OSError as error:
             raise FatalError(
                 ExitCode.DISK_UNWRITABLE,
@@ -81,6 +80,8 @@ def _check_not_in_use(directory: Path) -> None:
             "`dkvctl status`"
         )
         raise FatalError(ExitCode.LOCKED, message) from None
+    except OSError:
+        pass  # No node can run on a file system without locks.
     finally:
         os.close(lock)
 

@@ -13,7 +13,7 @@ from dkv.etcd.transport.http2 import Http2Server, Stream
 from dkv.etcd.transport.json_gateway import JsonGateway
 from dkv.etcd.transport.json_http2 import serve_json
 from dkv.host.resources import request_open_files
-from dkv.host.tcp_port import set_tcp_options
+from dkv.host.tcp_port import set_tcp_options, try_set_option
 from dkv.limits import (
     ETCD_LOGIN_CONNECTIONS,
     ETCD_MAX_CONNECTIONS,
@@ -31,6 +31,7 @@ _RESERVED_FILES = 10 * (ETCD_MAX_USER_CLIENTS + 2 * ETCD_SPARE_CLIENTS) + 256
 # down, so that displacing all unauthenticated connections takes this long.
 _LOGIN_GRACE_S = 1.0
 _TCP_OPTIONS = {
+    "TCP_NODELAY": 1,
     # Keepalives detect vanished clients, which frees their watches and lock requests.
     "TCP_KEEPIDLE": 30,
     "TCP_KEEPINTVL": 10,
@@ -95,8 +96,7 @@ class Port:
     async def _set_up_connection(self, sock: socket.socket, host: str) -> None:
         connection = self.connections.open(host, self._tls)
         try:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            try_set_option(sock, socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             set_tcp_options(sock, _TCP_OPTIONS)
             await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, sock)
         except OSError:

@@ -11,7 +11,7 @@ import pytest
 
 from dkv.errors import ExitCode, FatalError
 from dkv_actors.storage import restore_marker
-from dkv_actors.storage.data_dir import open_state
+from dkv_actors.storage.data_dir import DataDirectory, open_state
 from dkv_actors.storage.file_guard import FileGuard
 from dkv_actors.storage.local_settings import LocalSettings
 from dkv_actors.storage.log_db import SqliteLogStore
@@ -113,3 +113,10 @@ def test_failed_read_keeps_the_local_settings(tmp_path: Path) -> None:
     assert_environment_fault(caught.value)
     with closing(LocalSettings(path, pytest.fail)) as settings:
         assert settings.get("a") == 1
+
+
+def test_directory_is_locked_without_room_for_the_pid(tmp_path: Path) -> None:
+    with patch("os.pwrite", side_effect=OSError(errno.ENOSPC, "No space left on device")):
+        directory = DataDirectory(tmp_path)
+    with closing(directory), pytest.raises(FatalError, match="in use"):
+        DataDirectory(tmp_path)

@@ -5,6 +5,7 @@ have lost entries. The genesis entry is the first entry of every log. It holds t
 bootstrap settings from which the cluster id is derived.
 """
 
+import errno
 import fcntl
 import hashlib
 import json
@@ -12,6 +13,7 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner, Result
@@ -417,3 +419,11 @@ def test_inspect_finds_a_missing_version_as_a_node_would(tmp_path: Path) -> None
         file.execute("DELETE FROM versions WHERE id = (SELECT max(id) FROM versions)")
     result = CliRunner().invoke(inspect, [str(directory)])
     assert result.exit_code == ExitCode.STORAGE_FAULT, result.output
+
+
+@pytest.mark.parametrize("function", ["os.chmod", "fcntl.flock"])
+def test_inspect_needs_neither_file_modes_nor_locks(tmp_path: Path, function: str) -> None:
+    directory = create_directory(tmp_path / "a", SHORT_LOG)
+    with patch(function, side_effect=OSError(errno.ENOTSUP, "Operation not supported")):
+        result = CliRunner().invoke(inspect, [str(directory)])
+    assert result.exit_code == 0, result.output

@@ -38,7 +38,7 @@ class Dashboard:
 
     async def __aenter__(self) -> "Dashboard":
         await self.kv.put("k", "v")
-        self.port = await self._listener.open("127.0.0.1", 0)
+        self.port = await self._listener.open(["127.0.0.1"], 0)
         self.url = f"http://127.0.0.1:{self.port}"
         self.anonymous_session = ClientSession()
         self.session = ClientSession(headers={"X-Dkv-Secret": QUOTED_SECRET})
