@@ -17,6 +17,8 @@
 Any other exception that escapes from `dkv` is a bug.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import IntEnum
 from typing import Any, Literal, NamedTuple
 
@@ -415,6 +417,10 @@ class Uncertain(RequestError):
     Read the key to find out. If the read does not show the write, the write can still be applied
     later. If the write was conditional on the key's revision (`expected`), you can safely repeat
     it with the same condition, because at most one of the two attempts can succeed.
+
+    A call that takes several requests, such as `delete_prefix`, also raises this if it fails after
+    it has changed something. The message then says how far it came, and `__cause__` is the error of
+    the request that failed.
     """
 
 
@@ -454,6 +460,30 @@ def request_error(code: Code, message: str, applied: Applied, leader: str = "") 
     if applied != "no":
         return Uncertain(code, message, applied, leader)
     return _CLASS_BY_CODE.get(code, Rejected)(code, message, applied, leader)
+
+
+@contextmanager
+def after_change(progress: str) -> Iterator[None]:
+    """Keep a failure in a later step of a call from claiming that the whole call had no effect.
+
+    Args:
+        progress: What the earlier steps have changed, such as "deleting 5 keys". If it is empty,
+            they have changed nothing, and errors pass unchanged.
+
+    Raises:
+        Uncertain: The block raised a `RequestError`, which becomes the cause and lends its code.
+    """
+    try:
+        yield
+    except RequestError as error:
+        if not progress:
+            raise
+        partial = Uncertain(
+            error.code, f"failed after {progress}: {error}", "unknown", error.leader
+        )
+        partial.name = error.name
+        partial.retry = error.retry
+        raise partial from error
 
 
 def parse_error(fields: dict[str, Any]) -> RequestError:

@@ -12,6 +12,7 @@ from dkv.errors import (
     DkvError,
     Invalid,
     LeaseLost,
+    Rejected,
     RequestError,
     Unavailable,
     Uncertain,
@@ -95,6 +96,8 @@ _EXIT_BY_ERROR_CODE = {
 
 def exit_code_for(error: DkvError) -> Exit:
     """Return the exit code for an exception from the library."""
+    if _is_partly_done(error):
+        return Exit.FAILED
     code = getattr(error, "code", None)
     if code in _EXIT_BY_ERROR_CODE and not isinstance(error, Uncertain):
         return _EXIT_BY_ERROR_CODE[code]
@@ -109,7 +112,12 @@ def to_command_error(error: DkvError) -> CommandError:
     message = str(error)
     is_outcome_unknown = isinstance(error, Uncertain) and error.applied == "unknown"
     # Some messages from the library already include this advice.
-    if is_outcome_unknown and "check whether" not in message:
+    if is_outcome_unknown and not _is_partly_done(error) and "check whether" not in message:
         hint = "Check whether the change took effect before you run the command again"
         message = join_sentences(message, hint)
     return CommandError(message, exit_code_for(error))
+
+
+def _is_partly_done(error: DkvError) -> bool:
+    """Return whether `after_change` raised the error for a step that certainly had no effect."""
+    return isinstance(error, Uncertain) and isinstance(error.__cause__, Rejected)

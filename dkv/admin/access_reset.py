@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from dkv.admin.revocations import revocation_expiry_s, send_revocation
 from dkv.client import Client
+from dkv.errors import after_change
 from dkv.host.clock import now_ms
 from dkv.kv.access import Access, Revocation, access_from_dict, reset_access
 from dkv.protocol import ops
@@ -117,9 +118,10 @@ def reset_cluster(
     # user could otherwise prevent every reset, by adding one each second.
     deletable = [entry for entry in plan.unrecorded if entry.timestamp_ms < caller.serial]
     kv.access.reset()
-    _reconcile_revocations(kv, caller, deletable, plan.missing)
-    kv.access.reset()  # A key whose revocation was missing may have added users until now.
-    remaining = fetch_reset_plan(kv, records)
+    with after_change("deleting the users and roles"):
+        _reconcile_revocations(kv, caller, deletable, plan.missing)
+        kv.access.reset()  # A key whose revocation was missing may have added users until now.
+        remaining = fetch_reset_plan(kv, records)
     if any(entry.timestamp_ms >= caller.serial for entry in remaining.unrecorded):
         raise AccessDeniedError(
             "users and roles were deleted, but some revocations remain, because deleting one needs "

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.client import Client, Code, RequestError, User
 from dkv.client.config.caller_identity import CallerIdentity, read_signed_certificate
+from dkv.errors import after_change
 from dkv.formatting.text import join_sentences
 from dkv.host.clock import now_ms
 from dkv.security.certificate import Certificate
@@ -194,7 +195,9 @@ def revoke_certificates(
             # The password is dated in the future, so the revocation would not cover it. Clear it.
             kv.access.set_password(name, "")
         _send_all(kv, records, caller.certificate)
-        if is_node and fetch_principal_status(kv, name).is_member:
+        with after_change(f"revoking the certificates of {name}"):
+            has_joined = is_node and fetch_principal_status(kv, name).is_member
+        if has_joined:
             message = f"{name} joined during the revocation, so it is still a cluster member"
             raise PreconditionError(f"{message}; run `dkvctl member remove {name}`")
     return RevocationResult(serial, keys, certificates, is_node)

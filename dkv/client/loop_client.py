@@ -113,8 +113,8 @@ class LoopClient(AsyncMethods):
 
     async def _call_batch(
         self, requests: Sequence[CallSpec[T]], timeout: float | None
-    ) -> Sequence[T]:
-        return await asyncio.gather(*(self._call(request, timeout) for request in requests))
+    ) -> Sequence[T | RequestError]:
+        return await asyncio.gather(*(self._try_call(request, timeout) for request in requests))
 
     def _create_retry_log(self, action: str) -> ClientRetryLog:
         """Return the log for a loop that retries `action` without a deadline."""

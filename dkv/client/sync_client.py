@@ -27,6 +27,7 @@ from dkv.client.engine.core import Engine, closed_error
 from dkv.client.engine.grouping import DoneCallback
 from dkv.client.pipeline import Pipeline
 from dkv.client.tracing import TRACING_API, active_spans
+from dkv.errors import RequestError
 from dkv.security.certificate import CLIENT_ROLES
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ class Client(SyncMethods):
     - `Unavailable` if no node could serve it before the timeout;
     - `Denied` if the certificate is not accepted or lacks a permission;
     - `Invalid` if an argument is malformed or exceeds a limit;
-    - `Uncertain` if a write may or may not have been applied.
+    - `Uncertain` if a write may or may not have been applied, or only in part.
 
     The first three are subclasses of `Rejected`, which means that the call had no effect.
 
@@ -348,10 +349,13 @@ class Client(SyncMethods):
                 background.refresh_leader()
         return request.parse(response)
 
-    def _call_batch(self, requests: Sequence[CallSpec[T]], timeout: float | None) -> Sequence[T]:
+    def _call_batch(
+        self, requests: Sequence[CallSpec[T]], timeout: float | None
+    ) -> Sequence[T | RequestError]:
         with self.pipeline() as pipeline:
-            pending = [pipeline._start(request, timeout) for request in requests]
-        return [result.result() for result in pending]
+            for request in requests:
+                pipeline._start(request, timeout)
+        return pipeline.results()
 
     def _begin(self, request: CallSpec[Any], done: DoneCallback) -> int:
         return self._driver.begin(request, self.timeout, done)

@@ -15,11 +15,11 @@ from enum import Enum, auto
 from dkv.admin.membership import preview
 from dkv.admin.monitoring.member_list import VOTING_ROLES, fetch_member_list, find_member
 from dkv.client import Client, RequestError
-from dkv.errors import Code
+from dkv.errors import Code, after_change
 from dkv.protocol import ops
 from dkv.protocol.results import LeaderTransferResult
 from dkv.protocol.status import MemberList, MemberReport
-from dkv.tool_errors import PreconditionError, UnreachableError
+from dkv.tool_errors import OutcomeUnknownError, PreconditionError
 
 NO_LEADER_CODES = (Code.NO_LEADER, Code.NOT_LEADER, Code.TIMEOUT, Code.BOOTSTRAPPING)
 
@@ -104,20 +104,21 @@ def replace_disk(
         The member's state, and the member list that showed it.
 
     Raises:
-        UnreachableError: No leader reported the member's state in time.
+        OutcomeUnknownError: No leader reported the member's state in time.
     """
     old_disk_id = require_member(member_list, name).disk_id
     client.execute(ops.MemberReplace(name=name))
-    for latest in _poll_members(client, _REPLACEMENT_TIMEOUT_S):
-        member = require_member(latest, name)
-        if member.disk_id != old_disk_id:
-            return DiskReplacement.JOINED, latest
-        # The leader clears `replaceable` if the member responds with its old disk.
-        if member.role in VOTING_ROLES and not member.replaceable:
-            return DiskReplacement.NOT_NEEDED, latest
-        if member.role in ("invited", "learner") or not member.alive:
-            return DiskReplacement.AWAITING_NODE, latest
-    raise UnreachableError(
+    with after_change(f"allowing {name} to rejoin"):
+        for latest in _poll_members(client, _REPLACEMENT_TIMEOUT_S):
+            member = require_member(latest, name)
+            if member.disk_id != old_disk_id:
+                return DiskReplacement.JOINED, latest
+            # The leader clears `replaceable` if the member responds with its old disk.
+            if member.role in VOTING_ROLES and not member.replaceable:
+                return DiskReplacement.NOT_NEEDED, latest
+            if member.role in ("invited", "learner") or not member.alive:
+                return DiskReplacement.AWAITING_NODE, latest
+    raise OutcomeUnknownError(
         f"timed out after {_REPLACEMENT_TIMEOUT_S:g}s waiting for the leader to report the state "
         f"of {name}; rerun the command"
     )
@@ -173,7 +174,8 @@ def transfer_leadership(client: Client, name: str, timeout_s: float) -> MemberLi
     transferee = LeaderTransferResult.from_wire(response.result).leader
     if transferee != before.leader:
         _wait_for_later_term(client, before.term, timeout_s)
-    after = fetch_member_list(client)
+    with after_change(f"transferring leadership to {transferee}"):
+        after = fetch_member_list(client)
     if after.leader != transferee:
         raise PreconditionError(
             f"leader transfer to {transferee} did not take effect; the leader is {after.leader}"

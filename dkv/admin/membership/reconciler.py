@@ -24,7 +24,7 @@ from dkv.admin.monitoring import health_rules
 from dkv.admin.monitoring.member_list import find_member, get_voters
 from dkv.admin.monitoring.member_probe import poll_member_list
 from dkv.client import Response
-from dkv.errors import Denied, Invalid, RequestError
+from dkv.errors import Denied, Invalid, RequestError, after_change
 from dkv.health import MemberHealth, quorum_problem
 from dkv.limits import MAX_MEMBERS
 from dkv.protocol import ops
@@ -143,6 +143,7 @@ class MembershipReconciler:
     """Plans and applies membership changes until the cluster has the desired members.
 
     Failed requests are retried, except that `Denied` and `Invalid` are raised immediately.
+    After a change, they are raised as `Uncertain`.
 
     Args:
         execute: Sends a request, like `Client.execute`.
@@ -174,6 +175,7 @@ class MembershipReconciler:
         self._sleep = sleep
         self._deadline_s = now_s() + timeout_s
         self._last_wait_reason = ""
+        self._progress = ""  # The last change that was made.
 
     def plan(self) -> Plan:
         """Wait for a leader with no uncommitted membership change, and return the plan.
@@ -190,7 +192,8 @@ class MembershipReconciler:
                     self._sleep,
                 )
             except (Denied, Invalid):
-                raise
+                with after_change(self._progress):
+                    raise
             except RequestError as error:
                 self._wait(f"cannot reach a leader ({error})", UnreachableError)
                 continue
@@ -203,7 +206,7 @@ class MembershipReconciler:
         """Apply changes until none remain, pausing while the plan would lose the quorum.
 
         Raises:
-            UnreachableError: The timeout expired while waiting for a leader.
+            UnreachableError: The timeout expired while waiting for a leader, before any change.
             PreconditionError: The timeout expired with changes remaining.
         """
         self._deadline_s = self._now_s() + self._timeout_s
@@ -211,7 +214,8 @@ class MembershipReconciler:
             try:
                 wait_reason = plan.problem or self._apply(plan.changes[0], plan.member_list)
             except (Denied, Invalid):
-                raise
+                with after_change(self._progress):
+                    raise
             except RequestError as error:
                 wait_reason = str(error)
             self._wait(wait_reason, PreconditionError)
@@ -237,6 +241,7 @@ class MembershipReconciler:
                 state = "and is catching up" if member.alive else "but is not responding"
                 return f"{name} has joined {state}"
         self._execute(ops.CLASSES[change.op].from_wire((change.op, name)))
+        self._progress = f"changing member {name}"
         self._log(change.step.description)
         return ""
 
@@ -244,6 +249,8 @@ class MembershipReconciler:
         """Raise `timeout_error` after the deadline. Otherwise pause, unless `reason` is empty."""
         if self._now_s() >= self._deadline_s:
             message = f"timed out after {self._timeout_s:g}s (rerun the command to resume)"
+            if self._progress:
+                timeout_error = PreconditionError  # `UnreachableError` says that nothing was done.
             raise timeout_error(f"{message}: {reason}" if reason else message)
         if reason not in ("", self._last_wait_reason):
             self._log(f"waiting: {reason}")

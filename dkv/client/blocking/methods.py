@@ -34,7 +34,7 @@ from dkv.client.results import (
     Written,
 )
 from dkv.client.txn import Compare, Do, Outcome
-from dkv.errors import Code, ConditionFailed, Invalid
+from dkv.errors import Code, ConditionFailed, Invalid, Rejected, RequestError, after_change
 from dkv.host.text import quote_key
 from dkv.limits import MAX_TXN_KEYS
 from dkv.protocol import ops
@@ -161,12 +161,16 @@ class SyncMethods(ABC):
 
         Returns:
             The number of deleted keys.
+
+        Raises:
+            Uncertain: Some keys may have been deleted. Repeat the call to delete the rest.
         """
         op = ops.DeleteRange(as_bytes(start), as_bytes(end))
         total = 0
         has_more = True
         while has_more:
-            response = self.execute(op, timeout=timeout)
+            with after_change(f"deleting {total:,} of the keys" if total else ""):
+                response = self.execute(op, timeout=timeout)
             batch = DeleteRangeResult.from_wire(response.result)
             total += batch.deleted
             has_more = batch.more
@@ -181,6 +185,9 @@ class SyncMethods(ABC):
 
         Returns:
             The number of deleted keys.
+
+        Raises:
+            Uncertain: Some keys may have been deleted. Repeat the call to delete the rest.
         """
         return self.delete_range(prefix, end_of_prefix(as_bytes(prefix)), timeout=timeout)
 
@@ -517,7 +524,8 @@ class SyncMethods(ABC):
 
         Raises:
             Compacted: The revision has been compacted.
-            ConditionFailed: A key changed concurrently. Earlier batches remain applied.
+            ConditionFailed: A key changed concurrently, and nothing was reverted.
+            Uncertain: Some keys may have been reverted. Repeat the call to revert the rest.
         """
         changes = [
             change
@@ -526,14 +534,14 @@ class SyncMethods(ABC):
         ]
         count = 0
         while count < len(changes):
-            outcome = self._call(txn.revert(changes, start=count), timeout)
-            if not outcome:
-                message = (
-                    f"reverted only {count} of {len(changes)} keys under {quote_key(prefix)} "
-                    "because another client modified a key at the same time; retry to revert the "
-                    "rest"
-                )
-                raise ConditionFailed(Code.CONDITION_FAILED, message)
+            with after_change(f"reverting {count:,} of {len(changes):,} keys" if count else ""):
+                outcome = self._call(txn.revert(changes, start=count), timeout)
+                if not outcome:
+                    raise ConditionFailed(
+                        Code.CONDITION_FAILED,
+                        f"another client modified a key under {quote_key(prefix)} during the "
+                        "revert; check its value and retry",
+                    )
             count += len(outcome.results)
         return count
 
@@ -722,9 +730,17 @@ class SyncMethods(ABC):
                 return
             token = page.token
 
-    def _call_batch(self, requests: Sequence[CallSpec[T]], timeout: float | None) -> Sequence[T]:
-        """Execute several calls and return their results. Subclasses batch them into a message."""
-        return [self._call(request, timeout) for request in requests]
+    def _call_batch(
+        self, requests: Sequence[CallSpec[T]], timeout: float | None
+    ) -> Sequence[T | RequestError]:
+        """Return the results or errors of several calls. Subclasses batch them into a message."""
+        return [self._try_call(request, timeout) for request in requests]
+
+    def _try_call(self, request: CallSpec[T], timeout: float | None) -> T | RequestError:
+        try:
+            return self._call(request, timeout)
+        except RequestError as error:
+            return error
 
     @abstractmethod
     def _call(self, request: CallSpec[T], timeout: float | None = None) -> T:
@@ -769,6 +785,7 @@ class AccessControl:
         Raises:
             Denied: The client is not an admin.
             Invalid: No prefix was given, or the rules would become too large.
+            Uncertain: Some prefixes may have been granted. Repeat the call to grant the rest.
         """
         changes = calls.grant_prefixes(name, read, write)
         if not changes:
@@ -776,7 +793,13 @@ class AccessControl:
                 Code.BAD_REQUEST,
                 "no prefixes to grant; pass at least one in the `read` or `write` argument",
             )
-        return any(self._kv._call_batch(changes, timeout))
+        results = self._kv._call_batch(changes, timeout)
+        count = results.count(True)
+        if errors := [result for result in results if isinstance(result, RequestError)]:
+            with after_change(f"granting {count} of {len(changes)} prefixes" if count else ""):
+                # A rejection must not hide that another request may have been applied.
+                raise min(errors, key=lambda error: isinstance(error, Rejected))
+        return count > 0
 
     def remove(
         self, name: str, prefixes: Prefixes | None = None, *, timeout: float | None = None
@@ -793,12 +816,14 @@ class AccessControl:
 
         Raises:
             Denied: The client is not an admin.
+            Uncertain: Some prefixes may have been removed. Repeat the call to remove the rest.
         """
-        changed = False
+        count = 0
         for call in calls.remove_prefixes(name, prefixes):
-            with suppress(ConditionFailed):
-                changed |= self._kv._call(call, timeout)
-        return changed
+            progress = f"removing {count} of the prefixes" if count else ""
+            with after_change(progress), suppress(ConditionFailed):
+                count += self._kv._call(call, timeout)
+        return count > 0
 
     def revoke(
         self,

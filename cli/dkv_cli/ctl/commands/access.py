@@ -11,6 +11,7 @@ from dkv.admin.access_rules import (
 )
 from dkv.client import AccessList, RangePermission, Revocation, User
 from dkv.client.config.caller_identity import load_caller_identity
+from dkv.errors import after_change
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import format_timestamp
 from dkv.host.text import quote_key
@@ -94,7 +95,8 @@ def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefi
     with global_options.client() as client:
         before = client.access.rules(consistency="linearizable")
         changed = client.access.grant(name, read=read, write=write)
-        after = client.access.rules(consistency="linearizable")
+        with after_change("granting the prefixes" if changed else ""):
+            after = client.access.rules(consistency="linearizable")
     print_user_access(global_options, after, name, changed)
     wider_roles = {
         role
@@ -126,7 +128,8 @@ def remove(global_options: GlobalOptions, name: str, prefixes: Prefixes) -> None
     with global_options.client() as client:
         _require_granted(read_all_rules(client, "removing permissions"), name, prefixes)
         changed = client.access.remove(name, prefixes or None)
-        rules = client.access.rules(consistency="linearizable")
+        with after_change("removing the prefixes" if changed else ""):
+            rules = client.access.rules(consistency="linearizable")
     print_user_access(global_options, rules, name, changed)
     print_remaining_certificate_role(global_options, rules, name)
 

@@ -4,6 +4,7 @@ import click
 
 from dkv.admin.access_rules import find_user, role_permissions
 from dkv.client.config.caller_identity import load_caller_identity
+from dkv.errors import after_change
 from dkv.ids import check_user_name
 from dkv.kv.access import format_range
 from dkv.protocol.ranges import end_of_prefix
@@ -75,7 +76,8 @@ def grant(
     end = _range_end(key, end, prefix)
     with global_options.client() as client:
         changed = client.access.role_grant(role, key, end, write=write)
-        permissions = role_permissions(client.access.rules(consistency="linearizable"), role)
+        with after_change("granting the permission" if changed else ""):
+            permissions = role_permissions(client.access.rules(consistency="linearizable"), role)
     may_write = any(row.write and (row.start, row.end) == (key, end) for row in permissions)
     mode = "write" if may_write else "read"
     _print_change(global_options, role, changed, f"may {mode} {format_range(key, end)}")
@@ -114,10 +116,12 @@ def assign(global_options: GlobalOptions, role: str, user: str) -> None:
     with global_options.client() as client:
         rules = read_all_rules(client, "assigning a role")
         require_roles(rules, [role])
-        if find_user(rules, user) is None:
+        is_new = find_user(rules, user) is None
+        if is_new:
             client.access.user_add(user)
             print_note(f"Created user {user}.")
-        changed = client.access.assign(user, role)
+        with after_change(f"creating user {user}" if is_new else ""):
+            changed = client.access.assign(user, role)
     _print_change(global_options, role, changed, f"assigned to {user}")
 
 
@@ -129,7 +133,8 @@ def unassign(global_options: GlobalOptions, role: str, user: str) -> None:
     """Take a role from a user."""
     with global_options.client() as client:
         changed = client.access.unassign(user, role)
-        rules = client.access.rules(consistency="linearizable")
+        with after_change(f"taking the role from {user}" if changed else ""):
+            rules = client.access.rules(consistency="linearizable")
     _print_change(global_options, role, changed, f"taken from {user}")
     print_remaining_certificate_role(global_options, rules, user)
 

@@ -6,6 +6,7 @@ import click
 
 from dkv.admin.access_rules import find_user
 from dkv.client import AccessList
+from dkv.errors import after_change
 from dkv.limits import MAX_PASSWORD_BYTES
 from dkv_cli.ctl.commands.access_shared import (
     name_argument,
@@ -66,9 +67,10 @@ def add(
             )
         require_roles(rules, roles)
         client.access.user_add(name, _read_and_hash_password() if password else "")
-        for role in roles:
-            client.access.assign(name, role)
-        rules = client.access.rules(consistency="linearizable")
+        with after_change(f"creating user {name}"):
+            for role in roles:
+                client.access.assign(name, role)
+            rules = client.access.rules(consistency="linearizable")
     print_note(f"Created user {name}.")
     print_user_access(global_options, rules, name, changed=True)
     _warn_if_insecure(global_options)

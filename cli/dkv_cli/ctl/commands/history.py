@@ -7,10 +7,10 @@ from itertools import islice
 import click
 
 from dkv.admin.revert import plan_key_revert, plan_prefix_revert
-from dkv.client import Client, ConditionFailed, Denied, Item, Rejected
+from dkv.client import Client, Item
 from dkv.formatting.items import event_to_json, format_event_value, item_to_json
 from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import escape, format_count, format_lease_id, join_sentences
+from dkv.formatting.text import escape, format_count, format_lease_id
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows
@@ -157,13 +157,7 @@ def _revert_key(
 
 def _revert_prefix(output_format: str, client: Client, prefix: bytes, revision: int) -> None:
     undo_revision = client.page(prefix, limit=1, keys_only=True).revision
-    try:
-        count = client.revert_prefix(prefix, revision)
-    except (Denied, ConditionFailed):  # ConditionFailed reports how many keys were reverted.
-        raise
-    except Rejected as error:  # Only the last batch was rejected; earlier ones stay applied.
-        hint = "Some keys may already have been reverted; use --dry-run to see which remain"
-        raise CommandError(join_sentences(str(error), hint), Exit.FAILED) from None
+    count = client.revert_prefix(prefix, revision)
     message = (
         f"reverted {format_count(count, 'key')} to revision {revision}; to undo this, revert to "
         f"revision {undo_revision}"

@@ -7,16 +7,13 @@ from typing import Any
 
 import click
 
-from dkv.client import Client, Uncertain
+from dkv.client import Client
 from dkv.client.lock_contenders import parse_lock_name
 from dkv.errors import RequestError
 from dkv.formatting.items import item_to_json
 from dkv.formatting.text import escape, format_count, format_lease_id
 from dkv.host.files import input_name, open_input
 from dkv.limits import MIB
-from dkv.protocol import ops
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.results import DeleteRangeResult
 from dkv_cli.ctl.argument_parsing import NegativeNumberCommand
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
@@ -232,7 +229,9 @@ def delete(
         )
     with global_options.client() as client:
         if prefix:
-            count = _delete_prefix(client, key, yes)
+            if not yes:
+                _confirm_deletion(client.count(key), key)
+            count = client.delete_prefix(key)
         else:
             count = client.delete(key, expected=if_revision).count
     if not count and not prefix:
@@ -242,28 +241,6 @@ def delete(
         {"deleted": count},
         f"deleted {format_count(count, 'key')}" if prefix else f"{escape(key)}  deleted",
     )
-
-
-def _delete_prefix(client: Client, prefix: bytes, yes: bool) -> int:
-    if not yes:
-        _confirm_deletion(client.count(prefix), prefix)
-    # Unlike `Client.delete_prefix`, this loop can report how far it came.
-    op = ops.DeleteRange(prefix, end_of_prefix(prefix))
-    deleted_count = 0
-    has_more = True
-    while has_more:
-        try:
-            batch = DeleteRangeResult.from_wire(client.execute(op).result)
-        except RequestError as error:
-            if not deleted_count:
-                raise
-            exit_code = Exit.OUTCOME_UNKNOWN if isinstance(error, Uncertain) else Exit.FAILED
-            raise CommandError(
-                f"failed after deleting {format_count(deleted_count, 'key')}: {error}", exit_code
-            ) from None
-        deleted_count += batch.deleted
-        has_more = batch.more
-    return deleted_count
 
 
 def _confirm_deletion(count: int, prefix: bytes) -> None:

@@ -30,6 +30,7 @@ from dkv.admin.monitoring.member_list import (
 )
 from dkv.admin.monitoring.member_probe import probe_members, send_probe_write
 from dkv.client import Client, RequestError
+from dkv.errors import after_change
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import format_count
 from dkv.ids import check_name, parse_address
@@ -204,7 +205,8 @@ def add(
             learner=learner,
         )
         _print_next_step(member_list, name, peer_address)
-        _wait_for_role(client, name, "learner" if learner else "voter", timeout_s)
+        with after_change(f"adding {name}"):
+            _wait_for_role(client, name, "learner" if learner else "voter", timeout_s)
 
 
 def _print_next_step(member_list: MemberList, name: str, peer_address: str) -> None:
@@ -451,7 +453,8 @@ def replace(
         if old == new:
             _replace_disk(client, member_list, old, peer_address, timeout_s)
             return
-        if not is_voter(member_list, new):
+        is_new_voter = not is_voter(member_list, new)
+        if is_new_voter:
             member_list = changes.invite_member(
                 client,
                 member_list,
@@ -461,8 +464,10 @@ def replace(
                 learner=False,
             )
             _print_next_step(member_list, new, peer_address)
-            _wait_for_role(client, new, "voter", timeout_s)
-    _remove(global_options, old, force=force, dry_run=False)
+            with after_change(f"adding {new}"):
+                _wait_for_role(client, new, "voter", timeout_s)
+    with after_change(f"making {new} a voter" if is_new_voter else ""):
+        _remove(global_options, old, force=force, dry_run=False)
 
 
 def _replace_disk(
@@ -477,7 +482,8 @@ def _replace_disk(
         return
     if state is DiskReplacement.AWAITING_NODE:
         _print_next_step(member_list, name, peer_address)
-    _wait_for_role(client, name, "voter", timeout_s)
+    with after_change(f"allowing {name} to rejoin"):
+        _wait_for_role(client, name, "voter", timeout_s)
 
 
 def _print_preview(

@@ -9,11 +9,13 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.client import Client, ConditionFailed
+from dkv.client import Client, ConditionFailed, Response, Unavailable, Uncertain
+from dkv.errors import Code
 from dkv.limits import DEFAULT_LIST_LIMIT, MAX_KEY_BYTES
 from dkv.protocol.status import NodeStatus, StateMachineStatus
 from dkv.testing import MemoryCluster
@@ -450,3 +452,24 @@ def test_lock_timeout_is_explained(ctl: Ctl, monkeypatch: pytest.MonkeyPatch) ->
 def test_snapshot_inspect_confirms_the_checksum(ctl: Ctl, tmp_path: Path) -> None:
     (tmp_path / "backup").write_bytes(BACKUP)
     assert ctl.lines(f"snapshot inspect {tmp_path}/backup")[-1] == "Checksum OK"
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [
+        (Unavailable(Code.DISK_LOW, "disk is full"), Exit.FAILED),
+        (Uncertain(Code.TIMEOUT, "timed out", "unknown"), Exit.OUTCOME_UNKNOWN),
+    ],
+)
+def test_partial_delete_says_how_far_it_came(ctl: Ctl, error: Exception, code: Exit) -> None:
+    with patch.object(Client, "execute", side_effect=[Response((5, True), revision=1), error]):
+        assert (
+            "failed after deleting 5 of the keys" in ctl.run("delete a --prefix --yes", code).stderr
+        )
+
+
+@pytest.mark.parametrize("line", ["user add app --role reader", "role assign reader app"])
+def test_failure_after_creating_a_user_is_a_partial_success(ctl: Ctl, line: str) -> None:
+    error = Unavailable(Code.NO_LEADER, "no leader")
+    with patch.object(type(ctl.kv.access), "assign", side_effect=error):
+        assert "failed after creating user app" in ctl.run(f"access {line}", Exit.FAILED).stderr

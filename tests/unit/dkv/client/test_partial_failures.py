@@ -1,0 +1,93 @@
+"""A call that takes several requests is rejected only if none of them has changed anything."""
+
+import asyncio
+from collections.abc import Callable
+from unittest.mock import Mock, patch
+
+import pytest
+
+from dkv.client import (
+    AsyncClient,
+    Client,
+    Difference,
+    Item,
+    RequestError,
+    Response,
+    Unavailable,
+    Uncertain,
+)
+from dkv.errors import Code, ConditionFailed
+from dkv.testing import MemoryCluster
+
+DISK_LOW = Unavailable(Code.DISK_LOW, "disk is full")
+
+
+def failure_of(call: Callable[[Client], object], *outcomes: object) -> RequestError:
+    """Return the error of a call whose requests have these results or errors."""
+    with (
+        Client("n1:3000", insecure=True) as kv,
+        patch.object(kv, "_call", side_effect=outcomes),
+        pytest.raises(RequestError) as caught,
+    ):
+        call(kv)
+    return caught.value
+
+
+def assert_partial(error: RequestError, code: Code, progress: str) -> None:
+    assert (type(error), error.applied, error.code) == (Uncertain, "unknown", code)
+    assert str(error).startswith(f"failed after {progress}: ")
+
+
+def batch(deleted: int) -> Response:
+    return Response((deleted, True), revision=1)
+
+
+def test_delete_reports_its_earlier_batches() -> None:
+    error = failure_of(lambda kv: kv.delete_prefix("a"), batch(1_000), batch(3), DISK_LOW)
+    assert_partial(error, Code.DISK_LOW, "deleting 1,003 of the keys")
+    assert error.__cause__ is DISK_LOW
+
+
+def test_delete_that_has_changed_nothing_is_rejected() -> None:
+    assert failure_of(lambda kv: kv.delete_prefix("a"), batch(0), DISK_LOW) is DISK_LOW
+
+
+def revert_two_keys(kv: Client) -> None:
+    changes = [Difference(None, Mock(Item, key=key, lease=0)) for key in (b"a1", b"a2")]
+    with patch.object(kv, "_diff", return_value=changes), patch("dkv.client.txn.revert"):
+        kv.revert_prefix("a", 1)
+
+
+@pytest.mark.parametrize(
+    ("second", "code"), [(DISK_LOW, Code.DISK_LOW), (False, Code.CONDITION_FAILED)]
+)
+def test_revert_reports_its_earlier_batches(second: object, code: Code) -> None:
+    error = failure_of(revert_two_keys, Mock(results=[None]), second)
+    assert_partial(error, code, "reverting 1 of 2 keys")
+
+
+def test_revert_that_has_changed_nothing_is_rejected() -> None:
+    assert isinstance(failure_of(revert_two_keys, False), ConditionFailed)
+
+
+def test_removal_reports_its_earlier_prefixes() -> None:
+    error = failure_of(lambda kv: kv.access.remove("app", ["a", "b"]), True, DISK_LOW)
+    assert_partial(error, Code.DISK_LOW, "removing 1 of the prefixes")
+
+
+def test_grant_reports_the_prefixes_that_it_has_granted() -> None:
+    with MemoryCluster() as cluster, pytest.raises(RequestError) as caught:
+        cluster.client().access.grant("app", read=["a" * 100_000, "b"])
+    assert_partial(caught.value, caught.value.code, "granting 1 of 2 prefixes")
+
+
+def test_rejected_grant_does_not_hide_an_uncertain_one() -> None:
+    timeout = Uncertain(Code.TIMEOUT, "timed out", "unknown")
+
+    async def grant() -> None:
+        async with AsyncClient("n1:3000", insecure=True) as kv:
+            with patch.object(kv, "_call", side_effect=[DISK_LOW, timeout]):
+                await kv.access.grant("app", read=["a", "b"])
+
+    with pytest.raises(Uncertain):
+        asyncio.run(grant())
