@@ -325,18 +325,34 @@ class NodeCredentials:
 
 
 def _check_next_trust(old: Trust | None, new: Trust | None, path: Path) -> None:
-    """Refuse a trust file that would cut this node off, or bring a retired CA back."""
+    """Refuse a trust file that would cut off this node or its clients, or bring back an old CA."""
     assert old is not None
     assert new is not None
     if new.domain != old.domain:
         raise CertificateError(f"{path} comes from a different CA directory; copy this cluster's")
-    if new.generation < old.generation:
+    expiries = {authority.key: authority.not_after for authority in old.authorities}
+    undoes_renewal = any(ca.not_after < expiries.get(ca.key, 0) for ca in new.authorities)
+    if new.generation < old.generation or undoes_renewal:
         raise CertificateError(f"{path} is older than the loaded trust file; copy the current one")
     if set(new.authority_keys).isdisjoint(old.authority_keys):
         raise CertificateError(
             f"{path} has no CA in common with the loaded trust file; if this node has missed a CA "
             "rotation, restart it"
         )
+    if _has_forked(old, new):
+        raise CertificateError(
+            f"{path} does not succeed the loaded trust file, so it comes from an outdated copy of "
+            "the CA directory; use the directory that the loaded file came from"
+        )
+
+
+def _has_forked(old: Trust, new: Trust) -> bool:
+    """Return whether no steps of one CA directory lead from `old` to a `new` with a common CA."""
+    if new.generation > old.generation:
+        return old.authority_keys[0] not in new.authority_keys  # A rotation retires the older CA.
+    # Within a generation, the CAs are fixed, and no server key is removed.
+    has_lost_key = not set(old.server_keys) <= set(new.server_keys)
+    return new.authority_keys != old.authority_keys or has_lost_key
 
 
 def _check_next_key(old: Certificate | None, new: Certificate | None, path: Path) -> None:

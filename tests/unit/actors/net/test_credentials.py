@@ -192,3 +192,38 @@ def test_an_expired_certificate_admits_no_new_member_but_its_key_stays_known(
     # `peers` has only the nodes with a valid certificate, and `public` also the expired ones.
     assert sorted(keys.peers.values()) == ["n1", "n2"]
     assert sorted(file.name for file in keys.public.nodes) == ["n1", "n2", "n3"]
+
+
+def test_trust_file_of_an_outdated_directory_is_refused(
+    certs: NodeCertificates, tmp_path: Path
+) -> None:
+    """A rotation is started again in a backup from before the step start."""
+    backup = NodeCertificates(shutil.copytree(certs.path, tmp_path / "backup"))
+    certs.rotate("start")
+    certs.credentials.reload()
+    backup.rotate("start")
+    shutil.copy(backup.path / "trust", certs.path)
+    certs.check_reload_fails("outdated copy of the CA directory")
+
+
+def test_later_trust_file_must_keep_the_newest_ca(certs: NodeCertificates) -> None:
+    first = load_trust(certs.path / "trust")
+    certs.rotate("start")
+    certs.credentials.reload()
+    (certs.path / "trust").write_bytes(first._replace(generation=3).text)
+    certs.check_reload_fails("does not succeed")
+
+
+def test_trust_file_must_keep_the_server_key(certs: NodeCertificates) -> None:
+    trust = load_trust(certs.path / "trust")
+    (certs.path / "trust").write_bytes(trust._replace(server_certificates=()).text)
+    certs.check_reload_fails("does not succeed")
+
+
+def test_trust_file_from_before_a_renewal_of_the_ca_is_refused(certs: NodeCertificates) -> None:
+    before = load_trust(certs.path / "trust")
+    with certs.open(before.authorities[0].not_after - DAY_S) as directory:
+        assert directory.ensure_authority(1, lambda: None) == "renewed"
+    certs.credentials.reload()
+    (certs.path / "trust").write_bytes(before.text)
+    certs.check_reload_fails("is older")
