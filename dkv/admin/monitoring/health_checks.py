@@ -17,6 +17,7 @@ from dkv.admin.monitoring.health_rules import problem_seen_by_leader
 from dkv.admin.monitoring.member_list import Quorum, get_voters, unknown_member_problem
 from dkv.admin.monitoring.node_set import client_address, find_unreachable
 from dkv.client import Client, Denied
+from dkv.formatting.text import format_size
 from dkv.health import (
     PROBE_KEY,
     MemberHealth,
@@ -24,7 +25,7 @@ from dkv.health import (
     read_problem,
     write_problems,
 )
-from dkv.protocol.status import MemberList, MemberReport
+from dkv.protocol.status import MemberList, MemberReport, NodeStatus
 from dkv.tool_errors import NotFoundError, UnhealthyError
 
 _NODE_TIMEOUT_S = 2.0
@@ -79,8 +80,18 @@ def check_readiness(client: Client) -> None:
         client.access.rules(consistency="linearizable")
 
 
-def check_may_stop(member_list: MemberList, names: Set[str]) -> ClusterHealth:
-    """Check that a majority of the voters could persist writes if the named members stopped.
+def check_may_stop(
+    member_list: MemberList, names: Set[str], statuses: Sequence[NodeStatus] = ()
+) -> ClusterHealth:
+    """Check that the cluster would accept writes if the named members stopped.
+
+    A majority of the voters must be able to persist them. And since the leader's quota applies, the
+    live data must fit the quota of every remaining voter, any of which may become the leader.
+
+    Args:
+        member_list: The leader's member list.
+        names: The members to stop.
+        statuses: The result of `fetch_statuses`. A voter without a status gets a warning.
 
     Raises:
         NotFoundError: A name does not belong to a member.
@@ -91,10 +102,30 @@ def check_may_stop(member_list: MemberList, names: Set[str]) -> ClusterHealth:
     voters = get_voters(member_list)
     running_voters = {name: health for name, health in voters.items() if name not in names}
     quorum = Quorum.from_voters(dict.fromkeys(voters, MemberHealth(alive=False)) | running_voters)
-    if quorum.margin >= 0:  # The healthy voters are still a majority.
-        return ClusterHealth(quorum, problems=[])
-    summary = f"it is not safe to stop {', '.join(sorted(names))}: the cluster would lose quorum"
-    return ClusterHealth(quorum, [summary, *write_problems(running_voters)])
+    refusal = f"it is not safe to stop {', '.join(sorted(names))}"
+    if quorum.margin < 0:
+        summary = f"{refusal}: the cluster would lose quorum"
+        return ClusterHealth(quorum, [summary, *write_problems(running_voters)])
+    live_bytes = max((status.state_machine.live_bytes for status in statuses), default=0)
+    quotas = {status.node.name: status.state_machine.quota_bytes for status in statuses}
+    problems = []
+    warnings = []
+    for name in running_voters:
+        if name not in quotas:
+            warnings.append(f"cannot check the storage quota of {name}, which did not respond")
+        elif 0 < quotas[name] <= live_bytes:
+            usage = f"{format_size(live_bytes)} of {format_size(quotas[name])}"
+            problems.append(f"the live data exceeds the storage quota of {name} ({usage})")
+    if problems:
+        summary = f"{refusal}: the next leader may reject writes"
+        problems = [summary, *problems, "delete keys or raise --quota"]
+    return ClusterHealth(quorum, problems, warnings)
+
+
+def fetch_statuses(member_list: MemberList, client_options: dict[str, Any]) -> list[NodeStatus]:
+    """Return the status of each live member that responds to this machine."""
+    reports = _query_members(client_options, [m for m in member_list.members if m.alive])
+    return [report.status for report in reports if report.status]
 
 
 def check_cluster(member_list: MemberList, client_options: dict[str, Any]) -> ClusterHealth:

@@ -28,8 +28,8 @@ from dkv_cli.output import print_note, print_result
     "--may-stop",
     multiple=True,
     metavar="NAME",
-    help="Check whether this member can be stopped without losing quorum, for example before "
-    "maintenance. Can be repeated.",
+    help="Check whether this member can be stopped without losing quorum or exceeding a remaining "
+    "voter's quota, for example before maintenance. Can be repeated.",
 )
 @click.pass_obj
 def health(
@@ -60,7 +60,9 @@ def health(
                 print_result(output_format, {"ready": True}, "Node is ready")
             elif may_stop:
                 member_list = probe_members(client, client_options)
-                problems = _report_may_stop(output_format, member_list, set(may_stop))
+                problems = _report_may_stop(
+                    output_format, member_list, set(may_stop), client_options
+                )
             else:
                 member_list = probe_members(client, client_options)
                 problems = _report_cluster(output_format, member_list, client_options)
@@ -73,12 +75,14 @@ def health(
         raise CommandError("; ".join(problems), Exit.UNHEALTHY)
 
 
-def _report_may_stop(output_format: str, member_list: MemberList, names: set[str]) -> list[str]:
+def _report_may_stop(
+    output_format: str, member_list: MemberList, names: set[str], client_options: dict[str, Any]
+) -> list[str]:
     """Print the quorum without the named members, and return the problems."""
-    # The quorum's margin is the number of healthy voters beyond a majority.
-    quorum, problems, _warnings = health_checks.check_may_stop(member_list, names)
+    statuses = health_checks.fetch_statuses(member_list, client_options)
+    quorum, problems, warnings = health_checks.check_may_stop(member_list, names, statuses)
     record = {
-        "may_stop": quorum.margin >= 0,
+        "may_stop": not problems,
         "voters": quorum.voter_count,
         "healthy": quorum.healthy_count,
         "quorum": quorum.majority,
@@ -88,6 +92,8 @@ def _report_may_stop(output_format: str, member_list: MemberList, names: set[str
         f"voters would be healthy; quorum requires {quorum.majority}"
     )
     print_result(output_format, record, message)
+    for warning in warnings:
+        print_note(f"warning: {warning}")
     return problems
 
 
