@@ -24,7 +24,7 @@ GROUPS := test docs dev plots release build
 .PHONY: help run test ci nightly nightly-parts sim mutants chaos check certs format clean
 .PHONY: compose-up compose-restore compose-rotate compose-down kubernetes-yaml
 .PHONY: bindings docs docs-serve docs-tables screenshots
-.PHONY: bench bench-check bench-scale bench-tail bench-backup bench-api-server bench-plots wheel
+.PHONY: bench bench-check bench-scale bench-tail bench-backup bench-links bench-api-server bench-plots wheel
 .PHONY: check-docs check-types check-workflows packages pins proto
 
 FROM ?= 1
@@ -129,6 +129,9 @@ bench-tail: $(INSTALLED)-runtime  ## Measure tail latency under steady load, and
 
 bench-backup: $(INSTALLED)-test  ## Measure continuous backup: lost writes, throughput and restore time (BENCH="--parts …").
 	@$(BIN)/python -m benchmarks.backup $(if $(ROUNDS),--rounds $(ROUNDS)) $(BENCH)
+
+bench-links: $(INSTALLED)-test  ## Run dkv and etcd on slow and distant links; needs root (12 minutes): BENCH="--rates 10 …".
+	@$(BIN)/python -m benchmarks.links $(if $(ROUNDS),--rounds $(ROUNDS)) $(BENCH)
 
 bench-api-server: $(INSTALLED)-test  ## Run a Kubernetes API server from KUBE_BIN=… on dkv and on etcd (BENCH="--pods …").
 	@$(BIN)/python -m benchmarks.api_server $(BENCH)

@@ -7,6 +7,7 @@ These modules are the commands behind the Makefile's targets:
     scale      `make bench-scale`: cost by data size, cluster size and connections
     tail       `make bench-tail`: tail latency
     backup     `make bench-backup`: data loss, cost and restore time of continuous backup
+    links      `make bench-links`: dkv and etcd on slow and distant links
     api_server `make bench-api-server`: a Kubernetes API server on dkv and on etcd
     plots      `make bench-plots`: charts of the results
 

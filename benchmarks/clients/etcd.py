@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 
@@ -31,13 +31,8 @@ from dkv.etcd.proto.methods import METHODS
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
-# One self-signed certificate serves as the CA, and identifies the nodes and the clients.
-_CREATE_CERTIFICATE = (
-    "openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",
-    "-subj", "/CN=bench", "-addext", "subjectAltName=IP:127.0.0.1",
-    "-keyout", "key", "-out", "cert",
-)  # fmt: skip
-_TLS_OPTIONS = (
+# The files are those of `create_certificate`.
+TLS_OPTIONS = (
     "--cert-file=cert", "--key-file=key", "--trusted-ca-file=cert", "--client-cert-auth",
     "--peer-cert-file=cert", "--peer-key-file=key", "--peer-trusted-ca-file=cert",
     "--peer-client-cert-auth",
@@ -45,12 +40,29 @@ _TLS_OPTIONS = (
 # These match dkv's defaults. With its own, etcd would take twice as long to fail over.
 _ELECTION_OPTIONS = ("--election-timeout=500", "--pre-vote")
 # Without a pool of its own, a channel would share its connection with all other clients.
-_CHANNEL_OPTIONS = (("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0))
+CHANNEL_OPTIONS = (("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0))
 _FAILOVER_ATTEMPT_S = 0.1
 _LOCK_LEASE = pb.LeaseGrantRequest(TTL=24 * 3_600)  # It must not expire during a later run.
 
 
-class _Stubs:
+def create_certificate(directory: Path, hosts: Iterable[str]) -> grpc.ChannelCredentials:
+    """Write the files `cert` and `key` for these IP addresses, and return a client's credentials.
+
+    One self-signed certificate serves as the CA, and identifies the nodes and the clients.
+    """
+    names = ",".join(f"IP:{host}" for host in hosts)
+    command = (
+        "openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",
+        "-subj", "/CN=bench", "-addext", f"subjectAltName={names}",
+        "-keyout", "key", "-out", "cert",
+    )  # fmt: skip
+    subprocess.run(command, cwd=directory, check=True, capture_output=True)
+    certificate = (directory / "cert").read_bytes()
+    key = (directory / "key").read_bytes()
+    return grpc.ssl_channel_credentials(certificate, key, certificate)
+
+
+class Stubs:
     """The methods of etcd's API on a blocking or an asyncio channel."""
 
     def __init__(self, channel: grpc.Channel | grpc.aio.Channel) -> None:
@@ -87,7 +99,7 @@ def _build_compare_and_swap(key: bytes, revision: int, value: bytes) -> pb.TxnRe
 
 
 class EtcdClient:
-    def __init__(self, leader: _Stubs, followers: list[_Stubs]) -> None:
+    def __init__(self, leader: Stubs, followers: list[Stubs]) -> None:
         self._stubs = leader
         self._fallbacks = deque(followers)
         self._lock_lease = 0
@@ -144,7 +156,7 @@ class EtcdClient:
 
 
 class AsyncEtcdClient:
-    def __init__(self, stubs: _Stubs) -> None:
+    def __init__(self, stubs: Stubs) -> None:
         self._stubs = stubs
         self._lock_lease = 0
 
@@ -218,7 +230,7 @@ class AsyncEtcdClient:
 
 class EtcdStore:
     def __init__(self, directory: Path, size: int = 3, options: Sequence[str] = ()) -> None:
-        self._options = [*_TLS_OPTIONS, *_ELECTION_OPTIONS, *options]
+        self._options = [*TLS_OPTIONS, *_ELECTION_OPTIONS, *options]
         self._processes = Processes(directory)
         self._addresses: dict[str, str] = {}
         self._peer_urls: dict[str, str] = {}
@@ -226,10 +238,7 @@ class EtcdStore:
             client_port, peer_port = free_ports(2)
             self._addresses[f"n{number}"] = f"127.0.0.1:{client_port}"
             self._peer_urls[f"n{number}"] = f"https://127.0.0.1:{peer_port}"
-        subprocess.run(_CREATE_CERTIFICATE, cwd=directory, check=True, capture_output=True)
-        certificate = (directory / "cert").read_bytes()
-        key = (directory / "key").read_bytes()
-        self._credentials = grpc.ssl_channel_credentials(certificate, key, certificate)
+        self._credentials = create_certificate(directory, ["127.0.0.1"])
 
     @staticmethod
     def missing_packages() -> list[str]:
@@ -272,17 +281,17 @@ class EtcdStore:
     @asynccontextmanager
     async def connect_async(self, node: str | None = None) -> AsyncIterator[AsyncEtcdClient]:
         address = self._addresses[node or self.leader()]
-        async with grpc.aio.secure_channel(address, self._credentials, _CHANNEL_OPTIONS) as channel:
-            yield AsyncEtcdClient(_Stubs(channel))
+        async with grpc.aio.secure_channel(address, self._credentials, CHANNEL_OPTIONS) as channel:
+            yield AsyncEtcdClient(Stubs(channel))
 
     def watcher_nodes(self) -> list[str | None]:
         return list(self._addresses)  # etcd's Go client also balances over all endpoints.
 
     @contextmanager
-    def _open(self, node: str) -> Iterator[_Stubs]:
+    def _open(self, node: str) -> Iterator[Stubs]:
         address = self._addresses[node]
-        with grpc.secure_channel(address, self._credentials, _CHANNEL_OPTIONS) as channel:
-            yield _Stubs(channel)
+        with grpc.secure_channel(address, self._credentials, CHANNEL_OPTIONS) as channel:
+            yield Stubs(channel)
 
     def _serves(self, node: str) -> bool:
         try:
