@@ -317,15 +317,15 @@ class FatalError(DkvError):
 
 
 class ObsoleteDirectoryError(FatalError):
-    """A release before 1.0 wrote a data directory, so its data must be moved with a backup."""
+    """A data directory has an obsolete format, so its data must be moved with a backup."""
 
     def __init__(self, directory: str, restore_command: str = "dkv restore backup.dkv") -> None:
         super().__init__(
             ExitCode.WRONG_DIRECTORY,
-            f"{directory} was written by dkv 0.5 or older, and this version cannot use it. To keep "
-            "its data, start the cluster with dkv 0.5 and run `dkvctl snapshot save backup.dkv` "
-            "with that version. Then stop the cluster, move the directory aside, and run "
-            f"`{restore_command}` with this version and new certificates (see "
+            f"{directory} was written by an older release of dkv, and this version cannot use it. "
+            "To keep its data, start the cluster with the release that wrote it, and run `dkvctl "
+            "snapshot save backup.dkv` with that release. Then stop the cluster, move the "
+            f'directory aside, and run `{restore_command}` with this version (see "Move from" in '
             "CHANGELOG.md). To start empty instead, only move the directory aside",
         )
 

@@ -9,8 +9,8 @@ only be used from the new level on. That includes a node's own files, because th
 still downgrade. Appending fields to a message does not require a new level.
 
     1        Every log before BOOTSTRAPPED, the entry that completes the cluster's bootstrap.
-    2 to 4   Releases before 1.0, whose data directories and peers are refused.
-    5        dkv 1.0.
+    2 to 5   Releases up to 1.0.0rc1, whose data directories and peers are refused.
+    6        dkv 1.0.
 
 A released level never changes. `tests/storage/golden` contains files written at each such level.
 """
@@ -20,7 +20,7 @@ from typing import NamedTuple
 from dkv import __version__
 
 BOOTSTRAP_LEVEL = 1  # The cluster is not bootstrapped yet, or its level is unknown.
-MIN_SUPPORTED_LEVEL = 5  # The lowest level at which this release can run a cluster.
+MIN_SUPPORTED_LEVEL = 6  # The lowest level at which this release can run a cluster.
 
 
 class Release(NamedTuple):
@@ -30,4 +30,4 @@ class Release(NamedTuple):
     version: str
 
 
-CURRENT_RELEASE = Release(level=5, version=__version__)
+CURRENT_RELEASE = Release(level=6, version=__version__)

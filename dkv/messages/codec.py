@@ -136,10 +136,10 @@ def describe_version_mismatch(frame: bytes) -> str:
         return ""
     if version == PEER_PROTOCOL_VERSION or not is_valid_name(sender.name):
         return ""
-    release = "dkv 0.5 or older" if version < PEER_PROTOCOL_VERSION else "a newer dkv"
+    age = "an older" if version < PEER_PROTOCOL_VERSION else "a newer"
     return (
-        f"ignoring peer {sender.name}: it runs {release} (peer protocol {version}, expected "
-        f"{PEER_PROTOCOL_VERSION}), which cannot share a cluster with this version; see "
+        f"ignoring peer {sender.name}: it runs {age} release of dkv (peer protocol {version}, "
+        f"expected {PEER_PROTOCOL_VERSION}), which cannot share a cluster with this version; see "
         "docs/operations/upgrade.md"
     )
 

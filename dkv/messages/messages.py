@@ -33,7 +33,7 @@ from dkv.release import BOOTSTRAP_LEVEL
 MAX_APPEND_BYTES = 1 * MIB  # Entry bytes per AppendEntries. A larger entry is sent alone.
 CHUNK_BYTES = 256 * KIB  # Target size of a snapshot chunk, which one key version may exceed.
 MAX_ARRAY_ITEMS = 65_536
-PEER_PROTOCOL_VERSION = 3
+PEER_PROTOCOL_VERSION = 4
 
 _T = TypeVar("_T")
 

@@ -470,6 +470,7 @@ class JoinInfoResult(MapResult):
         initial_members: The names of the initial members.
         restore_id: Identifies the restore, if the cluster was restored from a backup.
         invited: The members that may join with a new data directory. Empty without a leader.
+        feature_level: The highest level that the node supports, or 0 if its release is obsolete.
     """
 
     node: str
@@ -479,6 +480,7 @@ class JoinInfoResult(MapResult):
     initial_members: tuple[str, ...]
     restore_id: bytes
     invited: tuple[str, ...]
+    feature_level: int = 0
 
 
 class AuthenticateResult(MapResult):

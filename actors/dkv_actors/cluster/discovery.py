@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from dkv.ids import ClusterSeed
 from dkv.protocol.results import JoinInfoResult
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.raft.core import Raft
 
 UNFINISHED_RESTORE = (
@@ -45,7 +46,8 @@ class NodeInfo(NamedTuple):
 
     def to_result(self) -> JoinInfoResult:
         """Convert to the client protocol."""
-        return JoinInfoResult(self.name, self.stage.value, *self.seed, self.invited)
+        level = CURRENT_RELEASE.level
+        return JoinInfoResult(self.name, self.stage.value, *self.seed, self.invited, level)
 
     def awaits(self, name: str) -> bool:
         """Return whether the node offers a restored state to this member."""

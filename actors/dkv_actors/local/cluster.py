@@ -126,7 +126,7 @@ class LocalCluster:
         agent_command: The command that starts the backup agent (see `LocalAgent`), if any.
 
     Raises:
-        FatalError: The directory is in use or from before dkv 1.0, or a port is unavailable.
+        FatalError: The directory is in use or has an obsolete format, or a port is unavailable.
         CertificateError: The certificates cannot be created.
     """
 

@@ -17,6 +17,7 @@ from dkv.ids import WILDCARD_HOSTS, Address
 from dkv.protocol import ops
 from dkv.protocol.results import JoinInfoResult
 from dkv.protocol.status import JoinResult
+from dkv.release import MIN_SUPPORTED_LEVEL
 from dkv_actors.cluster.discovery import NodeInfo, Stage
 from dkv_actors.process.joining import Answers, JoinPendingError
 from dkv_actors.raft.configuration import Configuration, unpack_configuration
@@ -36,7 +37,7 @@ class PeerCredentials(NamedTuple):
 
 
 class _UnreachableError(JoinPendingError):
-    """A request failed without showing whether a cluster exists."""
+    """A request did not show whether there is a cluster that this node could join."""
 
 
 class NetworkJoinClient:
@@ -106,8 +107,7 @@ def ask_peers(contacts: Sequence[Address], credentials: PeerCredentials | None) 
 
     def ask(contact: Address) -> None:
         try:
-            result = _request(ops.JoinInfo(), [contact], credentials)
-            outcomes.put(NodeInfo.from_result(JoinInfoResult.from_wire(result)))
+            outcomes.put(_ask_peer(contact, credentials))
         except Exception as error:
             outcomes.put(error)
 
@@ -129,6 +129,17 @@ def ask_peers(contacts: Sequence[Address], credentials: PeerCredentials | None) 
         if not isinstance(error, _UnreachableError):
             raise error
     return Answers(sorted(peers), sorted(map(str, errors)))
+
+
+def _ask_peer(contact: Address, credentials: PeerCredentials | None) -> NodeInfo:
+    info = JoinInfoResult.from_wire(_request(ops.JoinInfo(), [contact], credentials))
+    if info.feature_level < MIN_SUPPORTED_LEVEL:
+        # An older leader would accept this node as a member, but could never replicate to it.
+        raise _UnreachableError(
+            f"{info.node} runs an older release of dkv, which cannot share a cluster with this "
+            "version; see docs/operations/upgrade.md"
+        )
+    return NodeInfo.from_result(info)
 
 
 def _request(

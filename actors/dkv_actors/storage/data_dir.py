@@ -137,7 +137,7 @@ class DataDirectory:
         log: The log store, once `log_store` has opened it.
 
     Raises:
-        FatalError: The directory cannot be written, is in use, or is from before dkv 1.0.
+        FatalError: The directory cannot be written, is in use, or has an obsolete format.
     """
 
     def __init__(

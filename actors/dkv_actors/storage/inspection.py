@@ -38,7 +38,7 @@ def copy_data_directory(directory: Path) -> Iterator[Path]:
 
     Raises:
         Misconfigured: The path is not a data directory.
-        FatalError: The directory is locked by a running node, is from before dkv 1.0, or cannot be
+        FatalError: The directory is locked by a running node, has an obsolete format, or cannot be
             copied.
     """
     with ExitStack() as exit_stack:

@@ -15,7 +15,7 @@ from dkv.release import BOOTSTRAP_LEVEL
 from dkv_actors.raft import configuration
 from dkv_actors.raft.configuration import Configuration, initial_configuration, read_records
 
-DIRECTORY_FORMAT = 4  # The format version of log.db. Lower versions are from before dkv 1.0.
+DIRECTORY_FORMAT = 5  # The format version of log.db. Lower versions are refused.
 
 
 class HardState(NamedTuple):

@@ -31,21 +31,22 @@ from dkv_actors.storage.errors import storage_error
 from dkv_actors.storage.interfaces import Watermark
 
 SLOT_BYTES = 4096
-_MAGIC = b"dkvmark2"
-_OBSOLETE_MAGIC = b"dkvwitn1"  # Releases before 1.0 wrote this.
+# The magic changes with `DIRECTORY_FORMAT`, so that `is_obsolete_directory` need not open log.db.
+_MAGIC = b"dkvmark5"
+_OBSOLETE_MAGICS = (b"dkvwitn1", b"dkvmark2")
 _HEADER = struct.Struct(f">8sQqqqq{CHECKSUM_BYTES}s")
 _DIGEST_BYTES = 16
 _ACK = struct.Struct(">qq")
 
 
 def is_obsolete_directory(directory: Path) -> bool:
-    """Return whether a release before 1.0 wrote a data directory, without changing any file.
+    """Return whether a data directory has an obsolete format, without changing any file.
 
     log.db also records its format, but SQLite rewrites a database and its WAL when it opens them.
     """
     try:
         with (directory / "watermark").open("rb") as file:
-            return any(file.read(SLOT_BYTES).startswith(_OBSOLETE_MAGIC) for _slot in range(2))
+            return any(file.read(SLOT_BYTES).startswith(_OBSOLETE_MAGICS) for _slot in range(2))
     except OSError:
         return False  # The directory is new, or the startup checks will report the problem.
 

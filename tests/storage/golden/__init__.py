@@ -13,10 +13,13 @@ those of the release that introduced them.
     repository.json    Its expected contents. repository.identity is the key that decrypts it.
     released           An empty file that keeps the directory from being recorded again.
 
-The data directory of 0.5 is kept to test that it is refused. Its backups are in
-`tests.support.backup.version_0_5`. `python -m tests.storage.golden` records the current release.
+The data directories of the `OBSOLETE_RELEASES` are kept to test that they are refused. Their
+backups must stay readable; those of 0.5 are in `tests.support.backup.version_0_5`.
+
+`python -m tests.storage.golden` records the current release.
 """
 
 from pathlib import Path
 
 RELEASES = Path(__file__).parent
+OBSOLETE_RELEASES = ("0.5", "1.0.0rc1")

@@ -29,12 +29,19 @@ from dkv.packing import unpack
 from dkv.protocol import txn as txn_protocol
 from dkv.protocol import validation
 from dkv.protocol.ops import OPERATIONS
-from tests.storage.golden import RELEASES, log, peer_messages, sample_node, sample_repository
+from tests.storage.golden import (
+    OBSOLETE_RELEASES,
+    RELEASES,
+    log,
+    peer_messages,
+    sample_node,
+    sample_repository,
+)
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
 
-# This format is refused.
-OBSOLETE = (RELEASES / "0.5" / "directory.tar.gz",)
+# These formats are refused.
+OBSOLETE = [RELEASES / release / "directory.tar.gz" for release in OBSOLETE_RELEASES]
 
 
 def for_each_release_with(name: str) -> pytest.MarkDecorator:
@@ -234,5 +241,7 @@ def test_the_golden_files_exist() -> None:
         "1.0/log.jsonl",
         "1.0/messages.json",
         "1.0/directory.tar.gz",
+        "1.0.0rc1/backup.dkv",
+        "1.0.0rc1/repository.json",
     ):
         assert (RELEASES / name).exists()

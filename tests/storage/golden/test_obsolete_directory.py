@@ -1,4 +1,4 @@
-"""Every command refuses a data directory of dkv 0.5, and leaves it exactly as it was."""
+"""Every command refuses a data directory of an obsolete release, and leaves it as it was."""
 
 import subprocess
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import ExitCode
-from tests.storage.golden import RELEASES, sample_node
+from tests.storage.golden import OBSOLETE_RELEASES, RELEASES, sample_node
 from tests.support.processes.cluster import NODE_COMMAND, Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S
 
@@ -16,10 +16,13 @@ def read_tree(directory: Path) -> dict[Path, bytes | None]:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("command", ["node", "inspect", "recover", "local"])
-def test_directory_of_0_5_is_refused_untouched(command: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("command", ["node", "inspect", "recover", "restore", "local"])
+@pytest.mark.parametrize("release", OBSOLETE_RELEASES)
+def test_obsolete_directory_is_refused_untouched(
+    release: str, command: str, tmp_path: Path
+) -> None:
     directory = tmp_path / "old" / "n1"
-    sample_node.extract_directory(RELEASES / "0.5" / "directory.tar.gz", directory)
+    sample_node.extract_directory(RELEASES / release / "directory.tar.gz", directory)
     # SQLite would reset this file, which stands for the WAL of a killed node.
     (directory / "log.db-wal").write_bytes(bytes(8_192))
     before = read_tree(directory.parent)
@@ -28,6 +31,14 @@ def test_directory_of_0_5_is_refused_untouched(command: str, tmp_path: Path) -> 
             "node": [*cluster.flags("n1"), f"--data-dir={directory}"],
             "inspect": ["inspect", str(directory)],
             "recover": ["recover", str(directory)],
+            "restore": [
+                "restore",
+                str(RELEASES / "1.0" / "backup.dkv"),
+                "--name=n1",
+                f"--initial-cluster={cluster.format_members(['n1'])}",
+                "--insecure",
+                f"--data-dir={directory}",
+            ],
             "local": ["local", f"--dir={directory.parent}"],
         }[command]
         result = subprocess.run(

@@ -14,6 +14,8 @@ node under test is n1, with disk id 11 and boot id 101.
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from dkv.ids import ClusterSeed
 from dkv.messages.address import Instant, Peer
 from dkv.messages.codec import encode_frame
@@ -150,13 +152,14 @@ def test_removed_member_is_notified_once_unless_its_name_is_in_use() -> None:
     ] == [6, 1]
 
 
-def test_peer_of_dkv_0_5_is_ignored_and_named_in_the_log() -> None:
+@pytest.mark.parametrize("version", [2, 3], ids=["0.5", "1.0.0rc1"])
+def test_peer_of_an_older_release_is_ignored_and_named_in_the_log(version: int) -> None:
     harness = RaftHarness(1)
     frame_from_n1 = bytes.fromhex(
-        "930298c410000102030405060708090a0b0c0d0e0fc4080101010101010101a26e31cf4000000000"
+        f"93{version:02x}98c410000102030405060708090a0b0c0d0e0fc4080101010101010101a26e31cf4000000000"
         "000000030400c408020202020202020291925cc3"
     )
     _sender, messages = create_filter(harness).receive(b"k" * 32, frame_from_n1)
     [(_receiver, line)] = harness.raft.outbox
     assert (messages, line.reason) == ([], "peer_version")
-    assert "peer n1: it runs dkv 0.5 or older" in line.message
+    assert "peer n1: it runs an older release of dkv" in line.message
