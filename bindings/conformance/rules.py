@@ -82,6 +82,13 @@ RULES: dict[str, str] = {
         "While the leader is silent, the client should ask another node who leads, and "
         "retry as soon as a new leader is reported (recommended)."
     ),
+    "C46": (
+        "A progress notice must restart the timeout of the attempt that it belongs to. It must "
+        "not complete a call or extend its deadline."
+    ),
+    "C47": (
+        "The client should extend an attempt's first timeout by 1s per MiB in flight (recommended)."
+    ),
     # errors and retries
     "C50": "The client must not retry after an error with `retry: never`.",
     "C51": (
@@ -184,6 +191,6 @@ RULES: dict[str, str] = {
 }
 
 # A client that violates one of these recommendations is inefficient, but still correct.
-ADVISORY_RULES = frozenset(("C43", "C44", "C45", "C71", "C81"))
+ADVISORY_RULES = frozenset(("C43", "C44", "C45", "C47", "C71", "C81"))
 # Every message of every test case is checked against these rules.
 WIRE_RULES = ("C1", "C2", "C3", "C4", "C5", "C6", "C7")

@@ -38,6 +38,8 @@ def describe_request(message: RequestMessage, index: int) -> str:
 def describe_reply(reply: tuple[Any, ...]) -> str:
     """Describe a reply that a node sent."""
     message_id, index, errors, revision, results, *extra = reply
+    if not errors and not results:
+        return f"sent a progress notice for message {message_id}[{index}]"
     text = (
         f"replied to message {message_id}[{index}]: revision "
         f"{revision}, {_abbreviate(list(results))}"

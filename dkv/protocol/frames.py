@@ -296,6 +296,11 @@ class Reply(NamedTuple):
     results: tuple[Any, ...]
     lag_ms: int | None = None
 
+    @property
+    def is_notice(self) -> bool:
+        """Whether this is a progress notice, which only says that the message is still pending."""
+        return not self.errors and not self.results
+
 
 def build_error(code: Code, message: str, applied: Applied, leader: str, **extra: Any) -> ErrorMap:
     """Build an error for a reply.

@@ -392,13 +392,14 @@ class MemoryCluster:
 def _replace_with_errors(frame: bytes, message_ids: set[int]) -> bytes:
     """Replace a frame's replies to these messages with errors, and remove the ids from the set."""
     originals = read_replies(frame)
+    answered_ids = message_ids & {reply.id for reply in originals if not reply.is_notice}
     replacements = [
         Reply(reply.id, 0, errors=_UNKNOWN_OUTCOME, revision=0, results=())
-        if reply.id in message_ids
+        if reply.id in answered_ids
         else reply
         for reply in originals
     ]
-    message_ids.difference_update(reply.id for reply in originals)
+    message_ids.difference_update(answered_ids)
     return pack((PROTOCOL_VERSION, *replacements))
 
 

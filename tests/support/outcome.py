@@ -63,7 +63,7 @@ class Outcome(NamedTuple):
 def parse_outcomes(frame: bytes) -> Iterator[tuple[int, int | None, Outcome]]:
     """Yield (request id, operation index, outcome) for each operation in a reply frame.
 
-    The index is None if the whole request was rejected.
+    The index is None if the whole request was rejected. A progress notice yields nothing.
     """
     for reply in read_replies(frame):
         errors = {error.get("op_index"): error for error in reply.errors or ()}

@@ -47,6 +47,8 @@ class RawResponse:
         self, first_index: int, errors: Any, revision: int, results: list[Any], *extra: Any
     ) -> None:
         """Add a reply, which must not contradict itself or an earlier one."""
+        if errors is None and not results:
+            return  # A progress notice completes nothing.
         self.revision = revision
         self.extra = extra
         for error in errors or ():

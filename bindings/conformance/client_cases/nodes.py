@@ -1,14 +1,23 @@
-"""Conformance cases for failover, leader routing and member discovery.
+"""Conformance cases for timeouts, failover, leader routing and member discovery.
 
-They test the rules C40 to C45 of docs/protocol.md. The harness runs the client against fake nodes
+They test the rules C40 to C47 of docs/protocol.md. The harness runs the client against fake nodes
 named n1, n2 and so on. `harness.handler` overrides their replies, or returns None for the default.
 """
 
 import socket
 
-from bindings.conformance.case import NO_REPLY, client_case, expect, expect_ok, on_every, reject
+from bindings.conformance.case import (
+    NO_REPLY,
+    client_case,
+    expect,
+    expect_ok,
+    expect_uncertain,
+    on_every,
+    reject,
+)
 from bindings.conformance.fake_node import FakeReply, ReceivedOp
 from bindings.conformance.harness import HOST, Harness, free_port
+from dkv.limits import KIB
 
 _WRITES = 8
 # How long after a write has reached a silent leader the other nodes report a new one.
@@ -18,6 +27,12 @@ _MIN_ATTEMPT_TIMEOUT_S = 1.0
 _SLOW_REPLY_S = 0.9
 # The most `members` requests that a client may send while it waits for one slow reply.
 _MAX_PROBES = 60
+_NOTICE_INTERVAL_S = 0.5
+# Notices that are sent for this long outlast every call.
+_ENDLESS_NOTICES_S = 10.0
+# A write of this size has a first timeout of 3 s instead of 1.5 s.
+_LARGE_VALUE_BYTES = 1_536 * KIB
+_LARGE_WRITE_REPLY_S = 2.0
 
 
 @client_case("C40", node_count=2)
@@ -133,8 +148,19 @@ def _introduce_leader(harness: Harness) -> None:
         expect_ok(harness, harness.call("put", key=b"k", value=b"again"), "a put request")
 
 
-def _replace_leader_after_next_put(harness: Harness) -> list[ReceivedOp]:
-    """Freeze n1, and elect n2 soon after the next put.
+def _notices(duration_s: float, interval_s: float = _NOTICE_INTERVAL_S) -> list[FakeReply]:
+    """Return the progress notices for a request that is pending for this long."""
+    return [FakeReply(delay_s=n * interval_s) for n in range(1, round(duration_s / interval_s))]
+
+
+def _replace_leader_after_next_put(
+    harness: Harness, old_leader_replies: list[FakeReply] = NO_REPLY
+) -> list[ReceivedOp]:
+    """Let n1 complete no more requests, and elect n2 soon after the next put.
+
+    Args:
+        harness: The test environment.
+        old_leader_replies: What n1 sends in response to a put.
 
     Returns:
         A list to which all later puts will be added.
@@ -147,7 +173,9 @@ def _replace_leader_after_next_put(harness: Harness) -> list[ReceivedOp]:
         if puts and request.at_s >= puts[0].at_s + _ELECTION_S:
             harness.leader = "n2"
             harness.term = 6
-        return NO_REPLY if request.node == "n1" else None
+        if request.node != "n1":
+            return None
+        return old_leader_replies if request.name == "put" else NO_REPLY
 
     harness.handler = handler
     return puts
@@ -199,6 +227,96 @@ def slow_leader_is_kept(harness: Harness) -> None:
         names.count("members") <= _MAX_PROBES,
         f"the client sent {names.count('members')} `members` requests in {_SLOW_REPLY_S}s "
         f"(limit {_MAX_PROBES})",
+    )
+
+
+@client_case("C45", node_count=3)
+def notices_do_not_break_silence(harness: Harness) -> None:
+    """Check that a write leaves a former leader that sends nothing but progress notices."""
+    _introduce_leader(harness)
+    # A node with several pending requests sends notices more often than the limit for silence.
+    puts = _replace_leader_after_next_put(harness, _notices(_ENDLESS_NOTICES_S, interval_s=0.1))
+    expect_ok(
+        harness,
+        harness.call("put", key=b"k", value=b"1"),
+        "a put request for which the former leader only sends progress notices",
+    )
+    waited_s = puts[-1].at_s - puts[0].at_s
+    expect(
+        waited_s < _MIN_ATTEMPT_TIMEOUT_S,
+        f"a new leader was elected after {_ELECTION_S}s, but the client waited {waited_s:.1f}s",
+    )
+
+
+@client_case("C46", node_count=2)
+def notices_restart_the_timeout(harness: Harness) -> None:
+    """Check that a slow write or read is sent once, and returns the result of the real reply."""
+    expect_ok(harness, harness.call("put", key=b"k", value=b"first"), "a put request")
+    before = len(harness.received("put"))
+
+    def handler(request: ReceivedOp) -> list[FakeReply] | None:
+        if request.name not in ("put", "get"):
+            return None
+        return [*_notices(2.5), harness.process(request)._replace(delay_s=2.5)]
+
+    harness.handler = handler
+    put = expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a slow put request")
+    item = expect_ok(harness, harness.call("get", key=b"k"), "a slow get request")
+    expect(
+        put.get("mod_revision") == item.get("mod_revision") == harness.store.revision,
+        f"expected both calls to return revision {harness.store.revision}, got {put} and {item}",
+    )
+    count = len(harness.received("put", "get")) - before
+    expect(count == 2, f"the client sent 2 requests {count} times, despite progress notices")
+
+
+@client_case("C46")
+def attempt_times_out_without_its_own_notices(harness: Harness) -> None:
+    """Check that a read is retried once its notices stop, or if they are for an earlier attempt."""
+
+    def handler(request: ReceivedOp) -> list[FakeReply]:
+        first, *retries = harness.received("get")
+        if not retries:
+            return [FakeReply(delay_s=_NOTICE_INTERVAL_S)]
+        if len(retries) == 1:
+            return [notice._replace(id=first.message.id) for notice in _notices(_ENDLESS_NOTICES_S)]
+        return [harness.process(request)]
+
+    harness.handler = on_every("get", handler)
+    expect_ok(
+        harness,
+        harness.call("get", key=b"k", timeout_ms=8_000),
+        "a get request whose third attempt receives a reply",
+    )
+
+
+@client_case("C46")
+def notices_do_not_extend_the_deadline(harness: Harness) -> None:
+    """Check that a write that only receives progress notices is uncertain at its deadline."""
+    expect_ok(harness, harness.call("put", key=b"k", value=b"first"), "a put request")
+    harness.handler = on_every("put", lambda _request: _notices(_ENDLESS_NOTICES_S))
+    expect_uncertain(
+        harness,
+        harness.call("put", key=b"k", value=b"v", timeout_ms=1_200),
+        "a put request that only received progress notices",
+    )
+
+
+@client_case("C47", node_count=2)
+def large_write_gets_time_to_arrive(harness: Harness) -> None:
+    """Check that a large write is not repeated while a slow link could still be carrying it."""
+    expect_ok(harness, harness.call("put", key=b"k", value=b"first"), "a put request")
+    before = len(harness.received("put"))
+    harness.handler = on_every(
+        "put", lambda request: [harness.process(request)._replace(delay_s=_LARGE_WRITE_REPLY_S)]
+    )
+    call_id = harness.call("put", key=b"k", value=bytes(_LARGE_VALUE_BYTES), timeout_ms=8_000)
+    expect_ok(harness, call_id, "a large put request")
+    count = len(harness.received("put")) - before
+    expect(
+        count == 1,
+        f"the client sent a write of {_LARGE_VALUE_BYTES:,} bytes {count} times instead of "
+        f"waiting {_LARGE_WRITE_REPLY_S}s for the reply",
     )
 
 

@@ -15,7 +15,7 @@ namespace dkv {
 // What a connection has shown of its node's liveness and leadership. A new connection resets it.
 struct Liveness {
   std::int64_t term = 0;      // The Raft term in which the node last reported a leader.
-  TimePoint replied_at = {};  // When the node last sent anything.
+  TimePoint replied_at = {};  // When the node last sent anything but a progress notice.
   bool is_deposed = false;    // The node was replaced as the leader, and has sent nothing since.
   std::optional<TimePoint> asked_at = {};  // Since when a `members` response has been awaited.
 };

@@ -17,6 +17,8 @@ constexpr Milliseconds poll_interval{20};
 constexpr Milliseconds idle_wait{1000};
 // An attempt without a response for this long is retried on another node.
 constexpr Milliseconds attempt_timeout{1500};
+// A node cannot send progress notices before a request has arrived. This assumes 10 Mbit/s.
+constexpr std::size_t link_bytes_per_second = 1024 * 1024;
 // A node reports a timeout at the deadline, so wait a little longer for that response.
 constexpr Milliseconds deadline_grace{250};
 // This outlasts the heartbeat timeout, after which a frozen node is disconnected.
@@ -120,6 +122,10 @@ void Engine::run() {
     accept_submitted();
     if (credentials_) maintain_credentials();
     if (probe_.is_due(now_)) probe_leader();
+    bytes_in_flight_ = 0;
+    for (const auto& message : active_)
+      if (message->current_attempt && message->unsettled > 0)
+        bytes_in_flight_ += message->operations.size();
     for (std::size_t i = 0; i < active_.size(); ++i) advance(MessageRef(active_[i]));
     std::erase_if(active_, [](const auto& message) { return message->unsettled == 0; });
   }
@@ -156,9 +162,13 @@ void Engine::receive() {
   for (std::size_t i = 0; i < nodes_->all().size(); ++i) {
     auto& node = *nodes_->all()[i];
     while (node.receive(frame)) {
-      node.liveness.replied_at = now_;
-      node.liveness.is_deposed = false;
       for (auto& reply : read_replies(frame.to_string_view())) {
+        if (reply.is_notice()) {
+          handle_notice(node, reply.id);
+          continue;
+        }
+        node.liveness.replied_at = now_;
+        node.liveness.is_deposed = false;
         check_credentials(reply);
         handle_reply(node, reply);
       }
@@ -225,7 +235,7 @@ void Engine::advance(const MessageRef& shared) {
   auto& message = *shared;
   if (message.unsettled == 0) return;
   if (message.current_attempt && message.kind != Kind::sessionless_write &&
-      now_ >= message.sent_at + message.poll_wait + attempt_timeout) {
+      now_ >= message.timeout_at) {
     if (const auto found = attempts_.find(message.current_attempt); found != attempts_.end())
       found->second.node->avoid_until = now_ + avoid_duration;
     abandon_attempt(message, "timeout", "no response from the node");
@@ -266,6 +276,9 @@ void Engine::send(const MessageRef& shared) {
   const auto id = ++last_id_;
   if (!node->send(message.frame(id, now_))) return;  // A failed send does not count as an attempt.
   message.record_attempt(id, now_);
+  bytes_in_flight_ += message.operations.size();
+  const Milliseconds transfer_time(bytes_in_flight_ * 1000 / link_bytes_per_second);
+  message.timeout_at = now_ + transfer_time + message.poll_wait + attempt_timeout;
   attempts_.emplace(id, Attempt{shared, node, now_});
 }
 
@@ -454,6 +467,16 @@ void Engine::handle_reply(Connection& node, const Reply& reply) {
   }
   for (std::size_t i = 0; i < reply.responses.size(); ++i)
     settle(message, reply.index + i, reply.responses[i]);
+}
+
+// Restarts an attempt's timeout. The node still counts as silent, because a leader that has been
+// replaced may not know it yet.
+void Engine::handle_notice(const Connection& node, std::uint64_t id) {
+  const auto found = attempts_.find(id);
+  if (found == attempts_.end() || found->second.node != &node) return;
+  auto& message = *found->second.message;
+  if (message.current_attempt == id)
+    message.timeout_at = now_ + message.poll_wait + attempt_timeout;
 }
 
 void Engine::handle_failure(const Attempt& attempt, std::uint64_t id, Failure failure) {

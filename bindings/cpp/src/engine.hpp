@@ -80,6 +80,7 @@ class Engine {
 
   // Handling replies and failures.
   void handle_reply(Connection& node, const Reply& reply);
+  void handle_notice(const Connection& node, std::uint64_t id);
   void handle_authentication(Connection& node, const Reply& reply);
   void handle_failure(const Attempt& attempt, std::uint64_t id, Failure failure);
   void handle_disconnect(Connection& connection);
@@ -107,6 +108,7 @@ class Engine {
   TimePoint refresh_members_at_ = {};
   // The request size limit, or 0 until the first `members` response.
   std::atomic<std::size_t> operation_bytes_max_ = 0;
+  std::size_t bytes_in_flight_ = 0;  // Counted anew in each loop iteration.
   bool closing_ = false;
   std::uint64_t last_id_ = 0;
   std::uint64_t reloaded_after_ = 0;  // attempts up to this id were sent with earlier credentials

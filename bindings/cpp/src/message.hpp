@@ -59,6 +59,7 @@ struct Message {
   std::vector<std::uint64_t> attempts = {};  // The request IDs of all attempts.
   std::uint64_t current_attempt = 0;         // The ID of the attempt being waited for, or 0.
   TimePoint sent_at = {};                    // When the current attempt was sent.
+  TimePoint timeout_at = {};                 // When the current attempt times out.
   TimePoint retry_at = {};                   // The earliest time for the next attempt.
   int uncertain_attempts = 0;                // Attempts that may have been applied.
   int retries = 0;

@@ -36,6 +36,9 @@ struct Reply {
   std::size_t index = 0;
   std::vector<Error> errors;
   std::vector<Response> responses;
+
+  // Whether this is a progress notice, which only says that the request is still pending.
+  bool is_notice() const { return errors.empty() && responses.empty(); }
 };
 std::vector<Reply> read_replies(std::string_view frame);
 

@@ -26,6 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const IDLE_WAIT: Duration = Duration::from_secs(1);
 /// An attempt without a response for this long is retried on another node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// A node cannot send progress notices before a request has arrived. This assumes 10 Mbit/s.
+const LINK_BYTES_PER_SECOND: f64 = 1024.0 * 1024.0;
 /// A node reports a timeout at the deadline, so wait a little longer for that response.
 const DEADLINE_GRACE: Duration = Duration::from_millis(250);
 /// How long a closing client waits for pending lease revocations.
@@ -57,6 +59,8 @@ pub(crate) struct Engine {
     bytes_max: Option<usize>,
     /// How many more operations may be sent in this loop iteration.
     send_budget: usize,
+    /// Counted anew in each loop iteration.
+    bytes_in_flight: usize,
     now: Instant,
     refresh_members_at: Instant,
     is_closing: bool,
@@ -81,6 +85,7 @@ impl Engine {
             session_request: None,
             bytes_max: None,
             send_budget: 0,
+            bytes_in_flight: 0,
             now,
             refresh_members_at: now,
             is_closing: false,
@@ -101,9 +106,10 @@ impl Engine {
             if self.probe.is_due(self.now) {
                 self.probe_leader();
             }
-            let in_flight =
-                self.messages.values().filter(|it| it.in_flight.is_some() && !it.is_poll());
-            self.send_budget = IN_FLIGHT_MAX.saturating_sub(in_flight.map(Message::count).sum());
+            let in_flight = self.messages.values().filter(|it| it.in_flight.is_some());
+            self.bytes_in_flight = in_flight.clone().map(|it| it.operations.len()).sum();
+            let count = in_flight.filter(|it| !it.is_poll()).map(Message::count).sum();
+            self.send_budget = IN_FLIGHT_MAX.saturating_sub(count);
             for message_id in self.message_ids() {
                 self.advance(message_id);
             }
@@ -258,9 +264,7 @@ impl Engine {
                 Retry::Same,
                 "connection closed before the response arrived",
             )
-        } else if message.repeat != Repeat::AfterRefusal
-            && self.now >= in_flight.sent + message.wait + ATTEMPT_TIMEOUT
-        {
+        } else if message.repeat != Repeat::AfterRefusal && self.now >= in_flight.timeout_at {
             self.nodes.avoid(in_flight.node, self.now);
             self.refresh_members_at = self.now;
             Failure::new("timeout", Retry::Same, "no response from the node")
@@ -351,7 +355,11 @@ impl Engine {
         let frame = wire::frame(id, session, ttl_ms, message.count(), &message.operations);
         if self.nodes.get(node).is_some_and(|it| it.send(&frame)) {
             self.send_budget = self.send_budget.saturating_sub(message.count());
-            message.record_attempt(Attempt { id, node, sent: self.now });
+            self.bytes_in_flight += bytes;
+            let transfer_time =
+                Duration::from_secs_f64(self.bytes_in_flight as f64 / LINK_BYTES_PER_SECOND);
+            let timeout_at = self.now + transfer_time + message.wait + ATTEMPT_TIMEOUT;
+            message.record_attempt(Attempt { id, node, sent: self.now, timeout_at });
             self.attempts.insert(id, message_id);
         } else {
             // A failed send does not count as an attempt.

@@ -60,6 +60,7 @@ pub(crate) struct Attempt {
     pub id: u64,
     pub node: u64,
     pub sent: Instant,
+    pub timeout_at: Instant,
 }
 
 pub(crate) struct Message {

@@ -11,7 +11,8 @@ fn write() -> (Message, Pending<Response>) {
 }
 
 fn attempt(message: &mut Message, id: u64) {
-    message.record_attempt(Attempt { id, node: 1, sent: Instant::now() });
+    let now = Instant::now();
+    message.record_attempt(Attempt { id, node: 1, sent: now, timeout_at: now });
 }
 
 /// Fails an attempt, and returns whether the failure is final.

@@ -53,6 +53,11 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
+    /// Returns whether this is a progress notice, which only says that the request is pending.
+    pub fn is_notice(&self) -> bool {
+        self.refusal.is_none() && self.outcomes.is_empty()
+    }
+
     /// Returns the result of a single-operation request.
     pub fn into_single_result(mut self) -> Option<Result<Value, Failure>> {
         self.refusal.map(Err).or_else(|| self.outcomes.remove(&0))

@@ -291,6 +291,8 @@ class LoadConnection:
         try:
             replies = read_replies(frame)
             for reply in replies:
+                if reply.is_notice:
+                    continue  # Messages are never resent, so there is no timeout to restart.
                 pending = self._pending.get(reply.id)
                 if pending is None:
                     self._handle_control_reply(reply)

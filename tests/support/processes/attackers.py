@@ -160,12 +160,19 @@ class ProtocolClient(Dealer):
         """Wait for the next reply."""
         while not self._replies:
             assert self.socket.poll(int(WAIT_TIMEOUT_S * 1_000)), "no reply"
-            self._replies += read_replies(self.socket.recv())
+            self._read_frame()
         return self._replies.popleft()
 
     def has_reply(self) -> bool:
         """Whether `receive` would return without waiting."""
-        return bool(self._replies or self.socket.poll(0))
+        while not self._replies and self.socket.poll(0):
+            self._read_frame()
+        return bool(self._replies)
+
+    def _read_frame(self) -> None:
+        self._replies += [
+            reply for reply in read_replies(self.socket.recv()) if not reply.is_notice
+        ]
 
     def request(
         self, name: str, /, sequences: tuple[int, int, int] = NO_SESSION, **arguments: Any

@@ -48,6 +48,7 @@ from tests.system.conformance.recipes import (
 Op = tuple[Any, ...]
 Error = dict[str, Any]
 ATTEMPT_TIMEOUT_S = 1.2
+LINK_BYTES_PER_S = 1024 * 1024
 REPLY_GRACE_S = 0.25
 SILENCE_S = 0.25
 PROBE_INTERVAL_S = 0.05
@@ -289,6 +290,7 @@ class Message:
         self.avoid: Connection | None = None
         self.id = 0
         self.sent_at = 0.0
+        self.sent_bytes = 0
         self.retry_at = 0.0
         self.outcome_unknown = False
         for call in calls:
@@ -514,6 +516,10 @@ class Client:
             lowest_pending = 0
         message.tries += 1
         timeout_s = 0.3 if has_fault("times_out_early") else ATTEMPT_TIMEOUT_S
+        message.sent_bytes = len(msgpack.packb(ops))
+        if not has_fault("ignores_bytes_in_flight"):
+            bytes_in_flight = sum(other.sent_bytes for other in self.messages if other.connection)
+            timeout_s += bytes_in_flight / LINK_BYTES_PER_S
         self.attempts[message_id] = Attempt(message, now + timeout_s)
         self._send(
             connection,
@@ -611,6 +617,9 @@ class Client:
         _revision: int,
         results: list[Any],
     ) -> None:
+        if not errors and not results:
+            self._handle_notice(message_id)
+            return
         reload_code_prefixes = (
             ("certificate_",)
             if has_fault("reloads_only_after_expiry")
@@ -650,6 +659,22 @@ class Client:
                 self._handle_error(connection, message, [call], errors_by_index[index])
             else:
                 self._handle_result(connection, call, result)
+
+    def _handle_notice(self, message_id: int) -> None:
+        """Restart an attempt's timeout. Only that of a message's latest attempt has any effect."""
+        if message_id not in self.attempts or has_fault("ignores_notices"):
+            return
+        message = self.attempts[message_id].message
+        now = time.monotonic()
+        if has_fault("accepts_notices_of_earlier_attempts"):
+            message = message.calls[0].message or message
+            message_id = message.id
+        self.attempts[message_id] = Attempt(message, now + ATTEMPT_TIMEOUT_S)
+        if has_fault("counts_notices_as_replies"):
+            message.sent_at = now
+        if has_fault("extends_deadline_after_notice"):
+            for call in message.calls:
+                call.deadline = max(call.deadline, now + ATTEMPT_TIMEOUT_S)
 
     def _handle_result(self, connection: Connection, call: Call, result: Any) -> None:
         name, *arguments = call.op

@@ -18,6 +18,8 @@ module Dkv
     POLL_INTERVAL = 0.020
     IDLE_WAIT = 1.0
     ATTEMPT_TIMEOUT = 1.5 # An attempt without a response for this long is retried on another node.
+    # A node cannot send progress notices before a request has arrived. This assumes 10 Mbit/s.
+    LINK_BYTES_PER_SECOND = 1 << 20
     # A node reports a timeout at the deadline, so wait a little longer for that response.
     DEADLINE_GRACE = 0.25
     # This outlasts the heartbeat timeout, after which a frozen node is disconnected.
@@ -50,6 +52,7 @@ module Dkv
       @poller.register_readable(@wake_reader)
       @messages = []
       @sent = {} # id => message
+      @bytes_in_flight = 0 # Counted anew in each loop iteration.
       @last_id = 0
       @refresh_members_at = Engine.now + MEMBERS_INTERVAL
       @owner_pid = Process.pid
@@ -152,6 +155,7 @@ module Dkv
       maintain_credentials if @credentials
       request_members if @now >= @refresh_members_at && @messages.any?
       probe_leader if @probe.due?(@now)
+      @bytes_in_flight = @messages.sum { |it| it.connection ? it.bytes : 0 }
       @messages.each { |it| advance(it) unless it.settled? }
       @messages.reject!(&:settled?)
     end
@@ -161,8 +165,9 @@ module Dkv
     def receive
       @nodes.all.each do |connection|
         while (frame = connection.receive)
-          connection.liveness.record_reply(@now)
-          Wire.replies(frame).each { |reply| handle_reply(connection, reply) }
+          Wire.replies(frame).each do |reply|
+            reply.notice? ? handle_notice(connection, reply.id) : handle_reply(connection, reply)
+          end
         end
       end
       @nodes.all.each do |connection|
@@ -265,8 +270,7 @@ module Dkv
       grace = message.current_attempt ? DEADLINE_GRACE : 0
       return expire(message) if @now >= message.deadline + grace
 
-      if message.current_attempt && message.kind != :once &&
-         @now >= message.sent_at + message.wait + ATTEMPT_TIMEOUT
+      if message.current_attempt && message.kind != :once && @now >= message.timeout_at
         message.connection.avoid_until = @now + AVOID_DURATION
         abandon_attempt(message, "timeout", "no response from the node")
       end
@@ -294,6 +298,9 @@ module Dkv
 
       @sent[id] = message
       message.record_attempt(id, node, @now)
+      @bytes_in_flight += message.bytes
+      transfer_time = @bytes_in_flight.fdiv(LINK_BYTES_PER_SECOND)
+      message.timeout_at = @now + transfer_time + message.wait + ATTEMPT_TIMEOUT
     end
 
     # An oversized frame makes the node close the connection, which would fail other requests too. A
@@ -375,7 +382,17 @@ module Dkv
       end
     end
 
+    # Restarts an attempt's timeout. The node still counts as silent, because a leader that has been
+    # replaced may not know it yet.
+    def handle_notice(node, id)
+      message = @sent[id]
+      return unless message&.current_attempt == id && message.connection.equal?(node)
+
+      message.timeout_at = @now + message.wait + ATTEMPT_TIMEOUT
+    end
+
     def handle_reply(node, reply)
+      node.liveness.record_reply(@now)
       check_credentials(reply)
       return handle_authentication(node, reply) if reply.id == node.authentication.request_id
 

@@ -74,10 +74,10 @@ module Dkv
     TTL_MS_MAX = 600_000
 
     # `attempts` maps request IDs to connections. `current_attempt` is the ID being waited for, if
-    # any.
+    # any, and `timeout_at` is when that attempt times out.
     attr_reader :kind, :deadline, :to, :operations, :bytes, :session, :first_sequence,
                 :attempts, :current_attempt, :sent_at, :retry_at, :wait
-    attr_accessor :last_failure
+    attr_accessor :last_failure, :timeout_at
 
     def initialize(call)
       @kind = call.kind

@@ -6,7 +6,10 @@ require_relative "errors"
 module Dkv
   # The results of consecutive operations of request `id`, starting at operation `index`. A failure
   # without an index applies to the whole request.
-  Reply = Struct.new(:id, :index, :failures, :revision, :results, :lag_ms)
+  Reply = Struct.new(:id, :index, :failures, :revision, :results, :lag_ms) do
+    # Returns whether this is a progress notice, which only says that the request is still pending.
+    def notice? = failures.empty? && results.empty?
+  end
 
   # Encodes request frames and decodes reply frames.
   module Wire

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rmpv::Value;
 
-use super::{Engine, REQUEST_BYTES_GUARANTEED};
+use super::{Engine, ATTEMPT_TIMEOUT, REQUEST_BYTES_GUARANTEED};
 use crate::connection::Authentication;
 use crate::error::{Failure, Retry};
 use crate::wire::{self, Reply};
@@ -22,8 +22,12 @@ impl Engine {
         for node in self.nodes.ids() {
             while let Some(frame) = self.nodes.get(node).and_then(|it| it.receive()) {
                 for mut reply in wire::replies(&frame) {
-                    self.check_credentials(&mut reply);
-                    self.handle_reply(node, reply);
+                    if reply.is_notice() {
+                        self.handle_notice(node, reply.id);
+                    } else {
+                        self.check_credentials(&mut reply);
+                        self.handle_reply(node, reply);
+                    }
                 }
             }
             if self.nodes.update(node, self.now) {
@@ -32,6 +36,19 @@ impl Engine {
             if self.nodes.get(node).is_some_and(|it| mem::take(&mut it.handshake_failed)) {
                 self.reload_credentials();
             }
+        }
+    }
+
+    /// Restarts an attempt's timeout. The node still counts as silent, because a leader that has
+    /// been replaced may not know it yet.
+    fn handle_notice(&mut self, node: u64, id: u64) {
+        let Some(message) = self.attempts.get(&id).and_then(|it| self.messages.get_mut(it)) else {
+            return;
+        };
+        if let Some(attempt) =
+            message.in_flight.as_mut().filter(|it| (it.id, it.node) == (id, node))
+        {
+            attempt.timeout_at = self.now + message.wait + ATTEMPT_TIMEOUT;
         }
     }
 

@@ -184,6 +184,18 @@ def test_a_malformed_reply_is_counted_and_harmless(node: FakeNode, frame: bytes)
     assert node.counts.puts.count == 1
 
 
+def test_progress_notices_are_ignored(node: FakeNode) -> None:
+    connection = node.open(capacity=1, sessions=1)
+    connection.maintain(now_us())
+    for result in ((9, 1), 4):  # The results of `open_session` and of a put.
+        request = node.receive()
+        node.reply(request)
+        node.reply(request, result)
+        connection.fill()
+    assert (node.counts.puts.count, node.counts.late_replies) == (1, 0)
+    assert not node.counts.errors
+
+
 def test_writes_wait_for_a_session_and_are_numbered_in_it(node: FakeNode) -> None:
     connection = node.open(capacity=4, batch_size=2, sessions=1)
     connection.fill()
