@@ -208,6 +208,7 @@ def _assemble(
         counters,
         lambda: consensus.node_info().to_result(),
         spec.verify_member,
+        settings.raft.timing,
         settings.slow_request_us,
     )
     gateway.load_certificates(spec.certificates)

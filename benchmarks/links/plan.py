@@ -45,7 +45,8 @@ def advised_timeouts(topology: Topology) -> Timeouts:
         Timing().election_us_min / MS, 10 * topology.round_trip_ms, 1.25 * largest_entry_ms
     )
     election_ms = 100 * math.ceil(minimum_ms / 100)
-    return Timeouts(election_ms, heartbeat_ms=election_ms // 5)
+    heartbeat_ms = max(Timing().heartbeat_us // MS, math.ceil(2 * topology.round_trip_ms))
+    return Timeouts(election_ms, heartbeat_ms)
 
 
 class Settings(Struct, frozen=True):

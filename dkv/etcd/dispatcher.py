@@ -47,7 +47,6 @@ from dkv.etcd.services.registry import HANDLERS, unsupported_method_error
 from dkv.etcd.transport.connection import Connection
 from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import (
-    DEFAULT_REQUEST_TTL_MS,
     ETCD_MAX_ABANDONED_BYTES,
     ETCD_MAX_REQUEST_S,
     ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES,
@@ -167,11 +166,11 @@ class _RunningCall:
             method.streams_responses or method.name == _RANGE_METHOD
         )
 
-    def request_timeout_s(self) -> float:
+    def request_timeout_s(self, default_s: float) -> float:
         """Return the timeout for each of the call's requests to the node."""
         timeout = self.metadata.timeout
         if timeout is None or self.method.streams_responses:
-            return DEFAULT_REQUEST_TTL_MS / 1000
+            return default_s
         return min(max(timeout, 0.001), MAX_REQUEST_TTL_MS / 1000)
 
     def abort(self, error: EtcdError) -> None:
@@ -273,7 +272,7 @@ class Dispatcher:
         self._check_available(running.method, metadata)
         caller = await _pause_if_unauthenticated(connection, self._authenticate(running))
         with self._authenticator.client_for(caller) as kv:
-            timeout_s = running.request_timeout_s()
+            timeout_s = running.request_timeout_s(self.node.settings.request_timeout_s)
             call = Call(
                 self.node,
                 kv,

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from dkv.etcd.version import DEFAULT_VERSION
 from dkv.ids import Address
-from dkv.limits import ETCD_DEFAULT_MEMORY_BYTES
+from dkv.limits import DEFAULT_REQUEST_TTL_MS, ETCD_DEFAULT_MEMORY_BYTES
 
 
 class CurveKeys(NamedTuple):
@@ -42,6 +42,7 @@ class PortSettings(NamedTuple):
         version: The etcd version to report to clients.
         data_dir: The node's data directory, where snapshots are built.
         memory_bytes: The memory for all users' requests, responses and events.
+        request_timeout_s: How long a request to the node may take if its call sets no deadline.
     """
 
     node: str
@@ -59,6 +60,7 @@ class PortSettings(NamedTuple):
     version: str = DEFAULT_VERSION
     data_dir: str = ""
     memory_bytes: int = ETCD_DEFAULT_MEMORY_BYTES
+    request_timeout_s: float = DEFAULT_REQUEST_TTL_MS / 1_000
 
     def __repr__(self) -> str:
         return f"<PortSettings of {self.node} at {self.listen}>"  # Omits the keys.

@@ -14,6 +14,7 @@ from dkv.limits import (
     DEFAULT_QUOTA_BYTES,
     INT_MAX,
     SECOND,
+    VERSION_METADATA_BYTES,
 )
 
 # Each compaction costs a log entry, so it frees 1/16 of the limits more than it has to.
@@ -103,4 +104,25 @@ def purge_backlog(usage: Usage, limits: StorageLimits) -> float:
         excess_versions / max(versions, usage.live_keys // _LIVE_ALLOWANCE_DIVISOR),
         excess_bytes / max(size, usage.live_bytes // _LIVE_ALLOWANCE_DIVISOR),
         0,
+    )
+
+
+def is_transfer_outrun(usage: Usage, limits: StorageLimits, deleted_keys: int) -> bool:
+    """Return whether a snapshot transfer holds back so much that it has to start again.
+
+    A transfer must also carry everything that is written meanwhile. If writes take half of its
+    link, that is as much as the snapshot itself, so the allowance of `purge_backlog` is too small.
+    A transfer may hold back twice the snapshot's size.
+
+    Args:
+        usage: The sender's figures.
+        limits: The sender's limits.
+        deleted_keys: The number of deleted keys in the index. Unlike old values they take memory,
+            so they may only be as many as the snapshot has keys and versions.
+    """
+    history_bytes = usage.history_bytes + usage.history_versions * VERSION_METADATA_BYTES
+    unpurged_bytes = usage.unpurged_bytes + usage.unpurged_versions * VERSION_METADATA_BYTES
+    return purge_backlog(usage, limits) > 1 and (
+        unpurged_bytes - history_bytes > 2 * (usage.live_bytes + history_bytes)
+        or deleted_keys > usage.live_keys + usage.history_versions
     )

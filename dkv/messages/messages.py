@@ -32,6 +32,7 @@ from dkv.release import BOOTSTRAP_LEVEL
 
 MAX_APPEND_BYTES = 1 * MIB  # Entry bytes per AppendEntries. A larger entry is sent alone.
 CHUNK_BYTES = 256 * KIB  # Target size of a snapshot chunk, which one key version may exceed.
+MAX_CHUNKS_IN_FLIGHT = 64  # To one member. They also take at most about WINDOW_BYTES.
 MAX_ARRAY_ITEMS = 65_536
 PEER_PROTOCOL_VERSION = 4
 
@@ -242,6 +243,15 @@ class Propose(PeerMessage, frozen=True, tag=120):
     max_write_bytes: Uint = 0
 
 
+class FindProposals(PeerMessage, frozen=True, tag=123):
+    """Ask whether these batches have arrived. The response, if any are missing, is `ProposalsLost`.
+
+    The question follows the proposals on the same connection, so it cannot overtake them.
+    """
+
+    batches: Array[Uint]
+
+
 class ReadIndex(PeerMessage, frozen=True, tag=121):
     """Request the index that must be applied before a batch of linearizable reads runs (§6.4).
 
@@ -273,6 +283,15 @@ class Refused(PeerMessage, frozen=True, tag=20):
 
     batch: Uint
     code: Uint
+
+
+class ProposalsLost(PeerMessage, frozen=True, tag=25):
+    """The leader has not appended these batches, so they should be proposed again.
+
+    Unlike `Refused`, this is no promise. A batch may yet arrive on an earlier connection.
+    """
+
+    batches: Array[Uint]
 
 
 class ReadIndexResponse(PeerMessage, frozen=True, tag=21):
@@ -325,10 +344,12 @@ class LeaderAlive(LocalMessage, frozen=True):
     Attributes:
         commit_index: The leader's commit index.
         lag: The number of committed entries that this node's state machine lacks.
+        is_healthy: Whether no part of this node is stalled, and the leader receives its messages.
     """
 
     commit_index: int
     lag: int = 0
+    is_healthy: bool = True
 
 
 # == Consensus → log ==============================================================================
@@ -446,7 +467,7 @@ class MemberWatches(LocalMessage, frozen=True):
 
 
 class ReadChunk(LocalMessage, frozen=True):
-    """Read a snapshot chunk for `member`.
+    """Read snapshot chunks for `member`, until its window is full.
 
     `configuration` is the packed committed configuration. The other fields are copied from the
     member's `ChunkRequest`.
@@ -458,6 +479,13 @@ class ReadChunk(LocalMessage, frozen=True):
     copy_index: int
     record_offset: int
     checksum: bytes
+    is_acknowledgement: bool = False
+
+
+class TransferEnded(LocalMessage, frozen=True):
+    """`member` needs no more snapshot chunks from this node, so nothing has to be kept for it."""
+
+    member: str
 
 
 # == State machine → consensus ====================================================================
@@ -513,7 +541,7 @@ class Expedite(LocalMessage, frozen=True):
 
 
 class ChunkRead(LocalMessage, frozen=True):
-    """The response to a `ReadChunk`. Consensus sends the chunk to `member`.
+    """One response to a `ReadChunk`. Consensus sends the chunk to `member`.
 
     `configuration` is that of the request, and of any metadata in the chunk.
     """
@@ -1010,7 +1038,8 @@ class Heartbeat(PeerMessage, frozen=True, tag=113):
     """Asserts leadership. The indexes are as in `AppendEntries`.
 
     `round` numbers the heartbeats, so that responses can confirm the leader for ReadIndex. Only
-    periodic heartbeats carry `acknowledged`; the extra heartbeats for reads do not.
+    periodic heartbeats carry `acknowledged`; the extra heartbeats for reads do not. `is_heard` is
+    False if the leader has received nothing from this member for so long that it considers it dead.
     """
 
     term: Uint
@@ -1019,6 +1048,7 @@ class Heartbeat(PeerMessage, frozen=True, tag=113):
     match_index: Uint
     min_match_index: Uint
     acknowledged: Array[DiskAck] = ()
+    is_heard: bool = True
 
 
 class HeartbeatResponse(PeerMessage, frozen=True, tag=114):
@@ -1033,6 +1063,7 @@ class HeartbeatResponse(PeerMessage, frozen=True, tag=114):
         bootstraps_alone: Whether the follower would start a second cluster if it lost its data
             directory (see `dkv_actors.cluster.bootstrap_guard`).
         stalled: The follower's component that is making no progress, as in `StallChanged`.
+        is_log_full: Whether the follower drops new entries until it has applied earlier ones.
     """
 
     term: Uint
@@ -1042,6 +1073,7 @@ class HeartbeatResponse(PeerMessage, frozen=True, tag=114):
     version: str = ""
     bootstraps_alone: bool = False
     stalled: str = ""
+    is_log_full: bool = False
 
 
 class Commit(PeerMessage, frozen=True, tag=115):
@@ -1076,7 +1108,7 @@ class InstallSnapshot(PeerMessage, frozen=True, tag=130):
 
 
 class ChunkRequest(PeerMessage, frozen=True, tag=131):
-    """Request the next chunk of a snapshot. Any sufficiently up-to-date member can respond.
+    """Request the rest of a snapshot. Any sufficiently up-to-date member can respond.
 
     A snapshot consists of all key versions, followed by a point-in-time copy of the records.
 
@@ -1085,12 +1117,15 @@ class ChunkRequest(PeerMessage, frozen=True, tag=131):
         copy_index: The log index at which the sender copied the records, once they are being sent.
         record_offset: The number of records received from that copy.
         checksum: The running checksum of everything received so far.
+        is_acknowledgement: If true, the request only makes room in the sender's window. Otherwise
+            the sender starts at this position, and takes any chunks in flight to be lost.
     """
 
     version_id: Uint
     copy_index: Uint
     record_offset: Uint
     checksum: bytes
+    is_acknowledgement: bool = False
 
 
 class Chunk(PeerMessage, frozen=True, tag=132):
@@ -1099,7 +1134,7 @@ class Chunk(PeerMessage, frozen=True, tag=132):
     Attributes:
         version_id: The key version that precedes `versions`.
         record_offset: The number of records that precede `records`.
-        checksum: The running checksum of the `ChunkRequest`, extended by this chunk.
+        checksum: The running checksum of the preceding chunks, extended by this one.
         versions: Packed key versions, in order.
         records: Sessions, leases and other records. Only set once all versions have been sent.
         meta: The state's packed metadata. Only set once all versions have been sent.
@@ -1115,6 +1150,12 @@ class Chunk(PeerMessage, frozen=True, tag=132):
     meta: bytes
     has_more: bool
     purged_id: Uint = 0
+
+    @property
+    def size(self) -> int:
+        """The size of the content in bytes."""
+        records_size = sum(len(packed) for _kind, _number, packed in self.records)
+        return len(self.versions) + records_size + len(self.meta)
 
 
 # The messages that other nodes may send, by tag. A frame with any other tag is dropped.

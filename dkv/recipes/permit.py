@@ -22,6 +22,7 @@ from dkv.recipes.base import RetryPause, logger, to_text
 
 # A holder starts to watch its key after this delay, so briefly held permits need no watch.
 _WATCH_DELAY_S = 0.25
+# How long a release waits for a read of its key. After that, the valid lease is evidence enough.
 _VERIFY_TIMEOUT_S = 1.0
 _KEY_CHANGED = "its key was deleted or overwritten, or its lease was revoked"
 

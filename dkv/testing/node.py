@@ -17,7 +17,7 @@ from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import NONCE_BYTES, ClusterSeed
 from dkv.kv.state import State
-from dkv.limits import MAX_LEASE_TTL_MS, RequestLimits, StateLimits
+from dkv.limits import MAX_LEASE_TTL_MS, RequestLimits, StateLimits, Timing
 from dkv.messages.address import ClientConnection, Instant, Local
 from dkv.messages.entries import (
     NO_CHECKSUM,
@@ -104,6 +104,7 @@ class MemoryNode:
             counters,
             lambda: JoinInfoResult(_NAME, "bootstrapped", *seed, ()),
             no_certificates,  # Rejects the certificates of joining nodes.
+            Timing(),
         )
         self._actors: dict[Any, Gateway | StateMachine] = {
             gateway.name: gateway,

@@ -12,7 +12,7 @@ from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.kv.access import NO_RULES
 from dkv.kv.response import pack_rejection, pack_response
-from dkv.limits import MS, RequestLimits
+from dkv.limits import MS, RequestLimits, Timing
 from dkv.messages.address import ClientConnection, Instant, Local
 from dkv.messages.codec import decode_batch, encode_batch
 from dkv.messages.messages import (
@@ -98,6 +98,7 @@ class GatewayHarness:
             self.counters,
             lambda: JOIN_INFO,
             fake_member_key,
+            Timing(),
         )
         self.now_us = 1_000_000
         self.wall_ms = 1_700_000_000

@@ -313,7 +313,7 @@ class Admin:
         change = membership.promote(raft.config, command.name)
         if not command.force:
             progress = leader.progress[command.name]
-            if not membership.is_learner_ready(raft, progress):
+            if not membership.is_learner_ready(raft, leader, progress):
                 lag = raft.commit_index - progress.match_index
                 raise MembershipError(
                     Code.LEARNER_NOT_READY,

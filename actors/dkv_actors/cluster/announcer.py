@@ -7,6 +7,7 @@ from msgspec.msgpack import decode
 
 from dkv.errors import Code
 from dkv.ids import UNKNOWN
+from dkv.limits import MS
 from dkv.messages.address import Local, Peer
 from dkv.messages.messages import AdminCall, LogLine, MemberAddress
 from dkv_actors.backoff_timer import BackoffTimer
@@ -16,7 +17,6 @@ from dkv_actors.cluster.admin_requests import AdminRequest, pack_request
 from dkv_actors.raft.configuration import MemberRecord
 from dkv_actors.raft.core import Raft
 
-_REQUEST_TTL_MS = 1_000
 # The leader rejects a forwarded request that is older than its TTL. To show its age, a request
 # carries the number (round) of the last heartbeat that its sender has received. A request with a
 # round in the far future therefore never expires.
@@ -126,7 +126,7 @@ class Announcer:
         )
         msg = AdminCall(
             batch=INTERNAL_BATCH_ID,  # No client waits for the response.
-            ttl_ms=_REQUEST_TTL_MS,
+            ttl_ms=raft.timing.election_us_max // MS,  # Until the next attempt.
             round=_FAR_FUTURE_ROUND,
             request=pack_request(request),
         )

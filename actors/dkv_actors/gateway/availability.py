@@ -52,6 +52,8 @@ class Availability:
         if not self._context.cluster.is_bootstrapped:
             if self.bootstrap_wait_reason:
                 return f"cannot bootstrap the cluster: {self.bootstrap_wait_reason}"
+            if not missing_members and self._context.cluster.leader not in ("", self._node):
+                return f"is waiting for the cluster's state from {self._context.cluster.leader}"
             return f"is waiting for {missing_members or 'a leader'} to bootstrap the cluster"
         if missing_members:
             return f"has no leader (no contact with {missing_members})"

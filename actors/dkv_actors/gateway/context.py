@@ -1,5 +1,6 @@
 """The context that the gateway's components share while it handles one batch of messages."""
 
+from dkv.limits import Timing
 from dkv.messages.address import Instant, Local, Outbox
 from dkv.messages.messages import LeaderChanged, LogLine, Reason
 
@@ -11,9 +12,13 @@ class GatewayContext:
         now: The time at the start of the turn.
         outbox: The messages to send at the end of the turn.
         cluster: The consensus actor's latest report on the leader and the cluster.
+        timing: Raft's timeouts, which say how slow the cluster may be.
+        is_replicating: Whether this node was healthy and kept up at the last heartbeat.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, timing: Timing) -> None:
+        self.timing = timing
+        self.is_replicating = True
         self.now = Instant(0, 0)
         self.outbox: Outbox = []
         # `waiting_for` names the members that a bootstrap or an election is still missing.

@@ -34,7 +34,7 @@ from msgspec.structs import replace
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.kv.access import unpack_access
-from dkv.limits import MAX_REQUESTS_PER_CONNECTION, MS, NEVER_US, SECOND, RequestLimits
+from dkv.limits import MAX_REQUESTS_PER_CONNECTION, MS, NEVER_US, SECOND, RequestLimits, Timing
 from dkv.messages.address import Instant, Local, Outbox
 from dkv.messages.messages import (
     AccessChanged,
@@ -50,6 +50,7 @@ from dkv.messages.messages import (
     LeaderChanged,
     PeerList,
     Probe,
+    ProposalsLost,
     ReadIndexResponse,
     ReadResponse,
     Refused,
@@ -76,6 +77,7 @@ from dkv_actors.gateway.pending import (
     parse_leader_code,
 )
 from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, KeyHolder, Principal
+from dkv_actors.gateway.progress_notices import ProgressNotices
 from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.gateway.reads import ClientReads
 from dkv_actors.gateway.replies import ReplySender
@@ -117,6 +119,7 @@ class Gateway:
         counters: The gateway's event counters.
         get_join_info: Returns the result of the `join_info` operation.
         verify_member: Verifies a member's certificate and returns its key.
+        timing: Raft's timeouts.
         slow_us: Log requests that take longer than this. 0 disables the log.
 
     Attributes:
@@ -139,6 +142,7 @@ class Gateway:
         counters: Counters,
         get_join_info: Callable[[], JoinInfoResult],
         verify_member: MemberVerifier,
+        timing: Timing,
         slow_us: int = 0,
     ) -> None:
         self.deadline = NEVER_US
@@ -152,7 +156,7 @@ class Gateway:
         self._admission = admission
         self._get_node_status = get_node_status
 
-        context = GatewayContext()
+        context = GatewayContext(timing)
         tracker = RequestTracker()
         self._audit = AuditLog(context, counters)
         replies = ReplySender(context, tracker, admission, self.stats, self._audit)
@@ -181,6 +185,12 @@ class Gateway:
             self._collect_status,
         )
 
+        self._notices = ProgressNotices(context, replies)
+
+        self._leader_term = 0  # The last term in which this node knew a leader.
+        # What `_handle_leader_alive` has noted at earlier heartbeats.
+        self._last_batch_before_heartbeat = 0
+        self._target_index = 0
         self._closed_clients: deque[bytes] = deque()
         self._disconnects: deque[_ScheduledDisconnect] = deque()
         self._next_connection_check_us = 0
@@ -198,6 +208,7 @@ class Gateway:
             AppliedUpTo: self._local_requests.handle_applied_up_to,
             TailResponse: self._local_requests.handle_tail_response,
             PeerList: self._local_requests.handle_peer_list,
+            ProposalsLost: self._writes.handle_lost,
             Refused: self._handle_refused,
             LeaderChanged: self._handle_leader_changed,
             LeaderAlive: self._handle_leader_alive,
@@ -266,9 +277,13 @@ class Gateway:
             due_us = min(due_us, self._availability.log_outage())
         if self._stop_deadline_us < NEVER_US:
             due_us = min(due_us, self._continue_shutdown())
+        if now.us >= self._notices.due_us:
+            self._notices.send(self._writes.list_unproposed() + self._tracker.list_in_flight())
+        if self._notices.due_us == NEVER_US and self._tracker.op_count:
+            self._notices.start_timer()
         self._replies.flush()
 
-        due_us = min(due_us, self._watches.deadline, self._tracker.wake_us)
+        due_us = min(due_us, self._watches.deadline, self._tracker.wake_us, self._notices.due_us)
         self.deadline = 0 if has_backlog else due_us
         return self._context.outbox
 
@@ -330,7 +345,9 @@ class Gateway:
         elif rejection := self._shutdown_rejection:
             self._replies.reject(request, rejection.code, rejection.message)
         elif _needs_barrier(request, has_leader=bool(self._context.cluster.leader)):
-            self._reads.add_linearizable(request.create_barrier(self._context.now.us))
+            # By then a node that is cut off has noticed, and has stopped its progress notices.
+            timeout_us = self._context.timing.election_us_max
+            self._reads.add_linearizable(request.create_barrier(self._context.now.us, timeout_us))
         elif denial := self._admission.check_roles(request):
             self._replies.reject(request, Code.DENIED, denial.message())
         elif request.was_denied and not is_watch_poll(request):
@@ -448,8 +465,8 @@ class Gateway:
         # must no longer occupy the window and hold back new proposals.
         self._writes.reset_window()
         for batch in self._tracker.batches.values():
-            if batch.retry_us != NEVER_US:
-                self._tracker.schedule(batch, self._context.now.us)
+            if batch.is_in_flight or batch.retry_us != NEVER_US:
+                self._tracker.mark_lost(batch, self._context.now.us)
 
     # -- Messages from other actors ----------------------------------------------------------------
     def _handle_refused(self, msg: Refused) -> None:
@@ -468,8 +485,9 @@ class Gateway:
         is_level_stale = msg.is_level_stale or not msg.is_bootstrapped
         self._admission.set_feature_level(msg.feature_level, is_level_stale)
         self._availability.update(previous)
-        if msg.leader and (msg.leader != previous.leader or msg.term != previous.term):
+        if msg.leader and msg.term != self._leader_term:
             # Requests that were sent to the previous leader may be lost.
+            self._leader_term = msg.term
             self._retry_all()
 
     def _handle_snapshot_installed(self, _msg: Installed) -> None:
@@ -478,8 +496,22 @@ class Gateway:
         self._retry_all()
 
     def _handle_leader_alive(self, msg: LeaderAlive) -> None:
-        self._watches.handle_leader_alive(msg)
         self._replies.record_leader_contact()
+        # Under load a node is always slightly behind, so it need not reach the current commit
+        # index. It keeps up if it has reached the one that it saw when it last kept up.
+        keeps_up = msg.commit_index - msg.lag >= min(self._target_index, msg.commit_index)
+        if keeps_up:
+            self._target_index = msg.commit_index
+            self._watches.record_fresh()
+        self._context.is_replicating = (
+            keeps_up and msg.is_healthy and self._admission.is_access_current
+        )
+        if self._context.cluster.leader != self._node:
+            # A forwarded batch or its response can be lost. Follow up, with small messages, on
+            # those that were already in flight at the previous heartbeat.
+            self._writes.find_proposals(self._last_batch_before_heartbeat)
+            self._reads.repeat_requests(self._last_batch_before_heartbeat)
+        self._last_batch_before_heartbeat = self._tracker.last_batch_number
 
     def _handle_access_changed(self, msg: AccessChanged) -> None:
         self._admission.set_access_current(msg.is_current)

@@ -64,26 +64,30 @@ class LeaderRequests:
         except InvalidRequestError as error:
             self._replies.fail(request, error.code, error.message)
             return
-        # The tracker matches responses to numbered batches, here of one request each. When the
-        # leader changes, it resends every batch whose retry time is not NEVER_US. That is safe only
-        # for read-only requests, because the old leader may have applied a change.
-        retry_us = NEVER_US if request.kind.is_mutation else request.deadline_us
-        number = self._tracker.add_batch(self, [request], retry_us)
-        request.attempts += 1
+        # The tracker matches responses to numbered batches, here of one request each.
+        if request.kind.is_mutation:
+            number = self._tracker.add_sent_batch(self, [request], self._context.now.us)
+        else:
+            # The client gets no progress notices, so it repeats the request if that is lost.
+            number = self._tracker.add_batch(self, [request], request.deadline_us)
         ttl_ms = max((request.deadline_us - self._context.now.us) // MS, 1)
         # If a follower forwards the call, it sets `round` to the number of the last heartbeat that
         # it received. The leader uses that number to estimate whether the TTL has run out.
         msg = AdminCall(batch=number, ttl_ms=ttl_ms, round=0, request=payload)
         self._context.outbox.append((Local.CONSENSUS, msg))
 
-    def retry(self, number: int, _batch: PendingBatch, requests: list[PendingRequest]) -> None:
+    def retry(self, number: int, batch: PendingBatch, requests: list[PendingRequest]) -> None:
         """Start over with authorization, because the certificate may have been revoked by now."""
+        (request,) = requests
+        if request.kind.is_mutation and not request.is_definitely_unapplied:
+            # The old leader may have applied the change, and may still respond.
+            self._tracker.schedule(batch, NEVER_US)
+            return
         self._tracker.pop_batch(number)
-        for request in requests:
-            self._tracker.close(request)
-            # Repeat the read barrier, a linearizable read that updates this node's access rules.
-            request.has_passed_barrier = False
-            self._dispatch(request)
+        self._tracker.close(request)
+        # Repeat the read barrier, a linearizable read that updates this node's access rules.
+        request.has_passed_barrier = False
+        self._dispatch(request)
 
     def handle_rejection(self, batch: PendingBatch, code: Code, message: str = "") -> None:
         """Schedule a retry after a short delay."""

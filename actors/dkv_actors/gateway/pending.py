@@ -39,16 +39,8 @@ TXN_PARTS_PER_COST_UNIT = 4
 RANGE_OPERATION_WEIGHT = 249
 # How often to recheck requests that wait for a leader or for capacity.
 RECHECK_INTERVAL_US = 50 * MS
-# The timeout of a read barrier (see `create_barrier`). It is shorter than a client's timeout, so
-# that the client still has time to try another node.
-BARRIER_TIMEOUT_US = 1_000 * MS
 TRANSIENT_CODES = frozenset((Code.NO_LEADER, Code.NOT_LEADER))
 
-_FIRST_RETRY_DELAY_US = 500 * MS
-_MAX_BACKOFF_DOUBLINGS = 3
-# Large writes take long to commit, and resending them early would only add load. The retry delay is
-# therefore extended by the time that a disk of this speed needs for all bytes in flight.
-_SLOW_DISK_BYTES_PER_US = 4
 _WEIGHTS = {name: kind.weight for name, kind in OPERATIONS.items() if kind.weight}
 _pack = new_packer()
 
@@ -247,11 +239,12 @@ class PendingRequest:
             return ()
         return Request(*unpack_fast(self.payload, use_list=False)).ops
 
-    def create_barrier(self, now_us: int) -> "PendingRequest":
+    def create_barrier(self, now_us: int, timeout_us: int) -> "PendingRequest":
         """Create a linearizable read that must complete before this request is executed.
 
         The result of the read is irrelevant. Once it arrives, this node has applied all earlier
-        permission changes. If the read fails, its error becomes the reply to this request.
+        permission changes. If the read fails or takes longer than `timeout_us`, its error becomes
+        the reply to this request, and the client tries another node.
         """
         op = ops.Hash()  # A cheap read that involves no key.
         message = RequestMessage(
@@ -264,7 +257,7 @@ class PendingRequest:
         barrier.blocked_request = self
         barrier.op_names = self.op_names
         barrier.cost = self.cost
-        barrier.deadline_us = min(self.deadline_us, now_us + BARRIER_TIMEOUT_US)
+        barrier.deadline_us = min(self.deadline_us, now_us + timeout_us)
         barrier.rejection = self.rejection if self.rejected_attempts else _BARRIER_TIMED_OUT
         return barrier
 
@@ -298,16 +291,16 @@ class PendingBatch(Struct, eq=False):
     Attributes:
         owner: The component that handles retries and rejections.
         requests: The requests, including those that have been closed since.
-        attempt: The number of earlier attempts, which determines the backoff.
         retry_us: When to resend the requests.
         wake_us: When to check the batch next: at `retry_us` or at the earliest request deadline.
+        is_in_flight: Whether the batch was sent, and nothing suggests that it was lost.
     """
 
     owner: BatchOwner
     requests: list[PendingRequest]
-    attempt: int
     retry_us: int
     wake_us: int = NEVER_US
+    is_in_flight: bool = False
 
 
 class RequestTracker:
@@ -315,6 +308,7 @@ class RequestTracker:
 
     Attributes:
         op_count: The number of their operations.
+        last_batch_number: The number that was allocated last.
         size: The size of their payloads in bytes.
         batches: The registered batches, by number.
         limiter: Limits the cost in flight per connection, per principal and in total.
@@ -336,7 +330,7 @@ class RequestTracker:
         )
         self.by_dedup_key: dict[DedupKey, list[PendingRequest]] = {}
         self.wake_us = NEVER_US
-        self._last_batch_number = 0
+        self.last_batch_number = 0
 
     def open(self, request: PendingRequest) -> None:
         """Start counting a request as in flight."""
@@ -380,29 +374,35 @@ class RequestTracker:
 
     def next_batch_number(self) -> int:
         """Allocate a batch number."""
-        self._last_batch_number += 1
-        return self._last_batch_number
+        self.last_batch_number += 1
+        return self.last_batch_number
 
-    def add_batch(
-        self, owner: BatchOwner, requests: list[PendingRequest], retry_us: int, attempt: int = 0
-    ) -> int:
+    def add_batch(self, owner: BatchOwner, requests: list[PendingRequest], retry_us: int) -> int:
         """Register a batch to be retried at `retry_us`, and return its number."""
         number = self.next_batch_number()
-        batch = PendingBatch(owner, requests, attempt, retry_us)
+        batch = PendingBatch(owner, requests, retry_us)
         self.batches[number] = batch
         self.schedule(batch, retry_us)
         return number
 
-    def add_sent_batch(
-        self, owner: BatchOwner, requests: list[PendingRequest], attempt: int, now_us: int
-    ) -> int:
-        """Register a batch that is sent now, with exponential backoff, and return its number."""
+    def add_sent_batch(self, owner: BatchOwner, requests: list[PendingRequest], now_us: int) -> int:
+        """Register a batch that is sent now, and return its number. No timer repeats it."""
         for request in requests:
             request.attempts += 1
             request.sent_us = now_us
-        delay_us = _FIRST_RETRY_DELAY_US << min(attempt, _MAX_BACKOFF_DOUBLINGS)
-        delay_us += self.size // _SLOW_DISK_BYTES_PER_US
-        return self.add_batch(owner, requests, now_us + delay_us, attempt)
+        number = self.add_batch(owner, requests, NEVER_US)
+        self.batches[number].is_in_flight = True
+        return number
+
+    def mark_lost(self, batch: PendingBatch, now_us: int) -> None:
+        """Have a batch retried now, because its response may never come."""
+        batch.is_in_flight = False
+        self.schedule(batch, now_us)
+
+    def list_in_flight(self) -> list[PendingRequest]:
+        """Return the requests of the batches that await a response."""
+        batches = self.batches.values()
+        return [request for batch in batches if batch.is_in_flight for request in batch.requests]
 
     def pop_batch(self, number: int, owner: BatchOwner | None = None) -> PendingBatch | None:
         """Unregister and return a batch, or None if it is unknown or does not belong to `owner`.

@@ -95,7 +95,6 @@ class ClientReads:
         self._dispatch = dispatch
         self._linearizable_reads: list[PendingRequest] = []
         self._local_reads: list[PendingRequest] = []
-        self._attempt = 0  # The highest attempt number among `_linearizable_reads`.
         self._executions: dict[int, _Execution] = {}  # Keyed by batch number.
         self._speculative_batch = 0  # The number of the last batch that ran speculatively.
 
@@ -132,19 +131,26 @@ class ClientReads:
         if not requests:
             return
         context = self._context
-        number = self._tracker.add_sent_batch(self, requests, self._attempt, context.now.us)
+        number = self._tracker.add_sent_batch(self, requests, context.now.us)
         context.outbox.append((CONSENSUS, ReadIndex(number)))
         is_single_get = len(requests) == 1 and requests[0].op_names == ["get"]
-        if is_single_get and not self._attempt and context.cluster.leader == self._node:
+        if is_single_get and requests[0].attempts == 1 and context.cluster.leader == self._node:
             self._execute_speculatively(number, requests)
         self._linearizable_reads = []
-        self._attempt = 0
 
-    def retry(self, number: int, batch: PendingBatch, requests: list[PendingRequest]) -> None:
+    def retry(self, number: int, _batch: PendingBatch, requests: list[PendingRequest]) -> None:
         """Move requests that have not received a read index into the next batch."""
         self._tracker.pop_batch(number)
         self._linearizable_reads += requests
-        self._attempt = max(self._attempt, batch.attempt + 1)
+
+    def repeat_requests(self, last_number: int) -> None:
+        """Ask again for the read indexes of the batches through `last_number`.
+
+        A batch keeps its number, so that a slow response to its first request still counts.
+        """
+        for number, batch in self._tracker.batches.items():
+            if batch.owner is self and batch.is_in_flight and number <= last_number:
+                self._context.outbox.append((CONSENSUS, ReadIndex(number)))
 
     def handle_read_index(self, msg: ReadIndexResponse) -> None:
         """Execute a batch at its read index, or check its speculative response."""
@@ -172,7 +178,7 @@ class ClientReads:
                 self._replies.give_up(request)
         if code in TRANSIENT_CODES:
             retry_us = self._context.now.us + RECHECK_INTERVAL_US
-            self._tracker.add_batch(self, requests, retry_us, batch.attempt + 1)
+            self._tracker.add_batch(self, requests, retry_us)
 
     def handle_read_response(self, msg: ReadResponse) -> None:
         """Relay the state machine's responses, provided that its state was recent enough."""

@@ -36,6 +36,7 @@ _FOREIGN_SESSION_MESSAGE = (
     "permission denied: this session belongs to another user; open a new session"
 )
 _pack = new_packer()
+_NO_RESULTS: bytes = _pack((None, 0, ()))
 
 
 class ReplySender:
@@ -116,6 +117,10 @@ class ReplySender:
         """Send a successful response to a request that stays pending."""
         reply = pack_reply(request.reply_to.message_id, request.reply_to.op_index, response)
         self._replies_by_client[request.client].append(reply)
+
+    def notify_of_progress(self, request: PendingRequest) -> None:
+        """Send a reply without results, which tells the client to keep waiting."""
+        self.push(request, _NO_RESULTS)
 
     def _reply_with_errors(self, request: PendingRequest, packed_response: bytes) -> None:
         response = unpack_response(packed_response)

@@ -26,7 +26,7 @@ from dkv.limits import (
     WATCH_MARGIN_MS,
 )
 from dkv.messages.address import Local
-from dkv.messages.messages import AwaitChanges, CancelReads, LeaderAlive, ReadResponse, WatchPush
+from dkv.messages.messages import AwaitChanges, CancelReads, ReadResponse, WatchPush
 from dkv.protocol import ops
 from dkv_actors.client_limiter import ClientLimiter
 from dkv_actors.gateway.context import GatewayContext
@@ -91,21 +91,14 @@ class ClientWatches:
         )
         # The polls to cancel, by batch number, with the error to send or None to send nothing.
         self._cancellations: dict[int, Rejection | None] = {}
-        # All polls fail at `_stale_at_us`, unless this node has applied `_target_index` by then.
+        # All polls fail at `_stale_at_us`, unless `record_fresh` is called by then.
         self._stale_at_us = 0
-        self._target_index = 0
 
-    def handle_leader_alive(self, msg: LeaderAlive) -> None:
-        """Extend the lifetime of all polls if this node keeps up with the leader.
-
-        Under load a node is always slightly behind, so it need not reach the current commit index.
-        Instead, each extension records the commit index as a target. The next extension is granted
-        once the node has applied that target.
-        """
-        applied_index = msg.commit_index - msg.lag
-        if applied_index >= min(self._target_index, msg.commit_index):
-            self._target_index = msg.commit_index
-            self._stale_at_us = self._context.now.us + WATCH_LEADERLESS_US
+    def record_fresh(self) -> None:
+        """Extend the lifetime of all polls, because this node keeps up with the leader."""
+        # On a slow link, heartbeats can be an election timeout apart.
+        lifetime_us = max(WATCH_LEADERLESS_US, self._context.timing.election_us_max)
+        self._stale_at_us = self._context.now.us + lifetime_us
 
     def add(self, request: PendingRequest) -> None:
         """Send a poll to the state machine, unless this node is stale or has too many polls."""

@@ -3,34 +3,28 @@
 1. Admitted writes are proposed as a batch as soon as a leader is known. Under load, a batch lingers
    briefly while others are in flight, so that it can grow.
 2. This node's own state machine delivers the responses (`Applied`), whichever node is the leader.
-3. Writes in a session, `open_session` and `lease_renew` are proposed again, unchanged, after a
-   leader change or with exponential backoff, until their deadline. Other writes are never retried.
+3. Writes in a session, `open_session` and `lease_renew` are proposed again, unchanged, if their
+   batch was lost: in a new term, or when the leader reports that it has not arrived. No timer
+   repeats a batch, because copies would swamp a slow link. Other writes are never retried.
 4. A write that times out is reported as "not applied" only if all its proposals were rejected.
 5. A request that did not fit into its entry's budget (`dkv.kv.entry_budget`) is proposed again as
    the first of a batch. It then has a whole budget, so at least one more operation finishes.
 
-Batches are pipelined within a window. Each write has a cost, where one small operation costs 1. The
-window limits the total cost of the writes that are proposed but not yet applied, even if their
-clients have given up. It matches the work that a node can do while one batch commits, so it grows
-with the network latency.
+Batches are pipelined within a `ProposalWindow`. Further writes wait in a `FairQueue` rather than in
+the Raft log, where they would delay every client. The queue gives an equal share to each principal
+(user or certificate name), and a request uses the share of its `charged_principal`.
 
-Further writes wait in a `FairQueue` rather than in the Raft log, where they would delay every
-client. The queue gives an equal share to each principal (user or certificate name), and a request
-uses the share of its `charged_principal`.
-
-Lease renewals are first collected, so that they need few log entries. They then join the same
-queue, ahead of their principal's other writes.
+Lease renewals join the same queue, ahead of their principal's other writes. While many connections
+renew, they linger first, so that they share entries.
 """
-
-from msgspec import Struct
 
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.kv.response import has_errors, is_rejection, is_unfinished
-from dkv.limits import MS, NEVER_US, SECOND, VERSION_METADATA_BYTES
+from dkv.limits import MS, NEVER_US, VERSION_METADATA_BYTES
 from dkv.messages.address import CONSENSUS
 from dkv.messages.entries import MAX_COMMANDS_PER_ENTRY, MAX_ENTRY_BYTES
-from dkv.messages.messages import Applied, Propose
+from dkv.messages.messages import Applied, FindProposals, ProposalsLost, Propose
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Role
 from dkv_actors.gateway.context import GatewayContext
@@ -44,17 +38,13 @@ from dkv_actors.gateway.pending import (
 )
 from dkv_actors.gateway.reads import ClientReads
 from dkv_actors.gateway.replies import ReplySender
+from dkv_actors.gateway.window import LIGHT_LOAD_OPERATIONS, ProposalWindow
 
-MIN_WINDOW = 288  # Enough to have two 1 MiB values in flight.
-MAX_WINDOW = 2 * MAX_COMMANDS_PER_ENTRY
-# The window per millisecond of commit latency. A node applies fewer operations than this in a
-# millisecond, so the window does not limit throughput.
-_WINDOW_PER_MS = 32
-# With at most this many operations in flight, a new batch is proposed immediately.
-LIGHT_LOAD_OPERATIONS = 16
-# Otherwise it waits for the batches in flight, but at most this long after the previous proposal.
+# Under load, a batch waits for those in flight, but at most this long after the previous proposal.
 BATCH_LINGER_US = 10 * MS
-RENEWAL_INTERVAL_US = 250 * MS
+# A renewal waits until this long after the previous ones, which assumes a TTL of seconds. It does
+# not if its connection has just had one answered: that client may be renewing many leases in turn.
+RENEWAL_LINGER_US = 50 * MS
 # Other writes, such as renewals and compactions, reserve no disk space.
 _KEY_WRITES = frozenset(
     name for name, kind in OPERATIONS.items() if kind.is_sequenced and kind.role is Role.WRITER
@@ -68,11 +58,6 @@ def _writes_keys(request: PendingRequest) -> bool:
 def _disk_needs(request: PendingRequest) -> tuple[bool, bool, int]:
     """Return a value that is equal for requests that a low disk treats alike."""
     return request.flags.needs_space, _writes_keys(request), request.flags.implicit_bytes
-
-
-class _InFlightBatch(Struct, frozen=True):
-    cost: int
-    proposed_us: int
 
 
 class ClientWrites:
@@ -97,13 +82,11 @@ class ClientWrites:
         self._reads = reads
         self._counters = counters
         self._renewals: list[PendingRequest] = []
-        self._queue: FairQueue[PendingRequest] = FairQueue(self._add_to_batch)
-        self._next_batch: list[PendingRequest] = []
-        self._in_flight: dict[int, _InFlightBatch] = {}  # Keyed by batch number.
-        self._window = MAX_WINDOW
-        self._window_usage = 0  # The total cost of `_next_batch` and `_in_flight`.
+        self._window = ProposalWindow(queueing_us=context.timing.heartbeat_us)
+        self._queue: FairQueue[PendingRequest] = FairQueue(self._window.admit)
         self._linger_until_us = 0
         self._next_renewals_us = 0
+        self._renewed_us: dict[bytes, int] = {}  # When each connection's last renewal was answered.
         self._next_expiry_check_us = 0
 
     def add(self, request: PendingRequest) -> None:
@@ -112,17 +95,32 @@ class ClientWrites:
         self.has_unproposed = True
         if request.kind.name == "lease_renew":
             self._renewals.append(request)
-        elif self._window_usage < self._window and not self._queue.flows:
-            self._add_to_batch(request)
+            renewed_us = self._renewed_us.get(request.client, -NEVER_US)
+            if self._context.now.us - renewed_us < RENEWAL_LINGER_US:
+                self._next_renewals_us = 0
+        elif self._is_duplicate(request):
+            self._tracker.add_batch(self, [request], self._context.now.us + RECHECK_INTERVAL_US)
+        elif not self._queue.flows and self._window.room > 0:
+            self._window.admit(request)
         else:
             self._enqueue(request, is_urgent=False)
+
+    def _is_duplicate(self, request: PendingRequest) -> bool:
+        """Return whether a client's earlier attempt at the same writes is still open at this node.
+
+        The request then waits for that attempt's response, and is proposed only if there is none.
+        """
+        key = request.dedup_key
+        return key is not None and self._tracker.by_dedup_key[key][0] is not request
 
     def drop_clients(self, clients: set[bytes]) -> None:
         """Close the unproposed writes of closed connections."""
         # If a request costs more than estimated, the queue records the excess as a debt, which
         # delays the connection's next request. A closed connection has no next request.
         self._queue.forget_debts(clients)
-        for request in self._list_unproposed():
+        for client in clients:
+            self._renewed_us.pop(client, None)
+        for request in self.list_unproposed():
             if request.client in clients and not request.done:
                 self._tracker.close(request)
 
@@ -132,13 +130,9 @@ class ClientWrites:
             Flow(request.client, is_urgent), request.charged_principal, request, request.cost
         )
 
-    def _add_to_batch(self, request: PendingRequest) -> int:
-        self._next_batch.append(request)
-        self._window_usage += request.cost
-        return request.cost
-
-    def _list_unproposed(self) -> list[PendingRequest]:
-        return self._renewals + self._next_batch + self._queue.items()
+    def list_unproposed(self) -> list[PendingRequest]:
+        """Return the requests that wait to be proposed for the first time, or after a deferral."""
+        return self._renewals + self._window.admitted + self._queue.items()
 
     # -- Proposals ---------------------------------------------------------------------------------
     def flush(self) -> int:
@@ -151,64 +145,66 @@ class ClientWrites:
         due_us = self._next_expiry_check_us
         if has_leader and self._renewals:
             if now_us >= self._next_renewals_us:
-                self._next_renewals_us = now_us + RENEWAL_INTERVAL_US
+                self._next_renewals_us = now_us + RENEWAL_LINGER_US
                 for renewal in self._renewals:
                     self._enqueue(renewal, is_urgent=True)
                 self._renewals.clear()
             else:
                 due_us = min(due_us, self._next_renewals_us)
-        if self._queue.flows:
-            self._queue.serve(self._window - self._window_usage)
-        if has_leader and self._next_batch:
+        window = self._window
+        while self._queue.flows and window.room > 0:
+            self._queue.serve(window.room)
+        if has_leader and window.admitted:
             is_under_load = self._tracker.op_count > LIGHT_LOAD_OPERATIONS
-            if is_under_load and self._in_flight and now_us < self._linger_until_us:
+            if is_under_load and window.batches and now_us < self._linger_until_us:
                 due_us = min(due_us, self._linger_until_us)
             else:
                 self._linger_until_us = now_us + BATCH_LINGER_US
-                self._propose(self._take_next_batch(), attempt=0)
-        self.has_unproposed = bool(self._next_batch or self._renewals or self._queue.flows)
+                self._propose(window.take_admitted())
+        self.has_unproposed = bool(window.admitted or self._renewals or self._queue.flows)
         return due_us if self.has_unproposed else NEVER_US
 
     def retry(self, _number: int, batch: PendingBatch, requests: list[PendingRequest]) -> None:
         """Propose the retryable requests again. The others wait until their deadline."""
+        if all(not request.attempts and self._is_duplicate(request) for request in requests):
+            self._tracker.schedule(batch, self._context.now.us + RECHECK_INTERVAL_US)
+            return
         # The old batch stays registered, because it may still be applied.
         self._tracker.schedule(batch, retry_us=NEVER_US)
         retries = [request for request in requests if request.is_retryable]
         if retries:
             self._counters.add("requests_reproposed", len(retries))
-            self._propose(retries, batch.attempt + 1)
+            self._propose(retries)
+
+    def find_proposals(self, last_number: int) -> None:
+        """Ask the leader whether the batches through `last_number` have arrived."""
+        if numbers := tuple(number for number in self._window.batches if number <= last_number):
+            self._context.outbox.append((CONSENSUS, FindProposals(numbers)))
+
+    def handle_lost(self, msg: ProposalsLost) -> None:
+        """Retry the batches that have not reached the leader."""
+        for number in msg.batches:
+            if self._window.release(number) and (batch := self._tracker.batches.get(number)):
+                self._tracker.mark_lost(batch, self._context.now.us)
 
     def release_window(self, number: int) -> None:
         """Stop counting a batch against the window."""
-        if batch := self._in_flight.pop(number, None):
-            self._window_usage -= batch.cost
+        self._window.release(number)
 
     def reset_window(self) -> None:
         """Treat all batches in flight as lost, and the latency to the leader as unknown."""
-        self._window = MAX_WINDOW
-        for number in list(self._in_flight):
-            self.release_window(number)
-
-    def _take_next_batch(self) -> list[PendingRequest]:
-        requests = self._next_batch
-        self._next_batch = []
-        for request in requests:
-            self._window_usage -= request.cost
-        return requests
+        self._window.reset()
 
     def _expire(self) -> None:
-        """Fail expired unproposed writes, and free the window of batches that seem to be lost."""
-        self._replies.fail_expired(self._list_unproposed())
+        """Fail the unproposed writes whose deadline has passed."""
+        self._replies.fail_expired(self.list_unproposed())
         self._renewals = [request for request in self._renewals if not request.done]
         self._queue.retain(lambda request: not request.done)
-        for request in self._take_next_batch():
+        for request in self._window.take_admitted():
             if not request.done:
-                self._add_to_batch(request)
-        for number, batch in list(self._in_flight.items()):
-            if self._context.now.us - batch.proposed_us >= SECOND:
-                self.release_window(number)
+                self._window.admit(request)
 
-    def _propose(self, requests: list[PendingRequest], attempt: int) -> None:
+    def _propose(self, requests: list[PendingRequest]) -> None:
         """Propose the requests that are still open, in as many batches as necessary.
 
         A batch stays within the limits of a log entry, unless it has only one request. Writes that
@@ -235,14 +231,13 @@ class ClientWrites:
                     batch.append(request)
                     cost += request.cost
                     size += request.size
-            self._send_batch(batch, cost, attempt)
+            self._send_batch(batch, cost, size)
             requests = remainder
 
-    def _send_batch(self, requests: list[PendingRequest], cost: int, attempt: int) -> None:
+    def _send_batch(self, requests: list[PendingRequest], cost: int, size: int) -> None:
         now_us = self._context.now.us
-        number = self._tracker.add_sent_batch(self, requests, attempt, now_us)
-        self._in_flight[number] = _InFlightBatch(cost, now_us)
-        self._window_usage += cost
+        number = self._tracker.add_sent_batch(self, requests, now_us)
+        self._window.add_batch(number, cost, size, now_us)
         payloads = []
         op_count = 0
         deadline_us = 0
@@ -274,9 +269,8 @@ class ClientWrites:
     # -- Outcomes ----------------------------------------------------------------------------------
     def handle_applied(self, msg: Applied) -> None:
         """Reply to the requests of an applied batch, and to the clients' retries of them."""
-        if in_flight_batch := self._in_flight.get(msg.batch):
-            self.release_window(msg.batch)
-            self._resize_window(in_flight_batch)
+        now_us = self._context.now.us
+        self._window.record_applied(msg.batch, now_us, has_backlog=bool(self._queue.flows))
         batch = self._tracker.pop_batch(msg.batch)
         if batch is None:
             return
@@ -289,6 +283,8 @@ class ClientWrites:
             if not request.done:
                 request.ready_us = msg.received_us  # When the request was committed.
                 self._complete(request, response)
+                if request.kind.name == "lease_renew":
+                    self._renewed_us[request.client] = now_us
             # Pending retries get the same response, unless the whole request was rejected. In that
             # case a retry may still succeed. For example, the original may have arrived too late.
             # Or the session's cache of responses was full, and the retry makes room by
@@ -324,15 +320,7 @@ class ClientWrites:
                 self._replies.give_up(request)
         if retries:
             retry_us = self._context.now.us + RECHECK_INTERVAL_US
-            self._tracker.add_batch(self, retries, retry_us, batch.attempt + 1)
-
-    def _resize_window(self, applied_batch: _InFlightBatch) -> None:
-        latency_ms = (self._context.now.us - applied_batch.proposed_us) // MS
-        window = max(latency_ms * _WINDOW_PER_MS, MIN_WINDOW)
-        # Under load, latency includes queueing. Growing the window then would add more queueing.
-        is_idle = not self._in_flight and not self._queue.flows
-        may_grow = is_idle and applied_batch.cost <= LIGHT_LOAD_OPERATIONS
-        self._window = min(window, MAX_WINDOW if may_grow else self._window)
+            self._tracker.add_batch(self, retries, retry_us)
 
     def _complete(self, request: PendingRequest, response: bytes) -> None:
         if request.flags.reads and not has_errors(response):

@@ -35,7 +35,9 @@ CLIENT_DOMAIN = b"client"
 # Each port has its own I/O thread, because a flood of clients must not delay peers.
 AFFINITIES = {PEER_DOMAIN: 1, CLIENT_DOMAIN: 2}
 ZAP_HANDLER = "inproc://zeromq.zap.01"  # Fixed by ZeroMQ RFC 27.
-PEER_HWM = 256  # High-water mark: the number of frames that libzmq queues per member.
+# High-water mark: the number of frames that libzmq queues per member. Windows limit the large ones.
+# Thousands of small ones can queue behind those on a slow link, and must not displace the next.
+PEER_HWM = 8_192
 _MONITORED_EVENTS = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED
 _REBIND_TIMEOUT_S = 2.0
 _CURVE_OVERHEAD_BYTES = 33  # Added to each frame by encryption.

@@ -19,7 +19,7 @@ from dkv.counters import Counters, Histogram
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.ids import UNKNOWN
 from dkv.limits import NEVER_US
-from dkv.messages.address import LOG, Destination, Instant, Outbox, Peer
+from dkv.messages.address import GATEWAY, LOG, Destination, Instant, Outbox, Peer
 from dkv.messages.entries import CONFIGURATION_KINDS, Entry, LogPosition
 from dkv.messages.messages import (
     AdvanceBase,
@@ -29,6 +29,7 @@ from dkv.messages.messages import (
     DiskSpaceChanged,
     EntryTimes,
     Installed,
+    LeaderAlive,
     Message,
     Refused,
     RequestVote,
@@ -256,6 +257,17 @@ class Raft:
     def disk_pressure(self) -> DiskPressure:
         """How full this node's disk is."""
         return self.disk.disk_pressure
+
+    def report_leader_contact(self, commit_index: int, *, is_heard: bool = True) -> None:
+        """Tell the gateway of a heartbeat, from which it judges how stale this node is.
+
+        Args:
+            commit_index: The leader's commit index.
+            is_heard: Whether the leader receives this node's messages.
+        """
+        lag = max(commit_index - self.state_machine.dispatched_index, 0)
+        is_healthy = is_heard and not self.stalled_component
+        self.send(GATEWAY, LeaderAlive(commit_index, lag, is_healthy))
 
     def schedule_exit(self) -> None:
         """Plan the exit of a removed node, leaving it time to send its last messages."""

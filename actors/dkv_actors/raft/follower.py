@@ -12,7 +12,7 @@ The checks never wait for the disk. They use `raft.log`, which keeps the recent 
 as well as all terms back to the log's `base`, the last compacted entry.
 """
 
-from dkv.messages.address import GATEWAY, Peer
+from dkv.messages.address import Peer
 from dkv.messages.entries import create_entry
 from dkv.messages.messages import (
     AppendAccepted,
@@ -22,7 +22,6 @@ from dkv.messages.messages import (
     DiskPressure,
     Heartbeat,
     HeartbeatResponse,
-    LeaderAlive,
     ReplicatedEntry,
 )
 from dkv_actors.raft import log_retention
@@ -42,7 +41,8 @@ def handle_append_entries(raft: Raft, follower: Follower, sender: Peer, msg: App
         return
     follower.pass_rollback_check()
 
-    # If the disk or the log is full, drop the entries silently. The leader will send them again.
+    # If the disk or the log is full, drop the entries. The leader learns of that from the next
+    # heartbeat response, and sends them again once there is room.
     if msg.entries and raft.disk_pressure >= DiskPressure.CRITICAL:
         raft.counters.add("appends_rejected_disk_critical")
         return
@@ -165,10 +165,7 @@ def handle_heartbeat(raft: Raft, follower: Follower, sender: Peer, msg: Heartbea
         # The watermark file records the commit index, to reveal lost entries after a restart.
         raft.persist_watermark()
         raft.emit(HeartbeatEvent(is_caught_up=raft.has_caught_up))
-        # Count the committed entries that have not been sent to the state machine yet.
-        lag = max(msg.commit_index - raft.state_machine.dispatched_index, 0)
-        # The gateway tracks how stale this node is.
-        raft.send(GATEWAY, LeaderAlive(commit_index=msg.commit_index, lag=lag))
+        raft.report_leader_contact(msg.commit_index, is_heard=msg.is_heard)
 
     release = raft.settings.advertised_release
     response = HeartbeatResponse(
@@ -182,6 +179,7 @@ def handle_heartbeat(raft: Raft, follower: Follower, sender: Peer, msg: Heartbea
         bootstraps_alone=raft.settings.bootstraps_alone,
         # The name of a component of this node that makes no progress, or "".
         stalled=raft.stalled_component,
+        is_log_full=log_retention.is_full(raft),
     )
     raft.send(sender, response)
 

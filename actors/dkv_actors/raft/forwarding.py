@@ -8,7 +8,15 @@ from msgspec.structs import replace
 
 from dkv.errors import Code
 from dkv.messages.address import GATEWAY, Peer
-from dkv.messages.messages import DiskPressure, Propose, ReadIndex, ReadIndexResponse, Refused
+from dkv.messages.messages import (
+    DiskPressure,
+    FindProposals,
+    ProposalsLost,
+    Propose,
+    ReadIndex,
+    ReadIndexResponse,
+    Refused,
+)
 from dkv_actors.raft.core import Raft
 from dkv_actors.raft.roles import Follower, Role
 
@@ -24,6 +32,17 @@ def forward_proposal(raft: Raft, role: Role, sender: Peer, msg: Propose) -> None
         # `round` is the number of the last heartbeat that this node received. The leader knows when
         # it sent its heartbeats, so it can estimate the request's age and reject an expired one.
         raft.send(role.leader, replace(msg, round=role.round))
+
+
+def forward_find_proposals(raft: Raft, role: Role, sender: Peer, msg: FindProposals) -> None:
+    """Forward the gateway's question. Without an answer, it asks again at the next heartbeat."""
+    if sender == raft.me and role.leader is not None:
+        raft.send(role.leader, msg)
+
+
+def handle_proposals_lost(raft: Raft, _role: Role, _sender: Peer, msg: ProposalsLost) -> None:
+    """Relay the leader's answer to the gateway."""
+    raft.send(GATEWAY, msg)
 
 
 def forward_read_index(raft: Raft, role: Role, sender: Peer, msg: ReadIndex) -> None:

@@ -21,6 +21,7 @@ from dkv.messages.messages import (
     Durable,
     Expedite,
     Fetched,
+    FindProposals,
     Heartbeat,
     HeartbeatResponse,
     Installed,
@@ -30,6 +31,7 @@ from dkv.messages.messages import (
     Persisted,
     PreVote,
     PreVoteResponse,
+    ProposalsLost,
     Propose,
     ReadIndex,
     ReadIndexResponse,
@@ -275,6 +277,10 @@ _ROUTES: dict[type[Message], _Route] = {
     HeartbeatResponse: _Route(Leader, replication.handle_heartbeat_response),
     # Client requests
     Propose: _Route(Leader, proposals.handle_propose, forwarding.forward_proposal),
+    FindProposals: _Route(
+        Leader, proposals.handle_find_proposals, forwarding.forward_find_proposals
+    ),
+    ProposalsLost: _Route(Role, forwarding.handle_proposals_lost),
     ReadIndex: _Route(Leader, reads.handle_read_index, forwarding.forward_read_index),
     ReadIndexResponse: _Route(Role, forwarding.handle_read_index_response),
     Refused: _Route(Role, forwarding.handle_refused),

@@ -6,7 +6,7 @@ expiry time. When that time has come, the leader appends an EXPIRE entry, and ap
 performs the expiry.
 """
 
-from dkv.limits import EXPIRY_GRACE_US, MS
+from dkv.limits import EXPIRY_GRACE_US, MS, Timing
 from dkv.messages.messages import NextExpiry
 
 
@@ -39,13 +39,15 @@ class LeaseTimer:
     appends another.
     """
 
-    def __init__(self, now_us: int) -> None:
-        self._grace_until_us = now_us + EXPIRY_GRACE_US
+    def __init__(self, now_us: int, timing: Timing) -> None:
+        # A renewal may have to wait for the largest entry, which takes up to an election timeout.
+        self._grace_us = max(EXPIRY_GRACE_US, timing.election_us_max)
+        self._grace_until_us = now_us + self._grace_us
         self._last_expire_index = 0
 
     def restart_grace_period(self, now_us: int) -> None:
         """Postpone all expiry, because clients cannot renew at the moment."""
-        self._grace_until_us = now_us + EXPIRY_GRACE_US
+        self._grace_until_us = now_us + self._grace_us
 
     def is_due(self, expiry: NextExpiry, cluster_time_ms: int, now_us: int) -> bool:
         """Return whether to append an EXPIRE entry, given the state machine's latest report."""

@@ -5,6 +5,7 @@ progress (`stalled` names it), or its disk may be nearly full (`disk_pressure`).
 """
 
 from dkv.health import REPLICATION, MemberHealth
+from dkv.messages.messages import DiskPressure
 from dkv_actors.raft.core import Raft
 from dkv_actors.raft.progress import Progress
 from dkv_actors.raft.roles import Leader
@@ -23,7 +24,9 @@ def get_health(raft: Raft, leader: Leader, name: str) -> MemberHealth:
     progress = leader.progress.get(name)
     if progress is None:  # The member was added, but has not joined yet.
         return MemberHealth(alive=False)
-    is_stuck = 0 < progress.behind_since_us < raft.now.us - raft.timing.stall_us
+    # On a slow link, the largest entry alone may take an election timeout.
+    patience_us = max(raft.timing.stall_us, raft.timing.election_us_max)
+    is_stuck = 0 < progress.behind_since_us < raft.now.us - patience_us
     return MemberHealth(
         alive=is_alive(raft, progress),
         stalled=progress.status.stalled_component or (REPLICATION if is_stuck else ""),
@@ -32,6 +35,25 @@ def get_health(raft: Raft, leader: Leader, name: str) -> MemberHealth:
         needs_snapshot=progress.installing,
         lag_entries=max(raft.commit_index - progress.match_index, 0),
     )
+
+
+def update_quorum_disk_pressure(raft: Raft, leader: Leader) -> None:
+    """Find the highest disk pressure among the followers that the next commit would rely on.
+
+    With three voters one follower is enough, so a full disk on the other does not stop writes. But
+    free space is of no use on a member that is down or cannot store entries for another reason.
+    """
+
+    def rank(voter: Progress) -> tuple[bool, bool, int]:
+        # Do not wait as long as `is_alive` does, because a low disk fills up meanwhile.
+        is_silent = raft.now.us - voter.last_contact_us >= raft.timing.election_us_min
+        is_working = get_health(raft, leader, voter.name)._replace(disk_pressure=0).can_persist
+        return is_silent, not is_working, voter.status.disk_pressure
+
+    followers = [voter for voter in leader.voters if voter.name != raft.name]
+    needed = sorted(followers, key=rank)[: leader.follower_acks_needed]
+    pressures = [voter.status.disk_pressure for voter in needed]
+    leader.record_quorum_disk_pressure(max(pressures, default=DiskPressure.NONE))
 
 
 def track_replication(raft: Raft, progress: Progress) -> None:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from dkv.errors import Code, EvictedError, ExitCode
 from dkv.health import quorum_problem
 from dkv.ids import UNKNOWN, is_valid_name
-from dkv.limits import MAX_MEMBERS, MAX_PROMOTION_LAG_ENTRIES
+from dkv.limits import MAX_MEMBERS
 from dkv.messages.entries import EntryKind
 from dkv_actors.raft import proposals
 from dkv_actors.raft.configuration import (
@@ -290,14 +290,13 @@ def validate_change(raft: Raft, leader: Leader, change: MembershipChange) -> Non
         raise MembershipError(Code.QUORUM_AT_RISK, f"unsafe membership change: {problem}")
 
 
-def is_learner_ready(raft: Raft, progress: Progress) -> bool:
-    """Return whether a learner has caught up enough not to delay commits as a voter (§4.2.1)."""
-    # Measure the lag from the commit index, not from the end of the leader's log. Under load, even
-    # healthy voters lack the newest entries, which are still in flight.
-    lag = raft.commit_index - progress.match_index
-    return (
-        progress.match_index > 0 and is_alive(raft, progress) and lag <= MAX_PROMOTION_LAG_ENTRIES
-    )
+def is_learner_ready(raft: Raft, leader: Leader, progress: Progress) -> bool:
+    """Return whether a learner lags by less than an election timeout (§4.2.1).
+
+    The lag is a time, because a distant learner lacks as many entries as a round trip brings.
+    """
+    index = leader.commit_index_at(raft.now.us - raft.timing.election_us_min) or raft.commit_index
+    return is_alive(raft, progress) and progress.match_index >= max(index, leader.first_index)
 
 
 def common_feature_level(raft: Raft, leader: Leader) -> int:
@@ -325,7 +324,11 @@ def propose_automatic_change(raft: Raft, leader: Leader) -> None:
     config = raft.config
     for record in config.records:
         progress = leader.progress.get(record.name)
-        if record.awaits_promotion and progress is not None and is_learner_ready(raft, progress):
+        if (
+            record.awaits_promotion
+            and progress is not None
+            and is_learner_ready(raft, leader, progress)
+        ):
             with suppress(MembershipError):
                 change = promote(config, record.name)
                 validate_change(raft, leader, change)

@@ -17,7 +17,7 @@ from msgspec import Struct
 from dkv.ids import UNKNOWN
 from dkv.limits import MS
 from dkv.messages.address import Peer
-from dkv.messages.entries import WINDOW_BYTES
+from dkv.messages.entries import MAX_COMMANDS_PER_ENTRY, WINDOW_BYTES
 from dkv.messages.messages import DiskPressure, HeartbeatResponse
 from dkv.release import Release
 
@@ -28,6 +28,8 @@ _FIRST_REPLICATED_INDEX = 2
 # A member counts as having active clients for this long after it has forwarded a request. It is
 # short, because most clients use a follower only until they have found the leader.
 _CLIENT_ACTIVITY_US = 100 * MS
+# A gateway has no more batches than this in flight, so it cannot ask about any older one.
+_MAX_REMEMBERED_PROPOSALS = 2 * MAX_COMMANDS_PER_ENTRY
 # Text that other members report is truncated to these lengths.
 _MAX_VERSION_LENGTH = 64
 _MAX_COMPONENT_LENGTH = 32
@@ -80,6 +82,7 @@ class ReportedStatus:
 
     Attributes:
         disk_pressure: How full the member's disk is, as a `DiskPressure` value.
+        accepts_entries: Whether its disk and its log have room. Otherwise it drops entries.
         stalled_component: The part of the member that is not making progress, or "".
         bootstraps_alone: Whether the member would start a new cluster by itself if it were wiped.
         release: The member's version and supported features, or None before its first response.
@@ -88,6 +91,7 @@ class ReportedStatus:
     """
 
     disk_pressure: int = DiskPressure.NONE
+    accepts_entries: bool = True
     stalled_component: str = ""
     bootstraps_alone: bool = False
     release: Release | None = None
@@ -96,6 +100,7 @@ class ReportedStatus:
     def update(self, msg: HeartbeatResponse, boot_id: int) -> None:
         """Take the status from a heartbeat response."""
         self.disk_pressure = msg.disk_pressure
+        self.accepts_entries = msg.disk_pressure < DiskPressure.CRITICAL and not msg.is_log_full
         self.stalled_component = msg.stalled[:_MAX_COMPONENT_LENGTH]
         self.bootstraps_alone = msg.bootstraps_alone
         release = self.release
@@ -168,6 +173,7 @@ class Progress:
         self.acked_round = 0
         self._round_after_payload = 0
         self.priority = SendPriority()
+        self._proposals: deque[tuple[int, int]] = deque(maxlen=_MAX_REMEMBERED_PROPOSALS)
 
         self.last_sent_us = now_us
         self.last_contact_us = now_us
@@ -242,7 +248,7 @@ class Progress:
     @property
     def can_send(self) -> bool:
         """Whether another AppendEntries may be sent now."""
-        if self.fetch_index or self.installing:
+        if self.fetch_index or self.installing or not self.status.accepts_entries:
             return False
         if self.probing:
             return not self.has_inflight
@@ -284,6 +290,16 @@ class Progress:
     def restart_resend_timer(self, now_us: int) -> None:
         """Postpone retransmission, because replication to this member is active."""
         self.last_sent_us = now_us
+
+    # -- Forwarded proposals ---------------------------------------------------------------------
+    def record_proposal(self, boot_id: int, batch: int) -> None:
+        """Remember that a batch from this run of the member was appended."""
+        self._proposals.append((boot_id, batch))
+
+    def find_missing_proposals(self, boot_id: int, batches: tuple[int, ...]) -> tuple[int, ...]:
+        """Return those batches from this run of the member that were not appended in this term."""
+        appended = set(self._proposals)
+        return tuple(batch for batch in batches if (boot_id, batch) not in appended)
 
     # -- Priority --------------------------------------------------------------------------------
     def prioritize_writes(self) -> None:

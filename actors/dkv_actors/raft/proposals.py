@@ -12,7 +12,7 @@ from dkv.errors import Code
 from dkv.limits import MAX_BACKLOG_BYTES, MAX_IMPLICIT_DELETE_BYTES, MS
 from dkv.messages.address import GATEWAY, Peer
 from dkv.messages.entries import EntryKind, create_entry, pack_batch
-from dkv.messages.messages import DiskPressure, Propose, Refused
+from dkv.messages.messages import DiskPressure, FindProposals, ProposalsLost, Propose, Refused
 from dkv_actors.raft.core import Raft
 from dkv_actors.raft.roles import Leader
 
@@ -45,6 +45,20 @@ def handle_propose(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> No
     append_entry(raft, leader, EntryKind.COMMANDS, payload)
     if is_forwarded:
         leader.record_forwarded_request(sender, raft.log.last.index, raft.now.us)
+        if progress := leader.find_progress(sender):
+            progress.record_proposal(sender.boot_id, msg.batch)
+
+
+def handle_find_proposals(raft: Raft, leader: Leader, sender: Peer, msg: FindProposals) -> None:
+    """Tell a follower which of its batches were lost on their way, or whose rejections were.
+
+    The others need no response. An appended entry cannot be lost before the term changes.
+    """
+    progress = leader.find_progress(sender)
+    if progress is None or sender == raft.me:
+        return
+    if batches := progress.find_missing_proposals(sender.boot_id, msg.batches):
+        raft.send(sender, ProposalsLost(batches))
 
 
 def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code | None:

@@ -23,7 +23,7 @@ snapshot instead.
 
 from dkv.ids import UNKNOWN
 from dkv.limits import take_within_size
-from dkv.messages.address import GATEWAY, LOG, Peer
+from dkv.messages.address import LOG, Peer
 from dkv.messages.entries import Entry, entry_bytes
 from dkv.messages.messages import (
     AppendEntries,
@@ -35,7 +35,6 @@ from dkv.messages.messages import (
     Fetched,
     Heartbeat,
     HeartbeatResponse,
-    LeaderAlive,
     ReplicatedEntry,
 )
 from dkv_actors.raft import member_health, reads, snapshots
@@ -247,7 +246,8 @@ def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
     raft.acknowledged.merge(acks, raft.config)
 
     _start_round(raft, leader)
-    leader.record_periodic_heartbeat(raft.now.us)
+    leader.record_periodic_heartbeat(raft.now.us, raft.commit_index)
+    member_health.update_quorum_disk_pressure(raft, leader)
     # Send the next entry to all members at once, to find the fastest majority.
     leader.send_schedule.start_race(raft.log.last.index)
     timing = raft.timing
@@ -266,8 +266,7 @@ def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
     # before that index after a restart, this node knows that it has lost entries.
     raft.persist_watermark()
     raft.emit(HeartbeatEvent(is_caught_up=True))
-    # The gateway tracks the last contact with a leader.
-    raft.send(GATEWAY, LeaderAlive(raft.commit_index))
+    raft.report_leader_contact(raft.commit_index)
 
 
 def refresh_peer(raft: Raft, leader: Leader, progress: Progress) -> None:
@@ -304,6 +303,7 @@ def _send_heartbeat(
         match_index=progress.required_index,
         min_match_index=raft.min_match_index,
         acknowledged=acknowledged,
+        is_heard=member_health.is_alive(raft, progress),
     )
     raft.send(progress.peer, msg)
     progress.record_heartbeat_sent(leader.round, commit_index)
@@ -322,7 +322,7 @@ def handle_heartbeat_response(
     # Store the report with the sender's boot id, which changes whenever that member restarts.
     progress.status.update(msg, sender.boot_id)
     if has_pressure_changed:
-        leader.update_quorum_disk_pressure()
+        member_health.update_quorum_disk_pressure(raft, leader)
     progress.record_heartbeat_ack(min(msg.round, leader.round))
     if progress.acked_round > leader.reads.confirmed_round:
         reads.release_confirmed_reads(raft, leader)

@@ -26,7 +26,8 @@ from dkv_actors.raft.lease_timer import ClusterClock, LeaseTimer
 from dkv_actors.raft.progress import Progress
 from dkv_actors.raft.quorum import majority, majority_value
 
-# The leader remembers this many periodic heartbeats, to estimate the age of forwarded requests.
+# The leader remembers this many periodic heartbeats, to estimate the age of forwarded requests and
+# the lag of learners.
 HEARTBEAT_HISTORY_LENGTH = 256
 
 
@@ -144,6 +145,7 @@ class Candidate(Campaign):
 class _SentHeartbeat(NamedTuple):
     round: int
     sent_us: int
+    commit_index: int
 
 
 class _UncommittedEntry(Struct):
@@ -163,10 +165,8 @@ class Leader(Role):
         followers: All members other than the leader, including learners.
         voters: All voters, including the leader if it is one.
         follower_acks_needed: How many other voters the leader needs for a majority.
-        quorum_disk_pressure: The shortage of disk space on the followers needed to commit. The
-            leader takes the `follower_acks_needed` voting followers with the lowest pressure, and
-            this is the highest pressure among them. With three voters, for example, one follower is
-            enough, so a full disk on the other follower does not stop writes.
+        quorum_disk_pressure: The shortage of disk space on the followers needed to commit; see
+            `member_health.update_quorum_disk_pressure`.
         disk_reservations: The space on this node's disk that unapplied entries may need.
         clock: The cluster time.
         send_schedule: The fastest majority is sent new entries at once, and the other members get
@@ -205,7 +205,7 @@ class Leader(Role):
         self.transfer = LeadershipTransfer()
         self.health_timers = LocalHealthTimers(durable_index, now_us)
         self.clock = ClusterClock(cluster_time_ms, now_us, max_step_us=timing.election_us_min)
-        self.lease_timer = LeaseTimer(now_us)
+        self.lease_timer = LeaseTimer(now_us, timing)
 
         self._quorum_active_until_us = 0
         self._heartbeats: deque[_SentHeartbeat] = deque(maxlen=HEARTBEAT_HISTORY_LENGTH)
@@ -223,7 +223,6 @@ class Leader(Role):
         self.follower_acks_needed = majority(len(self.voters))
         if config.is_voter(me.name, me.disk_id):
             self.follower_acks_needed -= 1
-        self.update_quorum_disk_pressure()
 
     def find_progress(self, peer: Peer) -> Progress | None:
         """Return a sender's progress, or None if its name and disk id are not a member's."""
@@ -232,13 +231,9 @@ class Leader(Role):
             return progress
         return None
 
-    def update_quorum_disk_pressure(self) -> None:
-        """Recompute `quorum_disk_pressure` from what the voters have reported."""
-        pressures = sorted(
-            voter.status.disk_pressure for voter in self.voters if voter is not self.own_progress
-        )
-        best_pressures = pressures[: self.follower_acks_needed]
-        self.quorum_disk_pressure = max(best_pressures, default=DiskPressure.NONE)
+    def record_quorum_disk_pressure(self, disk_pressure: int) -> None:
+        """Set `quorum_disk_pressure`."""
+        self.quorum_disk_pressure = disk_pressure
 
     def has_lost_quorum(self, now_us: int) -> bool:
         """Return whether no majority has responded recently (CheckQuorum, thesis §6.2).
@@ -260,10 +255,16 @@ class Leader(Role):
         if self.own_progress is not None:
             self.own_progress.record_heartbeat_ack(self.round)
 
-    def record_periodic_heartbeat(self, now_us: int) -> None:
+    def record_periodic_heartbeat(self, now_us: int, commit_index: int) -> None:
         """Record that the current round goes to every member, and schedule the next such round."""
-        self._heartbeats.append(_SentHeartbeat(self.round, now_us))
+        self._heartbeats.append(_SentHeartbeat(self.round, now_us, commit_index))
         self.deadline = now_us + self._timing.heartbeat_us
+
+    def commit_index_at(self, time_us: int) -> int | None:
+        """Return the commit index at the first periodic heartbeat since a time, if any."""
+        return next(
+            (sent.commit_index for sent in self._heartbeats if sent.sent_us >= time_us), None
+        )
 
     def record_forwarded_request(self, sender: Peer, awaited_index: int, now_us: int) -> None:
         """Prioritize a member whose clients are waiting for it to apply `awaited_index`."""

@@ -1,13 +1,14 @@
 """Snapshot transfer to a follower that needs compacted entries (thesis §5.1).
 
 Unlike in the thesis, InstallSnapshot carries no data. It only offers a snapshot, and the follower's
-state machine then pulls one chunk after another from the leader's state machine. Raft relays the
-messages:
+state machine then requests it from the leader's state machine, which streams it in chunks within a
+sliding window. Raft relays the messages:
 
     follower's state machine ──ChunkRequest──▶ leader's Raft ──ReadChunk──▶ leader's state machine
     follower's state machine ◀─────Chunk────── leader's Raft ◀──ChunkRead── leader's state machine
 
-After the last chunk, the follower's state machine reports Installed.
+Further requests acknowledge the chunks. After the last one, the follower's state machine reports
+Installed. If a message is lost, the transfer falls silent, and the next offer resumes it.
 
 A snapshot must include every configuration up to its last entry, because the follower never
 receives those entries. A newer one is harmless, as long as it is committed.
@@ -43,7 +44,7 @@ def offer(raft: Raft, progress: Progress) -> None:
 
 
 def handle_chunk_request(raft: Raft, leader: Leader, sender: Peer, msg: ChunkRequest) -> None:
-    """Ask the state machine to read the chunk that a follower has requested."""
+    """Ask the state machine to read the chunks that a follower has requested."""
     progress = leader.find_progress(sender)
     if progress is None or not progress.installing:
         return  # The request was meant for an earlier leader.
@@ -57,13 +58,14 @@ def handle_chunk_request(raft: Raft, leader: Leader, sender: Peer, msg: ChunkReq
         copy_index=msg.copy_index,
         record_offset=msg.record_offset,
         checksum=msg.checksum,
+        is_acknowledgement=msg.is_acknowledgement,
     )
-    raft.send(STATE_MACHINE, request)
+    raft.state_machine.read_chunks(request, raft.outbox)
 
 
 def handle_chunk_read(raft: Raft, leader: Leader, _sender: Peer, msg: ChunkRead) -> None:
     """Send a follower the chunk that the state machine has read."""
-    if msg.configuration != pack_configuration(raft.config_history.committed):
+    if msg.chunk.meta and msg.configuration != pack_configuration(raft.config_history.committed):
         # The state machine may have applied the new configuration's entry before it read the chunk.
         return  # The follower asks again at the next offer.
     progress = leader.progress.get(msg.member)
@@ -72,6 +74,13 @@ def handle_chunk_read(raft: Raft, leader: Leader, _sender: Peer, msg: ChunkRead)
         progress.record_payload_sent()
         raft.counters.add("snapshot_chunk_bytes", len(msg.chunk.versions))
         raft.send(progress.peer, msg.chunk)
+
+
+def end_finished_transfers(raft: Raft) -> None:
+    """Tell the state machine of members that have their snapshot, or will get it elsewhere."""
+    followers = raft.role.followers if isinstance(raft.role, Leader) else []
+    installing = {progress.name for progress in followers if progress.installing}
+    raft.state_machine.end_transfers(installing, raft.outbox)
 
 
 # -- The follower --------------------------------------------------------------------------------
@@ -108,10 +117,11 @@ def forward_chunk_request(raft: Raft, role: Role, sender: Peer, msg: ChunkReques
 def handle_chunk(raft: Raft, role: Role, sender: Peer, msg: Chunk) -> None:
     """Pass a chunk on to the state machine, unless another leader has taken over.
 
-    A chunk holds only committed state, so a node without a leader can use it too. On a slow link
-    it must, because each chunk delays the heartbeats behind it beyond the election timeout.
+    A chunk holds only committed state, so a node without a leader can use it too.
     """
-    if role.leader is not None and sender.name != role.leader.name:
+    if isinstance(role, Follower) and sender == role.leader:
+        role.follow(sender, raft.now.us)  # The heartbeats may be a whole window of chunks behind.
+    elif role.leader is not None and sender.name != role.leader.name:
         return
     if raft.disk_pressure >= DiskPressure.CRITICAL:
         raft.counters.add("chunks_rejected_disk_critical")

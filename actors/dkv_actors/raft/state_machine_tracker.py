@@ -3,7 +3,16 @@
 from dkv.limits import MAX_TAIL_ENTRIES
 from dkv.messages.address import LOG, STATE_MACHINE, Outbox
 from dkv.messages.entries import WINDOW_BYTES, Entry
-from dkv.messages.messages import Apply, Durable, EntryTimes, Fetch, Fetched, NextExpiry
+from dkv.messages.messages import (
+    Apply,
+    Durable,
+    EntryTimes,
+    Fetch,
+    Fetched,
+    NextExpiry,
+    ReadChunk,
+    TransferEnded,
+)
 from dkv_actors.raft.log_size import LogSize
 from dkv_actors.raft.log_tail import LogTail
 
@@ -32,6 +41,8 @@ class StateMachineTracker:
         self._entry_times: dict[int, EntryTimes] = {}
         # The first index of the outstanding read from the log actor, or 0 if there is none.
         self._fetch_index = 0
+        # The members for which the state machine is keeping a snapshot.
+        self._snapshot_receivers: set[str] = set()
 
     def observe(self, msg: Durable | NextExpiry) -> None:
         """Record a report from the state machine, which replaces the previous one of its type."""
@@ -82,6 +93,17 @@ class StateMachineTracker:
         self.dispatched_index = max(self.dispatched_index, index)
         self.durable_index = max(self.durable_index, index)
         self._entry_times.clear()
+
+    def read_chunks(self, request: ReadChunk, outbox: Outbox) -> None:
+        """Ask for snapshot chunks, which makes the state machine keep that snapshot."""
+        self._snapshot_receivers.add(request.member)
+        outbox.append((STATE_MACHINE, request))
+
+    def end_transfers(self, installing: set[str], outbox: Outbox) -> None:
+        """Release the snapshots of all members other than those that are still `installing`."""
+        for member in sorted(self._snapshot_receivers - installing):
+            self._snapshot_receivers.remove(member)
+            outbox.append((STATE_MACHINE, TransferEnded(member)))
 
     def _send_apply(self, entries: tuple[Entry, ...], outbox: Outbox) -> None:
         assert entries[0].index == self.dispatched_index + 1, entries[0].index

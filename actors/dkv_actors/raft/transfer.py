@@ -13,7 +13,7 @@ from dkv.health import stall_problem
 from dkv.messages.address import Local
 from dkv.messages.messages import Commit, LogLine, TimeoutNow
 from dkv_actors.raft.core import Raft
-from dkv_actors.raft.member_health import get_health
+from dkv_actors.raft.member_health import get_health, is_alive
 from dkv_actors.raft.progress import Progress
 from dkv_actors.raft.quorum import majority
 from dkv_actors.raft.roles import Leader
@@ -130,6 +130,7 @@ def hand_over_if_disk_low(raft: Raft, leader: Leader) -> None:
         for voter in leader.voters
         if voter.name != raft.name
         and voter.acked_round > 0  # It has answered a heartbeat, so its status is known.
+        and is_alive(raft, voter)
         and voter.status.disk_pressure < raft.disk_pressure
     }
     targets = [name for name in healthy_targets(raft, leader) if name in voters_with_space]

@@ -18,6 +18,7 @@ from dkv_actors.raft import (
     membership,
     proposals,
     replication,
+    snapshots,
     transfer,
 )
 from dkv_actors.raft.core import Raft
@@ -71,6 +72,7 @@ def run_maintenance(raft: Raft) -> None:
         election.resend_vote_requests(raft, role)
     membership.exit_if_removed(raft)
     raft.persist_hard_state()
+    snapshots.end_finished_transfers(raft)
     log_retention.trim(raft)
     raft.finish_maintenance(repeat=not _is_steady_state(raft))
 

@@ -14,7 +14,13 @@ from typing import NamedTuple
 from dkv.counters import Counters
 from dkv.kv.compaction import compact, is_compaction_due
 from dkv.kv.reads.backup import is_past_last_part
-from dkv.kv.retention import DeletionGrace, StorageLimits, compaction_target, purge_backlog
+from dkv.kv.retention import (
+    DeletionGrace,
+    StorageLimits,
+    compaction_target,
+    is_transfer_outrun,
+    purge_backlog,
+)
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US
 from dkv.kv.store import SLICE_BYTES, Stores
@@ -25,13 +31,12 @@ from dkv.messages.messages import LogLine
 from dkv.protocol.ops import Snapshot, operation
 from dkv_actors.state_machine.commit_scheduler import NOMINAL_OPERATION_BYTES, CommitScheduler
 from dkv_actors.state_machine.job_runner import Job, JobRunner
-from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
 
 # How long a client may take between two parts of a backup. One that streams the backup to an object
 # store stops reading while it uploads several megabytes, which takes long on a slow link.
 BACKUP_TIMEOUT_US = 60 * SECOND
-# How long a member has to ask again for the last chunk of a snapshot, which may have been lost.
-_LAST_CHUNK_TIMEOUT_US = 5 * SECOND
+# A member that acknowledges no chunk for this long is assumed to be down, and not just restarting.
+TRANSFER_TIMEOUT_US = 60 * SECOND
 _MAX_TRACKED_BACKUPS = 64
 _SPACE_CHECK_INTERVAL_US = 100 * MS
 _PURGE_JOB = "compaction"
@@ -103,9 +108,9 @@ class Compactor:
         self._transfer_deadlines_us[member] = self._runner.now_us + TRANSFER_TIMEOUT_US
         return True
 
-    def finish_transfer(self, member: str) -> None:
-        """Let purging resume soon, because the last chunk of a member's snapshot was sent."""
-        self._transfer_deadlines_us[member] = self._runner.now_us + _LAST_CHUNK_TIMEOUT_US
+    def end_transfer(self, member: str) -> None:
+        """Stop waiting for a member's snapshot."""
+        self._transfer_deadlines_us.pop(member, None)
 
     def track_backup(self, client: bytes, op: Snapshot) -> bool:
         """Suspend purging from the first part of a full backup until it ends or times out.
@@ -142,9 +147,12 @@ class Compactor:
     def is_paused(self) -> bool:
         """Whether purging is waiting for a reader."""
         backups_us = max((backup.deadline_us for backup in self._backups.values()), default=0)
-        transfers_us = max(self._transfer_deadlines_us.values(), default=0)
-        has_readers = self._runner.now_us < max(backups_us, transfers_us)
+        has_readers = self._runner.now_us < backups_us or self._has_transfers
         return has_readers and not self._is_overdue
+
+    @property
+    def _has_transfers(self) -> bool:
+        return self._runner.now_us < max(self._transfer_deadlines_us.values(), default=0)
 
     @property
     def _is_overdue(self) -> bool:
@@ -153,7 +161,13 @@ class Compactor:
     def _evict_readers_if_space_is_short(self, state: State) -> None:
         usage = state.keys.usage
         held_bytes = usage.unpurged_bytes - usage.history_bytes
-        if purge_backlog(usage, self._limits) > 1:
+        deleted_keys = len(state.key_index) - usage.live_keys
+        if self._has_transfers and is_transfer_outrun(usage, self._limits, deleted_keys):
+            cause = (
+                "writes take more than half of what the link to a member can carry. If this keeps "
+                "happening, pause some writes, or give that member a faster link"
+            )
+        elif not self._has_transfers and purge_backlog(usage, self._limits) > 1:
             cause = (
                 "too much was written meanwhile. If this keeps happening, raise "
                 "--history-versions-max and --history-bytes-max"

@@ -17,7 +17,9 @@ To keep the node responsive, slow work such as verifying the staging store runs 
 generator that `JobRunner` advances in short steps.
 """
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
+from functools import partial
+from typing import NamedTuple
 
 from msgspec import convert
 
@@ -30,13 +32,13 @@ from dkv.kv.revision_gaps import unpack_gaps
 from dkv.kv.sessions import Sessions
 from dkv.kv.snapshot_format import running_checksum, unpack_meta
 from dkv.kv.state import State
-from dkv.kv.steps import STEP_US
+from dkv.kv.steps import STEP_US, TURN_WORK_US
 from dkv.kv.store import Meta, RecordId, Store, Stores
 from dkv.kv.version import unpack_versions, version_bytes
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, SPACE_AMPLIFICATION
 from dkv.messages.address import Local
-from dkv.messages.entries import NO_CHECKSUM
-from dkv.messages.messages import Chunk, ChunkRequest, LogLine, Uint
+from dkv.messages.entries import NO_CHECKSUM, WINDOW_BYTES
+from dkv.messages.messages import MAX_CHUNKS_IN_FLIGHT, Chunk, ChunkRequest, LogLine, Uint
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.state_machine.state_check import load_keys
 
@@ -60,12 +62,17 @@ _NO_SPACE_MESSAGE = (
 )
 
 
+class _QueuedChunk(NamedTuple):
+    chunk: Chunk
+    size: int
+
+
 class SnapshotReceiver:
     """The receiving side of a snapshot transfer, which commits after every `staged_bytes`.
 
     The leader offers a snapshot by sending `InstallSnapshot`. While the job `RECEIVE_JOB` runs,
-    offers and chunks are ignored. That is safe because the leader repeats its offer, which resumes
-    the transfer.
+    chunks are queued and offers are ignored. That is safe because the leader repeats its offer,
+    which resumes the transfer. `install` creates the job that takes over after the last chunk.
 
     Attributes:
         store: The staging store, or None if no transfer is in progress.
@@ -75,13 +82,19 @@ class SnapshotReceiver:
     """
 
     def __init__(
-        self, runner: JobRunner, stores: Stores, counters: Counters, staged_bytes: int
+        self,
+        runner: JobRunner,
+        stores: Stores,
+        counters: Counters,
+        staged_bytes: int,
+        install: Callable[[Meta, State], Job],
     ) -> None:
         self._runner = runner
         self._stores = stores
         self._disk_id = runner.state.meta().disk_id  # The id of this node's data directory.
         self._counters = counters
         self._staged_bytes = staged_bytes
+        self._install = install
         # Raft passes on an offer only once it has checked that this disk was not rolled back. A
         # chunk that the previous run requested must not complete a transfer before that.
         self._has_offer = False
@@ -91,6 +104,8 @@ class SnapshotReceiver:
     def _reset(self, store: Store | None) -> None:
         self.store = store
         self.keys = Keys()
+        # The chunks that have arrived but are not stored yet, by version id and record offset.
+        self._queued: dict[tuple[int, int], _QueuedChunk] = {}
         self._checksum = NO_CHECKSUM
         self._sender_purged_id = 0
         self._uncommitted_bytes = 0
@@ -125,49 +140,77 @@ class SnapshotReceiver:
         if RECEIVE_JOB not in self._runner:
             if self.store is None:
                 self._reset(self._stores.stage(base_index))
-            self._runner.start(RECEIVE_JOB, self._request_chunk)
+            self._queued.clear()
+            if self._check_space():
+                self._send_request(is_acknowledgement=False)
 
-    def _request_chunk(self, _state: State) -> Job:
-        """Commit if enough data has arrived, and request the next chunk if there is disk space.
+    def _check_space(self) -> bool:
+        """Return whether there is disk space for more chunks.
 
         Free space is normally checked when log entries are written, but a transfer writes none.
         If space is short, the leader's next offer triggers another attempt.
         """
-        store = self.store
-        assert store is not None
-        if self._uncommitted_bytes >= self._staged_bytes:
-            yield from self._wait_for_commit(store)
-            self._uncommitted_bytes = 0
-            store.commit(Meta(self._disk_id, purged_id=self._sender_purged_id), (), ())
         # The next commit needs space for the versions in both the database and SQLite's WAL.
         has_space = self._stores.has_space_for(SPACE_AMPLIFICATION * self._staged_bytes)
-        outbox = self._runner.outbox
-        if has_space:
-            request = ChunkRequest(
-                version_id=self.last_id,
-                copy_index=self._copy_index,
-                record_offset=len(self.records),
-                checksum=self._checksum,
-            )
-            outbox.append((Local.CONSENSUS, request))
-        else:
+        if not has_space:
             self._counters.add("snapshots_delayed_no_space")
             if not self.waits_for_space:
                 line = LogLine(
                     severity="warning", reason="snapshot_no_space", message=_NO_SPACE_MESSAGE
                 )
-                outbox.append((Local.EVENT_LOOP, line))
+                self._runner.outbox.append((Local.EVENT_LOOP, line))
         self.waits_for_space = not has_space
+        return has_space
 
-    def receive(self, chunk: Chunk) -> Meta | None:
-        """Store a chunk and request the next one. Stale and unsolicited chunks are ignored.
+    def _send_request(self, *, is_acknowledgement: bool) -> None:
+        request = ChunkRequest(
+            version_id=self.last_id,
+            copy_index=self._copy_index,
+            record_offset=len(self.records),
+            checksum=self._checksum,
+            is_acknowledgement=is_acknowledgement,
+        )
+        self._runner.outbox.append((Local.CONSENSUS, request))
 
-        Returns:
-            The snapshot's metadata if the snapshot is now complete, otherwise None.
-        """
-        is_expected = self._has_offer and chunk.version_id == self.last_id
-        if self.store is None or not is_expected or RECEIVE_JOB in self._runner:
-            return None
+    def receive(self, chunk: Chunk) -> None:
+        """Queue a chunk to be stored. Stale and unsolicited chunks are ignored."""
+        if self.store is None or not self._has_offer or chunk.version_id < self.last_id:
+            return
+        queued_bytes = sum(queued.size for queued in self._queued.values())
+        if len(self._queued) < MAX_CHUNKS_IN_FLIGHT and queued_bytes < WINDOW_BYTES:
+            self._queued[chunk.version_id, chunk.record_offset] = _QueuedChunk(chunk, chunk.size)
+        if RECEIVE_JOB not in self._runner:
+            self._runner.start(RECEIVE_JOB, self._store_queued_chunks)
+
+    def _pop_next_chunk(self) -> Chunk | None:
+        """Remove and return the chunk that continues the data, perhaps with a new copy."""
+        for record_offset in (len(self.records), 0):
+            if queued := self._queued.pop((self.last_id, record_offset), None):
+                return queued.chunk
+        return None
+
+    def _store_queued_chunks(self, state: State) -> Job:
+        """Store and acknowledge one chunk per turn, and commit whenever enough data has arrived."""
+        while (store := self.store) is not None and (chunk := self._pop_next_chunk()):
+            if not self._check_space():
+                self._queued.clear()
+                return
+            old_position = self.last_id, len(self.records)
+            if meta := self._verify_and_store(store, chunk):
+                self._runner.start(RECEIVE_JOB, partial(self._install, meta))
+                return
+            if self.store is None or old_position == (self.last_id, len(self.records)):
+                continue
+            self._send_request(is_acknowledgement=True)
+            if self._uncommitted_bytes >= self._staged_bytes:
+                yield from self._wait_for_commit(store)
+                self._uncommitted_bytes = 0
+                store.commit(Meta(self._disk_id, purged_id=self._sender_purged_id), (), ())
+            state.budget.charge(TURN_WORK_US)
+            yield None
+
+    def _verify_and_store(self, store: Store, chunk: Chunk) -> Meta | None:
+        """Store a chunk unless it does not fit, and return the metadata if it was the last one."""
         # Different metadata means that the sender has made a new copy of the records.
         is_new_copy = chunk.meta != self._packed_meta
         if chunk.record_offset != (0 if is_new_copy else len(self.records)):
@@ -182,15 +225,11 @@ class SnapshotReceiver:
             self.discard()
             return None
         self._sender_purged_id = chunk.purged_id
-        old_position = self.last_id, len(self.records)
         try:
-            meta = self._store_chunk(self.store, chunk, is_new_copy=is_new_copy)
+            return self._store_chunk(store, chunk, is_new_copy=is_new_copy)
         except _MALFORMED_CHUNK_ERRORS:
             self._discard_corrupt()
             return None
-        if meta is None and old_position != (self.last_id, len(self.records)):
-            self._runner.start(RECEIVE_JOB, self._request_chunk)
-        return meta
 
     def _store_chunk(self, store: Store, chunk: Chunk, *, is_new_copy: bool) -> Meta | None:
         if chunk.versions:
@@ -231,7 +270,7 @@ class SnapshotReceiver:
         # sent some of them before it deleted them, so this node must start from the beginning.
         return meta._replace(purged_id=0)
 
-    def install(self, meta: Meta) -> Generator[int, None, State]:
+    def activate(self, meta: Meta) -> Generator[int, None, State]:
         """Activate the staging store, and return its state.
 
         This must run within `RECEIVE_JOB`, after `keys` has been sorted. The commit is the atomic

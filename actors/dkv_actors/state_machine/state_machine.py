@@ -50,6 +50,7 @@ from dkv.messages.messages import (
     Stopped,
     TailQuery,
     TailResponse,
+    TransferEnded,
 )
 from dkv.protocol.status import StateMachineStatus
 from dkv_actors.state_machine.commit_scheduler import CommitScheduler
@@ -108,7 +109,9 @@ class StateMachine:
         self._watches = Watches(runner)
         self._sender = SnapshotSender(sizes.chunk_bytes)
         # `staged_bytes` is how much of an incoming snapshot is received between two commits.
-        self._receiver = SnapshotReceiver(runner, stores, counters, sizes.staged_bytes)
+        self._receiver = SnapshotReceiver(
+            runner, stores, counters, sizes.staged_bytes, self._install_snapshot
+        )
         self._has_reported_cluster_id = False
         self._reported_index = 0  # The last applied entry that the log actor knows of.
         # What `_publish_access` last reported.
@@ -275,14 +278,18 @@ class StateMachine:
     def _handle_control_message(self, state: State, msg: Any) -> None:
         match msg:
             case ReadChunk():
-                self._runner.start(("chunk", msg.member), partial(self._send_chunk, msg))
+                self._sender.handle_request(msg)
+                self._runner.start(("chunks", msg.member), partial(self._send_chunks, msg.member))
+            case TransferEnded():
+                self._runner.cancel(("chunks", msg.member))
+                self._sender.end_transfer(msg.member)
+                self._compactor.end_transfer(msg.member)
             case InstallSnapshot():
                 # `base_index` is the last entry that the leader has compacted from its log.
                 if msg.base_index > state.applied_index and not self._entries.waiting:
                     self._receiver.accept_offer(msg.base_index)
             case Chunk():
-                if meta := self._receiver.receive(msg):
-                    self._runner.start(RECEIVE_JOB, partial(self._install_snapshot, meta))
+                self._receiver.receive(msg)
             case CatchUpTo():
                 self._catch_up_index = msg.index
             case MemberWatches():
@@ -301,19 +308,19 @@ class StateMachine:
             case _:
                 raise AssertionError(f"the state machine received an unexpected message: {msg!r}")
 
-    def _send_chunk(self, request: ReadChunk, state: State) -> Job:
-        """Send a snapshot chunk to a member, once the state is loaded."""
+    def _send_chunks(self, member: str, state: State) -> Job:
+        """Send a member one snapshot chunk per turn, once the state is loaded."""
         runner = self._runner
         while not state.is_loaded:
             # A job sleeps until the time that it yields. TURN_WORK_US is the budget of one turn.
             yield runner.now_us + TURN_WORK_US
-        if not self._compactor.track_transfer(request.member):
-            return  # The member asks again at the next offer.
-        state.budget.charge(TURN_WORK_US)
-        if response := self._sender.read_chunk(state, request, runner.now_us):
+        while self._compactor.track_transfer(member):
+            response = self._sender.read_next_chunk(state, member)
+            if response is None:
+                return
             runner.outbox.append((Local.CONSENSUS, response))
-            if not response.chunk.has_more:
-                self._compactor.finish_transfer(request.member)
+            state.budget.charge(TURN_WORK_US)
+            yield None
 
     def _install_snapshot(self, meta: Meta, old: State) -> Job:
         """Replace the state with the received snapshot, discarding any uncommitted changes."""
@@ -323,7 +330,7 @@ class StateMachine:
             self._receiver.discard()
             return
         self._commits.suspend()
-        state = yield from self._receiver.install(meta)
+        state = yield from self._receiver.activate(meta)
         self._commits.resume()
         self._entries.replace_state(state)
         self._watches.replace_state(state)

@@ -22,7 +22,7 @@ from dkv.ids import (
     parse_address,
     split_addresses,
 )
-from dkv.limits import ETCD_MIN_MEMORY_BYTES, MIB
+from dkv.limits import DEFAULT_REQUEST_TTL_MS, ETCD_MIN_MEMORY_BYTES, MIB
 from dkv.security.errors import CertificateError
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.child import ChildSpec
@@ -69,6 +69,8 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
         advertised=_parse_advertised_urls(params["advertise_etcd"]),
         version=check_version(params["etcd_version"]),
         memory_bytes=_check_memory_limit(params["etcd_memory_max"]),
+        # As in etcd, a request may also wait for two election timeouts.
+        request_timeout_s=(DEFAULT_REQUEST_TTL_MS + 2 * params["election_timeout_ms"]) / 1_000,
     )
 
     def encode_config(credentials: NodeCredentials) -> bytes:

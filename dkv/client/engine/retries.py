@@ -16,6 +16,9 @@ These rules combine several attempts into one outcome:
   harmless.
 - Writes get new sequence numbers only if they certainly had no effect under the old numbers.
 
+An attempt times out only if its node shows no progress: it has sent neither a progress notice for
+the message, nor a reply to an earlier one, behind which this message's reply may be queued.
+
 Client and node exchange certificates in an `authenticate` operation, and a connection carries no
 other request until both are accepted. This is repeated if the node forgets the client's
 certificate, or the client reloads its files.
@@ -58,7 +61,7 @@ from dkv.errors import (
     parse_error,
     request_error,
 )
-from dkv.limits import MIB, MS, NEVER_US, SECOND
+from dkv.limits import MIB, MS, NEVER_US, PROGRESS_NOTICE_INTERVAL_US, SECOND
 from dkv.protocol import ops
 from dkv.protocol.frames import Reply, pack_message, read_replies
 from dkv.protocol.results import OpenSessionResult
@@ -66,8 +69,8 @@ from dkv.protocol.schema import RawOp
 from dkv.protocol.status import ClusterInfo
 from dkv.security.errors import CertificateError
 
-# After this long without a response, the message is resent to another node.
-_ATTEMPT_TIMEOUT_US = 1_500 * MS
+# After this long without a response or a sign of progress, the message is resent to another node.
+_ATTEMPT_TIMEOUT_US = 3 * PROGRESS_NOTICE_INTERVAL_US
 # After this many attempts, the attempt timeout is doubled.
 _ATTEMPTS_WITH_SHORT_TIMEOUT = 2
 # A node may respond just before the deadline, and that response needs time to arrive.
@@ -84,9 +87,9 @@ _MEMBERS_INTERVAL_WITHOUT_LEADER_US = 300 * MS
 # Opening a session times out this much earlier than the write that needs it. The write then fails
 # with the reason why no session could be opened, instead of with a plain timeout.
 _SESSION_MARGIN_US = 50 * MS
-# The attempt timeout grows by this much per MiB in flight. Otherwise large writes would be resent
-# repeatedly while their first attempts are still being transmitted.
-_TIMEOUT_PER_MIB_US = 250 * MS
+# A node cannot report progress on a message that has not arrived. The attempt timeout therefore
+# starts this much later per MiB in flight, which assumes a link of 10 Mbit/s.
+_TIMEOUT_PER_MIB_US = 1 * SECOND
 # How many times a group is resent without backoff after a session or authentication error.
 _MAX_IMMEDIATE_RETRIES = 4
 # How long to wait before repeating an `authenticate` that was denied or got no response.
@@ -516,7 +519,10 @@ class RetryEngine:
         wait_us = _ATTEMPT_TIMEOUT_US
         if group.attempt_count > _ATTEMPTS_WITH_SHORT_TIMEOUT:
             wait_us *= 2
-        wait_us += self._in_flight_bytes // MIB * _TIMEOUT_PER_MIB_US
+        wait_us += self._in_flight_bytes * _TIMEOUT_PER_MIB_US // MIB
+        self._start_attempt_timer(group, wait_us)
+
+    def _start_attempt_timer(self, group: CallGroup, wait_us: int) -> None:
         # A call's own `wait_us` is how long the node may hold it as a long poll.
         group.retry_at_us = self.now_us + wait_us + group.calls[0].wait_us
         self._wake_at(group, min(group.retry_at_us, group.deadline_us + _GRACE_US))
@@ -705,8 +711,11 @@ class RetryEngine:
 
     def received(self, endpoint: int, frame: bytes) -> None:
         """Handle a frame from an endpoint. Malformed and unexpected replies are ignored."""
-        self.nodes.record_reply(endpoint, self.now_us)
         for reply in read_replies(frame):
+            if reply.is_notice:
+                self._handle_progress_notice(endpoint, reply.id)
+                continue
+            self.nodes.record_reply(endpoint, self.now_us)
             rejections = {} if reply.errors is None else _parse_rejections(reply)
             attempt = self._attempts.get(reply.id)
             if rejections is None:
@@ -720,6 +729,15 @@ class RetryEngine:
             else:
                 self._handle_results(endpoint, attempt, reply, rejections)
 
+    def _handle_progress_notice(self, endpoint: int, message_id: int) -> None:
+        """Restart the timeout of an attempt that waits for the cluster, and not for its node.
+
+        The node still counts as silent, so that `LeaderProbe` notices if it has been deposed.
+        """
+        attempt = self._attempts.get(message_id)
+        if attempt is not None and attempt.group.location == endpoint:
+            self._start_attempt_timer(attempt.group, _ATTEMPT_TIMEOUT_US)
+
     def _handle_results(
         self, endpoint: int, attempt: _Attempt, reply: Reply, rejections: _Rejections
     ) -> None:
@@ -732,6 +750,8 @@ class RetryEngine:
         if self._monitor.awaits_success and not rejections:
             self.health.record_result(group)
         node = self.nodes.endpoints[endpoint].node
+        if not attempt.calls[0].wait_us:  # A long poll's replies do not form a queue.
+            self.nodes.record_results(endpoint, message_id, self.now_us)
         for index, result in enumerate(results, reply.op_index):
             call = attempt.calls[index]
             if call.done is None:
@@ -888,6 +908,9 @@ class RetryEngine:
                 return
             group.deadline_us = min(call.deadline_us for call in group.pending_calls())
         next_us = group.deadline_us + grace_us
+        if group.is_in_flight:
+            progress_us = self.nodes.last_progress_us(group.location, group.message_ids[-1])
+            group.retry_at_us = max(group.retry_at_us, progress_us + _ATTEMPT_TIMEOUT_US)
         if group.location == QUEUED:
             self._wake_at(group, next_us)
         elif self.now_us < group.retry_at_us:

@@ -10,6 +10,7 @@ node.
 """
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import aclosing, suppress
@@ -27,11 +28,13 @@ from dkv.etcd.proto.reflection import estimate_message_bytes
 from dkv.etcd.services import leases
 from dkv.etcd.services.validation import check_key, check_put
 from dkv.etcd.services.watch import watch
-from dkv.limits import DEFAULT_REQUEST_TTL_MS
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.results import ListResult, LockQueueResult, TxnResult, item_from_get
 from dkv.protocol.txn import Compare, TxnBody, pack_txn
+from dkv.retry_log import RetryLog
+
+logger = logging.getLogger(__name__)
 
 _DEFAULT_LEASE_TTL_S = 60  # For requests without a lease, as in etcd.
 _RETRY_S = 0.1
@@ -231,7 +234,7 @@ async def _acquire(
     # If the caller's deadline expires during the put, the key may still be created. The cleanup
     # needs the put's result to delete that key, so the put gets at least the default timeout.
     put_call = copy(call)
-    put_call.timeout = max(call.timeout, DEFAULT_REQUEST_TTL_MS / 1_000)
+    put_call.timeout = max(call.timeout, call.node.settings.request_timeout_s)
     # The put outlives an aborted call, whose memory is no longer charged. So wait for the put's
     # slot here, where aborting the call frees its memory, and not in the shielded task.
     await call.ensure_ready()
@@ -240,12 +243,14 @@ async def _acquire(
     enqueue_task = asyncio.create_task(_enqueue(put_call, key, lease, value))
     enqueue_task.add_done_callback(lambda _task: limiter.release())
     has_waited = False
+    retry_log = RetryLog("wait for a lock", asyncio.get_running_loop().time, logger.warning)
     try:
         create_revision = (await asyncio.shield(enqueue_task)).create_revision
         while True:
             try:
                 async with call.limiter(RequestKind.READ):
                     position = await _read_position(call, prefix, key, create_revision)
+                retry_log.record_success()
                 if position.item is None or position.item.lease != lease:
                     raise EtcdError(UNKNOWN, "mutex: session is expired")
                 if position.predecessor is None:
@@ -257,7 +262,9 @@ async def _acquire(
                     position.predecessor, revision=position.revision + 1, only="deletes"
                 ) as deletions:
                     await anext(deletions)
-            except (Unavailable, Compacted):  # A contender keeps its position during an outage.
+            except (Unavailable, Compacted) as error:
+                # A contender keeps its position during an outage.
+                retry_log.record_failure(error)
                 await asyncio.sleep(_RETRY_S)
     except BaseException:
         cleanup = _dequeue(call, key, lease, enqueue_task, has_waited)

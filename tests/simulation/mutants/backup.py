@@ -55,7 +55,14 @@ BACKUP = (
         "expired_transfer_continues",
         "A member keeps receiving a snapshot from which the sender has purged versions.",
         test_snapshots.transfer_restarts_if_it_holds_back_too_much,
-        (Edit(SnapshotReceiver, "receive", "chunk.purged_id != self._sender_purged_id", "False"),),
+        (
+            Edit(
+                SnapshotReceiver,
+                "_verify_and_store",
+                "chunk.purged_id != self._sender_purged_id",
+                "False",
+            ),
+        ),
     ),
     Mutant(
         "purging_falls_behind",

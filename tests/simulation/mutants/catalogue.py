@@ -46,6 +46,7 @@ from tests.simulation.mutants.lock_queues import LOCK_QUEUES
 from tests.simulation.mutants.lost_revisions import LOST_REVISIONS
 from tests.simulation.mutants.permissions import PERMISSIONS
 from tests.simulation.mutants.production import PRODUCTION
+from tests.simulation.mutants.progress import PROGRESS
 from tests.simulation.mutants.pushes import PUSHES
 from tests.simulation.mutants.read_cache import READ_CACHE
 from tests.simulation.mutants.recipes import RECIPES
@@ -887,9 +888,9 @@ CATALOGUE = (
         (
             Edit(
                 snapshot_sender.SnapshotSender,
-                "read_chunk",
-                "records =  state.records.packed()",
-                "records =  []",
+                "_read_chunk",
+                "state.records.packed()",
+                "[]",
             ),
             Edit(
                 snapshot_receiver.SnapshotReceiver,
@@ -975,6 +976,7 @@ CATALOGUE = (
     *JOINING,
     *SPACE,
     *PRODUCTION,
+    *PROGRESS,
     *RECIPES,
     *BACKUP,
 )

@@ -131,7 +131,7 @@ DATA_MODEL = (
         "no_grace_period_after_election",
         "A new leader lets leases expire before their holders have had time to find it.",
         fault_profiles.NEW_LEADERS,
-        (Edit(lease_timer.LeaseTimer, "__init__", "now_us + EXPIRY_GRACE_US", "0"),),
+        (Edit(lease_timer.LeaseTimer, "__init__", "now_us + self._grace_us", "0"),),
     ),
     Mutant(
         "lease_keys_in_set_order",

@@ -20,10 +20,10 @@ SPACE = (
             Edit(
                 log_retention,
                 "trim",
-                "(retention.bytes, durable_index)",
+                "retention.bytes), durable_index",
                 # The log may be trimmed up to `durable_index`, which the state machine has on disk.
                 # The mutant always spares a fixed number of entries before that.
-                "(retention.bytes, durable_index - retention.catch_up_entries)",
+                "retention.bytes), durable_index - retention.catch_up_entries",
             ),
         ),
     ),

@@ -6,6 +6,7 @@ from random import Random
 from typing import Any, NamedTuple, Self, TypeVar
 
 from dkv.kv.retention import StorageLimits
+from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.limits import KIB, MS, RETENTION, SECOND, LogRetention, RequestLimits, Timing
 from dkv.messages.messages import DiskPressure
 from tests.support.simulator.client_process import ClientProcess
@@ -105,11 +106,17 @@ class Cluster:
         conditions: Conditions,
         limits: StorageLimits | None = None,
         retention: LogRetention = RETENTION,
+        sizes: StepSizes = STEP_SIZES,
     ) -> None:
         self.conditions = conditions
         names = [f"n{i + 1}" for i in range(conditions.size)]
         world = World(
-            conditions.seed, names, timing=conditions.timing, retention=retention, traced=False
+            conditions.seed,
+            names,
+            timing=conditions.timing,
+            retention=retention,
+            sizes=sizes,
+            traced=False,
         )
         self.world = world
         world.limit_links(conditions.bytes_per_s, conditions.round_trip_us)
@@ -142,6 +149,7 @@ class Cluster:
         process.kv.timeout = _CALL_TIMEOUT_S
         process.engine.limit_link(self.conditions.bytes_per_s)
         self._processes.append(process)
+        process.run(process.kv.members())
         self.world.run(10 * MS)  # The client finds the leader.
         return process
 

@@ -8,6 +8,7 @@ from typing import Any
 from dkv import Do
 from dkv.errors import Code, RequestError
 from dkv.kv.retention import StorageLimits
+from dkv.kv.steps import StepSizes
 from dkv.limits import (
     DEFAULT_VALUE_BYTES,
     KIB,
@@ -19,8 +20,8 @@ from dkv.limits import (
     LogRetention,
     RequestLimits,
 )
-from dkv.messages.messages import DiskPressure
-from tests.simulation.progress.cluster import MBIT, Cluster, Conditions
+from dkv.messages.messages import MAX_CHUNKS_IN_FLIGHT, DiskPressure
+from tests.simulation.progress.cluster import FAULTS, MBIT, Cluster, Conditions
 
 
 def largest_write(conditions: Conditions) -> None:
@@ -52,11 +53,11 @@ def bulk_load(conditions: Conditions) -> None:
 
 
 def bulk_read(conditions: Conditions) -> None:
-    """A client asks for more at once than its link carries in several attempt timeouts."""
+    """A client asks a node for more at once than its link carries in several seconds."""
     count = 8
     with Cluster(conditions) as cluster:
         cluster.run(cluster.client.kv.put("large/", bytes(MIB)))
-        reader = cluster.connect(*cluster.followers)
+        reader = cluster.connect(cluster.followers[0])
 
         async def read(number: int) -> None:
             await asyncio.sleep(number / 100)  # Each read gets a message of its own.
@@ -120,11 +121,16 @@ def rejoin(conditions: Conditions) -> None:
     value_bytes = write_bytes_per_s // rng.choice((20, 50))
     # The history is small beside the live data, so it is compacted many times during the transfer.
     limits = StorageLimits(history_bytes=live_bytes // 8, history_versions=20)
-    with Cluster(conditions, limits, LogRetention(catch_up_entries=2, step=1)) as cluster:
+    # The chunks are scaled down too, so that a window holds only a quarter of the data.
+    count = 4 * MAX_CHUNKS_IN_FLIGHT
+    sizes = StepSizes(chunk_bytes=live_bytes // count)
+    with Cluster(conditions, limits, LogRetention(catch_up_entries=2, step=1), sizes) as cluster:
         world = cluster.world
         kv = cluster.client.kv
         member = cluster.followers[0]
-        cluster.run(_gather(lambda n: kv.put(f"live/{n}", rng.randbytes(live_bytes // 32)), 32))
+        cluster.run(
+            _gather(lambda n: kv.put(f"live/{n}", rng.randbytes(live_bytes // count)), count)
+        )
         for name in world.names:
             if name not in (cluster.leader, *cluster.followers):
                 world.call_admin(cluster.leader, "member_remove", name=name)
@@ -203,6 +209,21 @@ def reset_connections(conditions: Conditions) -> None:
             world.run(world.timing.election_us_min // 2)
 
 
+def leave_broken_node(conditions: Conditions) -> None:
+    """A client does not wait for a node that responds, but cannot finish its write."""
+    fault = Random(conditions.seed).choice(("mute", "hung disk", "partitioned", "frozen"))
+    with Cluster(conditions._replace(faults=conditions.faults[1:])) as cluster:
+        world = cluster.world
+        broken, working = cluster.followers[-2:]
+        client = cluster.connect(broken, working)
+        client.run(client.kv.put("k", "the session is open"))
+        FAULTS[fault](world, broken)
+        # The client cannot tell which of the two is broken, and takes them in turn.
+        for _ in range(2):
+            limit_us = world.timing.step_down_us + 2 * SECOND + 6 * conditions.round_trip_us
+            client.run(client.kv.put("k", "v"), limit_us)
+
+
 async def _gather(call: Callable[[int], Awaitable[object]], count: int) -> None:
     await asyncio.gather(*map(call, range(count)))
 
@@ -216,6 +237,7 @@ WORKLOADS = (
     low_disk,
     small_disks,
     reset_connections,
+    leave_broken_node,
 )
 
 

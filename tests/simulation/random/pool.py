@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from multiprocessing import Pool
 from typing import NamedTuple
 
+from tests.simulation.progress.workloads import run_workload
 from tests.support.simulator.randomized.report import Report
 from tests.support.simulator.randomized.runner import run_seed
 
@@ -16,7 +17,13 @@ class Failure(NamedTuple):
     message: str
 
 
-def run_one(seed: int, run: Callable[[int], Report] = run_seed) -> Report | Failure:
+def run_faults_and_workload(seed: int) -> Report:
+    """Run a seed of the random faults, and the same seed of the checks for progress."""
+    run_workload(seed)
+    return run_seed(seed)
+
+
+def run_one(seed: int, run: Callable[[int], Report] = run_faults_and_workload) -> Report | Failure:
     """Return a seed's report or its failure, so that one failure does not abort the other seeds."""
     gc.disable()  # A seed takes a few seconds, so its garbage can wait until the end.
     try:

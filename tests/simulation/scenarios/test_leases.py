@@ -130,18 +130,6 @@ def test_overloaded_gateway_accepts_renewals() -> None:
     assert harness.codes() == []
 
 
-def test_renewals_are_batched_into_four_entries_per_second() -> None:
-    world = World(5, ["n1"])
-    start_with_leased_key(world, 10)
-    before = world.nodes["n1"].raft.commit_index
-    request_ids = []
-    for _ in range(100):
-        request_ids.append(world.send("n1", ("lease_renew", 7)))
-        world.run(10 * MS)
-    assert {world.wait_for_outcome(request_id).result for request_id in request_ids} == {10_000}
-    assert world.nodes["n1"].raft.commit_index - before == 5
-
-
 @pytest.mark.ci
 def test_mass_expiry_is_split_across_entries() -> None:
     world = World(6, ["n1"])

@@ -23,7 +23,6 @@ from dkv.protocol.frames import pack_message
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.status import NodeStatus
 from dkv_actors.gateway.gateway import REVOKED_GRACE_US
-from dkv_actors.gateway.pending import BARRIER_TIMEOUT_US
 from tests.simulation.scenarios.secured_world import EVE, ROOT, WEB, SecuredWorld, is_revoked
 from tests.support.requests import event_keys, session_header
 from tests.support.simulator.world import accept_all
@@ -82,10 +81,10 @@ def test_lagging_follower_does_not_serve_revoked_admin(op: str) -> None:
     world.revoke("eve")
     leader = world.nodes[world.initial_leader].raft
     before = leader.term, leader.config
-    # The follower first waits to catch up with the leader, for at most BARRIER_TIMEOUT_US.
+    # The follower first waits to catch up with the leader, for at most two election timeouts.
     outcome = world.wait_for_outcome(
         world.submit_as(EVE, world.follower, op, **ADMIN_REQUESTS.get(op, {})),
-        2 * BARRIER_TIMEOUT_US,
+        2 * world.timing.election_us_max,
     )
     # The retry hint "other" tells the client to try another node.
     assert (outcome.code, outcome.applied, outcome.error["retry"]) == ("not_ready", "no", "other")

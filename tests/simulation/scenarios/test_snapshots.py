@@ -55,7 +55,7 @@ def count_installs(world: World, name: str) -> int:
 
 
 def start_transfer(world: World, lagging: str, chunks: int) -> None:
-    """Heal the partition, and run until the snapshot transfer is `chunks` chunks in."""
+    """Heal the partition, and run until `chunks` chunks have arrived. Further ones are lost."""
     world.heal()
     machine = world.nodes[lagging].actors.state_machine  # type: ignore[union-attr]
     received_chunks: list[Chunk] = []
@@ -63,10 +63,12 @@ def start_transfer(world: World, lagging: str, chunks: int) -> None:
     def record_chunk(_name: str, _actor: object, msg: object) -> bool:
         if isinstance(msg, Chunk):
             received_chunks.append(msg)
+            return len(received_chunks) <= chunks
         return True
 
     world.message_filter = record_chunk
     world.run_until(lambda: len(received_chunks) >= chunks)
+    world.run(10 * MS)
     world.message_filter = accept_all
     assert machine._receiver.store is not None
 
@@ -282,27 +284,27 @@ def test_node_recovers_from_power_loss_at_any_install_step(steps: list[str], aft
         assert run_scenario(injector) == steps[: step + 1]
 
 
-def transfer_restarts_if_it_holds_back_too_much(seed: int, writes: int = 30) -> None:
+def transfer_restarts_if_it_holds_back_too_much(seed: int, writes: int = 300) -> None:
     world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     for node in world.nodes.values():
         node.spec = update_spec(node.spec, policy=StorageLimits(history_versions=10))
     leader, lagging = start_with_lagging_follower(world)
     start_transfer(world, lagging, chunks=2)
     world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, Chunk)
-    world.call_many(leader, ("delete", b"before"), *[("put", b"busy", b"")] * writes)
+    world.call_many(leader, ("delete", b"before"), *[("put", b"busy", bytes(100))] * writes)
     world.run(3 * SECOND)
     usage = world.nodes[leader].state.keys.usage
     assert usage.history_versions <= 10
-    assert usage.unpurged_versions <= 20
-    assert (usage.unpurged_versions > 10) == (writes < 20)
+    # A transfer may hold back twice its own size, which is about 150 of these versions.
+    assert (usage.unpurged_versions > 10) == (writes < 150)
     world.peer_filter = accept_all
     world.run_until(lambda: count_installs(world, lagging) > 0 and is_purged(world))
     check_convergence(world)
     reasons = [line.reason for line in world.nodes[lagging].log_lines if "snapshot" in line.reason]
-    assert reasons == (["snapshot_expired"] if writes > 20 else [])
+    assert reasons == (["snapshot_expired"] if writes > 150 else [])
 
 
-@pytest.mark.parametrize("writes", [5, 30])
+@pytest.mark.parametrize("writes", [50, 300])
 def test_transfer_restarts_only_if_it_holds_back_too_much(writes: int) -> None:
     transfer_restarts_if_it_holds_back_too_much(1, writes)
 

@@ -88,6 +88,6 @@ async def secured_port(port: PortFixture, **settings: Any) -> AsyncIterator[Secu
 
     with (
         patch.object(kv, "acting_for", act_for),
-        patch("dkv_actors.gateway.writes.RENEWAL_INTERVAL_US", 0),
+        patch("dkv_actors.gateway.writes.RENEWAL_LINGER_US", 0),
     ):
         yield SecuredPort(node)

@@ -11,8 +11,8 @@ from benchmarks.links.table import format_results
     [
         (Topology(3, rate_mbit=100, round_trip_ms=1), Timeouts(500, 100)),
         (Topology(5, rate_mbit=100, round_trip_ms=150), Timeouts(1_500, 300)),
-        (Topology(3, rate_mbit=10, round_trip_ms=150), Timeouts(3_200, 640)),
-        (Topology(5, rate_mbit=10, round_trip_ms=1), Timeouts(6_300, 1_260)),
+        (Topology(3, rate_mbit=10, round_trip_ms=150), Timeouts(3_200, 300)),
+        (Topology(5, rate_mbit=10, round_trip_ms=1), Timeouts(6_300, 100)),
     ],
 )
 def test_advised_timeouts(topology: Topology, timeouts: Timeouts) -> None:

@@ -15,13 +15,14 @@ from msgspec.msgpack import encode
 
 from dkv.errors import Code
 from dkv.kv.response import pack_response
-from dkv.limits import MAX_REQUESTS_IN_FLIGHT, MS
+from dkv.limits import MAX_REQUESTS_IN_FLIGHT, MS, SECOND
 from dkv.messages.entries import TRUSTED_CALLER, Request
 from dkv.messages.messages import (
     Applied,
     FromClient,
     LeaderAlive,
     LeaderChanged,
+    ProposalsLost,
     Propose,
     Read,
     ReadIndexResponse,
@@ -31,7 +32,7 @@ from dkv.messages.messages import (
     Stopped,
 )
 from dkv.packing import pack, unpack
-from dkv.protocol.frames import pack_message
+from dkv.protocol.frames import Reply, pack_message, read_replies
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from tests.support.gateway_harness import OK_RESPONSE, TTL_US, AutoReadHarness, GatewayHarness
@@ -79,7 +80,8 @@ def test_response_completes_all_duplicates_of_request() -> None:
     harness.send(PUT, **SESSION_HEADER, client=b"c1")
     first = harness.take_actor_message()
     harness.send(PUT, **SESSION_HEADER, client=b"c2")
-    harness.take_actor_message()
+    harness.wait(SECOND)
+    assert harness.actor_messages == []
     harness.apply(first.batch)
     assert sorted(response.client for response in harness.responses) == [b"c1", b"c2"]
     assert all(response.outcome.ok for response in harness.responses)
@@ -102,11 +104,11 @@ def test_rejection_of_request_does_not_apply_to_its_retry() -> None:
     harness.send(PUT, **SESSION_HEADER, client=b"c1")
     first = harness.take_actor_message()
     harness.send(PUT, **SESSION_HEADER, client=b"c2")
-    second = harness.take_actor_message()
     # This code means that the session has too many unacknowledged writes.
     harness.apply(first.batch, Code.SEQUENCE_WINDOW)
     assert [response.client for response in harness.responses] == [b"c1"]
-    harness.apply(second.batch)
+    harness.wait(100 * MS)
+    harness.apply(harness.take_actor_message().batch)
     assert harness.responses[1].outcome.ok
 
 
@@ -178,10 +180,58 @@ def test_session_error_on_first_attempt_means_not_applied(code: Code) -> None:
 def test_lost_session_after_gateway_retry_means_unknown_outcome() -> None:
     harness = GatewayHarness()
     harness.send(PUT, **SESSION_HEADER)
-    harness.take_actor_message()
-    harness.wait(600 * MS)
+    harness.handle(ProposalsLost((harness.take_actor_message().batch,)))
     harness.apply(harness.take_actor_message().batch, Code.SESSION_LOST)
     assert harness.error() == ("session_lost", "unknown")
+
+
+def test_proposal_is_repeated_only_in_a_new_term() -> None:
+    harness = GatewayHarness()
+    harness.set_leader("n2", 2)
+    harness.send(PUT, **SESSION_HEADER, ttl_ms=60_000)
+    harness.take_actor_message()
+    harness.set_leader("", 2)
+    harness.set_leader("n2", 2)
+    harness.wait(30 * SECOND)
+    assert harness.actor_messages == []
+    harness.set_leader("n2", 3)
+    assert isinstance(harness.take_actor_message(), Propose)
+
+
+def test_slow_response_to_a_repeated_read_index_counts() -> None:
+    harness = GatewayHarness()
+    harness.set_leader("n2", 2)
+    harness.send(("get", b"k"))
+    request = harness.take_actor_message()
+    harness.handle(LeaderAlive(1))
+    assert harness.actor_messages == []
+    harness.handle(LeaderAlive(1))
+    assert harness.take_actor_message() == request
+    harness.handle(ReadIndexResponse(request.batch, 1))
+    assert isinstance(harness.take_actor_message(), Read)
+
+
+@pytest.mark.parametrize("op", [PUT, ("get", b"k"), ("member_remove", "n3")])
+@pytest.mark.parametrize(
+    ("event", "notice_count"),
+    [
+        (LeaderAlive(9), 4),
+        (LeaderAlive(9, lag=5), 0),
+        (LeaderAlive(9, is_healthy=False), 0),
+        (LeaderChanged(1, "", True, ()), 0),
+    ],
+    ids=["healthy", "behind", "unhealthy", "no leader"],
+)
+def test_only_a_working_node_sends_progress_notices(
+    op: RawOp, event: object, notice_count: int
+) -> None:
+    harness = GatewayHarness()
+    harness.handle(LeaderAlive(8))
+    message_id = harness.send(op)
+    harness.handle(event)
+    harness.wait(2_100 * MS)
+    replies = [reply for _client, frame in harness.frames for reply in read_replies(frame)]
+    assert replies == [Reply(message_id, 0, None, 0, ())] * notice_count
 
 
 def test_invalid_operation_among_valid_writes_is_still_authorized() -> None:

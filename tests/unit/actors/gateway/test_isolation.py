@@ -19,7 +19,7 @@ from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.schema import RawOp
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
-from dkv_actors.gateway.writes import MAX_WINDOW
+from dkv_actors.gateway.window import MAX_WINDOW
 from tests.support.access import build_access
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.pipes import Pipe

@@ -9,7 +9,7 @@ import json
 import pytest
 
 from dkv.counters import Counters
-from dkv.limits import MS
+from dkv.limits import MS, Timing
 from dkv.messages.messages import Applied, LeaderChanged, Stop
 from dkv.protocol.ops import operation
 from dkv_actors.gateway.admission import Admission
@@ -41,6 +41,7 @@ class SlowLogHarness(GatewayHarness):
             counters,
             lambda: JOIN_INFO,
             fake_member_key,
+            Timing(),
             slow_us=100 * MS,
         )
         self.handle(LeaderChanged(1, "n1", True, ()))

@@ -15,9 +15,10 @@ from dkv.limits import (
     MS,
     SECOND,
 )
-from dkv.messages.messages import Applied, Refused
+from dkv.messages.messages import Applied, ProposalsLost, Refused
 from dkv.protocol.schema import RawOp
-from dkv_actors.gateway.writes import BATCH_LINGER_US, LIGHT_LOAD_OPERATIONS, MAX_WINDOW, MIN_WINDOW
+from dkv_actors.gateway.window import LIGHT_LOAD_OPERATIONS, MAX_WINDOW, MIN_WINDOW
+from dkv_actors.gateway.writes import BATCH_LINGER_US
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.requests import txn
 from tests.unit.actors.gateway.helpers import (
@@ -98,6 +99,20 @@ def test_window_grows_with_commit_latency_but_not_with_backlog(
             apply_proposal(harness, msg)
 
 
+def test_bytes_in_flight_follow_what_the_cluster_commits() -> None:
+    harness = GatewayHarness()
+    harness.send(PUT)
+    apply_proposal(harness, harness.take_actor_message())
+    harness.handle(*build_messages(("put", b"k", bytes(63 * KIB)), count=60, ttl_ms=60_000))
+    counts = []
+    for latency_ms in (20, 20, 2_000, 20):
+        in_flight = take_proposals(harness)
+        counts.append(sum(len(msg.requests) for msg in in_flight))
+        harness.wait(latency_ms * MS)
+        harness.handle(*[Applied(msg.batch, ()) for msg in in_flight])
+    assert counts == [4, 8, 16, 4]
+
+
 @pytest.mark.parametrize(
     "ops", [[COPY] * 9, [txn(("lease_revoke", 1))]], ids=["copy", "lease_revoke"]
 )
@@ -125,7 +140,9 @@ def test_abandoned_batches_eventually_free_window(event: str) -> None:
     elif event == "new leader":
         harness.set_leader("n2", 2)
     else:
-        harness.wait(SECOND + 100 * MS)
+        harness.wait(10 * SECOND)
+        assert take_proposals(harness) == []
+        harness.handle(ProposalsLost(tuple(msg.batch for msg in in_flight)))
     assert len(take_proposed_requests(harness)) == 8
 
 

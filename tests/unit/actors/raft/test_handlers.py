@@ -67,6 +67,7 @@ OTHER_MESSAGE_NAMES = {
     "Apply",
     "Renewed",
     "ReadChunk",
+    "TransferEnded",
     "MemberWatches",
     "Read",
     "CancelReads",

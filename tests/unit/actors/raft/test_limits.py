@@ -9,7 +9,8 @@ from dataclasses import replace
 import pytest
 
 from dkv.errors import Code
-from dkv.limits import MAX_MEMBERS, MAX_PROMOTION_LAG_ENTRIES
+from dkv.limits import MAX_MEMBERS
+from dkv.messages.address import Instant
 from dkv.messages.messages import HeartbeatResponse
 from dkv_actors.raft import membership
 from dkv_actors.raft.configuration import MAX_REMOVED_MEMBERS, Configuration, MemberRecord
@@ -39,14 +40,18 @@ def test_removed_member_list_drops_oldest_when_full() -> None:
     assert change.removed == (*removed_members[1:], CONFIG.record("n3"))
 
 
-def test_learner_is_promotable_up_to_maximum_lag() -> None:
+def test_learner_is_promotable_if_it_lags_by_less_than_an_election_timeout() -> None:
     harness, leader = create_leader()
+    raft = harness.raft
     progress = leader.progress["n2"]
-    progress.match_index = 1
-    harness.raft.commit_index = 1 + MAX_PROMOTION_LAG_ENTRIES
-    assert membership.is_learner_ready(harness.raft, progress)
-    harness.raft.commit_index += 1
-    assert not membership.is_learner_ready(harness.raft, progress)
+    progress.match_index = 10
+    leader.record_periodic_heartbeat(raft.now.us + 1, commit_index=10)
+    leader.record_periodic_heartbeat(raft.now.us + 2, commit_index=10_000)
+    raft.commit_index = 10_000
+    raft.start_turn(Instant(raft.now.us + 1 + raft.timing.election_us_min, 0))
+    assert membership.is_learner_ready(raft, leader, progress)
+    raft.start_turn(Instant(raft.now.us + 1, 0))
+    assert not membership.is_learner_ready(raft, leader, progress)
 
 
 def test_leader_truncates_long_version_string() -> None:

@@ -205,7 +205,9 @@ def start_snapshot_commit() -> CommitHarness:
     (request,) = [
         msg for msg in harness.run(InstallSnapshot(1, 3)) if isinstance(msg, ChunkRequest)
     ]
-    read = SnapshotSender(MIB).read_chunk(source, ReadChunk("n1", b"", *astuple(request)), 0)
+    sender = SnapshotSender(MIB)
+    sender.handle_request(ReadChunk("n1", b"", *astuple(request)))
+    read = sender.read_next_chunk(source, "n1")
     assert read is not None
     harness.run(read.chunk)
     harness.run(Apply(entries[1:]), after_us=STATE_COMMIT_US)

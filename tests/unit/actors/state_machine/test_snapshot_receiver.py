@@ -23,11 +23,12 @@ from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, run_to_completion
 from dkv.kv.store import Meta, RecordKind, Store, Stores
 from dkv.kv.version import id_at
-from dkv.limits import MAX_SUB_REVISIONS
-from dkv.messages.messages import Chunk, ChunkRequest, ReadChunk
-from dkv_actors.state_machine.job_runner import JobRunner
+from dkv.limits import MAX_SUB_REVISIONS, MIB
+from dkv.messages.entries import WINDOW_BYTES
+from dkv.messages.messages import MAX_CHUNKS_IN_FLIGHT, Chunk, ChunkRequest, ReadChunk
+from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.state_machine.snapshot_receiver import SnapshotReceiver
-from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US, SnapshotSender
+from dkv_actors.state_machine.snapshot_sender import SnapshotSender
 from dkv_actors.storage.data_dir import DataDirectory
 from tests.support.replica import Replica
 from tests.support.stores import DiskError, MemoryStores, SimDisk
@@ -100,8 +101,21 @@ class Transfer:
         self.counters = Counters()
         self.runner = JobRunner(Replica(replica.limits).state)
         self.runner.state._committed_meta = Meta(DISK_ID)
-        self.receiver = SnapshotReceiver(self.runner, stores, self.counters, BYTES_PER_COMMIT)
+        self.receiver = SnapshotReceiver(
+            self.runner, stores, self.counters, BYTES_PER_COMMIT, self._record_meta
+        )
+        self.meta: Meta | None = None  # Set once the snapshot is complete.
         self.sender = SnapshotSender(CHUNK_BYTES)
+
+    def _record_meta(self, meta: Meta, _state: State) -> Job:
+        self.meta = meta
+        yield None
+
+    def deliver(self, chunk: Chunk) -> Meta | None:
+        """Let the receiver store a chunk, and return the metadata if the snapshot is complete."""
+        self.receiver.receive(chunk)
+        self.run()
+        return self.meta
 
     def run(self) -> None:
         """Run the receiver's background jobs to completion."""
@@ -116,16 +130,15 @@ class Transfer:
         self.run()
         _destination, request = self.runner.outbox.pop()
         assert isinstance(request, ChunkRequest)
-        response = self.sender.read_chunk(
-            self.replica.state, ReadChunk("n9", b"config", *astuple(request)), 1
-        )
+        self.sender.handle_request(ReadChunk("n9", b"config", *astuple(request)))
+        response = self.sender.read_next_chunk(self.replica.state, "n9")
         assert response is not None
         return response.chunk
 
     def copy_chunks(self, limit: int = 1_000) -> Meta | None:
         """Deliver up to `limit` chunks, and return the snapshot's metadata if it is complete."""
         for _ in range(limit):
-            meta = self.receiver.receive(self.fetch_chunk())
+            meta = self.deliver(self.fetch_chunk())
             if meta is not None:
                 return meta
         return None
@@ -148,7 +161,7 @@ def test_received_state_equals_source(source: Replica, reopen: Callable[[], Node
     assert meta.snapshot_index == source.state.applied_index
     assert meta.configuration == b"config"
     keys = transfer.receiver.keys
-    state = run_to_completion(transfer.receiver.install(meta))  # type: ignore[arg-type]
+    state = run_to_completion(transfer.receiver.activate(meta))  # type: ignore[arg-type]
     assert_same_state(state, source.state)
     storage = reopen()
     assert storage.stores.staged() is None
@@ -212,7 +225,7 @@ def test_corrupt_or_unrequested_chunk_is_ignored(
     last_id = transfer.receiver.last_id
     chunk = transfer.fetch_chunk()
     for bad_chunk in generate_bad_chunks(chunk):
-        assert transfer.receiver.receive(bad_chunk) is None
+        assert transfer.deliver(bad_chunk) is None
         assert transfer.receiver.last_id == last_id
     assert transfer.copy_chunks() is not None
 
@@ -253,7 +266,7 @@ def test_malformed_chunk_with_valid_checksum_restarts_transfer(
     chunk = replace(transfer.fetch_chunk(), has_more=False, **fields)
     parts = (chunk.version_id, chunk.versions, chunk.records, chunk.meta)
     chunk = replace(chunk, checksum=running_checksum(transfer.receiver._checksum, *parts))
-    assert transfer.receiver.receive(chunk) is None
+    assert transfer.deliver(chunk) is None
     assert transfer.counters.get("snapshots_corrupt") == 1
     assert transfer.receiver.store is None
     assert transfer.copy_chunks() is not None
@@ -271,29 +284,25 @@ def build_chunk_request(member: str, version_id: int) -> ReadChunk:
     )
 
 
+def read_window(sender: SnapshotSender, source: Replica, request: ReadChunk) -> list[Chunk]:
+    """Return all chunks that the sender has after a request."""
+    sender.handle_request(request)
+    responses = iter(lambda: sender.read_next_chunk(source.state, request.member), None)
+    return [response.chunk for response in responses]
+
+
 def test_sender_that_is_behind_receiver_does_not_respond(source: Replica) -> None:
     request = build_chunk_request("n9", (source.state.revision + 1) * MAX_SUB_REVISIONS)
-    assert SnapshotSender(CHUNK_BYTES).read_chunk(source.state, request, 1) is None
-    request = build_chunk_request("n9", 0)
-    assert SnapshotSender(CHUNK_BYTES).read_chunk(source.state, request, 1) is not None
+    assert not read_window(SnapshotSender(CHUNK_BYTES), source, request)
+    assert read_window(SnapshotSender(CHUNK_BYTES), source, build_chunk_request("n9", 0))
 
 
 def test_sender_discards_a_copy_whose_configuration_is_outdated(source: Replica) -> None:
     sender = SnapshotSender(CHUNK_BYTES)
     request = build_chunk_request("n9", id_at(source.state.revision, MAX_SUB_REVISIONS - 1))
-    assert sender.read_chunk(source.state, request, 1).chunk.has_more
+    assert read_window(sender, source, request)[0].has_more
     request = replace(request, configuration=b"new", copy_index=source.state.applied_index)
-    meta = sender.read_chunk(source.state, request, 2).chunk.meta
-    assert meta == pack_meta(source.state, b"new")
-
-
-def test_sender_discards_session_copies_of_timed_out_transfers(source: Replica) -> None:
-    sender = SnapshotSender(CHUNK_BYTES)
-    last_id = id_at(source.state.revision, MAX_SUB_REVISIONS - 1)
-    for member, now_us in (("n0", 1), ("n1", 2), ("n7", TRANSFER_TIMEOUT_US + 1)):
-        request = build_chunk_request(member, last_id)
-        assert sender.read_chunk(source.state, request, now_us) is not None
-    assert [*sender._copies_by_member] == ["n1", "n7"]
+    assert read_window(sender, source, request)[0].meta == pack_meta(source.state, b"new")
 
 
 def test_failed_read_does_not_discard_a_staged_snapshot_as_corrupt(source: Replica) -> None:
@@ -306,3 +315,30 @@ def test_failed_read_does_not_discard_a_staged_snapshot_as_corrupt(source: Repli
         with pytest.raises(DiskError):
             transfer.run()
     assert transfer.receiver.store is staged
+
+
+@pytest.mark.parametrize(
+    ("value_bytes", "window"),
+    [
+        (CHUNK_BYTES, MAX_CHUNKS_IN_FLIGHT),
+        pytest.param(MIB, WINDOW_BYTES // MIB, marks=pytest.mark.ci),
+    ],
+)
+def test_both_sides_hold_at_most_one_window_of_chunks(value_bytes: int, window: int) -> None:
+    source = Replica()
+    for number in range(window + 5):
+        source.put(b"%d" % number, bytes(value_bytes))
+    transfer = Transfer(source, MemoryStores(SimDisk()))
+    transfer.fetch_chunk()
+    request = build_chunk_request("n9", 0)
+    chunks = read_window(transfer.sender, source, request)
+    assert len(chunks) == window
+    acknowledgement = replace(request, checksum=chunks[1].checksum, is_acknowledgement=True)
+    chunks += read_window(transfer.sender, source, acknowledgement)
+    assert len(chunks) == window + 2
+    assert not read_window(transfer.sender, source, acknowledgement)
+
+    for chunk in chunks:
+        transfer.receiver.receive(chunk)
+    transfer.run()
+    assert transfer.receiver.last_id == chunks[window].version_id

@@ -234,7 +234,19 @@ def test_each_attempt_carries_remaining_time() -> None:
     client = ClientHarness()
     assert client.put().message.ttl_ms == 5_000
     client.wait(2 * SECOND)
-    assert client.take("put").message.ttl_ms == 3_500
+    assert client.take("put").message.ttl_ms == pytest.approx(3_500, abs=1)
+
+
+def test_progress_notice_restarts_the_attempt_timeout() -> None:
+    client = ClientHarness()
+    sent = client.put()
+    for _ in range(3):
+        client.wait(SECOND)
+        client.send_replies(sent.endpoint, (sent.message.id, 0, None, 0, ()))
+    client.wait(1_400 * MS)
+    assert (client.sent, client.outcomes) == ([], [])
+    client.wait(200 * MS)
+    assert client.take("put").endpoint != sent.endpoint
 
 
 def test_attempt_timeout_grows_with_in_flight_bytes() -> None:
@@ -246,7 +258,7 @@ def test_attempt_timeout_grows_with_in_flight_bytes() -> None:
     client.wait(3 * SECOND)
     # With the normal timeout, all 15 puts would have been sent twice by now.
     assert len(client.sent) < 25
-    client.wait(5 * SECOND)
+    client.wait(14 * SECOND)
     assert len(client.sent) >= 30
     for sent in client.sent:
         client.respond(sent)

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from dkv.kv.version import Version
 from dkv.limits import INT_MAX, KEY_OVERHEAD_BYTES, SECOND, TOMBSTONE_KEY_WEIGHT
 from dkv.messages.entries import Entry, read_batch
-from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
+from dkv_actors.state_machine.compactor import TRANSFER_TIMEOUT_US
 from tests.support.model.interpreter import Item
 from tests.support.model.store import ModelStore
 from tests.support.simulator.randomized.seed_world import SeedWorld

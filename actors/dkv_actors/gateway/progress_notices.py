@@ -1,0 +1,42 @@
+"""Tell clients that their requests are waiting for the cluster, and not for this node.
+
+A client that hears nothing sends its request to another node. That helps if this node is frozen,
+cut off or behind. But if the cluster is just slow, as with a large write on slow links, the copy
+queues behind the original and makes everything slower. Only the node can tell these cases apart, so
+it sends *progress notices*, like HTTP's "102 Processing". docs/protocol.md specifies them.
+"""
+
+from collections.abc import Iterable
+
+from dkv.limits import NEVER_US, PROGRESS_NOTICE_INTERVAL_US
+from dkv_actors.gateway.context import GatewayContext
+from dkv_actors.gateway.pending import PendingRequest
+from dkv_actors.gateway.replies import ReplySender
+
+
+class ProgressNotices:
+    """Sends the notices.
+
+    Attributes:
+        due_us: When to call `send`, or NEVER_US while the timer is stopped.
+    """
+
+    def __init__(self, context: GatewayContext, replies: ReplySender) -> None:
+        self.due_us = NEVER_US
+        self._context = context
+        self._replies = replies
+
+    def start_timer(self) -> None:
+        """Make notices due after one interval, because requests are in flight."""
+        self.due_us = self._context.now.us + PROGRESS_NOTICE_INTERVAL_US
+
+    def send(self, requests: Iterable[PendingRequest]) -> None:
+        """Notify the clients of those requests that have waited an interval, and stop the timer."""
+        self.due_us = NEVER_US
+        context = self._context
+        if not context.cluster.leader or not context.is_replicating:
+            return
+        cutoff_us = context.now.us - PROGRESS_NOTICE_INTERVAL_US
+        for request in requests:
+            if not request.done and request.received_us <= cutoff_us:
+                self._replies.notify_of_progress(request)

@@ -1,0 +1,124 @@
+"""Mutants that keep every write safe, but make a cluster get stuck.
+
+Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
+edits of the form (module or class, function, old source, new source).
+"""
+
+from collections.abc import Callable
+
+from dkv.client.engine.node_selector import NodeSelector
+from dkv.client.engine.retries import RetryEngine
+from dkv.kv import retention
+from dkv.limits import MS
+from dkv_actors.gateway.gateway import Gateway
+from dkv_actors.gateway.window import ProposalWindow
+from dkv_actors.gateway.writes import ClientWrites
+from dkv_actors.raft import log_retention, member_health, proposals
+from dkv_actors.raft.progress import ReportedStatus
+from dkv_actors.state_machine import snapshot_sender
+from tests.simulation.mutants import Edit, Mutant
+from tests.simulation.progress import workloads
+from tests.simulation.progress.cluster import MBIT, Conditions
+
+_SLOW = Conditions(0, size=5)
+_DISTANT = Conditions(0, bytes_per_s=100 * MBIT, round_trip_us=150 * MS)
+
+
+def _run(workload: Callable[[Conditions], None], conditions: Conditions) -> Callable[[int], None]:
+    return lambda seed: workload(conditions._replace(seed=seed))
+
+
+PROGRESS = (
+    Mutant(
+        "appended_proposal_reported_lost",
+        "A follower repeats a proposal that the leader has appended.",
+        _run(workloads.largest_write, _SLOW._replace(via_follower=True, round_trip_us=150 * MS)),
+        (Edit(proposals, "handle_propose", "sender.boot_id, msg.batch)", "0, msg.batch)"),),
+    ),
+    Mutant(
+        "lost_proposal_not_noticed",
+        "A follower waits for a proposal that a broken connection has lost.",
+        _run(workloads.reset_connections, _DISTANT),
+        (Edit(ClientWrites, "find_proposals", "number <= last_number", "False"),),
+    ),
+    Mutant(
+        "progress_notice_ignored",
+        "A client sends copies of a write that is on its way to the followers.",
+        _run(workloads.largest_write, _SLOW),
+        (Edit(RetryEngine, "_handle_progress_notice", "attempt is not None", "False"),),
+    ),
+    Mutant(
+        "progress_notice_from_broken_node",
+        "A node that cannot finish a write keeps its client waiting.",
+        _run(workloads.leave_broken_node, Conditions(0, bytes_per_s=1_000 * MBIT)),
+        (Edit(Gateway, "_handle_leader_alive", "keeps_up and msg.is_healthy", "True"),),
+    ),
+    Mutant(
+        "queued_replies_time_out",
+        "A client repeats reads whose replies are queued behind earlier ones.",
+        _run(workloads.bulk_read, _SLOW),
+        (Edit(NodeSelector, "record_results", "= now_us", "= 0"),),
+    ),
+    Mutant(
+        "window_ignores_bytes",
+        "A bulk load queues up on the links, ahead of everybody's writes.",
+        _run(workloads.bulk_load, _SLOW._replace(round_trip_us=150 * MS)),
+        (Edit(ProposalWindow, "reset", "= MIN_WINDOW_BYTES", "= 2**40"),),
+    ),
+    Mutant(
+        "entries_sent_to_full_disk",
+        "The leader keeps sending entries to a member that drops them.",
+        _run(workloads.bulk_load, _SLOW._replace(faults=("full disk",))),
+        (Edit(ReportedStatus, "update", "msg.disk_pressure < DiskPressure.CRITICAL", "True"),),
+    ),
+    Mutant(
+        "every_renewal_lingers",
+        "A client that renews its leases in turn waits for each.",
+        _run(workloads.lone_renewals, _SLOW),
+        (Edit(ClientWrites, "add", "self._next_renewals_us = 0", "pass"),),
+    ),
+    Mutant(
+        "no_renewal_lingers",
+        "Each client's renewal takes a log entry of its own.",
+        _run(workloads.lone_renewals, _SLOW),
+        (Edit(ClientWrites, "flush", "now_us + RENEWAL_LINGER_US", "0"),),
+    ),
+    Mutant(
+        "one_chunk_per_round_trip",
+        "A distant member's snapshot is slower than the writes.",
+        _run(workloads.rejoin, _DISTANT),
+        (
+            Edit(
+                snapshot_sender.SnapshotSender,
+                "read_next_chunk",
+                "transfer.is_window_full",
+                "transfer.in_flight",
+            ),
+        ),
+    ),
+    Mutant(
+        "transfer_holds_back_too_little",
+        "A transfer that gains on the writes starts again and again.",
+        _run(workloads.rejoin, _SLOW),
+        (Edit(retention, "is_transfer_outrun", "2 * (usage.live_bytes + history_bytes)", "0"),),
+    ),
+    Mutant(
+        "dead_member_has_space",
+        "Puts fill the low disk that every commit depends on.",
+        _run(workloads.low_disk, _SLOW),
+        (
+            Edit(
+                member_health,
+                "update_quorum_disk_pressure",
+                "is_silent, not is_working",
+                "False, False",
+            ),
+        ),
+    ),
+    Mutant(
+        "log_for_dead_member_fills_disk",
+        "The log is kept for a dead member until puts are rejected.",
+        _run(workloads.small_disks, _SLOW),
+        (Edit(log_retention, "trim", "raft.disk.available_bytes - WINDOW_BYTES", "2**40"),),
+    ),
+)

@@ -1,0 +1,31 @@
+"""Runs every workload in the conditions of several seeds. `make sim` runs more."""
+
+from collections.abc import Callable
+
+import pytest
+
+from dkv.limits import MS
+from tests.simulation.progress import workloads
+from tests.simulation.progress.cluster import FAULTS, MBIT, Conditions
+from tests.support.seeds import seeds
+
+Workload = Callable[[Conditions], None]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("workload", workloads.WORKLOADS)
+def test_work_gets_done_in_the_worst_promised_conditions(workload: Workload) -> None:
+    workload(Conditions(1, 5, 10 * MBIT, 150 * MS, faults=("dead",), via_follower=True))
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("fault", FAULTS)
+def test_broken_member_does_not_stop_the_largest_write(fault: str) -> None:
+    workloads.largest_write(Conditions(1, faults=(fault,)))
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", seeds(1, nightly=12))
+@pytest.mark.parametrize("workload", workloads.WORKLOADS)
+def test_work_gets_done_in_random_conditions(workload: Workload, seed: int) -> None:
+    workload(Conditions.generate(seed))
