@@ -13,6 +13,7 @@ from dkv.limits import (
     DEFAULT_HISTORY_VERSIONS,
     DEFAULT_QUOTA_BYTES,
     INT_MAX,
+    KEY_OVERHEAD_BYTES,
     SECOND,
     VERSION_METADATA_BYTES,
 )
@@ -22,6 +23,9 @@ _SLACK_DIVISOR = 16
 # Copying a larger store takes longer, so its readers may hold back up to 1/4 of its live size.
 _LIVE_ALLOWANCE_DIVISOR = 4
 _DELETION_GRACE_US = 10 * SECOND
+# Unlike an old value, a deleted key takes memory. At this weight, a snapshot transfer holds back no
+# more of them than would fit into the snapshot as live keys.
+_DELETED_KEY_BYTES = 2 * KEY_OVERHEAD_BYTES
 _VERSIONS_PER_DELETION = 2  # The last value and the tombstone.
 
 
@@ -117,12 +121,9 @@ def is_transfer_outrun(usage: Usage, limits: StorageLimits, deleted_keys: int) -
     Args:
         usage: The sender's figures.
         limits: The sender's limits.
-        deleted_keys: The number of deleted keys in the index. Unlike old values they take memory,
-            so they may only be as many as the snapshot has keys and versions.
+        deleted_keys: The number of deleted keys in the index.
     """
     history_bytes = usage.history_bytes + usage.history_versions * VERSION_METADATA_BYTES
     unpurged_bytes = usage.unpurged_bytes + usage.unpurged_versions * VERSION_METADATA_BYTES
-    return purge_backlog(usage, limits) > 1 and (
-        unpurged_bytes - history_bytes > 2 * (usage.live_bytes + history_bytes)
-        or deleted_keys > usage.live_keys + usage.history_versions
-    )
+    held_bytes = unpurged_bytes - history_bytes + deleted_keys * _DELETED_KEY_BYTES
+    return purge_backlog(usage, limits) > 1 and held_bytes > 2 * (usage.live_bytes + history_bytes)

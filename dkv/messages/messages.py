@@ -344,12 +344,14 @@ class LeaderAlive(LocalMessage, frozen=True):
     Attributes:
         commit_index: The leader's commit index.
         lag: The number of committed entries that this node's state machine lacks.
-        is_healthy: Whether no part of this node is stalled, and the leader receives its messages.
+        silence_ms: How long ago the leader last heard from this node.
+        is_stalled: Whether a part of this node is making no progress.
     """
 
     commit_index: int
     lag: int = 0
-    is_healthy: bool = True
+    silence_ms: int = 0
+    is_stalled: bool = False
 
 
 # == Consensus → log ==============================================================================
@@ -1038,8 +1040,8 @@ class Heartbeat(PeerMessage, frozen=True, tag=113):
     """Asserts leadership. The indexes are as in `AppendEntries`.
 
     `round` numbers the heartbeats, so that responses can confirm the leader for ReadIndex. Only
-    periodic heartbeats carry `acknowledged`; the extra heartbeats for reads do not. `is_heard` is
-    False if the leader has received nothing from this member for so long that it considers it dead.
+    periodic heartbeats carry `acknowledged`; the extra heartbeats for reads do not. `silence_ms` is
+    how long ago the leader last received a response from this member.
     """
 
     term: Uint
@@ -1048,7 +1050,7 @@ class Heartbeat(PeerMessage, frozen=True, tag=113):
     match_index: Uint
     min_match_index: Uint
     acknowledged: Array[DiskAck] = ()
-    is_heard: bool = True
+    silence_ms: Uint = 0
 
 
 class HeartbeatResponse(PeerMessage, frozen=True, tag=114):

@@ -13,12 +13,10 @@ class GatewayContext:
         outbox: The messages to send at the end of the turn.
         cluster: The consensus actor's latest report on the leader and the cluster.
         timing: Raft's timeouts, which say how slow the cluster may be.
-        is_replicating: Whether this node was healthy and kept up at the last heartbeat.
     """
 
     def __init__(self, timing: Timing) -> None:
         self.timing = timing
-        self.is_replicating = True
         self.now = Instant(0, 0)
         self.outbox: Outbox = []
         # `waiting_for` names the members that a bootstrap or an election is still missing.

@@ -503,10 +503,11 @@ class Gateway:
         if keeps_up:
             self._target_index = msg.commit_index
             self._watches.record_fresh()
-        self._context.is_replicating = (
-            keeps_up and msg.is_healthy and self._admission.is_access_current
-        )
-        if self._context.cluster.leader != self._node:
+        if keeps_up and not msg.is_stalled and self._admission.is_access_current:
+            self._notices.record_progress(self._context.now.us - msg.silence_ms * MS)
+        # While the leader does not hear this node, further questions would only queue up.
+        is_heard = msg.silence_ms * MS < 2 * self._context.timing.heartbeat_us
+        if is_heard and self._context.cluster.leader != self._node:
             # A forwarded batch or its response can be lost. Follow up, with small messages, on
             # those that were already in flight at the previous heartbeat.
             self._writes.find_proposals(self._last_batch_before_heartbeat)

@@ -66,7 +66,11 @@ class LeaderRequests:
             return
         # The tracker matches responses to numbered batches, here of one request each.
         if request.kind.is_mutation:
-            number = self._tracker.add_sent_batch(self, [request], self._context.now.us)
+            now_us = self._context.now.us
+            number = self._tracker.add_sent_batch(self, [request], now_us)
+            # A change that takes longer may be lost. `retry` then ends its progress notices.
+            lost_us = now_us + self._context.timing.election_us_max
+            self._tracker.schedule(self._tracker.batches[number], lost_us)
         else:
             # The client gets no progress notices, so it repeats the request if that is lost.
             number = self._tracker.add_batch(self, [request], request.deadline_us)
@@ -80,7 +84,8 @@ class LeaderRequests:
         """Start over with authorization, because the certificate may have been revoked by now."""
         (request,) = requests
         if request.kind.is_mutation and not request.is_definitely_unapplied:
-            # The old leader may have applied the change, and may still respond.
+            # The leader may have applied the change, and may still respond.
+            batch.is_in_flight = False
             self._tracker.schedule(batch, NEVER_US)
             return
         self._tracker.pop_batch(number)

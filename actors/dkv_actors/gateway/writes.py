@@ -99,6 +99,7 @@ class ClientWrites:
             if self._context.now.us - renewed_us < RENEWAL_LINGER_US:
                 self._next_renewals_us = 0
         elif self._is_duplicate(request):
+            request.attempts += 1  # The earlier attempt may take effect.
             self._tracker.add_batch(self, [request], self._context.now.us + RECHECK_INTERVAL_US)
         elif not self._queue.flows and self._window.room > 0:
             self._window.admit(request)
@@ -125,13 +126,14 @@ class ClientWrites:
                 self._tracker.close(request)
 
     def _enqueue(self, request: PendingRequest, is_urgent: bool) -> None:
+        self.has_unproposed = True
         # The queue keeps the order within a `Flow`: one connection's urgent or regular requests.
         self._queue.add(
             Flow(request.client, is_urgent), request.charged_principal, request, request.cost
         )
 
     def list_unproposed(self) -> list[PendingRequest]:
-        """Return the requests that wait to be proposed for the first time, or after a deferral."""
+        """Return the requests that wait to be proposed."""
         return self._renewals + self._window.admitted + self._queue.items()
 
     # -- Proposals ---------------------------------------------------------------------------------
@@ -165,16 +167,16 @@ class ClientWrites:
         return due_us if self.has_unproposed else NEVER_US
 
     def retry(self, _number: int, batch: PendingBatch, requests: list[PendingRequest]) -> None:
-        """Propose the retryable requests again. The others wait until their deadline."""
-        if all(not request.attempts and self._is_duplicate(request) for request in requests):
+        """Queue the retryable requests again. The others wait until their deadline."""
+        if all(map(self._is_duplicate, requests)):
             self._tracker.schedule(batch, self._context.now.us + RECHECK_INTERVAL_US)
             return
         # The old batch stays registered, because it may still be applied.
         self._tracker.schedule(batch, retry_us=NEVER_US)
-        retries = [request for request in requests if request.is_retryable]
-        if retries:
-            self._counters.add("requests_reproposed", len(retries))
-            self._propose(retries)
+        for request in requests:
+            if request.is_retryable:
+                self._counters.add("requests_reproposed")
+                self._enqueue(request, is_urgent=True)
 
     def find_proposals(self, last_number: int) -> None:
         """Ask the leader whether the batches through `last_number` have arrived."""
@@ -299,7 +301,6 @@ class ClientWrites:
             request.record_rejected_attempt(Code.BUSY)
         if not request.done:
             request.is_deferred = True
-            self.has_unproposed = True
             self._enqueue(request, is_urgent=True)
 
     def handle_rejection(self, batch: PendingBatch, code: Code) -> None:

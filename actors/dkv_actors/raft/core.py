@@ -258,16 +258,15 @@ class Raft:
         """How full this node's disk is."""
         return self.disk.disk_pressure
 
-    def report_leader_contact(self, commit_index: int, *, is_heard: bool = True) -> None:
+    def report_leader_contact(self, commit_index: int, silence_ms: int = 0) -> None:
         """Tell the gateway of a heartbeat, from which it judges how stale this node is.
 
         Args:
             commit_index: The leader's commit index.
-            is_heard: Whether the leader receives this node's messages.
+            silence_ms: How long ago the leader last heard from this node.
         """
         lag = max(commit_index - self.state_machine.dispatched_index, 0)
-        is_healthy = is_heard and not self.stalled_component
-        self.send(GATEWAY, LeaderAlive(commit_index, lag, is_healthy))
+        self.send(GATEWAY, LeaderAlive(commit_index, lag, silence_ms, bool(self.stalled_component)))
 
     def schedule_exit(self) -> None:
         """Plan the exit of a removed node, leaving it time to send its last messages."""

@@ -165,7 +165,7 @@ def handle_heartbeat(raft: Raft, follower: Follower, sender: Peer, msg: Heartbea
         # The watermark file records the commit index, to reveal lost entries after a restart.
         raft.persist_watermark()
         raft.emit(HeartbeatEvent(is_caught_up=raft.has_caught_up))
-        raft.report_leader_contact(msg.commit_index, is_heard=msg.is_heard)
+        raft.report_leader_contact(msg.commit_index, msg.silence_ms)
 
     release = raft.settings.advertised_release
     response = HeartbeatResponse(

@@ -55,12 +55,12 @@ def trim(raft: Raft) -> None:
 
 
 def _min_working_match_index(raft: Raft) -> int:
-    """Return the index that all members have which this node is now sending entries to."""
+    """Return the index that all members have which this node is now replicating to."""
     followers = raft.role.followers if isinstance(raft.role, Leader) else []
     indexes = [
         progress.match_index
         for progress in followers
-        if is_alive(raft, progress) and progress.status.accepts_entries and not progress.installing
+        if is_alive(raft, progress) and progress.status.accepts_entries
     ]
     return min(indexes, default=raft.commit_index)
 

@@ -22,7 +22,7 @@ snapshot instead.
 """
 
 from dkv.ids import UNKNOWN
-from dkv.limits import take_within_size
+from dkv.limits import MS, take_within_size
 from dkv.messages.address import LOG, Peer
 from dkv.messages.entries import Entry, entry_bytes
 from dkv.messages.messages import (
@@ -303,7 +303,7 @@ def _send_heartbeat(
         match_index=progress.required_index,
         min_match_index=raft.min_match_index,
         acknowledged=acknowledged,
-        is_heard=member_health.is_alive(raft, progress),
+        silence_ms=(raft.now.us - progress.last_contact_us) // MS,
     )
     raft.send(progress.peer, msg)
     progress.record_heartbeat_sent(leader.round, commit_index)

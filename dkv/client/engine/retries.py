@@ -519,8 +519,10 @@ class RetryEngine:
         wait_us = _ATTEMPT_TIMEOUT_US
         if group.attempt_count > _ATTEMPTS_WITH_SHORT_TIMEOUT:
             wait_us *= 2
-        wait_us += self._in_flight_bytes * _TIMEOUT_PER_MIB_US // MIB
-        self._start_attempt_timer(group, wait_us)
+        upload_us = self._in_flight_bytes * _TIMEOUT_PER_MIB_US // MIB
+        # If the node is frozen, the call must still have time for another.
+        max_wait_us = max(wait_us, (group.last_deadline_us - self.now_us) // 2)
+        self._start_attempt_timer(group, min(wait_us + upload_us, max_wait_us))
 
     def _start_attempt_timer(self, group: CallGroup, wait_us: int) -> None:
         # A call's own `wait_us` is how long the node may hold it as a long poll.

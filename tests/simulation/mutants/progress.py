@@ -10,7 +10,7 @@ from dkv.client.engine.node_selector import NodeSelector
 from dkv.client.engine.retries import RetryEngine
 from dkv.kv import retention
 from dkv.limits import MS
-from dkv_actors.gateway.gateway import Gateway
+from dkv_actors.gateway.progress_notices import ProgressNotices
 from dkv_actors.gateway.window import ProposalWindow
 from dkv_actors.gateway.writes import ClientWrites
 from dkv_actors.raft import log_retention, member_health, proposals
@@ -51,7 +51,7 @@ PROGRESS = (
         "progress_notice_from_broken_node",
         "A node that cannot finish a write keeps its client waiting.",
         _run(workloads.leave_broken_node, Conditions(0, bytes_per_s=1_000 * MBIT)),
-        (Edit(Gateway, "_handle_leader_alive", "keeps_up and msg.is_healthy", "True"),),
+        (Edit(ProgressNotices, "send", "context.now.us - self._progress_us", "0"),),
     ),
     Mutant(
         "queued_replies_time_out",
@@ -64,6 +64,12 @@ PROGRESS = (
         "A bulk load queues up on the links, ahead of everybody's writes.",
         _run(workloads.bulk_load, _SLOW._replace(round_trip_us=150 * MS)),
         (Edit(ProposalWindow, "reset", "= MIN_WINDOW_BYTES", "= 2**40"),),
+    ),
+    Mutant(
+        "retries_bypass_window",
+        "After a leader change, a whole bulk load queues up on the links.",
+        _run(workloads.transfer_during_bulk_load, _SLOW),
+        (Edit(ClientWrites, "retry", "_enqueue(request, is_urgent=True)", "_propose([request])"),),
     ),
     Mutant(
         "entries_sent_to_full_disk",

@@ -95,7 +95,7 @@ class Cluster:
 
     Attributes:
         world: The simulation.
-        leader: The leader's name, which must not change.
+        leader: The leader's name, which only `transfer_leadership` may change.
         followers: The names of the followers that work.
         client: The workload's client.
         max_pause_us: How long the bystander may have to wait for a write.
@@ -163,6 +163,15 @@ class Cluster:
             await self._bystander.kv.delete("bystander")  # Even a low disk accepts this write.
             self._longest_pause_us = max(self._longest_pause_us, self.world.now_us - start_us)
             await asyncio.sleep(0.25)
+
+    def transfer_leadership(self) -> None:
+        """Let a working follower take over."""
+        target = self.followers.pop(0)
+        self.world.call_admin(self.leader, "leader_transfer", name=target)
+        self.world.run_until(lambda: self.world.leader() == target)
+        self.followers.append(self.leader)
+        self.leader = target
+        self._term += 1
 
     def require(self, condition: object, problem: str) -> None:
         __tracebackhide__ = True

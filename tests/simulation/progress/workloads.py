@@ -52,6 +52,18 @@ def bulk_load(conditions: Conditions) -> None:
         cluster.check_traffic(count * value_bytes * cluster.copies_per_write)
 
 
+def transfer_during_bulk_load(conditions: Conditions) -> None:
+    """The writes that a leadership transfer interrupts do not flood the new leader."""
+    with Cluster(conditions._replace(via_follower=False)) as cluster:
+        world = cluster.world
+        kv = cluster.client.kv
+        cluster.client.engine.limit_link(1_000 * MBIT)
+        load = cluster.client.start(_gather(lambda n: kv.put(f"bulk/{n}", bytes(100 * KIB)), 120))
+        world.run(SECOND)
+        cluster.transfer_leadership()
+        cluster.run(load)
+
+
 def bulk_read(conditions: Conditions) -> None:
     """A client asks a node for more at once than its link carries in several seconds."""
     count = 8
@@ -139,9 +151,13 @@ def rejoin(conditions: Conditions) -> None:
         world.call_admin(cluster.leader, "member_remove", name=member)
 
         async def overwrite() -> None:
+            last_job = "none"
             async with asyncio.TaskGroup() as puts:
                 while member not in world.voters():
-                    puts.create_task(kv.put("state", rng.randbytes(value_bytes)))
+                    job = f"job/{world.now_us}"  # A deleted key stays in memory, unlike a value.
+                    value = rng.randbytes(value_bytes)
+                    puts.create_task(kv.txn(then=[Do.put(job, value), Do.delete(last_job)]))
+                    last_job = job
                     await asyncio.sleep(value_bytes / write_bytes_per_s)
 
         writes = cluster.client.start(overwrite())
@@ -220,7 +236,7 @@ def leave_broken_node(conditions: Conditions) -> None:
         FAULTS[fault](world, broken)
         # The client cannot tell which of the two is broken, and takes them in turn.
         for _ in range(2):
-            limit_us = world.timing.step_down_us + 2 * SECOND + 6 * conditions.round_trip_us
+            limit_us = 1_600 * MS + 10 * conditions.round_trip_us
             client.run(client.kv.put("k", "v"), limit_us)
 
 
@@ -231,6 +247,7 @@ async def _gather(call: Callable[[int], Awaitable[object]], count: int) -> None:
 WORKLOADS = (
     largest_write,
     bulk_load,
+    transfer_during_bulk_load,
     bulk_read,
     lone_renewals,
     rejoin,

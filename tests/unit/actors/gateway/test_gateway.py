@@ -185,6 +185,15 @@ def test_lost_session_after_gateway_retry_means_unknown_outcome() -> None:
     assert harness.error() == ("session_lost", "unknown")
 
 
+def test_duplicate_that_expires_behind_its_original_has_unknown_outcome() -> None:
+    harness = GatewayHarness()
+    harness.send(PUT, **SESSION_HEADER)
+    harness.take_actor_message()
+    harness.send(PUT, **SESSION_HEADER, ttl_ms=100)
+    harness.wait(200 * MS)
+    assert harness.error() == ("timeout", "unknown")
+
+
 def test_proposal_is_repeated_only_in_a_new_term() -> None:
     harness = GatewayHarness()
     harness.set_leader("n2", 2)
@@ -203,7 +212,7 @@ def test_slow_response_to_a_repeated_read_index_counts() -> None:
     harness.set_leader("n2", 2)
     harness.send(("get", b"k"))
     request = harness.take_actor_message()
-    harness.handle(LeaderAlive(1))
+    harness.handle(LeaderAlive(1), LeaderAlive(1, silence_ms=500))
     assert harness.actor_messages == []
     harness.handle(LeaderAlive(1))
     assert harness.take_actor_message() == request
@@ -211,25 +220,33 @@ def test_slow_response_to_a_repeated_read_index_counts() -> None:
     assert isinstance(harness.take_actor_message(), Read)
 
 
-@pytest.mark.parametrize("op", [PUT, ("get", b"k"), ("member_remove", "n3")])
+LARGE_PUT = ("put", b"k", bytes(100_000))
+
+
 @pytest.mark.parametrize(
-    ("event", "notice_count"),
+    ("op", "heartbeat", "notice_count"),
     [
-        (LeaderAlive(9), 4),
-        (LeaderAlive(9, lag=5), 0),
-        (LeaderAlive(9, is_healthy=False), 0),
-        (LeaderChanged(1, "", True, ()), 0),
+        (PUT, LeaderAlive(9), 6),
+        (("get", b"k"), LeaderAlive(9), 6),
+        (("member_remove", "n3"), LeaderAlive(9), 1),  # Nothing would repeat it if it were lost.
+        (PUT, LeaderAlive(9, lag=5), 0),
+        (PUT, LeaderAlive(9, is_stalled=True), 0),
+        (PUT, LeaderAlive(9, silence_ms=500), 0),
+        (LARGE_PUT, LeaderAlive(9, silence_ms=500), 6),
+        (LARGE_PUT, LeaderAlive(9, silence_ms=1_000), 0),
+        (LARGE_PUT, LeaderChanged(1, "", True, ()), 0),
     ],
-    ids=["healthy", "behind", "unhealthy", "no leader"],
+    ids=lambda value: str(value)[:70],
 )
 def test_only_a_working_node_sends_progress_notices(
-    op: RawOp, event: object, notice_count: int
+    op: RawOp, heartbeat: object, notice_count: int
 ) -> None:
     harness = GatewayHarness()
     harness.handle(LeaderAlive(8))
     message_id = harness.send(op)
-    harness.handle(event)
-    harness.wait(2_100 * MS)
+    for _ in range(31):
+        harness.handle(heartbeat)
+        harness.wait(100 * MS)
     replies = [reply for _client, frame in harness.frames for reply in read_replies(frame)]
     assert replies == [Reply(message_id, 0, None, 0, ())] * notice_count
 

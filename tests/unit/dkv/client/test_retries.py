@@ -249,6 +249,15 @@ def test_progress_notice_restarts_the_attempt_timeout() -> None:
     assert client.take("put").endpoint != sent.endpoint
 
 
+def test_large_write_leaves_a_frozen_node_in_time_for_another() -> None:
+    client = ClientHarness()
+    client.respond(client.put())
+    client.start("put", 4 * SECOND, value=bytes(1_500_000))
+    first = client.take("put")
+    client.wait(2 * SECOND)
+    assert client.take("put").endpoint != first.endpoint
+
+
 def test_attempt_timeout_grows_with_in_flight_bytes() -> None:
     client = ClientHarness()
     client.respond(client.put())
