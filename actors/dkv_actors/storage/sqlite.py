@@ -345,13 +345,16 @@ class Database:
 
 
 def find_corruption(path: Path) -> str:
-    """Run SQLite's integrity check on a closed file. Return the first problem, or ""."""
+    """Check a closed file's integrity, and read all its rows. Return the first problem, or ""."""
     if not path.exists():
         return ""
     try:
         with closing(sqlite3.connect(path)) as file:
             file.execute("PRAGMA fullfsync=ON")  # The first read may roll back a transaction.
             (result,) = file.execute("PRAGMA integrity_check(1)").fetchone()
+            # The integrity check accepts text that is not valid UTF-8, which Python cannot read.
+            for (table,) in file.execute("SELECT name FROM sqlite_master WHERE type = 'table'"):
+                file.execute(f'SELECT * FROM "{table}"').fetchall()
     except (sqlite3.Error, UnicodeDecodeError) as error:
         return str(error) if storage_error(path, error).exit_code is ExitCode.STORAGE_FAULT else ""
     return "" if result == "ok" else str(result)

@@ -4,8 +4,10 @@ The file holds what a node remembers outside the Raft log, such as the addresses
 """
 
 import shutil
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
@@ -81,6 +83,15 @@ def test_corrupt_file_is_treated_as_empty_and_quarantined(path: Path) -> None:
         settings.close()
         assert read_settings(path)["later"] == seed
     assert detections > 10
+
+
+def test_value_that_has_turned_into_text_is_quarantined(path: Path) -> None:
+    """One bit tells a blob from a text. Invalid text passes SQLite's integrity check."""
+    with closing(sqlite3.connect(path)) as file, file:
+        file.execute("UPDATE settings SET value = CAST(value AS TEXT)")
+    settings, warnings = open_local_settings(path)
+    settings.close()
+    assert "to local_settings.db.damaged" in warnings[0]
 
 
 @pytest.mark.parametrize("tamper", [Path.unlink, lambda path: path.write_bytes(b"x" * 9_000)])
