@@ -68,7 +68,12 @@ def test_configuration_guide(local: Local) -> None:
         terminal.run_until()
         assert service.stdout.readline() == "running with {'colour': 'green'}\n"
         assert local.ctl("access", "remove", "web", "--timeout", "60s").returncode == 0
-        assert "dkv.errors.Denied" in service.communicate()[0]
+        assert "retrying (denied)" in service.stdout.readline()
+        assert local.ctl("access", "grant", "web", "--read", "config/web/").returncode == 0
+        assert local.ctl("put", "config/web/colour", "red").returncode == 0
+        assert "running with {'colour': 'red'}\n" in service.stdout
+        service.terminate()
+        service.communicate()
     local.wait_for("warning denied: ")
 
 
