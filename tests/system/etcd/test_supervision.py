@@ -107,9 +107,9 @@ def test_reload_restarts_child_only_for_new_server_key(tmp_path: Path) -> None:
         # Create a new server key, list it in the file of trusted keys, and then install it.
         file = tmp_path / "certs" / "trust"
         certificate = stage_certificate(cluster, "server", "server")
-        replace_file(
-            file, load_trust(file)._replace(server_certificates=(certificate,)).text, 0o644
-        )
+        trust = load_trust(file)
+        pins = (certificate, *trust.server_certificates)
+        replace_file(file, trust._replace(server_certificates=pins).text, 0o644)
         with cluster.etcd.grpc() as etcd:
             etcd("KV.Put", key=b"k")
         assert cluster.etcd.pid() == first_pid
