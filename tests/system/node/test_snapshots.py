@@ -11,25 +11,24 @@ from tests.support.waiting import wait_until
 
 KEY_COUNT = 400
 VALUE = b"v" * 50_000
-# Runs a node that kills itself when 14 MB of the 20 MB snapshot have arrived. A signal from the
-# test process could come too late. If the transfer then started over instead of resuming, the
-# leader would send 34 MB in total. A chunk's `versions` are its packed key versions, and its
+# Runs a node that kills itself when it has stored 14 MB of the 20 MB snapshot. A signal from the
+# test process could come too late. A chunk's `versions` are its packed key versions, and its
 # `version_id` is its position in the snapshot.
 CRASHING_NODE = """
 import os, signal
 from dkv_actors.state_machine.snapshot_receiver import SnapshotReceiver
 from dkv_cli.node.main import main
 
-receive = SnapshotReceiver.receive
+store = SnapshotReceiver._verify_and_store
 chunk_sizes = {}
 
-def receive_or_crash(receiver, chunk):
+def store_or_crash(receiver, staged, chunk):
     chunk_sizes[chunk.version_id] = len(chunk.versions)
     if sum(chunk_sizes.values()) > 14_000_000:
         os.kill(os.getpid(), signal.SIGKILL)
-    return receive(receiver, chunk)
+    return store(receiver, staged, chunk)
 
-SnapshotReceiver.receive = receive_or_crash
+SnapshotReceiver._verify_and_store = store_or_crash
 main()
 """
 
@@ -72,10 +71,11 @@ def test_snapshot_transfer_resumes_after_follower_is_killed(
 
             wait_until(is_trimmed, "the log is trimmed")
         crash_during_snapshot(cluster, follower)
+        sent_before = read_counters(cluster, leader)["snapshot_chunk_bytes"]
         cluster.serve(follower)
         assert read_counters(cluster, follower)["snapshots_installed"] == 1
-        size = KEY_COUNT * len(VALUE)
-        assert read_counters(cluster, leader)["snapshot_chunk_bytes"] < 1.5 * size
+        sent = read_counters(cluster, leader)["snapshot_chunk_bytes"] - sent_before
+        assert sent < KEY_COUNT * len(VALUE), "the transfer has started over"
         # The received database has replaced the original state.db.
         directory = cluster.data_dir(follower)
         wait_until(lambda: not (directory / "state.db").exists(), "the original is deleted")
