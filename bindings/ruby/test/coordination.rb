@@ -155,9 +155,13 @@ class WatchTest < ClusterCase
   def test_close_cancels_the_poll_on_the_node
     nil until active_polls.zero?
     watch = @kv.watch(key)
-    watch.pop(timeout: 0) until active_polls == 1
-    watch.close
-    assert_equal 0, active_polls
+    # `close` does not wait for the node. A poll that is not cancelled stays for at least 12 s.
+    Timeout.timeout(11, Minitest::Assertion, "the poll was not cancelled") do
+      watch.pop(timeout: 0) until active_polls == 1
+      watch.close
+      nil until active_polls.zero?
+    end
+    pass
   end
 end
 
