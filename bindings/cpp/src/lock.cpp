@@ -36,13 +36,14 @@ class Client::Contender {
   }
 
   // Returns std::nullopt on timeout or cancellation. Throws LeaseLost if the key left the queue.
-  std::optional<Lock> contend(const LockOptions& options) {
+  std::optional<Lock> contend(const LockOptions& options, RetryLog& retry_log) {
     std::optional read = enqueue(options);
     for (;; read.reset()) {
       try {
         if (!read) read = read_fenced();
         const auto predecessor = read->results.back().number();
         lease_.check();
+        retry_log.record_success();
         if (!predecessor) {
           entry_->start_monitoring(read->revision);
           return Lock(std::move(lease_), entry_);
@@ -52,6 +53,7 @@ class Client::Contender {
         if (!should_give_up()) wait_until_gone(contender_key(name_, predecessor), read->revision);
       } catch (const Rejected& error) {
         if (!error.is_outage() && error.code() != "compacted") throw;
+        retry_log.record_failure(error.failure());
         std::this_thread::sleep_for(retry_delay);
       }
       if (should_give_up()) return std::nullopt;
@@ -111,15 +113,19 @@ std::optional<Lock> Client::try_lock_for(const std::string& name, Milliseconds t
   const auto deadline = deadline_after(timeout);
   // Checking first avoids a write when the lock is already held.
   if (timeout.count() <= 0 && holder(name)) return std::nullopt;
+  RetryLog retry_log("acquire lock '" + name + "'");
   for (;; std::this_thread::sleep_for(retry_delay)) {
     Contender contender(*this, name, deadline, stop);
     try {
-      return contender.contend(options);
-    } catch (const LeaseLost&) {
-      // Join the queue again with a new lease.
-    } catch (const Uncertain&) {
+      return contender.contend(options, retry_log);
+    } catch (const LeaseLost& error) {
+      retry_log.record_failure(error.failure());  // Join the queue again with a new lease.
+    } catch (const Uncertain& error) {
+      if (error.code() == "bad_reply") throw;  // Another attempt would get the same reply.
+      retry_log.record_failure(error.failure());
     } catch (const Rejected& error) {
       if (!error.is_outage() || !engine_->has_reached_a_node()) throw;
+      retry_log.record_failure(error.failure());
     }
     if (contender.should_give_up()) return std::nullopt;
   }

@@ -9,7 +9,8 @@ namespace {
 constexpr std::int64_t wait_ms_min = 12'000;
 constexpr std::int64_t wait_ms_max = 20'000;
 // Used to fetch the rest of a revision, which may be empty, and to obtain the first cursor quickly.
-// Unlike a plain revision, a cursor lets the watch detect that the cluster was recreated.
+// Unlike a plain revision, a cursor lets the watch detect that the cluster was recreated. Also used
+// after a failure, so that the log is up to date.
 constexpr Milliseconds short_wait{10};
 constexpr Milliseconds poll_timeout{5000};
 constexpr std::size_t prev_kv_index = 9;
@@ -38,7 +39,8 @@ Poller::Poller(std::shared_ptr<Engine> engine, Range range, std::optional<std::i
       prev_kv_(prev_kv) {}
 
 Arguments Poller::arguments() const {
-  const auto wait = cursor_.empty() || !partial_.empty() ? short_wait : random_wait();
+  const bool may_wait = !cursor_.empty() && partial_.empty() && !retry_log_.is_failing();
+  const auto wait = may_wait ? random_wait() : short_wait;
   const auto revision = cursor_.empty() && after_ ? Argument(*after_ + 1) : nullptr;
   const auto cursor = cursor_.empty() ? nullptr : Argument(cursor_);
   return {range_.start, range_.end, revision, cursor,
@@ -84,14 +86,18 @@ void Poller::poll(Callback callback) {
 
 void Poller::handle_outcome(const Message::Outcome& outcome, const Callback& callback) {
   if (is_cancelled_) return;
-  if (const auto* failure = std::get_if<Failure>(&outcome))
-    return failure->is_outage() ? fetch(callback, retry_delay) : callback(*failure);
+  if (const auto* failure = std::get_if<Failure>(&outcome)) {
+    if (!failure->is_outage()) return callback(*failure);
+    retry_log_.record_failure(*failure);
+    return fetch(callback, retry_delay);
+  }
   std::vector<Event> events;
   try {
     events = consume(std::get<Response>(outcome).result);
   } catch (const msgpack::type_error&) {
     return callback(bad_reply(Kind::read));
   }
+  retry_log_.record_success();
   events.empty() ? poll(callback) : callback(std::move(events));
 }
 

@@ -5,6 +5,7 @@
 #pragma once
 
 #include "engine.hpp"
+#include "retry_log.hpp"
 
 namespace dkv {
 
@@ -42,6 +43,7 @@ class Poller : public std::enable_shared_from_this<Poller> {
   std::int64_t complete_revision_ = 0;
   std::vector<Event> partial_;
   std::weak_ptr<Message> current_poll_;
+  RetryLog retry_log_{"continue a watch"};
   bool is_cancelled_ = false;
 };
 

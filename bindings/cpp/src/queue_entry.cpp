@@ -80,6 +80,7 @@ void QueueEntry::handle_queue(const Message::Outcome& outcome) {
   if (const auto* failure = std::get_if<Failure>(&outcome)) {
     if (!failure->is_outage())
       return keeper_->start_revoke("cannot read the lock's key: " + failure->message);
+    retry_log_.record_failure(*failure);
     engine_->schedule(Clock::now() + monitor_delay,
                       [self = shared_from_this()] { self->read_queue(); });
     return;
@@ -95,6 +96,7 @@ void QueueEntry::handle_queue(const Message::Outcome& outcome) {
     const auto [length, first, predecessor] =
         elements<std::int64_t, std::int64_t, std::int64_t>(queue);
     if (predecessor) return keeper_->start_revoke(not_first);
+    retry_log_.record_success();
     start_monitoring(revision);
   } catch (const msgpack::type_error&) {
     keeper_->start_revoke("cannot read the lock's key: " + bad_reply(Kind::read).message);

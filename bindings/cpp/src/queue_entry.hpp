@@ -39,6 +39,7 @@ class QueueEntry : public std::enable_shared_from_this<QueueEntry> {
   const std::shared_ptr<Engine> engine_;
   const std::shared_ptr<LeaseKeeper> keeper_;
   const std::string name_;
+  RetryLog retry_log_{"watch the key of lock '" + name_ + "'"};
   std::shared_ptr<Poller> poller_;
   std::optional<std::stop_callback<std::function<void()>>> on_lease_lost_;  // Cancels `poller_`.
 };

@@ -3,7 +3,12 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include <csignal>
 #include <cstdlib>
+#include <iostream>
+#include <map>
+#include <mutex>
+#include <set>
 #include <thread>
 
 #include "check.hpp"
@@ -275,6 +280,57 @@ void test_unreachable_cluster() {
         "a wrong address is noticed");
 }
 
+// Captures what any thread writes to std::clog.
+class CapturedLog : std::streambuf {
+ public:
+  ~CapturedLog() override { std::clog.rdbuf(original_); }
+
+  bool contains(const std::string& part) {
+    const std::lock_guard lock(mutex_);
+    return text_.find(part) != std::string::npos;
+  }
+
+  void expect(const std::string& part) {
+    for (int tries = 0; tries < 600 && !contains(part); ++tries) std::this_thread::sleep_for(100ms);
+    check(contains(part), "the log says: " + part);
+  }
+
+ private:
+  std::streamsize xsputn(const char* data, std::streamsize size) override {
+    const std::lock_guard lock(mutex_);
+    text_.append(data, size);
+    return size;
+  }
+
+  std::mutex mutex_;
+  std::string text_;
+  std::streambuf* const original_ = std::clog.rdbuf(this);
+};
+
+void test_outages_are_logged() {
+  using Map = std::map<std::string, msgpack::object>;
+  std::set<pid_t> nodes;
+  while (nodes.size() < 3) {
+    const auto status = dkv::Client(options()).call("status", {});  // Each picks a random node.
+    nodes.insert(status.result.as<Map>()["node"].as<Map>()["pid"].as<pid_t>());
+  }
+  CapturedLog log;
+  dkv::Client kv({.bundle = std::getenv("DKV_BUNDLE")});
+  auto watch = kv.watch(dkv::prefix("outage/"));
+  for (const auto node : nodes) kill(node, SIGSTOP);
+  auto locked =
+      std::async(std::launch::async, [&] { return kv.lock("outage", {.value = "secret"}); });
+  watch.next(0ms);
+  log.expect("dkv: cannot acquire lock 'outage', retrying: timeout: ");
+  log.expect("dkv: cannot continue a watch, retrying: timeout: ");
+  for (const auto node : nodes) kill(node, SIGCONT);
+  locked.get();
+  watch.next();
+  check(log.contains("dkv: able to acquire lock 'outage' again\n"), "a lock logs its recovery");
+  check(log.contains("dkv: able to continue a watch again\n"), "a watch logs its recovery");
+  check(!log.contains("secret"), "values are not logged");
+}
+
 }  // namespace
 
 int main() {
@@ -299,5 +355,6 @@ int main() {
   auto expiry = kv.watch(dkv::key("expires"));
   if (kv.get("expires")) check(expiry.next()->lease == 7, "an expiry names its lease");
   check(renewed.held() && kv.get("renewed"), "a lease renews itself");
+  test_outages_are_logged();  // Last, because the outage outlasts that lease.
   return report_results();
 }

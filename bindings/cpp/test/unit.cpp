@@ -7,6 +7,7 @@
 #include <cstdlib>
 #include <filesystem>
 #include <fstream>
+#include <sstream>
 #include <thread>
 
 #include "check.hpp"
@@ -14,6 +15,7 @@
 #include "message.hpp"
 #include "poller.hpp"
 #include "resolver.hpp"
+#include "retry_log.hpp"
 
 using namespace std::string_literals;
 using namespace std::string_view_literals;
@@ -400,6 +402,23 @@ void a_poll_waits_only_with_a_cursor() {
   check(wait_ms() > 10'000, "the next one waits");
 }
 
+void a_cause_is_logged_once_it_persists_and_then_once_a_minute() {
+  std::stringbuf text;
+  auto* const original = std::clog.rdbuf(&text);
+  dkv::RetryLog log("work");
+  for (const auto& outage : {std::vector{0, 1}, {10, 11, 12, 71, 72}, {200}}) {
+    for (const int second : outage)
+      log.record_failure(dkv::Failure::not_applied("busy", std::to_string(second)),
+                         dkv::TimePoint(std::chrono::seconds(second)));
+    log.record_success();
+  }
+  std::clog.rdbuf(original);
+  check(text.str() == "dkv: cannot work, retrying: busy: 12\n"
+                      "dkv: cannot work, retrying: busy: 72\n"
+                      "dkv: able to work again\n",
+        "unexpected log: " + text.str());
+}
+
 }  // namespace
 
 int main() {
@@ -417,5 +436,6 @@ int main() {
   bundles_are_validated();
   host_names_are_resolved();
   timeouts_name_the_duration_and_the_endpoint();
+  a_cause_is_logged_once_it_persists_and_then_once_a_minute();
   return report_results();
 }

@@ -178,6 +178,16 @@ class LockTest < ClusterCase
     assert_equal [acquisitions.sort, 20, []], [acquisitions, acquisitions.uniq.size, stored_keys]
   end
 
+  def test_lock_is_lost_if_its_key_can_never_be_watched
+    @kv.define_singleton_method(:watch) do |*, **|
+      raise Dkv::Rejected, Dkv::Failure.of("unsupported", "no watches here")
+    end
+    lock do |held|
+      assert held.wait(10)
+      assert_match(/no watches here/, assert_raises(Dkv::LeaseLost) { held.check! }.message)
+    end
+  end
+
   def test_try_and_timeout_leave_no_key
     assert_nil @kv.holder(name)
     @kv.try_lock(name, value: "me") do |held|

@@ -65,6 +65,26 @@ class OutageTest < ClusterCase
     refute_predicate @kv.transaction { |t| t.if_held held }, :succeeded?
   end
 
+  def test_lock_and_watch_report_an_outage_and_its_end
+    kv = client(timeout: 1)
+    watch = kv.watch(prefix: key, after: @kv.put(key, ""))
+    kv.lock(name) { nil } # Only a client that has reached a node waits through an outage.
+    _, log = capture_io do
+      waiters = []
+      with_nodes_paused do
+        waiters << in_background { kv.lock(name, value: "secret") { nil } }
+        waiters << in_background { watch.pop }
+        sleep 0.1 until $stderr.string.scan(/^dkv: cannot \w+/).uniq.size == 2
+      end
+      waiters.each(&:join)
+    end
+    ["acquire lock #{name.inspect}", "continue a watch"].each do |action|
+      assert_includes log, "dkv: cannot #{action}, retrying: timeout: "
+      assert_includes log, "dkv: able to #{action} again\n"
+    end
+    refute_includes log, "secret"
+  end
+
   def test_acquisition_interrupted_before_its_response_leaves_no_key
     @kv.put(key, "") # opens the session
     changes = @kv.watch(prefix: key, after: @kv.delete(key))

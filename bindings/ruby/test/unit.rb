@@ -429,3 +429,20 @@ class ResolverTest < Minitest::Test
     ["", "$HOST:3000", "host"].each { |address| assert_nil resolve(address).resolved_address }
   end
 end
+
+class RetryLogTest < Minitest::Test
+  def test_a_cause_is_logged_once_it_persists_and_then_once_a_minute
+    log = Dkv.const_get(:RetryLog).new("work")
+    fail_at = ->(now) { log.record_failure(Dkv::Error.of(Dkv::Failure.of("busy", now.to_s)), now) }
+    assert_output("", <<~LOG) do
+      dkv: cannot work, retrying: busy: 12
+      dkv: cannot work, retrying: busy: 72
+      dkv: able to work again
+    LOG
+      [[0, 1], [10, 11, 12, 71, 72], [200]].each do |outage|
+        outage.each(&fail_at)
+        log.record_success
+      end
+    end
+  end
+end

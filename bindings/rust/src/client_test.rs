@@ -104,3 +104,14 @@ fn an_observer_gets_a_cursor_before_yielding_a_holder() {
     );
     assert_eq!(first.join().unwrap(), Some(Ok(None)));
 }
+
+#[test]
+fn a_lock_does_not_repeat_a_request_whose_reply_it_cannot_decode() {
+    let (node, kv) = fake_node();
+    let result = std::thread::spawn(move || kv.lock("l").acquire_timeout(Duration::ZERO).err());
+    expect_request(&node, "open_session", Some(vec![7.into(), 60_000.into()]));
+    expect_request(&node, "txn", Some(vec![]));
+    expect_request(&node, "lease_revoke", Some(vec![]));
+    expect_request(&node, "txn", Some(vec![]));
+    assert_eq!(result.join().unwrap().unwrap().code(), "bad_reply");
+}

@@ -86,11 +86,13 @@ impl Iterator for Holders {
     type Item = Result<Option<Holder>>;
 
     fn next(&mut self) -> Option<Self::Item> {
+        let mut retry_log = self.queue.retry_log("observe");
         while !self.stop.is_set() {
             match self.advance() {
                 Err(it)
                     if it.is_compacted() || (it.is_transient() && self.last_yielded.is_some()) =>
                 {
+                    retry_log.record_failure(&it);
                     self.changes = None;
                     self.stop.wait(RETRY_DELAY);
                 }
@@ -99,6 +101,7 @@ impl Iterator for Holders {
                     return Some(Err(error));
                 }
                 Ok(()) => {
+                    retry_log.record_success();
                     let first = self.contenders.values().min_by_key(|it| it.create_revision);
                     let holder = first.map(Holder::from_item);
                     if self.last_yielded.as_ref() != Some(&holder) && !self.stop.is_set() {

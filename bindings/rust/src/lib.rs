@@ -42,6 +42,7 @@ mod pending;
 mod queue;
 mod redaction;
 mod resolver;
+mod retry_log;
 mod session;
 mod txn;
 mod waiting;

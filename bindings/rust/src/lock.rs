@@ -14,6 +14,7 @@ use crate::error::{Error, Result};
 use crate::holders::{Holder, Holders};
 use crate::lease::{Lease, LeaseState, RETRY_DELAY};
 use crate::queue::{Queue, QueueEntry, OUT_OF_QUEUE};
+use crate::retry_log::RetryLog;
 use crate::txn::{Compare, Op, Outcome, Txn};
 use crate::waiting::lock;
 
@@ -99,9 +100,10 @@ impl Lock {
         }
         let started_at = Instant::now();
         let time_left = || timeout.saturating_sub(started_at.elapsed());
+        let mut retry_log = self.queue.retry_log("acquire");
         loop {
-            match self.attempt(&time_left) {
-                Err(error) if self.should_retry(&error) => {}
+            match self.attempt(&time_left, &mut retry_log) {
+                Err(error) if self.should_retry(&error) => retry_log.record_failure(&error),
                 done => return done,
             }
             if time_left().is_zero() {
@@ -133,6 +135,9 @@ impl Lock {
 
     /// Returns whether to make another attempt after this error.
     fn should_retry(&self, error: &Error) -> bool {
+        if error.code() == "bad_reply" {
+            return false; // Another attempt would get the same reply.
+        }
         if error.code() == "lease_lost" || matches!(error, Error::Unknown(_)) {
             self.has_reached_cluster.store(true, Relaxed);
             return true;
@@ -141,7 +146,11 @@ impl Lock {
     }
 
     /// Queues with a new lease. If that fails in any way, the lease is revoked, so no key stays.
-    fn attempt(&self, time_left: &dyn Fn() -> Duration) -> Result<Option<LockGuard>> {
+    fn attempt(
+        &self,
+        time_left: &dyn Fn() -> Duration,
+        retry_log: &mut RetryLog,
+    ) -> Result<Option<LockGuard>> {
         let queue = &self.queue;
         let enqueue = |grant: Txn, id| {
             let put = Op::put_with_lease(queue.key_of(id), &self.value, id);
@@ -151,7 +160,7 @@ impl Lock {
             Lease::grant(&queue.client, self.ttl, |id| Some(queue.key_of(id)), enqueue)?;
         self.has_reached_cluster.store(true, Relaxed);
         let entry = QueueEntry::new(queue.key_of(lease.id()), lease.id(), enqueued.revision);
-        match self.wait_until_first(&lease, &entry, enqueued, time_left) {
+        match self.wait_until_first(&lease, &entry, enqueued, time_left, retry_log) {
             Ok(Some(revision)) => LockGuard::new(lease, queue.clone(), entry, revision).map(Some),
             failed => {
                 // If this fails, the lease expires on its own.
@@ -168,12 +177,13 @@ impl Lock {
         entry: &QueueEntry,
         enqueued: Outcome,
         time_left: &dyn Fn() -> Duration,
+        retry_log: &mut RetryLog,
     ) -> Result<Option<u64>> {
         let lost_latch = &lease.state.lost_latch;
         let mut read = Queue::position(enqueued);
         loop {
             lease.check()?;
-            let waited = match read {
+            let waited = match read.inspect(|_| retry_log.record_success()) {
                 Ok(position) => match position.predecessor {
                     None => return Ok(Some(position.revision)),
                     Some(_) if time_left().is_zero() => return Ok(None),
@@ -193,6 +203,7 @@ impl Lock {
             };
             match waited {
                 Err(error) if error.is_transient() || error.is_compacted() => {
+                    retry_log.record_failure(&error);
                     lost_latch.wait(RETRY_DELAY)
                 }
                 other => other?,
@@ -309,9 +320,13 @@ struct HeldLock {
 }
 
 impl HeldLock {
-    /// Marks the lock as lost when its key leaves the queue, or when the client loses the
-    /// permission to watch the key.
+    /// Marks the lock as lost when its key leaves the queue, or can no longer be watched.
     fn monitor(&self, state: &LeaseState, mut revision: u64) {
+        let mut retry_log = self.queue.retry_log("watch the key of");
+        // A later attempt can succeed, perhaps with a renewed certificate.
+        let is_curable = |it: &Error| {
+            it.is_transient() || it.is_compacted() || it.code().starts_with("certificate_")
+        };
         let reason = loop {
             let error = match self.queue.wait_until_removed(
                 &self.entry,
@@ -321,9 +336,10 @@ impl HeldLock {
             ) {
                 Ok(true) => break OUT_OF_QUEUE.into(),
                 Ok(false) => return,
-                Err(error) if error.is_compacted() => match self.read() {
+                Err(error) if is_curable(&error) => match self.read() {
                     Ok(None) => break NOT_FIRST.into(),
                     Ok(Some(read)) => {
+                        retry_log.record_success();
                         revision = read;
                         continue;
                     }
@@ -333,9 +349,10 @@ impl HeldLock {
             };
             match error.code() {
                 "lease_lost" => break OUT_OF_QUEUE.into(),
-                "denied" => break format!("cannot watch the lock's key ({error})"),
-                _ => drop(state.lost_latch.wait(RETRY_DELAY)),
+                _ if is_curable(&error) => retry_log.record_failure(&error),
+                _ => break format!("cannot watch the lock's key ({error})"),
             }
+            state.lost_latch.wait(RETRY_DELAY);
         };
         if state.check().is_ok() {
             state.mark_lost(&reason);

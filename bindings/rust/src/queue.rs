@@ -12,6 +12,7 @@ use crate::call::Item;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::list::{Keys, Listing};
+use crate::retry_log::RetryLog;
 use crate::txn::{Compare, Op, OpResult, Outcome, Txn};
 use crate::waiting::Latch;
 
@@ -36,6 +37,11 @@ impl Queue {
     pub fn new(client: &Client, name: &[u8]) -> Self {
         let keys = Keys { full: true, ..Keys::prefix([name, b"/"].concat()) };
         Queue { client: client.clone(), name: name.into(), keys }
+    }
+
+    /// Returns the log of a loop that tries to `verb` this lock.
+    pub fn retry_log(&self, verb: &str) -> RetryLog {
+        RetryLog::new(format!("{verb} lock '{}'", self.name.escape_ascii()))
     }
 
     pub fn key_of(&self, lease: u64) -> Vec<u8> {

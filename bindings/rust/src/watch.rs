@@ -16,6 +16,7 @@ use crate::client::Client;
 use crate::error::Result;
 use crate::list::Keys;
 use crate::pending::{Pending, Response};
+use crate::retry_log::RetryLog;
 use crate::txn::{Op, OpResult, Txn};
 use crate::waiting::{block, block_for, Latch, Listener};
 use crate::wire::{bytes, elements};
@@ -23,7 +24,8 @@ use crate::wire::{bytes, elements};
 /// How long a node may hold a poll. It is randomized so that watches do not poll in lockstep.
 const WAIT_MS: std::ops::Range<u64> = 12_000..20_000;
 /// Used to fetch the rest of a revision, and to obtain the first cursor quickly. Unlike a plain
-/// revision, a cursor lets the watch detect that the cluster was recreated.
+/// revision, a cursor lets the watch detect that the cluster was recreated. Also used after a
+/// failure, so that the log is up to date.
 const WAIT_MS_SHORT: u64 = 10;
 
 type Items = Vec<(Vec<u8>, Item)>;
@@ -152,6 +154,7 @@ impl WatchBuilder {
             poll: None,
             stop: stop.listen(),
             has_failed: false,
+            retry_log: RetryLog::new("continue a watch"),
         }
     }
 
@@ -204,6 +207,7 @@ pub struct Watch {
     poll: Option<Pending<PollResponse>>,
     stop: Listener,
     has_failed: bool,
+    retry_log: RetryLog,
 }
 
 impl Watch {
@@ -229,7 +233,8 @@ impl Watch {
                 self.initial = self.initial.saturating_sub(1);
                 return Poll::Ready(Some(Ok(event)));
             }
-            let may_wait = self.cursor.is_some() && self.partial.is_empty();
+            let may_wait =
+                self.cursor.is_some() && self.partial.is_empty() && !self.retry_log.is_failing();
             let poll = self.poll.take().unwrap_or_else(|| match may_wait {
                 true => self.send_poll(fastrand::u64(WAIT_MS)),
                 false => self.send_poll(WAIT_MS_SHORT),
@@ -237,9 +242,12 @@ impl Watch {
             let response = ready!(Pin::new(self.poll.insert(poll)).poll(context));
             self.poll = None;
             match response {
-                Ok(response) => self.add(response),
+                Ok(response) => {
+                    self.retry_log.record_success();
+                    self.add(response);
+                }
                 // The call has already backed off between its attempts, so poll again immediately.
-                Err(error) if error.is_transient() => {}
+                Err(error) if error.is_transient() => self.retry_log.record_failure(&error),
                 Err(error) => {
                     self.has_failed = true;
                     return Poll::Ready(Some(Err(error)));

@@ -262,10 +262,12 @@ module Dkv
     def acquire_lock(name, on_timeout:, ttl: 10, value: "", timeout: nil)
       queue = LockQueue.new(self, name)
       deadline = Deadline.new(timeout)
+      retry_log = RetryLog.new("acquire lock #{name.inspect}")
       begin
         lease = Lease.new(self, @engine, @leases, ttl)
         lock = Lock.new(self, queue, lease)
-        return block_given? ? yield(lock) : caller_owned = lock if try_acquire?(lock, value, deadline)
+        acquired = try_acquire?(lock, value, deadline, retry_log)
+        return block_given? ? yield(lock) : caller_owned = lock if acquired
       ensure
         lease&.revoke unless caller_owned
       end until deadline.passed?
@@ -274,11 +276,12 @@ module Dkv
       lease&.start_revoking unless caller_owned # An interrupt can also abort the inner `ensure`.
     end
 
-    def try_acquire?(lock, value, deadline)
-      lock.acquire(value, deadline)
+    def try_acquire?(lock, value, deadline, retry_log)
+      lock.acquire(value, deadline, retry_log)
     rescue Error => e
       raise unless e.is_a?(LeaseLost) || e.is_a?(Uncertain) || @engine.outage?(e)
 
+      retry_log.record_failure(e)
       sleep Engine::RETRY_DELAY
       false
     end

@@ -3,6 +3,7 @@
 require "forwardable"
 require_relative "lease"
 require_relative "lock_queue"
+require_relative "retry_log"
 
 module Dkv
   # One acquisition of a lock, with its own lease. Created by {Client#lock}.
@@ -57,18 +58,19 @@ module Dkv
 
     # Joins the queue, and returns whether the lock was acquired before the deadline. Raises
     # LeaseLost if the key leaves the queue. The caller must release the lock in every case.
-    def acquire(value, deadline)
+    def acquire(value, deadline, retry_log)
       @lease.on_end do
         @watch&.close
         @lease.start_revoking if @waiting # This also removes the waiter when the client closes.
       end
       joined = @lease.grant(@key) { |it| it.put(@key, value, lease: @lease).lock_queue(name, 0) }
       @token = joined.revision
-      return false unless wait_until_first(joined, deadline)
+      return false unless wait_until_first(joined, deadline, retry_log)
 
       @waiting = false
       check!
-      Interrupts.thread("dkv lock") { monitor }
+      monitor_log = RetryLog.new("watch the key of lock #{name.inspect}")
+      Interrupts.thread("dkv lock") { monitor(monitor_log) }
       true
     end
 
@@ -76,14 +78,15 @@ module Dkv
 
     # Rereads the queue after each wait: the predecessor may be a waiter that gave up, not the
     # holder.
-    def wait_until_first(joined, deadline)
-      until (predecessor = find_predecessor(joined)).nil?
+    def wait_until_first(joined, deadline, retry_log)
+      until (predecessor = find_predecessor(retry_log, joined)).nil?
         return false if deadline.passed? || !watch_until_removed(predecessor, deadline)
 
         joined = nil
       end
       true
-    rescue Compacted, Unavailable
+    rescue Compacted, Unavailable => e
+      retry_log.record_failure(e)
       joined = nil
       retry unless deadline.passed? || wait(Engine::RETRY_DELAY)
       check!
@@ -92,9 +95,10 @@ module Dkv
 
     # Returns the previous contender's key, or nil if this one is first. Reads the queue unless
     # `joined` already holds it.
-    def find_predecessor(joined = nil)
+    def find_predecessor(retry_log, joined = nil)
       outcome = joined || read_fenced
       check!
+      retry_log.record_success
       predecessor = @queue.summarise(outcome).predecessor
       @revision = outcome.revision
       predecessor
@@ -126,11 +130,12 @@ module Dkv
       @watch&.close
     end
 
-    # Marks the lock as lost when its key leaves the queue or can no longer be watched.
-    def monitor(compacted: false)
+    # Marks the lock as lost when its key leaves the queue or can no longer be watched. After a
+    # failure it rereads the queue, because changes may have been compacted.
+    def monitor(retry_log)
       return if wait(MONITOR_DELAY)
 
-      return abandon(NOT_FIRST) if compacted && find_predecessor
+      return abandon(NOT_FIRST) if retry_log.failing? && find_predecessor(retry_log)
 
       watch_until_removed(@key, Deadline.new(nil)) do |event|
         @version = event.version
@@ -138,9 +143,17 @@ module Dkv
       end
       abandon(OUT_OF_QUEUE)
     rescue Error => e
-      abandon("cannot read the lock's key: #{e.failure.message}") if e.code == "denied"
-      compacted ||= e.is_a?(Compacted)
+      return unless held?
+      return abandon("cannot read the lock's key: #{e.failure.message}") unless curable?(e)
+
+      retry_log.record_failure(e)
       retry
+    end
+
+    # Returns whether a later attempt can succeed, perhaps with a renewed certificate.
+    def curable?(error)
+      error.failure.retry != "never" ||
+        error.code.to_s.start_with?("compacted", "session_lost", "certificate_")
     end
 
     # Revokes the lease, so that a later put cannot return the key to the queue.

@@ -3,6 +3,7 @@
 require_relative "interrupts"
 require_relative "item"
 require_relative "latch"
+require_relative "retry_log"
 
 module Dkv
   # A change to a key, with the fields of an {Item}. A deletion has a nil value. `prev_kv` is the
@@ -41,6 +42,7 @@ module Dkv
       @partial = [] # The events of a revision that is only partly received.
       @cursor = nil
       @poll = nil
+      @retry_log = RetryLog.new("continue a watch")
       @revision = after + 1 if after
       start_at_current_revision(initial) unless after
     end
@@ -114,12 +116,12 @@ module Dkv
     end
 
     # Returns the poll in flight, or starts one. The first poll only fetches a cursor, without
-    # waiting.
+    # waiting. Neither does a poll wait after a failure, so that the log is up to date.
     def current_poll
       return if closed?
 
       wait_ms = @partial.empty? ? rand(WAIT_MS) : WAIT_MS_PARTIAL
-      Interrupts.deferred { @poll ||= send_poll(@cursor ? wait_ms : 0) }
+      Interrupts.deferred { @poll ||= send_poll(@cursor && !@retry_log.failing? ? wait_ms : 0) }
     end
 
     def send_poll(wait_ms)
@@ -131,12 +133,16 @@ module Dkv
     # Consumes a poll's response, unless another thread already has. Returns false during an outage.
     def consume(poll)
       @mutex.synchronize do
-        advance(*poll.value) if @poll.equal?(poll) && !closed?
+        next true if closed? || !@poll.equal?(poll)
+
+        advance(*poll.value)
+        @retry_log.record_success
         true
       rescue Error => e
         @poll = nil
         raise unless @engine.outage?(e)
 
+        @retry_log.record_failure(e)
         false
       end
     end

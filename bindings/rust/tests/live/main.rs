@@ -4,6 +4,7 @@ mod access;
 mod failover;
 mod leases;
 mod locks;
+mod outages;
 mod transactions;
 mod watches;
 
