@@ -278,7 +278,8 @@ class Gateway:
         if self._stop_deadline_us < NEVER_US:
             due_us = min(due_us, self._continue_shutdown())
         if now.us >= self._notices.due_us:
-            self._notices.send(self._writes.list_unproposed() + self._tracker.list_in_flight())
+            waiting = self._writes.list_unproposed() + self._tracker.list_in_flight()
+            self._notices.send(self._tracker.with_duplicates(waiting))
         if self._notices.due_us == NEVER_US and self._tracker.op_count:
             self._notices.start_timer()
         self._replies.flush()

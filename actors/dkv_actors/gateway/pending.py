@@ -404,6 +404,15 @@ class RequestTracker:
         batches = self.batches.values()
         return [request for batch in batches if batch.is_in_flight for request in batch.requests]
 
+    def with_duplicates(self, requests: list[PendingRequest]) -> list[PendingRequest]:
+        """Return the open requests among these, and the clients' retries that wait for them."""
+        return [
+            each
+            for request in requests
+            if not request.done
+            for each in (self.by_dedup_key[request.dedup_key] if request.dedup_key else (request,))
+        ]
+
     def pop_batch(self, number: int, owner: BatchOwner | None = None) -> PendingBatch | None:
         """Unregister and return a batch, or None if it is unknown or does not belong to `owner`.
 

@@ -50,5 +50,5 @@ class ProgressNotices:
             return
         cutoff_us = context.now.us - PROGRESS_NOTICE_INTERVAL_US
         for request in requests:
-            if not request.done and request.received_us <= cutoff_us:
+            if request.received_us <= cutoff_us:
                 self._replies.notify_of_progress(request)

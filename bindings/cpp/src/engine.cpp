@@ -2,6 +2,7 @@
 
 #include <fcntl.h>
 
+#include <algorithm>
 #include <ctime>
 #include <system_error>
 
@@ -278,7 +279,10 @@ void Engine::send(const MessageRef& shared) {
   message.record_attempt(id, now_);
   bytes_in_flight_ += message.operations.size();
   const Milliseconds transfer_time(bytes_in_flight_ * 1000 / link_bytes_per_second);
-  message.timeout_at = now_ + transfer_time + message.poll_wait + attempt_timeout;
+  // If the node is frozen, the call must still have time for another.
+  const TimePoint halfway = now_ + (message.deadline - now_) / 2;
+  const TimePoint earliest = now_ + message.poll_wait + attempt_timeout;
+  message.timeout_at = std::clamp<TimePoint>(halfway, earliest, earliest + transfer_time);
   attempts_.emplace(id, Attempt{shared, node, now_});
 }
 

@@ -358,7 +358,10 @@ impl Engine {
             self.bytes_in_flight += bytes;
             let transfer_time =
                 Duration::from_secs_f64(self.bytes_in_flight as f64 / LINK_BYTES_PER_SECOND);
-            let timeout_at = self.now + transfer_time + message.wait + ATTEMPT_TIMEOUT;
+            // If the node is frozen, the call must still have time for another.
+            let halfway = self.now + message.deadline.saturating_duration_since(self.now) / 2;
+            let earliest = self.now + message.wait + ATTEMPT_TIMEOUT;
+            let timeout_at = halfway.clamp(earliest, earliest + transfer_time);
             message.record_attempt(Attempt { id, node, sent: self.now, timeout_at });
             self.attempts.insert(id, message_id);
         } else {

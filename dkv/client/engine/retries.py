@@ -737,7 +737,9 @@ class RetryEngine:
         The node still counts as silent, so that `LeaderProbe` notices if it has been deposed.
         """
         attempt = self._attempts.get(message_id)
-        if attempt is not None and attempt.group.location == endpoint:
+        if attempt is None or attempt.group.location != endpoint:
+            return
+        if message_id == attempt.group.message_ids[-1]:
             self._start_attempt_timer(attempt.group, _ATTEMPT_TIMEOUT_US)
 
     def _handle_results(

@@ -45,7 +45,7 @@ PROGRESS = (
         "progress_notice_ignored",
         "A client sends copies of a write that is on its way to the followers.",
         _run(workloads.largest_write, _SLOW),
-        (Edit(RetryEngine, "_handle_progress_notice", "attempt is not None", "False"),),
+        (Edit(RetryEngine, "_handle_progress_notice", "attempt is None", "True"),),
     ),
     Mutant(
         "progress_notice_from_broken_node",

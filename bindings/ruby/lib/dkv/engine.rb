@@ -300,7 +300,10 @@ module Dkv
       message.record_attempt(id, node, @now)
       @bytes_in_flight += message.bytes
       transfer_time = @bytes_in_flight.fdiv(LINK_BYTES_PER_SECOND)
-      message.timeout_at = @now + transfer_time + message.wait + ATTEMPT_TIMEOUT
+      # If the node is frozen, the call must still have time for another.
+      halfway = (@now + message.deadline) / 2
+      timeout_at = @now + message.wait + ATTEMPT_TIMEOUT
+      message.timeout_at = halfway.clamp(timeout_at, timeout_at + transfer_time)
     end
 
     # An oversized frame makes the node close the connection, which would fail other requests too. A

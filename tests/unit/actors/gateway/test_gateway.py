@@ -194,6 +194,16 @@ def test_duplicate_that_expires_behind_its_original_has_unknown_outcome() -> Non
     assert harness.error() == ("timeout", "unknown")
 
 
+def test_duplicate_gets_the_progress_notices_of_its_original() -> None:
+    harness = GatewayHarness()
+    message_ids = [harness.send(PUT, **SESSION_HEADER) for _ in range(2)]
+    harness.wait(400 * MS)
+    harness.handle(LeaderAlive(1))
+    harness.wait(200 * MS)
+    ((_client, frame),) = harness.frames
+    assert [reply.id for reply in read_replies(frame)] == message_ids
+
+
 def test_proposal_is_repeated_only_in_a_new_term() -> None:
     harness = GatewayHarness()
     harness.set_leader("n2", 2)
