@@ -36,7 +36,6 @@ _FOREIGN_SESSION_MESSAGE = (
     "permission denied: this session belongs to another user; open a new session"
 )
 _pack = new_packer()
-_NO_RESULTS: bytes = _pack((None, 0, ()))
 
 
 class ReplySender:
@@ -105,6 +104,9 @@ class ReplySender:
             self._reply_with_errors(request, response)
             return
         self._stats.record(request, self._context)
+        if len(response) > MAX_REPLY_FRAME_BYTES:
+            # The client sees nothing of a frame until all of it has arrived.
+            self.notify_of_progress(request, reply_bytes=len(response))
         reply = pack_reply(request.reply_to.message_id, request.reply_to.op_index, response)
         if request.is_serializable:
             lag_ms = None
@@ -118,9 +120,9 @@ class ReplySender:
         reply = pack_reply(request.reply_to.message_id, request.reply_to.op_index, response)
         self._replies_by_client[request.client].append(reply)
 
-    def notify_of_progress(self, request: PendingRequest) -> None:
-        """Send a reply without results, which tells the client to keep waiting."""
-        self.push(request, _NO_RESULTS)
+    def notify_of_progress(self, request: PendingRequest, reply_bytes: int = 0) -> None:
+        """Tell the client to keep waiting, and the size of the reply if that follows now."""
+        self.push(request, _pack((None, reply_bytes, ())))
 
     def _reply_with_errors(self, request: PendingRequest, packed_response: bytes) -> None:
         response = unpack_response(packed_response)

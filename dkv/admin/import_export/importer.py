@@ -23,8 +23,11 @@ from dkv.admin.import_export.progress import ProgressReporter
 from dkv.client import AsyncClient, ConditionFailed, Do, If, Invalid, RequestError, Uncertain
 from dkv.formatting.text import escape, format_count
 from dkv.host.files import open_input
+from dkv.limits import RequestLimits
 
 MAX_CONCURRENT_PUTS = 64
+# Each put's timeout must cover those ahead of it, so together they are no more than one request.
+_MAX_BYTES_IN_FLIGHT = RequestLimits().request_bytes_max
 _LEASED_REASON = (
     "key already exists and is attached to a lease; to overwrite it, delete the key first"
 )
@@ -72,6 +75,7 @@ class Importer:
         self._dry_run = dry_run
         self._if_absent = if_absent
         self._total_keys: int | None = None
+        self._bytes_in_flight = 0
 
     @property
     def written_count(self) -> int:
@@ -110,15 +114,23 @@ class Importer:
             if isinstance(item, ExportProblem):
                 self.source_problem = item.reason
                 break
-            while len(self.in_flight) >= MAX_CONCURRENT_PUTS or item.key in self.in_flight:
+            while self.in_flight and not self._has_room_for(item):
                 await asyncio.wait(self.in_flight.values(), return_when=asyncio.FIRST_COMPLETED)
             if self.error:
                 break
+            self._bytes_in_flight += len(item.value)
             self.in_flight[item.key] = asyncio.create_task(self._put(client, item))
             # Let the task send its request now, because reading the next item may block.
             await asyncio.sleep(0)
         if self.in_flight:
             await asyncio.wait(self.in_flight.values())
+
+    def _has_room_for(self, item: KeyValue) -> bool:
+        return (
+            len(self.in_flight) < MAX_CONCURRENT_PUTS
+            and self._bytes_in_flight + len(item.value) <= _MAX_BYTES_IN_FLIGHT
+            and item.key not in self.in_flight
+        )
 
     async def _import_directory(self, client: AsyncClient, path: Path, limits: SizeLimits) -> None:
         self._total_keys = sum(len(files) for _, _, files in os.walk(path))
@@ -156,6 +168,7 @@ class Importer:
                 self.uncertain_keys.append(item.key)
             self.error = self.error or error
         del self.in_flight[item.key]
+        self._bytes_in_flight -= len(item.value)
 
     async def _try_put(self, client: AsyncClient, item: KeyValue) -> str:
         """Write the key and return "", or return the reason for skipping it."""

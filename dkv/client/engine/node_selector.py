@@ -30,8 +30,8 @@ class Endpoint:
         node: The node's name, or an empty string until the node has reported it.
         term: The Raft term in which the node last reported a leader on this connection, or 0.
         last_reply_us: When the node last sent anything but a progress notice.
-        last_results_id: The id of the last message that got results, apart from long polls.
-        last_results_us: When those results arrived.
+        progress_id: The id of the last message that got a notice or, unless it is a poll, results.
+        progress_us: When that was, or when the reply that the notice announced is due.
         is_deposed: Whether the node was replaced as the leader, and has sent nothing since.
         auth_message_id: The id of the current `authenticate` message, or 0 if none was sent.
         next_auth_us: When to repeat that message, unless it has succeeded.
@@ -47,8 +47,8 @@ class Endpoint:
         self.node = ""
         self.term = 0
         self.last_reply_us = 0
-        self.last_results_id = 0
-        self.last_results_us = 0
+        self.progress_id = 0
+        self.progress_us = 0
         self.is_deposed = False
         self.auth_message_id = 0
         self.next_auth_us = 0
@@ -126,16 +126,16 @@ class NodeSelector:
         endpoint.last_reply_us = now_us
         endpoint.is_deposed = False
 
-    def record_results(self, endpoint_id: int, message_id: int, now_us: int) -> None:
-        """Record that results for a message have arrived from an endpoint."""
+    def record_progress(self, endpoint_id: int, message_id: int, time_us: int) -> None:
+        """Record how far an endpoint has got with its messages, as of a time."""
         endpoint = self.endpoints[endpoint_id]
-        endpoint.last_results_id = message_id
-        endpoint.last_results_us = now_us
+        endpoint.progress_id = message_id
+        endpoint.progress_us = time_us
 
     def last_progress_us(self, endpoint_id: int, message_id: int) -> int:
         """Return when an endpoint's replies last moved towards a message, or 0 if past it."""
         endpoint = self.endpoints[endpoint_id]
-        return endpoint.last_results_us if endpoint.last_results_id <= message_id else 0
+        return endpoint.progress_us if endpoint.progress_id <= message_id else 0
 
     def record_members(self, endpoint_id: int, node: str, leader: str, term: int) -> bool:
         """Record the fields of an endpoint's `members` result. Return whether the leader changed.

@@ -17,7 +17,7 @@ These rules combine several attempts into one outcome:
 - Writes get new sequence numbers only if they certainly had no effect under the old numbers.
 
 An attempt times out only if its node shows no progress: it has sent neither a progress notice for
-the message, nor a reply to an earlier one, behind which this message's reply may be queued.
+the message, nor a notice or reply for an earlier one, behind which this message may be queued.
 
 Client and node exchange certificates in an `authenticate` operation, and a connection carries no
 other request until both are accepted. This is repeated if the node forgets the client's
@@ -87,8 +87,8 @@ _MEMBERS_INTERVAL_WITHOUT_LEADER_US = 300 * MS
 # Opening a session times out this much earlier than the write that needs it. The write then fails
 # with the reason why no session could be opened, instead of with a plain timeout.
 _SESSION_MARGIN_US = 50 * MS
-# A node cannot report progress on a message that has not arrived. The attempt timeout therefore
-# starts this much later per MiB in flight, which assumes a link of 10 Mbit/s.
+# Neither side sees a frame before all of it has arrived. The attempt timeout therefore starts this
+# much later per MiB in flight, which assumes a link of 10 Mbit/s.
 _TIMEOUT_PER_MIB_US = 1 * SECOND
 # How many times a group is resent without backoff after a session or authentication error.
 _MAX_IMMEDIATE_RETRIES = 4
@@ -715,7 +715,7 @@ class RetryEngine:
         """Handle a frame from an endpoint. Malformed and unexpected replies are ignored."""
         for reply in read_replies(frame):
             if reply.is_notice:
-                self._handle_progress_notice(endpoint, reply.id)
+                self._handle_progress_notice(endpoint, reply)
                 continue
             self.nodes.record_reply(endpoint, self.now_us)
             rejections = {} if reply.errors is None else _parse_rejections(reply)
@@ -731,16 +731,20 @@ class RetryEngine:
             else:
                 self._handle_results(endpoint, attempt, reply, rejections)
 
-    def _handle_progress_notice(self, endpoint: int, message_id: int) -> None:
-        """Restart the timeout of an attempt that waits for the cluster, and not for its node.
+    def _handle_progress_notice(self, endpoint: int, notice: Reply) -> None:
+        """Restart the timeout of an attempt that waits for the cluster, or for a large reply.
 
         The node still counts as silent, so that `LeaderProbe` notices if it has been deposed.
         """
-        attempt = self._attempts.get(message_id)
+        attempt = self._attempts.get(notice.id)
         if attempt is None or attempt.group.location != endpoint:
             return
-        if message_id == attempt.group.message_ids[-1]:
-            self._start_attempt_timer(attempt.group, _ATTEMPT_TIMEOUT_US)
+        # In place of a revision, a notice has the size of the reply that follows it, if any.
+        reply_bytes = notice.revision if type(notice.revision) is int else 0
+        download_us = max(reply_bytes, 0) * _TIMEOUT_PER_MIB_US // MIB
+        self.nodes.record_progress(endpoint, notice.id, self.now_us + download_us)
+        if notice.id == attempt.group.message_ids[-1]:
+            self._start_attempt_timer(attempt.group, _ATTEMPT_TIMEOUT_US + download_us)
 
     def _handle_results(
         self, endpoint: int, attempt: _Attempt, reply: Reply, rejections: _Rejections
@@ -755,7 +759,7 @@ class RetryEngine:
             self.health.record_result(group)
         node = self.nodes.endpoints[endpoint].node
         if not attempt.calls[0].wait_us:  # A long poll's replies do not form a queue.
-            self.nodes.record_results(endpoint, message_id, self.now_us)
+            self.nodes.record_progress(endpoint, message_id, self.now_us)
         for index, result in enumerate(results, reply.op_index):
             call = attempt.calls[index]
             if call.done is None:

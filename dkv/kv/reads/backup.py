@@ -35,6 +35,8 @@ from dkv.protocol.results import BackupLease, BackupMetadata, ChangesMetadata, S
 # A backup gets about one part per turn, so a part must hold more than a turn's writes. Small
 # versions take more CPU time per byte, both to write and to read, so their parts stay small.
 _PART_BYTES = 2 * MIB
+# A part must cross a link of 10 Mbit/s before the connection's heartbeat times out.
+_MAX_PART_BYTES = 3 * MIB
 _SMALL_VERSION_BYTES = 2 * KIB
 _EXPIRED_MESSAGE = (
     "revisions needed by the backup were compacted while it was running; start the backup again. "
@@ -128,8 +130,10 @@ def _scan_part(state: State, after_id: int, last_id: int) -> list[Version]:
     versions: list[Version] = []
     size = 0
     while after_id < last_id and (batch := state.store.scan(after_id, CHUNK_BYTES, last_id)):
-        versions += batch
         size += sum(map(version_bytes, batch))
+        if versions and size > _MAX_PART_BYTES:
+            break
+        versions += batch
         after_id = batch[-1].id
         if size >= _PART_BYTES or size < len(versions) * _SMALL_VERSION_BYTES:
             break

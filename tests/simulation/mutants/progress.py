@@ -11,6 +11,7 @@ from dkv.client.engine.retries import RetryEngine
 from dkv.kv import retention
 from dkv.limits import MS
 from dkv_actors.gateway.progress_notices import ProgressNotices
+from dkv_actors.gateway.replies import ReplySender
 from dkv_actors.gateway.window import ProposalWindow
 from dkv_actors.gateway.writes import ClientWrites
 from dkv_actors.raft import log_retention, member_health, proposals
@@ -57,7 +58,13 @@ PROGRESS = (
         "queued_replies_time_out",
         "A client repeats reads whose replies are queued behind earlier ones.",
         _run(workloads.bulk_read, _SLOW),
-        (Edit(NodeSelector, "record_results", "= now_us", "= 0"),),
+        (Edit(NodeSelector, "record_progress", "= time_us", "= 0"),),
+    ),
+    Mutant(
+        "large_reply_not_announced",
+        "A client asks other nodes for a reply that is on its way.",
+        _run(workloads.slow_backup, _SLOW),
+        (Edit(ReplySender, "reply", "len(response) > MAX_REPLY_FRAME_BYTES", "False"),),
     ),
     Mutant(
         "window_ignores_bytes",

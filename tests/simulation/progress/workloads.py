@@ -21,6 +21,7 @@ from dkv.limits import (
     RequestLimits,
 )
 from dkv.messages.messages import MAX_CHUNKS_IN_FLIGHT, DiskPressure
+from dkv.protocol import ops
 from tests.simulation.progress.cluster import FAULTS, MBIT, Cluster, Conditions
 
 
@@ -79,6 +80,22 @@ def bulk_read(conditions: Conditions) -> None:
         cluster.world.run(10 * SECOND)
         received_bytes = reader.engine.received_bytes
         cluster.require(received_bytes < 1.1 * count * MIB, f"{received_bytes:,} bytes were read")
+
+
+def slow_backup(conditions: Conditions) -> None:
+    """The largest replies, the parts of a backup, cross a client's link once."""
+    sizes = [DEFAULT_VALUE_BYTES // 3] * 4 + [DEFAULT_VALUE_BYTES] * 2
+    rng = Random(conditions.seed)
+    with Cluster(conditions) as cluster:
+        for number, size in enumerate(sizes):
+            cluster.run(cluster.client.kv.put(f"large/{number}", rng.randbytes(size)))
+        cluster.world.run(cluster.max_pause_us)  # All followers apply the writes.
+        reader = cluster.connect(cluster.leader, *cluster.followers)
+        reader.run(reader.kv.execute(ops.Snapshot()))
+        cluster.world.run(10 * SECOND)
+        received_bytes = reader.engine.received_bytes
+        # More would not arrive before the heartbeat of a real connection times out.
+        cluster.require(MIB < received_bytes < 3 * MIB, f"{received_bytes:,} bytes were read")
 
 
 def lone_renewals(conditions: Conditions) -> None:
@@ -249,6 +266,7 @@ WORKLOADS = (
     bulk_load,
     transfer_during_bulk_load,
     bulk_read,
+    slow_backup,
     lone_renewals,
     rejoin,
     low_disk,

@@ -183,6 +183,13 @@ def test_concurrent_puts_are_limited() -> None:
     assert MAX_CONCURRENT_PUTS // 4 < client.max_in_flight <= MAX_CONCURRENT_PUTS
 
 
+@pytest.mark.parametrize(("size", "count"), [(600_000, 3), (3_000_000, 1)])
+def test_large_values_in_flight_are_limited(size: int, count: int) -> None:
+    client = FakeClient()
+    _run_import(client, [KeyValue(b"%d" % i, bytes(size)) for i in range(10)])
+    assert (len(client.data), client.max_in_flight) == (10, count)
+
+
 def test_last_value_of_a_duplicate_key_wins() -> None:
     client = FakeClient()
     _run_import(client, [KeyValue(b"k", b"%d" % i) for i in range(200)])
