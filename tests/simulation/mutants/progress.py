@@ -18,8 +18,8 @@ from dkv_actors.raft import log_retention, member_health, proposals
 from dkv_actors.raft.progress import ReportedStatus
 from dkv_actors.state_machine import snapshot_sender
 from tests.simulation.mutants import Edit, Mutant
-from tests.simulation.progress import workloads
-from tests.simulation.progress.cluster import MBIT, Conditions
+from tests.support.simulator.progress import workloads
+from tests.support.simulator.progress.cluster import MBIT, Conditions
 
 _SLOW = Conditions(0, size=5)
 _DISTANT = Conditions(0, bytes_per_s=100 * MBIT, round_trip_us=150 * MS)

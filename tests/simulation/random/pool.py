@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from multiprocessing import Pool
 from typing import NamedTuple
 
-from tests.simulation.progress.workloads import run_workload
+from tests.support.simulator.progress.workloads import run_workload
 from tests.support.simulator.randomized.report import Report
 from tests.support.simulator.randomized.runner import run_seed
 

@@ -63,7 +63,10 @@ def test_frame_size_is_bounded_and_large_reply_is_sent_alone() -> None:
     harness.handle(*[FromClient(b"c1", "insecure", put)] * len(sizes))
     apply_with_sizes(harness, *sizes)
     frames = [frame for _client, frame in harness.frames]
-    assert [len(read_replies(frame)) for frame in frames] == [2, 1, 1, 2]
+    assert [len(read_replies(frame)) for frame in frames] == [2, 2, 1, 2]
+    notice = read_replies(frames[1])[-1]
+    assert notice.is_notice
+    assert 600 * KIB < notice.revision < 601 * KIB
     shared_frames = [frame for frame in frames if len(read_replies(frame)) > 1]
     assert max(map(len, shared_frames)) <= MAX_REPLY_FRAME_BYTES + KIB
     assert [len(response.outcome.result) for response in harness.responses] == sizes

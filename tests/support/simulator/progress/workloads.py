@@ -22,7 +22,7 @@ from dkv.limits import (
 )
 from dkv.messages.messages import MAX_CHUNKS_IN_FLIGHT, DiskPressure
 from dkv.protocol import ops
-from tests.simulation.progress.cluster import FAULTS, MBIT, Cluster, Conditions
+from tests.support.simulator.progress.cluster import FAULTS, MBIT, Cluster, Conditions
 
 
 def largest_write(conditions: Conditions) -> None:

@@ -5,9 +5,9 @@ from collections.abc import Callable
 import pytest
 
 from dkv.limits import MS
-from tests.simulation.progress import workloads
-from tests.simulation.progress.cluster import FAULTS, MBIT, Conditions
 from tests.support.seeds import seeds
+from tests.support.simulator.progress import workloads
+from tests.support.simulator.progress.cluster import FAULTS, MBIT, Conditions
 
 Workload = Callable[[Conditions], None]
 
