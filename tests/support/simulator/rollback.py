@@ -43,7 +43,11 @@ def is_rollback_detectable(world: Any, name: str, image: SimDisk) -> bool:
     old_config = _read_latest_config(image)
     if not any(old_config.is_member(voter, config.get_disk_id(voter)) for voter in trusted):
         return False
-    return len(config.voters) - len(witnesses) < majority(len(config.voters))
+    # The node is back in its old configuration, where it may find a majority among other members.
+    return all(
+        len(set(each.voters) - set(witnesses)) < majority(len(each.voters))
+        for each in (config, old_config)
+    )
 
 
 def _read_latest_config(disk: SimDisk) -> Configuration:
