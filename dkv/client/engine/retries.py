@@ -737,14 +737,16 @@ class RetryEngine:
         The node still counts as silent, so that `LeaderProbe` notices if it has been deposed.
         """
         attempt = self._attempts.get(notice.id)
-        if attempt is None or attempt.group.location != endpoint:
+        if attempt is None:
+            return
+        group = attempt.group
+        if group.location != endpoint or group.message_ids[-1] != notice.id:
             return
         # In place of a revision, a notice has the size of the reply that follows it, if any.
         reply_bytes = notice.revision if type(notice.revision) is int else 0
         download_us = max(reply_bytes, 0) * _TIMEOUT_PER_MIB_US // MIB
         self.nodes.record_progress(endpoint, notice.id, self.now_us + download_us)
-        if notice.id == attempt.group.message_ids[-1]:
-            self._start_attempt_timer(attempt.group, _ATTEMPT_TIMEOUT_US + download_us)
+        self._start_attempt_timer(group, _ATTEMPT_TIMEOUT_US + download_us)
 
     def _handle_results(
         self, endpoint: int, attempt: _Attempt, reply: Reply, rejections: _Rejections

@@ -185,7 +185,7 @@ class InterruptedRestore:
                 request_id = world.submit(name, "list", serializable=True)
                 self._reads.append((self._info(name).seed.restore_id, request_id))
                 outcome = world.wait_for_outcome(request_id)
-                assert outcome.ok or "bootstrap the cluster" in str(outcome), outcome
+                assert outcome.ok or outcome.code == "bootstrapping", outcome
 
     def _can_finish(self) -> bool:
         """Return whether the restore must now complete without an operator."""
