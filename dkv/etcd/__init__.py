@@ -7,6 +7,6 @@ them to its node like any other client. A call passes through:
     dispatcher    authenticates the caller (auth/), reads the request and runs the handler
     services/     one handler per method; handlers take and return the messages in proto/
 
-`budgets` limits memory, and `scheduler` shares CPU time between users. `main` is the entry point
-of the process.
+`memory` limits memory, `budgets` what each user may have in flight, and `scheduler` shares CPU time
+between users. `main` is the entry point of the process.
 """

@@ -1,23 +1,25 @@
 """The context that a handler receives with each etcd call.
 
 A handler charges the data that it keeps to the call's `ResourceAccount`, which counts it against
-the port's memory limit (see `dkv.etcd.budgets`).
+the port's memory limit (see `dkv.etcd.memory`).
 """
 
 import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from dkv.client import AsyncClient, Response
+from dkv.client import AsyncClient, Code, RequestError, Response
 from dkv.etcd.budgets import FLAT_MESSAGE_BYTES, Budgets, RequestKind, ResourceAccount
 from dkv.etcd.errors import no_leader
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.transport.connection import Connection
+from dkv.limits import KIB
 from dkv.protocol import ops
 from dkv.protocol.txn import TxnBody, classify_txn
 
 _LEADERLESS_OPERATIONS = (ops.Members, ops.Status)
+_UNANSWERED_CODES = (Code.TIMEOUT, Code.CONNECTION_LOST)
 ITEM_OVERHEAD_BYTES = 512  # Approximate memory of an item, excluding its key and value.
 
 
@@ -32,6 +34,7 @@ class Call:
         timeout: Timeout in seconds for each request to the node.
         account: Where the handler charges the memory that it keeps (see `budgets`).
         connection: The caller's connection.
+        request_bytes: The size of a unary call's request.
     """
 
     __slots__ = (
@@ -40,6 +43,7 @@ class Call:
         "connection",
         "kv",
         "node",
+        "request_bytes",
         "timeout",
         "user",
     )
@@ -62,6 +66,7 @@ class Call:
         # `Budgets` holds each user's usage and limits, and has one instance per process.
         self.account = account or ResourceAccount(node.singleton(Budgets).for_user(user))
         self.connection = connection
+        self.request_bytes = 0
 
     async def execute(self, op: ops.Operation | TxnBody) -> Response:
         """Send an operation to the node as the user, within the user's in-flight limit.
@@ -76,15 +81,20 @@ class Call:
         if not (self.node.has_leader and self.node.is_initialized):
             is_local = getattr(op, "serializable", False) or isinstance(op, _LEADERLESS_OPERATIONS)
             await self.ensure_ready(needs_leader=not is_local)
-        if self.account is self.account.budget.memory.exclusive_reader:
-            # All other large reads wait for this call, so it skips its user's queue.
-            return await self.kv.execute(op, timeout=self.timeout)
-        limiter = self.limiter(_classify_request(op))
-        await limiter.acquire()
+        # If all other large reads wait for this call, it skips its user's queue.
+        is_exclusive = self.account is self.account.pool.exclusive_reader
+        limiter = None if is_exclusive else self.limiter(_classify_request(op))
+        if limiter:
+            await limiter.acquire()
         try:
             return await self.kv.execute(op, timeout=self.timeout)
+        except (asyncio.CancelledError, RequestError) as error:
+            if not isinstance(error, RequestError) or error.code in _UNANSWERED_CODES:
+                self.node.abandoned_bytes += self.request_bytes + KIB
+            raise
         finally:
-            limiter.release()
+            if limiter:
+                limiter.release()
 
     async def read(self, op: ops.Get | ops.List | ops.ReadTxn | ops.Leases) -> Response:
         """Like `execute`, but charge the result to the response, waiting for memory if necessary.
@@ -97,7 +107,7 @@ class Call:
         size = estimate(reply.result)
         if size <= FLAT_MESSAGE_BYTES and type(op) is ops.Get:  # Other reads can have many pages.
             return reply
-        memory = self.account.budget.memory
+        memory = self.account.pool
         if not memory.would_wait(self.account, size):
             await memory.reserve(self.account, size)
             return reply

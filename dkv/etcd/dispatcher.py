@@ -2,7 +2,7 @@
 
 The dispatcher authenticates the caller from the headers before it reads the request, and then runs
 the handler. It aborts a call when the deadline passes, the call is evicted for exceeding a memory
-limit (see `budgets`), its credential becomes invalid, the leader is lost, or the process shuts
+limit (see `memory`), its credential becomes invalid, the leader is lost, or the process shuts
 down.
 """
 
@@ -33,7 +33,6 @@ from dkv.etcd.errors import (
     EtcdError,
     ResponseTooLargeError,
     no_leader,
-    request_too_slow,
     to_etcd_error,
     too_many_requests,
 )
@@ -48,9 +47,7 @@ from dkv.etcd.transport.connection import Connection
 from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import (
     ETCD_MAX_ABANDONED_BYTES,
-    ETCD_MAX_REQUEST_S,
     ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES,
-    KIB,
     MAX_REQUEST_TTL_MS,
 )
 
@@ -99,8 +96,11 @@ class Exchange(Protocol):
     wait for a client that may never read.
     """
 
-    async def receive(self, max_bytes: int) -> Message | None:
-        """Read and decode a request of at most `max_bytes`, or return None after the last one."""
+    async def receive(self, max_bytes: int, account: ResourceAccount) -> Message | None:
+        """Read and decode a request of at most `max_bytes`, or return None after the last one.
+
+        A large write waits until `account` has its turn.
+        """
 
     async def encode(self, response: Message, account: ResourceAccount) -> ResponseBody:
         """Encode a response, charging its bytes to `account`."""
@@ -159,7 +159,8 @@ class _RunningCall:
     def __init__(self, method: Method, metadata: CallMetadata) -> None:
         self.method = method
         self.metadata = metadata
-        self.account = ResourceAccount(metadata.connection.account.budget, self._evict)
+        connection = metadata.connection
+        self.account = ResourceAccount(connection.account.budget, self._evict, connection)
         self.deadline = asyncio.timeout(metadata.timeout)
         self.abort_error: EtcdError | None = None
         self.needs_leader = metadata.needs_leader and (
@@ -180,7 +181,8 @@ class _RunningCall:
             self.deadline.reschedule(0)
 
     def _evict(self, reason: str) -> None:
-        throttled_logger.warning("aborted a %s request: %s", self.method.name, reason)
+        host = self.metadata.connection.host or "a client"
+        throttled_logger.warning("aborted a %s request from %s: %s", self.method.name, host, reason)
         if self.method.streams_responses:  # Clients reopen a stream after UNAVAILABLE.
             self.abort(EtcdError(UNAVAILABLE, f"etcdserver: dkv: {reason}; try again"))
         elif self.method.name == _RANGE_METHOD:
@@ -197,8 +199,6 @@ class Dispatcher:
         self._authenticator = node.singleton(Authenticator)
         self._is_stopping = False
         self.budgets = node.singleton(Budgets)
-        self._abandoned_bytes = 0
-        self._last_poll_count = node.poll_count
         self._running: set[_RunningCall] = set()
 
     async def serve(self, method: Method, metadata: CallMetadata, exchange: Exchange) -> None:
@@ -251,6 +251,8 @@ class Dispatcher:
             status = EtcdError(INTERNAL, "etcdserver: dkv: internal error; see the node's log")
         if self._is_stream_to_retry(running.method) and status.message == no_leader().message:
             return UNAVAILABLE, _STARTING
+        if running.method.streams_responses and status.message == too_many_requests().message:
+            return UNAVAILABLE, status.message  # Clients reopen a stream after this code.
         return status.code, status.message
 
     def _is_stream_to_retry(self, method: Method) -> bool:
@@ -320,12 +322,11 @@ class Dispatcher:
         connection = running.metadata.connection
         account = call.account
         request: Message | AsyncIterator[Message]
-        size = 0
         if method.streams_requests:
             request = _receive_stream(exchange, call.node.max_request_bytes, account)
         else:
             request = await _receive_unary(exchange, call)
-            size = self._charge_request(request, account)
+            call.request_bytes = self._charge_request(request, account)
             running.needs_leader |= type(request) is pb.RangeRequest and not request.serializable
         # Calls protect their connection from eviction, unless even a revoked user can make them.
         protects_connection = method.name not in PUBLIC_METHODS
@@ -342,9 +343,6 @@ class Dispatcher:
                 del response  # Only the body is charged from here on.
                 await exchange.send(body)
         except (asyncio.CancelledError, RequestError) as error:
-            # Only authenticated callers' requests are forwarded to the node.
-            if account.budget.is_authenticated:
-                self._abandon(size + KIB)
             # A task or future keeps this exception, in a reference cycle. Its traceback would keep
             # the request and the response in memory after the account has released them.
             error.__traceback__ = None
@@ -356,9 +354,14 @@ class Dispatcher:
     def _charge_request(self, request: Message, account: ResourceAccount) -> int:
         """Return a unary request's size in memory. Raise `EtcdError` if there is no room for it."""
         size = estimate_message_bytes(request)
-        if size > FLAT_MESSAGE_BYTES:
+        is_large = size > FLAT_MESSAGE_BYTES
+        if is_large:
             account.charge(_REQUEST_COPIES * size)
-        if account.is_closed or self._has_abandoned_too_much():
+        # A node that has a leader has answered recently, and small requests add little until then.
+        may_pile_up = is_large or not self.node.has_leader
+        if account.is_closed or (
+            may_pile_up and self.node.abandoned_bytes > ETCD_MAX_ABANDONED_BYTES
+        ):
             raise too_many_requests()
         return size
 
@@ -396,25 +399,6 @@ class Dispatcher:
                     running.abort(EtcdError(UNAVAILABLE, _TIMED_OUT))
             await asyncio.sleep(0.01)
 
-    def _abandon(self, size: int) -> None:
-        """Count a cancelled or failed request that may still be queued in libzmq.
-
-        If the node stops reading its socket, such requests pile up in the send queue although their
-        calls have ended. Above a limit, new calls are therefore rejected.
-        `NodeView` polls the node periodically. A completed poll proves that the node is reading
-        again, so it resets the count.
-        """
-        if self._last_poll_count != self.node.poll_count:
-            self._last_poll_count = self.node.poll_count
-            self._abandoned_bytes = 0
-        self._abandoned_bytes += size
-
-    def _has_abandoned_too_much(self) -> bool:
-        return (
-            self._abandoned_bytes > ETCD_MAX_ABANDONED_BYTES
-            and self._last_poll_count == self.node.poll_count
-        )
-
 
 def _pause_if_unauthenticated(connection: Connection, work: Awaitable[T]) -> Awaitable[T]:
     """Suspend parsing on an unauthenticated connection while `work` is awaited.
@@ -438,14 +422,9 @@ async def _receive_unary(exchange: Exchange, call: Call) -> Message:
     max_bytes = (
         call.node.max_request_bytes if is_trusted else ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES
     )
-    start_s = monotonic()
-    request = await exchange.receive(max_bytes)
+    request = await exchange.receive(max_bytes, call.account)
     if request is None:
         raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the request message is missing")
-    # The caller was authenticated when the headers arrived. Without a time limit, a client could
-    # send the headers now, and hold back the request until after its credential has expired.
-    if monotonic() - start_s > ETCD_MAX_REQUEST_S:
-        raise request_too_slow()
     return request
 
 
@@ -455,7 +434,7 @@ async def _receive_stream(
     """Yield the requests of a stream. Each is charged until the next one replaces it."""
     charged_bytes = 0
     count = 0
-    while (request := await exchange.receive(max_bytes)) is not None:
+    while (request := await exchange.receive(max_bytes, account)) is not None:
         size = estimate_message_bytes(request)
         account.charge(size - charged_bytes)
         charged_bytes = size

@@ -6,7 +6,7 @@ etcd clients recognize an error by its exact message, so these messages must not
 from typing import NamedTuple
 
 from dkv.client import Code, RequestError
-from dkv.limits import ETCD_MAX_REQUEST_S, MIB
+from dkv.limits import MIB
 
 # gRPC's status codes
 OK = 0
@@ -92,12 +92,6 @@ class ResponseTooLargeError(EtcdError):
 def no_leader() -> EtcdError:
     """Return etcd's `ErrGRPCNoLeader`."""
     return _NO_LEADER.to_error()
-
-
-def request_too_slow() -> EtcdError:
-    """Return the error for a request that did not arrive in time after its headers."""
-    text = f"the request body took more than {ETCD_MAX_REQUEST_S}s to arrive; retry the request"
-    return EtcdError(UNAVAILABLE, f"etcdserver: dkv: {text}")
 
 
 def message_too_large(size: int, max_bytes: int) -> EtcdError:

@@ -32,6 +32,8 @@ class NodeView:
         settings: The port's settings.
         call_stats: The counts and durations of the port's calls.
         poll_count: How many times `cluster_info` has been fetched.
+        abandoned_bytes: The size of the requests that ended without an answer since then. If the
+            node has stopped reading its sockets, they pile up in libzmq, outside of any account.
         has_leader: False once the node has had no leader for a grace period.
         is_initialized: Whether `initialize` has completed.
         awaits_first_leader: Whether polling has not yet seen any leader.
@@ -44,6 +46,7 @@ class NodeView:
             {name: MethodStats(rpc.grpc_path, rpc.grpc_type) for name, rpc in METHODS.items()}
         )
         self.poll_count = 0
+        self.abandoned_bytes = 0
         self._cluster_info: ClusterInfo | None = None
         self.has_leader = True
         self.is_initialized = False
@@ -153,6 +156,7 @@ class NodeView:
         info = await self.kv.members()
         self._cluster_info = info
         self.poll_count += 1
+        self.abandoned_bytes = 0
         self._cluster_id = _hash_to_id(info.cluster_id)
         self._member_id = self.member_id(info.node)
         self._term = max(info.term, self._term)

@@ -84,9 +84,8 @@ async def keep_alive(
 ) -> AsyncGenerator[pb.LeaseKeepAliveResponse, None]:
     """Renew leases, and respond in request order.
 
-    The node holds each renewal for up to 250 ms in order to batch it with others. Sending them one
-    at a time would be too slow, so they run concurrently. While too many are pending, no further
-    requests are read.
+    Each renewal waits for a commit, so they run concurrently. While too many are pending, no
+    further requests are read.
     """
     renewals: asyncio.Queue[asyncio.Task[pb.LeaseKeepAliveResponse] | None] = asyncio.Queue()
     budget = call.account.budget

@@ -21,6 +21,7 @@ from dkv.client import RequestError
 from dkv.errors import DkvError
 from dkv.etcd.call import Call
 from dkv.etcd.errors import INTERNAL, RESOURCE_EXHAUSTED, EtcdError
+from dkv.etcd.memory import MemoryAccount
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.snapshot.access_rules import export_access
@@ -35,6 +36,7 @@ from dkv.protocol.results import BackupMetadata, SnapshotResult
 logger = logging.getLogger(__name__)
 
 _ABANDON_TIMEOUT_S = 1.0
+_RECHECK_S = 0.1
 _BLOB_BYTES = 256 * KIB
 _VERSIONS_PER_STEP = 256  # Converting these takes about a millisecond.
 
@@ -44,17 +46,32 @@ class _Spool:
 
     def __init__(self, node: NodeView) -> None:
         self._directory = node.settings.data_dir or gettempdir()
-        self._lock = asyncio.Lock()
+        self._first_waiter = asyncio.Lock()
+        self._holder: MemoryAccount | None = None
 
     @asynccontextmanager
-    async def open(self) -> AsyncIterator[IO[bytes]]:
-        async with self._lock:
+    async def open(self, account: MemoryAccount) -> AsyncIterator[IO[bytes]]:
+        async with self._turn(account):
             file = TemporaryFile(dir=self._directory)  # noqa: SIM115
             try:
                 yield file
             finally:
                 # Freeing a large file is slow, and a cancelled call must not skip it.
                 await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, file.close))
+
+    @asynccontextmanager
+    async def _turn(self, account: MemoryAccount) -> AsyncIterator[None]:
+        """Wait for earlier snapshots. As with memory, a slow client must make way."""
+        async with self._first_waiter:
+            while self._holder is not None:
+                if self._holder.is_slow():
+                    self._holder.evict("the client is too slow, and another snapshot is waiting")
+                await asyncio.sleep(_RECHECK_S)
+            self._holder = account
+        try:
+            yield
+        finally:
+            self._holder = None
 
     def write(self, file: IO[bytes], data: bytes) -> None:
         """Write to the file, but stop well before the node would reject puts for lack of space."""
@@ -71,7 +88,7 @@ async def snapshot(call: Call, _request: pb.SnapshotRequest) -> AsyncIterator[pb
     # request continues a backup beyond its end, so it reads nothing.
     await call.execute(ops.Snapshot(revision=1, after=INT_MAX - 1))
     try:
-        async with call.node.singleton(_Spool).open() as file:
+        async with call.node.singleton(_Spool).open(call.account) as file:
             header = call.header(await _build(call, file))
             remaining = file.seek(0, os.SEEK_END)
             file.seek(0)

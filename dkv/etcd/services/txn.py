@@ -135,7 +135,7 @@ async def _execute_write(call: Call, body: TxnBody, returns_many_keys: bool) -> 
     # Unlike a read, a write cannot be repeated, so it must wait for memory before it is sent.
     reserved_bytes = MAX_LIST_BYTES if returns_many_keys else 0
     if reserved_bytes:
-        await call.account.budget.memory.reserve(call.account, reserved_bytes)
+        await call.account.pool.reserve(call.account, reserved_bytes)
     reply = await call.execute(body)
     call.charge_response(estimate_result_bytes(reply.result) - reserved_bytes)
     return reply

@@ -18,7 +18,6 @@ from collections import OrderedDict, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable
 from functools import partial
 from itertools import groupby
-from time import monotonic
 from typing import Any, NamedTuple
 
 from dkv.client import Compacted, Denied, Invalid, RequestError, Response
@@ -39,7 +38,7 @@ from dkv.etcd.services.watch_history import (
     read_current_position,
 )
 from dkv.etcd.services.watch_permissions import authorize_ranges
-from dkv.limits import ETCD_STALL_S, MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS, MIB
+from dkv.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS, MIB
 from dkv.protocol import ops
 from dkv.protocol.results import UNKNOWN_ACCESS_VERSION
 
@@ -62,7 +61,6 @@ _NEGATIVE_REVISION = "etcdserver: mvcc: required revision has been compacted"
 _TOO_MANY_WATCHES = (
     "etcdserver: dkv: too many watches for this stream, user or node; cancel unused watches"
 )
-_OUT_OF_MEMORY = "etcdserver: dkv: no memory for watch events within --etcd-memory-max"
 
 
 async def watch(
@@ -210,11 +208,11 @@ class _Stream:
         starve the others.
         """
         account = self.call.account
-        memory = account.budget.memory
+        memory = account.pool
         if account.is_closed:
             return False
         if not self._queued_bytes:
-            return memory.has_room_for_events()
+            return memory.has_room_for_events(account)
         return self._queued_bytes < self.feed.limits.stream_bytes and not memory.is_under_pressure()
 
     def enqueue(
@@ -241,29 +239,17 @@ class _Stream:
         Raises:
             EtcdError: The stream has failed.
         """
-        last_capacity_s = monotonic()
+        account = self.call.account
         while self._error is None:
             self._has_work.clear()
-            if self._unsynced and self.has_capacity():
-                permissions_changed = self._access_version != self.feed.position.access_version
-                await self.run(self._reauthorize() if permissions_changed else self._catch_up())
+            if self._unsynced and (self.has_capacity() or not self._queue):
+                async with account.pool.room_for_events(account):
+                    await self.run(self._advance_unsynced())
             if self._pending_progress_requests and not self._unsynced:
                 self._respond_to_progress_request()
             if self._queue:
                 return len(self._queue)
-            if not self._unsynced:
-                await self._has_work.wait()
-            elif self.has_capacity():
-                await asyncio.sleep(0)
-            # This stream's queue is empty, so other calls have used up the memory.
-            # They are evicted if their clients read nothing for ETCD_STALL_S, which frees it. Wait
-            # longer than that before giving up.
-            elif monotonic() - last_capacity_s < 2 * ETCD_STALL_S:
-                await asyncio.sleep(_RETRY_S)
-                continue
-            else:
-                self.fail(EtcdError(UNAVAILABLE, _OUT_OF_MEMORY))
-            last_capacity_s = monotonic()
+            await (asyncio.sleep(0) if self._unsynced else self._has_work.wait())
         await asyncio.sleep(_RETRY_S)  # Some clients reopen the stream without any backoff.
         raise self._error
 
@@ -422,6 +408,12 @@ class _Stream:
         self._unsynced[watch.id] = watch
         self._has_work.set()
 
+    async def _advance_unsynced(self) -> None:
+        if self._access_version != self.feed.position.access_version:
+            await self._reauthorize()
+        elif self._unsynced:  # They may have been cancelled during the wait for memory.
+            await self._catch_up()
+
     async def _reauthorize(self) -> None:
         """Reauthorize watches in bulk after permissions have changed.
 
@@ -475,7 +467,7 @@ class _Stream:
         finally:
             # Release the memory that was charged for the node's reply.
             self.call.account.resize_response(0)  # The queue charges the events that are kept.
-        has_room = self.call.account.budget.memory.has_room_for_events()
+        has_room = self.call.account.pool.has_room_for_events(self.call.account)
         if batch is None or not has_room or not self._is_active(watch):
             return
         if changes := watch.filter_changes(batch.changes):

@@ -16,7 +16,7 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable
 from contextvars import Context
 from ssl import SSLContext, SSLError
-from time import monotonic, perf_counter
+from time import perf_counter
 from typing import Any, cast
 
 from dkv.etcd.auth.caller import Caller
@@ -27,7 +27,7 @@ from dkv.etcd.scheduler import SLICE_S, TASK_OWNER, RunQueue
 from dkv.etcd.transport.tls import TlsSession, describe_handshake_error, issuer_name
 from dkv.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS, KIB
 
-IO_CHUNK_BYTES = 32 * KIB  # The least that a client must read to count as making progress.
+IO_CHUNK_BYTES = 32 * KIB  # The size of the buffers of asyncio and aiohttp.
 # Size of one socket read. A busy user's input is parsed only every few turns, one read at a time,
 # so small reads would make a large request take seconds to arrive.
 _READ_BYTES = 256 * KIB
@@ -190,7 +190,6 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
     def __init__(self, connections: Connections, host: str, tls: SSLContext | None) -> None:
         self.host = host
         self.account = ResourceAccount(connections.budgets.unauthenticated, self.drop)
-        self.account.waiting_since_s = monotonic()  # Waiting for the first complete request.
         self.certificate: dict[str, Any] | None = None
         self.caller: Caller | None = None
         self.login_attempts = 0
@@ -253,8 +252,6 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
     def begin_call(self) -> None:
         """Record that a call has started."""
         self.account.calls += 1
-        if not self._is_stalled:
-            self.account.waiting_since_s = 0
 
     def end_call(self) -> None:
         """Record that a call has finished."""
@@ -306,15 +303,15 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         self._schedule_parsing()
 
     def pause_writing(self) -> None:
-        """Start the stall timeout, because the client is not reading."""
+        """Stop input and output, because the client is not reading."""
         self._is_stalled = True
-        self.account.begin_stall()
+        self.account.begin_client_wait()
         self.account.charge(_STALLED_BYTES)
 
     def resume_writing(self) -> None:
-        """Cancel the stall timeout, and resume input and output."""
+        """Resume input and output."""
         self._is_stalled = False
-        self.account.end_stall()
+        self.account.end_client_wait()
         self.account.charge(-_STALLED_BYTES)
         self._schedule_parsing()
         self._loop.call_soon(self._flush)
@@ -446,6 +443,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         while self._output and not self._is_stalled and not self._socket.is_closing():
             chunk = self._output[:_WRITE_BYTES]
             del self._output[: len(chunk)]
+            self.account.record_transfer(len(chunk))
             self.account.charge(-len(chunk))
             try:
                 self._socket.write(self._tls.encrypt(chunk) if self._tls else chunk)
@@ -457,7 +455,6 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
             if self._tls is not None:
                 self._tls.close()
                 self._send_tls_records()
-            self.account.begin_stall()  # The socket stays open until its buffer is empty.
             self._socket.close()
         elif self._is_writing_paused:
             assert self._protocol is not None

@@ -1,6 +1,5 @@
 """Serves a gRPC call on an HTTP/2 stream, as specified in gRPC's PROTOCOL-HTTP2.md."""
 
-from contextlib import closing
 from urllib.parse import quote
 
 from google.protobuf.message import Message
@@ -15,7 +14,6 @@ from dkv.etcd.errors import (
 )
 from dkv.etcd.proto.methods import METHODS, Method
 from dkv.etcd.services.registry import unsupported_method_error
-from dkv.etcd.transport.admission import WriteAdmission, is_large_write
 from dkv.etcd.transport.http2 import Headers, Stream
 from dkv.etcd.transport.protobuf_codec import decode_request, write_protobuf
 from dkv.etcd.transport.response_body import ResponseBody
@@ -45,8 +43,7 @@ async def serve_grpc(dispatcher: Dispatcher, stream: Stream) -> None:
         method = _find_method(stream.headers.get(":path", ""))
         metadata = parse_metadata(stream.connection, method, stream.headers)
         stream.headers.clear()
-        with closing(_Exchange(stream, method)) as exchange:
-            await dispatcher.serve(method, metadata, exchange)
+        await dispatcher.serve(method, metadata, _Exchange(stream, method))
     except EtcdError as error:
         text = quote(error.message, safe=_UNESCAPED).encode()
         trailers = ((b"grpc-status", b"%d" % error.code), (b"grpc-message", text))
@@ -66,30 +63,23 @@ class _Exchange:
     def __init__(self, stream: Stream, method: Method) -> None:
         self._stream = stream
         self._method = method
-        self._admission = WriteAdmission()
 
-    async def receive(self, max_bytes: int) -> Message | None:
+    async def receive(self, max_bytes: int, account: ResourceAccount) -> Message | None:
         stream = self._stream
+        data = stream.request.data
         if await stream.wait_for(_PREFIX_BYTES):
-            if stream.unread[0]:
+            if data[0]:
                 raise EtcdError(UNIMPLEMENTED, "etcdserver: not supported by dkv: compression")
-            size = int.from_bytes(stream.unread[1:_PREFIX_BYTES])
+            size = int.from_bytes(data[1:_PREFIX_BYTES])
             if size > max_bytes:
                 raise message_too_large(size, max_bytes)
             end = _PREFIX_BYTES + size
-            if is_large_write(self._method, end):
-                stream.pause_reading()
-                async with self._admission.receiving(stream.connection, end):
-                    stream.resume_reading()
-                    await stream.wait_for(end)
-            if len(stream.unread) >= end or await stream.wait_for(end):
-                return decode_request(self._method.request, stream.take(_PREFIX_BYTES, end))
-        if stream.unread:
+            if len(data) >= end or await stream.wait_for(end):
+                message = await stream.request.take(_PREFIX_BYTES, end, self._method, account)
+                return decode_request(self._method.request, message)
+        if data:
             raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the request is truncated")
         return None
-
-    def close(self) -> None:
-        self._admission.close()
 
     async def encode(self, response: Message, account: ResourceAccount) -> ResponseBody:
         body = ResponseBody(account)

@@ -2,8 +2,8 @@
 
 This is the only module that uses ngh2, the binding of libnghttp2.
 
-The memory that clients can occupy is limited (see `dkv.etcd.budgets`). Each stream is charged to
-its connection's `ResourceAccount`: CALL_BYTES for its task and headers, plus its buffered input.
+The memory that clients can occupy is limited (see `dkv.etcd.memory`). Each stream charges its
+connection CALL_BYTES for its task and headers. Flow control never holds back a request.
 """
 
 import asyncio
@@ -13,24 +13,22 @@ from time import monotonic
 
 import ngh2
 
-from dkv.etcd.budgets import ResourceAccount
-from dkv.etcd.errors import too_many_requests
 from dkv.etcd.logging_config import throttled_logger
-from dkv.etcd.transport.connection import CALL_BYTES, IO_CHUNK_BYTES, Connection
+from dkv.etcd.memory import MemoryAccount
+from dkv.etcd.transport.connection import CALL_BYTES, Connection
+from dkv.etcd.transport.request_buffer import RequestBuffer
 from dkv.etcd.transport.response_body import ResponseBody
-from dkv.limits import ETCD_MAX_HEADER_BYTES, ETCD_STALL_S, KIB, MAX_REQUEST_BYTES, MIB
+from dkv.limits import ETCD_MAX_HEADER_BYTES, KIB, MIB
 
 Headers = tuple[tuple[bytes, bytes], ...]
 
-_MAX_UNREAD_BYTES = 2 * MAX_REQUEST_BYTES
 _CANCEL_RETRY_S = 0.1
 _FRAME_BYTES = 16 * KIB  # HTTP/2's default for the largest frame.
-INITIAL_WINDOW_BYTES = 64 * KIB  # How much of a request may arrive although its stream is paused.
-_WINDOW_BYTES = 4 * MIB  # Of the connection, and of a resumed stream.
+_WINDOW_BYTES = 4 * MIB  # Of the connection, and of each stream.
 # As in etcd, the number of streams is not limited. Their memory is.
 _SETTINGS = {
     ngh2.Setting.MAX_HEADER_LIST_SIZE: ETCD_MAX_HEADER_BYTES,
-    ngh2.Setting.INITIAL_WINDOW_SIZE: INITIAL_WINDOW_BYTES,
+    ngh2.Setting.INITIAL_WINDOW_SIZE: _WINDOW_BYTES,
 }
 _CONFIG = ngh2.Configuration(
     max_inbound_header_list_size=ETCD_MAX_HEADER_BYTES,
@@ -73,7 +71,6 @@ class Http2Server(asyncio.Protocol):
 
     Attributes:
         send_queue: The streams that wait for `capacity`, in round-robin order.
-        last_sent_s: Monotonic time at which any stream last sent data.
     """
 
     def __init__(
@@ -82,7 +79,6 @@ class Http2Server(asyncio.Protocol):
         self.connection = connection
         self.session = ngh2.Connection(ngh2.Role.SERVER, _CONFIG)
         self.send_queue: OrderedDict[Stream, None] = OrderedDict()
-        self.last_sent_s = 0.0
         self._serve = serve
         self._loop = asyncio.get_running_loop()
         self._streams: dict[int, Stream] = {}
@@ -142,7 +138,6 @@ class Http2Server(asyncio.Protocol):
     def send_data(self, stream_id: int, data: memoryview) -> None:
         """Pass data to the session. It must fit both `capacity` and the stream's window."""
         self.session.send_data(stream_id, data)
-        self.last_sent_s = monotonic()
         self._tokens += _TOKENS_PER_SENT_FRAME * (1 + len(data) // _FRAME_BYTES)
 
     def _handle_event(self, event: ngh2.Event) -> None:
@@ -217,7 +212,7 @@ class Stream:
     Attributes:
         headers: The request's headers. Clear them before a long wait: hundreds of short headers
             take more memory than the stream is charged for.
-        unread: The part of the request's body that has arrived and has not been taken.
+        request: The request's body, as far as it has arrived.
         at_eof: Whether the whole body has arrived.
         has_sent_headers: Whether the response has begun.
         is_finished: Whether the response has ended.
@@ -227,7 +222,7 @@ class Stream:
         self.id = stream_id
         self.connection = server.connection
         self.headers = headers
-        self.unread = bytearray()
+        self.request = RequestBuffer(self.connection)
         self.at_eof = False
         self.has_sent_headers = False
         self.task: asyncio.Task[None] | None = None
@@ -235,7 +230,6 @@ class Stream:
         self.is_cancelled = False
         self._server = server
         self._session = server.session
-        self._is_overrun = False
         self.is_finished = False
         self._is_closed = False
         self._unsent_data: memoryview | None = None
@@ -246,53 +240,28 @@ class Stream:
 
     # -- The request -----------------------------------------------------------------------------
     async def wait_for(self, size: int) -> bool:
-        """Wait until `size` bytes are unread. Return False if the body ends before that.
+        """Wait until `request` holds `size` bytes. Return False if the body ends before that.
 
         Raises:
-            EtcdError: The client has sent too much data ahead.
+            EtcdError: The request has been refused.
         """
-        while len(self.unread) < size and not (self.at_eof or self._is_overrun):
+        request = self.request
+        request.check()
+        while len(request.data) < size and not self.at_eof:
             self._data_waiter = asyncio.get_running_loop().create_future()
-            await self._data_waiter
-        if self._is_overrun:
-            raise too_many_requests()
-        return len(self.unread) >= size
-
-    def take(self, start: int, end: int) -> bytes:
-        """Return `unread[start:end]`, and discard all bytes before `end`."""
-        data = bytes(self.unread[start:end])
-        del self.unread[:end]
-        self.connection.account.charge(-end)
-        return data
-
-    def pause_reading(self) -> None:
-        """Stop extending the client's window. The connection's other streams are not affected."""
-        self._set_receive_window(0)
-
-    def resume_reading(self) -> None:
-        """Let the client send the rest of a large request."""
-        self._set_receive_window(_WINDOW_BYTES)
-
-    def _set_receive_window(self, size: int) -> None:
-        self._check_open()
-        self._session.set_local_window_size(size, stream_id=self.id)
-        self._server.flush()
+            await request.wait_for_client(self._data_waiter)
+            request.check()
+        return len(request.data) >= size
 
     # -- The response ----------------------------------------------------------------------------
     async def send(self, headers: Headers, body: ResponseBody) -> None:
-        """Send data, preceded by `headers` unless the response has begun.
-
-        The body's account is evicted if the client does not read.
-        """
+        """Send data, preceded by `headers` unless the response has begun."""
         self._check_open()
         if not self.has_sent_headers:
             self.has_sent_headers = True
             self._session.send_response(self.id, headers)
         for chunk in body.chunks():
-            self._unsent_data = memoryview(chunk)
-            self.send_some()
-            if self._unsent_data:
-                await self._drain(body.account)
+            await self._send_chunk(chunk, body.account)
 
     def try_send_whole(self, headers: Headers, body: ResponseBody, trailers: Headers) -> bool:
         """Send a complete response in one step. Return False if it is large or must wait."""
@@ -332,27 +301,27 @@ class Stream:
         while not self.is_finished:
             await self._wait_for_progress()
 
-    async def _drain(self, account: ResourceAccount) -> None:
+    async def _send_chunk(self, chunk: memoryview, account: MemoryAccount) -> None:
+        unsent_bytes = len(chunk)
+        self._unsent_data = chunk
+        self.send_some()
         try:
-            while self._unsent_data:
-                # Reading a byte at a time must not extend the timeout.
-                account.begin_stall(self._is_waiting_for_others)
-                target = len(self._unsent_data) - IO_CHUNK_BYTES
-                while self._unsent_data and len(self._unsent_data) > target:
-                    await self._wait_for_progress()
+            while True:
+                remaining_bytes = len(self._unsent_data or b"")
+                account.record_transfer(unsent_bytes - remaining_bytes)
+                if not remaining_bytes:
+                    return
+                unsent_bytes = remaining_bytes
+                account.begin_client_wait()
+                await self._wait_for_progress()
         finally:
             self._unsent_data = None
-            account.end_stall()
+            account.end_client_wait()
 
     async def _wait_for_progress(self) -> None:
         self._check_open()
         self._send_waiter = asyncio.get_running_loop().create_future()
         await self._send_waiter
-
-    def _is_waiting_for_others(self) -> bool:
-        """Return whether the stream waits only because others are using a slow connection."""
-        has_window = self._is_open() and self._session.stream_remote_window_size(self.id) > 0
-        return has_window and monotonic() - self._server.last_sent_s < ETCD_STALL_S
 
     def _is_open(self) -> bool:
         return not self._is_closed and not self.connection.is_closing()
@@ -395,10 +364,7 @@ class Stream:
     def feed(self, data: bytes, at_eof: bool) -> None:
         """Buffer a part of the request's body."""
         self.at_eof = at_eof
-        self._is_overrun |= len(self.unread) > _MAX_UNREAD_BYTES
-        if not self._is_overrun:
-            self.connection.account.charge(len(data))
-            self.unread += data
+        self.request.append(data)
         _wake(self._data_waiter)
 
     def mark_closed(self) -> None:
@@ -426,8 +392,8 @@ class Stream:
     def release(self) -> None:
         """Free the stream's memory, and reset it unless both sides have ended it."""
         self.task = None
-        self.connection.account.charge(-CALL_BYTES - len(self.unread))
-        self.unread.clear()
+        self.connection.account.charge(-CALL_BYTES)
+        self.request.close()
         self._server.send_queue.pop(self, None)
         if self._is_open():
             # After a complete response, this only asks the client to stop sending (RFC 9113 §8.1).

@@ -21,9 +21,9 @@ from dkv.etcd.errors import (
 )
 from dkv.etcd.proto.methods import METHODS, Method
 from dkv.etcd.proto.reflection import estimate_message_bytes
-from dkv.etcd.transport.admission import WriteAdmission, is_large_write
 from dkv.etcd.transport.connection import Connection
 from dkv.etcd.transport.json_codec import dump, from_json, write_json
+from dkv.etcd.transport.request_buffer import RequestBuffer
 from dkv.etcd.transport.response_body import ResponseBody
 
 METHODS_BY_PATH = {path: method for method in METHODS.values() for path in method.json_paths}
@@ -49,41 +49,36 @@ class JsonExchange(ABC):
     Args:
         method: The method that is called.
         connection: The client's connection.
-        content_length: The announced size of the body in bytes, or 0 if it is unknown.
+        request: Where the body arrives.
     """
 
-    def __init__(self, method: Method, connection: Connection, content_length: int) -> None:
+    def __init__(self, method: Method, connection: Connection, request: RequestBuffer) -> None:
         self._method = method
         self._connection = connection
+        self._buffer = request
         self._messages: list[Message] | None = None  # In reverse order.
         self._charged_bytes = 0
-        self._content_length = content_length
-        self._admission = WriteAdmission()
         self.is_request_invalid = False
 
     @abstractmethod
-    async def _read_into(self, body: bytearray, max_bytes: int) -> None:
-        """Read the whole request body. Raises `EtcdError` if it is too large or malformed."""
-
-    @abstractmethod
-    def _pause_reading(self) -> None:
-        """Leave the rest of the body with the client until `_read_into` is called."""
+    async def _fill_buffer(self, max_bytes: int) -> None:
+        """Wait for the whole body. Raises `EtcdError` if it is too large, malformed or refused."""
 
     @abstractmethod
     async def send(self, body: ResponseBody) -> None:
         """Send an encoded response."""
 
-    async def receive(self, max_bytes: int) -> Message | None:
+    async def receive(self, max_bytes: int, account: ResourceAccount) -> Message | None:
         """Return the next request, or None after the last. Raises `EtcdError` if it is invalid."""
         if self._messages is None:
             # JSON with base64 is larger than the equivalent protobuf.
-            self._messages = await self._read_messages(max_bytes * 3 // 2)
+            self._messages = await self._read_messages(max_bytes * 3 // 2, account)
             # Charge only the messages that stay queued here. The last element is returned now, and
             # the dispatcher charges for it.
             self._charge(sum(map(estimate_message_bytes, self._messages[:-1])))
         if self._messages:
             return self._messages.pop()
-        self._release()
+        self.close()
         return None if self._method.streams_requests else self._method.request()
 
     async def encode(self, response: Message, account: ResourceAccount) -> ResponseBody:
@@ -99,11 +94,6 @@ class JsonExchange(ABC):
         return body
 
     def close(self) -> None:
-        """Release all memory."""
-        self._release()
-        self._admission.close()
-
-    def _release(self) -> None:
         """Discard the requests that have not been received."""
         if self._messages:
             self._messages.clear()
@@ -113,25 +103,15 @@ class JsonExchange(ABC):
         self._charged_bytes += size
         self._connection.account.charge(size)
 
-    async def _read_messages(self, max_bytes: int) -> list[Message]:
-        text = bytearray()
-        size = self._content_length
+    async def _read_messages(self, max_bytes: int, account: ResourceAccount) -> list[Message]:
+        buffer = self._buffer
         try:
-            if is_large_write(self._method, size) and size <= max_bytes:
-                self._pause_reading()
-                async with self._admission.receiving(self._connection, size):
-                    await self._read_into(text, max_bytes)
-            else:
-                await self._read_into(text, max_bytes)
+            await self._fill_buffer(max_bytes)
+            text = await buffer.take(0, len(buffer.data), self._method, account)
             return from_json(self._method.request, text)[::-1]
         except EtcdError:
             self.is_request_invalid = True
             raise
-        finally:
-            # Free the buffer explicitly. aiohttp keeps exceptions, and their tracebacks would keep
-            # this function's local variables alive.
-            text.clear()
-            self._release()
 
 
 def http_status(error: EtcdError) -> HTTPStatus:

@@ -19,9 +19,11 @@ from dkv.etcd.errors import (
     EtcdError,
     message_too_large,
 )
+from dkv.etcd.memory import MemoryAccount
 from dkv.etcd.proto.methods import Method
 from dkv.etcd.transport.connection import CALL_BYTES, IO_CHUNK_BYTES, Connection
 from dkv.etcd.transport.json_calls import METHODS_BY_PATH, JsonExchange, encode_error, http_status
+from dkv.etcd.transport.request_buffer import RequestBuffer
 from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import ETCD_MAX_HEADER_BYTES
 
@@ -86,7 +88,8 @@ class JsonGateway:
     async def _serve_call(
         self, method: Method, request: web.BaseRequest, connection: Connection, body: "_RequestBody"
     ) -> web.StreamResponse:
-        exchange = _Exchange(method, connection, request, body)
+        buffer = RequestBuffer(connection)
+        exchange = _Exchange(method, connection, request, body, buffer)
         metadata = None
         try:
             metadata = parse_metadata(connection, method, request.headers)
@@ -102,6 +105,7 @@ class JsonGateway:
             content = encode_error(error, is_stream)
         finally:
             exchange.close()
+            buffer.close()
         if is_stream:
             if not exchange.response.prepared:
                 exchange.response.set_status(status)
@@ -118,39 +122,49 @@ class _Exchange(JsonExchange):
     """Receives and sends the messages of one HTTP request, as a `dispatcher.Exchange`."""
 
     def __init__(
-        self, method: Method, connection: Connection, request: web.BaseRequest, body: "_RequestBody"
+        self,
+        method: Method,
+        connection: Connection,
+        request: web.BaseRequest,
+        body: "_RequestBody",
+        buffer: RequestBuffer,
     ) -> None:
-        super().__init__(method, connection, request.content_length or 0)
+        super().__init__(method, connection, buffer)
         # aiohttp keeps the last response until the connection's next request. A `web.Response`
         # would hold its body in memory all that time, but a `StreamResponse` does not.
         self.response = web.StreamResponse(headers=_JSON_HEADERS)
         self._request = request
         self._body = body
 
-    def _pause_reading(self) -> None:
-        pass  # aiohttp stops reading when its small buffer is full.
-
-    async def _read_into(self, body: bytearray, max_bytes: int) -> None:
+    async def _fill_buffer(self, max_bytes: int) -> None:
+        buffer = self._buffer
         self._body.invite()
-        while chunk := await self._body.read_chunk():
-            size = self._request.content_length or len(body) + len(chunk)
+        while not self._request.content.at_eof():
+            chunk = await buffer.wait_for_client(self._body.read_chunk())
+            size = self._request.content_length or len(buffer.data) + len(chunk)
             if size > max_bytes:
                 raise message_too_large(size, max_bytes)
-            self._charge(len(chunk))
-            body += chunk
+            buffer.append(chunk)
+            buffer.check()
 
     async def send(self, body: ResponseBody) -> None:
-        # No timeout is needed here. If the client stops reading, the whole connection stalls, and
-        # the connection's own timeout closes it.
         if self._method.streams_responses:
             line = b"".join(body.chunks())  # Clients parse each HTTP chunk as one document.
             # Charge the joined line instead of the response from which it was built.
             body.account.resize_response(len(line))
-            await self.write(line)
+            await self._send_chunk(line, body.account)
         else:
             self.response.content_length = body.size
             for chunk in body.chunks():
-                await self.write(chunk)
+                await self._send_chunk(chunk, body.account)
+
+    async def _send_chunk(self, chunk: bytes | memoryview, account: MemoryAccount) -> None:
+        account.begin_client_wait()
+        try:
+            await self.write(chunk)
+        finally:
+            account.end_client_wait()
+        account.record_transfer(len(chunk))
 
     async def write(self, data: bytes | memoryview) -> None:
         if not self.response.prepared:

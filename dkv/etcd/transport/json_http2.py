@@ -76,7 +76,7 @@ async def _serve_call(dispatcher: Dispatcher, stream: Stream, method: Method) ->
 
 
 async def _finish_with(stream: Stream, headers: Headers, content: bytes) -> None:
-    """Send content that belongs to no call, within the same memory limit and stall timeout."""
+    """Send content that belongs to no call, within the same memory limit."""
     stream.headers.clear()
     account = ResourceAccount(stream.connection.account.budget, lambda _reason: stream.cancel())
     try:
@@ -105,27 +105,16 @@ def _headers(status: int, content_type: str) -> Headers:
 
 class _Exchange(JsonExchange):
     def __init__(self, method: Method, stream: Stream) -> None:
-        # libnghttp2 has checked the number, but allows more leading zeros than `int` does.
-        length = stream.headers.get("content-length", "").lstrip("0")
-        super().__init__(method, stream.connection, int(length or 0))
+        super().__init__(method, stream.connection, stream.request)
         self.is_sending = False  # Stays set if sending is interrupted.
         self._stream = stream
-        self._is_paused = False
         self._awaits_continue = stream.headers.get("expect", "").lower() == "100-continue"
 
-    def _pause_reading(self) -> None:
-        self._is_paused = True
-        self._stream.pause_reading()
-
-    async def _read_into(self, body: bytearray, max_bytes: int) -> None:
-        stream = self._stream
-        if self._is_paused:
-            stream.resume_reading()
+    async def _fill_buffer(self, max_bytes: int) -> None:
         if self._awaits_continue:
-            stream.send_continue()
-        if await stream.wait_for(max_bytes + 1):
-            raise message_too_large(len(stream.unread), max_bytes)
-        body += stream.take(0, len(stream.unread))
+            self._stream.send_continue()
+        if await self._stream.wait_for(max_bytes + 1):
+            raise message_too_large(len(self._buffer.data), max_bytes)
 
     async def send(self, body: ResponseBody) -> None:
         self.is_sending = True

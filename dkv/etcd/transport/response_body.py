@@ -55,7 +55,7 @@ class ResponseBody:
         self._deferred_count = 0
         self._size_at_last_yield = 0
         self._buffered_bytes = 0
-        account.budget.memory.begin_sending(account)
+        account.pool.begin_sending(account)
 
     def append(self, piece: bytes) -> None:
         """Append encoded bytes."""

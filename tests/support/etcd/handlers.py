@@ -73,7 +73,7 @@ class FakeExchange:
         self.is_read = False  # Whether the request has been received.
         self.responses = asyncio.Queue[Message]()
 
-    async def receive(self, max_bytes: int) -> Message:
+    async def receive(self, max_bytes: int, account: ResourceAccount) -> Message:
         self.is_read = True
         return self.request
 

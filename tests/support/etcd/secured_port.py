@@ -9,7 +9,7 @@ from unittest.mock import patch
 from google.protobuf.message import Message
 
 from dkv.client import AsyncClient
-from dkv.etcd.budgets import Budgets
+from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.dispatcher import CallMetadata, Dispatcher
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto.methods import METHODS
@@ -38,10 +38,10 @@ def connect(common_name: str = "", budgets: Budgets | None = None) -> Connection
 
 
 class _SingleRequest(FakeExchange):
-    async def receive(self, max_bytes: int) -> Message:
+    async def receive(self, max_bytes: int, account: ResourceAccount) -> Message:
         if self.is_read:
             await asyncio.Future()
-        return await super().receive(max_bytes)
+        return await super().receive(max_bytes, account)
 
 
 class SecuredPort:

@@ -260,9 +260,8 @@ def test_stream_with_too_many_queued_requests_fails(node: Cluster) -> None:
         count = (2 * MAX_REQUEST_BYTES + 2 * MIB) // len(data)
         assert not flood(connection, frame(raw.DATA, 0, 1, data), count)
         connection.sendall(raw.OPEN_WINDOWS)
-        assert (
-            next(raw.read_trailers(connection))["grpc-message"] == "etcdserver: too many requests"
-        )
+        trailer = next(raw.read_trailers(connection))
+    assert (trailer["grpc-status"], "too many requests" in trailer["grpc-message"]) == ("14", True)
 
 
 def test_client_that_does_not_read_gets_backpressure(node: Cluster) -> None:
@@ -327,11 +326,10 @@ def test_json_stream_does_not_retain_served_requests(fresh_node: Cluster) -> Non
         assert memory.peak_growth_mib < 16
 
 
-def test_partial_reads_use_bounded_memory_and_block_no_client(node: Cluster) -> None:
+def test_partial_requests_use_bounded_memory_and_block_no_client(node: Cluster) -> None:
     memory = MemoryMonitor(node.etcd.pid())
-    # These are reads, because large writes queue for memory instead of being buffered.
-    partial_grpc = PREFACE + raw.call(1, RANGE_HEADERS, (2 * MIB).to_bytes(5) + bytes(MIB), 0)
-    partial_json = b"POST /v3/kv/range HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
+    partial_grpc = PREFACE + raw.call(1, PUT_HEADERS, (2 * MIB).to_bytes(5) + bytes(MIB), 0)
+    partial_json = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
     with ExitStack() as stack, node.etcd.json() as bystander:
         assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
         # Send twice as much as the port will buffer.
@@ -343,33 +341,9 @@ def test_partial_reads_use_bounded_memory_and_block_no_client(node: Cluster) -> 
         largest = {"key": "bGFyZ2U=", "value": "A" * 1_360_000}
         assert bystander("/v3/kv/put", largest)[0] == 200
     assert memory.peak_growth_mib < 1.4 * ETCD_MIN_MEMORY_BYTES / MIB
-    # Hundreds of connections were closed, but the log message is rate-limited.
-    wait_until(lambda: "closed a connection" in node.read_log("n1"), "a warning is logged")
-    assert node.read_log("n1").count("closed a connection") < 30
-
-
-def test_partial_writes_use_bounded_memory_and_delay_only_large_writes(node: Cluster) -> None:
-    memory = MemoryMonitor(node.etcd.pid())
-    partial = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n" + bytes(MIB)
-    with node.etcd.json() as bystander:
-        with ExitStack() as stack:
-            for _ in range(2 * ETCD_MIN_MEMORY_BYTES // MIB):
-                connection = stack.enter_context(raw.connect(node.etcd.address(), b""))
-                connection.send(partial)  # Only as much as the socket accepts.
-                assert bystander("/v3/kv/put", {"key": "c21hbGw="})[0] == 200
-        assert bystander("/v3/kv/put", {"key": "bGFyZ2U=", "value": "A" * 1_360_000})[0] == 200
-    assert memory.peak_growth_mib < 1.4 * ETCD_MIN_MEMORY_BYTES / MIB
-
-
-@pytest.mark.nightly
-def test_unread_stream_times_out(fresh_node: Cluster) -> None:
-    create = raw.encode_request("Watch.Watch", {"create_request": {"key": b"k"}})
-    opening = PREFACE + raw.ZERO_STREAM_WINDOW + raw.call(1, WATCH_HEADERS, create, 0)
-    with raw.connect(fresh_node.etcd.address(), opening) as connection:
-        fresh_node.wait_for_log("n1", "the client has not read")
-        connection.sendall(raw.OPEN_WINDOWS)
-        trailer = next(raw.read_trailers(connection))
-    assert trailer["grpc-status"] == "14"
+    # A hundred requests were refused, but the log message is rate-limited.
+    wait_until(lambda: "refused a request" in node.read_log("n1"), "a warning is logged")
+    assert node.read_log("n1").count("refused a request") < 30
 
 
 def test_abandoned_requests_to_slow_node_are_limited(fresh_node: Cluster) -> None:
@@ -404,7 +378,7 @@ def test_abandoned_requests_to_slow_node_are_limited(fresh_node: Cluster) -> Non
         assert any(abandon_request() == "8" for _ in range(10))  # RESOURCE_EXHAUSTED
         fresh_node.resume("n1")
         fresh_node.wait_serving()
-        assert any(send(raw.call(stream, RANGE_HEADERS, RANGE_BODY)) == "0" for stream in streams)
+        assert any(send(raw.call(stream, block, body)) == "0" for stream in streams)
 
 
 @pytest.mark.parametrize(

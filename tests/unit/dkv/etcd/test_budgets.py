@@ -2,16 +2,16 @@
 
 A `Budget` tracks the resources of one user, and `Budgets` those of the whole port. An account holds
 the memory of one call or connection, and is closed when it is evicted. Lease renewals are urgent:
-they run first and are evicted last. A call is stalled while its client does not read the response.
+they run first and are evicted last.
+`test_memory_rule.py` covers slow clients.
 """
 
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import Context
 from random import Random
-from time import monotonic
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -19,7 +19,7 @@ from dkv.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv.etcd.errors import EtcdError
 from dkv.etcd.scheduler import SLICE_S, TASK_OWNER, FairLoop
 from dkv.etcd.transport.connection import CALL_BYTES, Connection, Connections
-from dkv.limits import ETCD_MAX_MEMORY_WAIT_S, ETCD_SMALL_RESPONSE_BYTES, ETCD_STALL_S, MIB
+from dkv.limits import MIB
 from tests.support.etcd.handlers import make_connections
 
 
@@ -48,16 +48,28 @@ def are_closed(*accounts: ResourceAccount) -> list[bool]:
 
 
 @with_budgets
-async def test_stalled_calls_are_evicted_first_and_renewals_last(budgets: Budgets) -> None:
-    renewals, large, stalled = (
+async def test_lagging_calls_are_evicted_first_and_renewals_last(budgets: Budgets) -> None:
+    renewals, large, lagging = (
         open_account(budgets.for_user("web"), size) for size in (500, 300, 200)
     )
     renewals.is_urgent = True
-    stalled.waiting_since_s = monotonic() - 5
+    budgets.memory.clock = Mock(return_value=0)
+    lagging.begin_client_wait()
+    budgets.memory.clock.return_value = 1
     renewals.charge(1)
-    assert are_closed(renewals, large, stalled) == [False, False, True]
+    assert are_closed(renewals, large, lagging) == [False, False, True]
     renewals.charge(300)
     assert are_closed(renewals, large) == [False, True]
+
+
+def test_open_streams_cannot_keep_out_every_large_request() -> None:
+    budget = Budgets().for_user("web")
+    streams = open_account(budget, budget.memory.limit_bytes - MIB)
+    older, newer = ResourceAccount(budget), ResourceAccount(budget)
+    older.is_request = newer.is_request = True
+    older.charge(MIB // 2)
+    newer.charge(MIB)
+    assert are_closed(streams, older, newer) == [True, False, True]
 
 
 @with_budgets
@@ -71,20 +83,6 @@ async def test_unauthenticated_clients_evict_only_older_unauthenticated_clients(
     login.move_to(budgets.for_user("root"))
     assert budgets.memory.used_bytes == 1_000
     assert budgets.unauthenticated.memory.used_bytes <= 400
-
-
-@with_budgets
-async def test_only_stalled_clients_time_out(budgets: Budgets) -> None:
-    reasons: list[str] = []
-    budget = budgets.for_user("web")
-    stalled, resumed, exempt = (ResourceAccount(budget, reasons.append) for _ in range(3))
-    stalled.begin_stall()
-    resumed.begin_stall()
-    resumed.end_stall()
-    exempt.begin_stall(is_exempt=lambda: True)
-    budgets.memory.evict_stalled(monotonic() + ETCD_STALL_S + 1)
-    assert are_closed(stalled, resumed, exempt) == [True, False, False]
-    assert reasons == [f"the client has not read any responses for {ETCD_STALL_S}s"]
 
 
 async def yield_to_others(times: int) -> None:
@@ -129,20 +127,18 @@ async def test_reads_that_fit_all_finish_within_the_limit(budgets: Budgets) -> N
 
 
 @with_budgets
-async def test_slow_client_blocks_only_large_reads_and_not_forever(budgets: Budgets) -> None:
+async def test_write_that_is_evicted_while_it_waits_blocks_no_other(budgets: Budgets) -> None:
     memory = budgets.memory
-    memory.limit_bytes = 16 * MIB
-    slow, large, small = (open_account(budgets.for_user("web"), size) for size in (13 * MIB, 0, 0))
-    memory.begin_sending(slow)
-    reservation = asyncio.create_task(memory.reserve(large, MIB))
+    running, evicted, last = (ResourceAccount(budgets.for_user("web")) for _ in range(3))
+    await memory.start_write(running, MIB)
+    waiters = [asyncio.create_task(memory.start_write(call, MIB)) for call in (evicted, last)]
     await yield_to_others(3)
-    memory.evict_stalled(monotonic())
-    assert not reservation.done()
-    assert not slow.is_closed
-    assert not memory.would_wait(small, ETCD_SMALL_RESPONSE_BYTES)
-    memory.evict_stalled(monotonic() + ETCD_MAX_MEMORY_WAIT_S + 1)
-    assert slow.is_closed
-    await reservation
+    evicted.evict("")
+    running.close()
+    await waiters[0]  # Its cancellation has not arrived yet.
+    evicted.close()
+    await yield_to_others(9)
+    assert waiters[1].done()
 
 
 @with_budgets
@@ -229,20 +225,3 @@ def test_connection_that_fills_the_pool_with_calls_is_evicted_before_idle_ones()
     busy.calls = budget.memory.limit_bytes // CALL_BYTES
     busy.charge(busy.calls * CALL_BYTES)
     assert (idle.is_closed, busy.is_closed) == (False, True)
-
-
-@pytest.mark.parametrize("is_sending", [False, True])
-def test_watches_wait_for_a_response_but_not_for_open_calls(is_sending: bool) -> None:
-    budget = Budgets().for_user("app")
-    memory = budget.memory
-    watcher, busy = ResourceAccount(budget), ResourceAccount(budget)
-    watcher.charge(1_000)
-    memory.make_room_for_events(now_s=0)
-    busy.charge(memory.limit_bytes * 9 // 10)
-    if is_sending:
-        memory.begin_sending(busy)
-    memory.make_room_for_events(now_s=1)
-    assert not busy.is_closed
-    memory.make_room_for_events(now_s=3)
-    assert busy.is_closed == memory.has_room_for_events() == (not is_sending)
-    assert not watcher.is_closed

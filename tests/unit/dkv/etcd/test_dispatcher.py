@@ -7,6 +7,8 @@ port's client of the node.
 
 import asyncio
 import weakref
+from collections.abc import Awaitable
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -15,7 +17,7 @@ from msgspec.structs import replace
 
 from dkv.etcd.budgets import ResourceAccount
 from dkv.etcd.dispatcher import CallMetadata, Dispatcher
-from dkv.etcd.errors import UNAVAILABLE
+from dkv.etcd.errors import OUT_OF_RANGE, RESOURCE_EXHAUSTED, UNAVAILABLE
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.services.registry import unsupported_method_error
@@ -147,3 +149,26 @@ async def test_public_calls_do_not_protect_their_connection_from_eviction(
 def test_unsupported_method_is_named_with_an_alternative() -> None:
     error = unsupported_method_error("KV.Unknown")
     assert "not supported by dkv: KV.Unknown; see `dkvctl --help`" in str(error)
+
+
+@with_port
+async def test_only_unanswered_requests_count_as_abandoned(port: PortFixture) -> None:
+    dispatcher = Dispatcher(port.node)
+    metadata = CallMetadata(make_connections(dispatcher.budgets).open(), "", "", 0.01, False)
+
+    def read(key: bytes, **fields: Any) -> Awaitable[None]:
+        request = pb.RangeRequest(key=key, serializable=True, **fields)
+        return dispatcher.serve(METHODS["KV.Range"], metadata, FakeExchange(request))
+
+    large = {"range_end": b"l" * 10_000}
+    with patch("dkv.etcd.dispatcher.ETCD_MAX_ABANDONED_BYTES", 10_000):
+        port.cluster.disconnect(port.node.kv)
+        await expect_error(read(b"k", **large))
+        port.cluster.reconnect(port.node.kv)
+        metadata.timeout = None
+        assert (await expect_error(read(b"k", **large))).code == RESOURCE_EXHAUSTED
+        await read(b"small")
+
+        port.node.abandoned_bytes = 0
+        for _ in range(2):
+            assert (await expect_error(read(b"k", revision=99, **large))).code == OUT_OF_RANGE

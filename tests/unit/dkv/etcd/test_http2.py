@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from random import Random
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
 import pytest
 from h2 import events
@@ -15,11 +15,9 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.settings import SettingCodes
 
-from dkv.etcd.auth.authenticator import Authenticator
 from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.transport.connection import Connections
-from dkv.etcd.transport.grpc_server import serve_grpc
 from dkv.etcd.transport.http2 import Http2Server, Stream
 from dkv.etcd.transport.json_http2 import serve_json
 from dkv.etcd.transport.response_body import ResponseBody
@@ -51,25 +49,13 @@ class Client:
         path: str = "/",
         body: bytes | None = b"",
         authority: str = "h",
-        content_length: int = 0,
     ) -> int:
         stream_id = self.h2.get_next_available_stream_id()
         headers = {":method": method, ":path": path, ":scheme": "http", ":authority": authority}
-        if path.startswith("/etcdserverpb."):
-            headers["content-type"] = "application/grpc"
-        if content_length:
-            headers["content-length"] = str(content_length)
         self.h2.send_headers(stream_id, list(headers.items()))
         if body is not None:
             self.h2.send_data(stream_id, body, end_stream=True)
         return stream_id
-
-    def upload(self, stream_id: int, data: bytes) -> bytes:
-        """Send as much as flow control permits, and return the rest."""
-        while size := min(len(data), self.h2.local_flow_control_window(stream_id), 16 * KIB):
-            self.h2.send_data(stream_id, data[:size], end_stream=size == len(data))
-            data = data[size:]
-        return data
 
     def flush(self) -> None:
         self.server.data_received(self.h2.data_to_send())
@@ -310,7 +296,8 @@ async def test_unread_json_responses_are_reset_and_released(port: PortFixture) -
     client.request("POST", "/v3/kv/range", b"malformed")
     client.request("POST", "/v3/kv/range", b'{"key": "aw=="}')
     await client.wait_for(events.DataReceived, 3)
-    budgets.unauthenticated.memory.evict_stalled(float("inf"))
+    for account in list(budgets.unauthenticated.memory.client_waits):
+        account.evict("")
     resets = await client.wait_for(events.StreamReset, 3)
     assert {reset.error_code for reset in resets} == {ErrorCodes.INTERNAL_ERROR}
     assert budgets.memory.used_bytes + budgets.unauthenticated.memory.used_bytes == 0
@@ -336,52 +323,3 @@ async def test_response_to_head_has_no_body(port: PortFixture) -> None:
     [response] = await client.wait_for(events.ResponseReceived)
     assert dict(response.headers)[b":status"] == b"200"
     assert response.stream_ended
-
-
-@patch.object(Authenticator, "allows_anonymous", True)
-@with_port
-async def test_large_write_stays_with_its_client_until_there_is_memory(port: PortFixture) -> None:
-    def start_put(size: int) -> tuple[int, bytes]:
-        stream_id = client.request("POST", "/etcdserverpb.KV/Put", body=None)
-        request = raw.encode_request("KV.Put", {"key": b"k", "value": bytes(size)})
-        client.h2.send_data(stream_id, request[:KIB])
-        return stream_id, request[KIB:]
-
-    dispatcher = Dispatcher(port.node)
-    memory = dispatcher.budgets.memory
-    client = Client(dispatcher.budgets, partial(serve_grpc, dispatcher))
-    release = await memory.large_writes.acquire(memory.limit_bytes)
-    large, rest = start_put(100 * KIB)
-    for count in range(1, 4):  # Small writes on the same connection do not wait.
-        start_put(1)
-        await client.wait_for(events.TrailersReceived, count)
-        rest = client.upload(large, rest)
-    assert rest
-    release()
-    await async_wait_until(lambda: client.h2.local_flow_control_window(large), "the window opens")
-    client.upload(large, rest)
-    trailers = await client.wait_for(events.TrailersReceived, 4)
-    assert trailers[-1].headers == [(b"grpc-status", b"0")]
-    await memory.large_writes.acquire(memory.limit_bytes)  # The write has released its memory.
-
-
-@patch.object(Authenticator, "allows_anonymous", True)
-@with_port
-async def test_large_json_write_waits_for_memory(port: PortFixture) -> None:
-    dispatcher = Dispatcher(port.node)
-    memory = dispatcher.budgets.memory
-    client = Client(dispatcher.budgets, partial(serve_json, dispatcher))
-    release = await memory.large_writes.acquire(memory.limit_bytes)
-    body = b'{"key": "aw==", "value": "%s"}' % (b"A" * 100 * KIB)
-    large = client.request("POST", "/v3/kv/put", body=None, content_length=len(body))
-    for count in range(1, 4):
-        client.request("POST", "/v3/kv/put", b'{"key": "aw=="}')
-        await client.wait_for(events.StreamEnded, count)
-        body = client.upload(large, body)
-    assert body
-    release()
-    await async_wait_until(lambda: client.h2.local_flow_control_window(large), "the window opens")
-    client.upload(large, body)
-    responses = await client.wait_for(events.ResponseReceived, 4)
-    assert dict(responses[-1].headers)[b":status"] == b"200"
-    await memory.large_writes.acquire(memory.limit_bytes)  # The write has released its memory.

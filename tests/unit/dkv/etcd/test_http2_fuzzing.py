@@ -2,13 +2,14 @@
 
 import asyncio
 from collections import Counter
-from contextlib import closing
+from contextlib import closing, suppress
 from random import Random
 from unittest.mock import Mock
 
 import pytest
 
 from dkv.etcd.budgets import Budgets, ResourceAccount
+from dkv.etcd.errors import EtcdError
 from dkv.etcd.transport.connection import Connections
 from dkv.etcd.transport.http2 import Http2Server, Stream
 from dkv.etcd.transport.response_body import ResponseBody
@@ -53,7 +54,8 @@ class FuzzedConnection:
             if self._connection.is_closing():
                 break
             if random.random() < 0.05:
-                self._budgets.unauthenticated.memory.evict_stalled(float("inf"))
+                for account in list(self._budgets.unauthenticated.memory.client_waits):
+                    account.evict("")
         self._outcomes["closed" if self._connection.is_closing() else "open"] += 1
         self._connection.abort()
         await asyncio.sleep(0)
@@ -91,7 +93,8 @@ class FuzzedConnection:
         self._tasks.append(asyncio.current_task())
         if random.random() < 0.1:
             stream.send_continue()
-        await stream.wait_for(random.choice((0, 0, 5)))
+        with suppress(EtcdError):
+            await stream.wait_for(random.choice((0, 0, 5)))
         budget = stream.connection.account.budget
         with closing(ResourceAccount(budget, lambda _reason: stream.cancel())) as account:
             for _ in range(random.randrange(3)):

@@ -6,15 +6,18 @@ that bypasses the port.
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing
 from threading import Event
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
 from dkv.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services import maintenance, snapshot
+from dkv.limits import ETCD_MAX_LAG_S
 from tests.support.etcd.handlers import DENIED, PortFixture, expect_error, with_port
+from tests.support.waiting import async_wait_until
 
 
 @with_port
@@ -72,8 +75,27 @@ async def test_snapshot_file_is_closed_despite_cancellation(port: PortFixture) -
     loop.set_default_executor(ThreadPoolExecutor(1))
     may_continue = Event()
     with pytest.raises(TimeoutError):  # noqa: PT012
-        async with asyncio.timeout(None) as timeout, snapshot._Spool(port.node).open() as file:
+        spool = snapshot._Spool(port.node)
+        async with asyncio.timeout(None) as timeout, spool.open(port.call.account) as file:
             loop.run_in_executor(None, may_continue.wait)  # Closing has to wait for the thread.
             timeout.reschedule(0)
     may_continue.set()
     assert await asyncio.to_thread(lambda: file.closed)
+
+
+@with_port
+async def test_snapshot_waits_for_another_unless_its_client_is_slow(port: PortFixture) -> None:
+    first = port.new_call()
+    clock = first.account.pool.clock = Mock(return_value=0)
+    async with aclosing(snapshot.snapshot(first, pb.SnapshotRequest())) as responses:
+        await anext(responses)
+        first.account.begin_client_wait()
+        second = snapshot.snapshot(port.call, pb.SnapshotRequest())
+        first_blob = asyncio.ensure_future(anext(second))
+        await async_wait_until(lambda: clock.call_count > 1, "the second snapshot waits")
+        assert not first.account.is_closed
+        clock.return_value += ETCD_MAX_LAG_S + 1
+        await async_wait_until(lambda: first.account.is_closed, "the first is evicted")
+        assert not first_blob.done()
+    async with aclosing(second):
+        assert (await first_blob).blob

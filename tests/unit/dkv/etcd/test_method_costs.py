@@ -13,6 +13,7 @@ import pytest
 from google.protobuf.message import Message
 
 from dkv.etcd.auth.authenticator import Authenticator
+from dkv.etcd.budgets import ResourceAccount
 from dkv.etcd.dispatcher import CallMetadata, Dispatcher
 from dkv.etcd.errors import INTERNAL, EtcdError
 from dkv.etcd.proto.methods import METHODS
@@ -32,10 +33,10 @@ KEY_COUNT = 100
 class SingleRequest(FakeExchange):
     """A transport whose client sends one request, and keeps its stream open."""
 
-    async def receive(self, max_bytes: int) -> Message:
+    async def receive(self, max_bytes: int, account: ResourceAccount) -> Message:
         if self.is_read:
             await asyncio.Future()
-        return await super().receive(max_bytes)
+        return await super().receive(max_bytes, account)
 
 
 @pytest.mark.ci

@@ -22,6 +22,7 @@ from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.watch import _Stream
 from dkv.etcd.services.watch_feed import Feed
 from dkv.kv.revision_gaps import Gap, RevisionGaps
+from dkv.limits import ETCD_MAX_LAG_S, MIB
 from dkv.protocol import ops
 from dkv.protocol.results import WatchResult
 from dkv.testing import MemoryCluster
@@ -397,7 +398,7 @@ async def test_a_slow_reader_is_cancelled_when_its_events_are_compacted(port: Wa
 
 
 @with_watch_port
-async def test_events_wait_for_memory(port: WatchFixture) -> None:
+async def test_stalled_streams_queue_little_while_memory_is_short(port: WatchFixture) -> None:
     port.budgets.memory.limit_bytes = 120_000
     stalled = [port.stream() for _ in range(2)]
     quick = port.stream()
@@ -407,31 +408,40 @@ async def test_events_wait_for_memory(port: WatchFixture) -> None:
         await port.kv.put("k", bytes(5_000))
         assert event_revisions([await quick.read()]) == [(b"k", revision)]
     assert port.budgets.memory.used_bytes < 45_000
-    port.budgets.memory.limit_bytes = 30_000
-    await port.kv.put("k", "waits")
-    await async_wait_until(lambda: port.feed.position.revision == 12, "the feed has the event")
-    assert await quick.read_nowait() is None
-    await port.settle()
-    assert await quick.read_nowait() is None
-    for stream in stalled:
-        await stream.close()
-    assert event_revisions([await quick.read()]) == [(b"k", 12)]
 
 
-@pytest.mark.ci
 @with_watch_port
-async def test_stream_without_memory_eventually_fails(port: WatchFixture) -> None:
+async def test_events_do_not_wait_for_memory_that_idle_streams_hold(port: WatchFixture) -> None:
+    streams = [port.stream() for _ in range(2)]
+    for stream in streams:
+        await stream.create(b"k")
+    idle = ResourceAccount(port.budgets.for_user("other"))
+    idle.charge(port.budgets.memory.limit_bytes - MIB)
+    await port.kv.put("k", "v")
+    for stream in streams:
+        assert event_revisions([await stream.read()]) == [(b"k", 2)]
+    assert not idle.is_closed
+    idle.close()
+
+
+@with_watch_port
+async def test_events_evict_a_client_once_it_is_slow(port: WatchFixture) -> None:
+    memory = port.budgets.memory
+    memory.clock = Mock(return_value=0)
     stream = port.stream()
     await stream.create(b"k")
-    other = ResourceAccount(port.budgets.for_user("other"))
-    other.charge(port.budgets.memory.limit_bytes - 10_000)
+    stalled = ResourceAccount(port.budgets.for_user("other"))
+    stalled.charge(memory.limit_bytes - MIB)
+    memory.begin_sending(stalled)
+    stalled.begin_client_wait()
     await port.kv.put("k", "v")
-    with (
-        patch("dkv.etcd.services.watch.ETCD_STALL_S", 0),
-        pytest.raises(EtcdError, match="--etcd-memory-max; restart the watch"),
-    ):
-        await stream.read()
-    other.close()
+    await async_wait_until(lambda: port.feed.position.revision == 2, "the feed has the event")
+    for _ in range(2):
+        assert await stream.read_nowait() is None
+        await port.settle()
+    memory.clock.return_value += ETCD_MAX_LAG_S + 1
+    assert event_revisions([await stream.read()]) == [(b"k", 2)]
+    assert stalled.is_closed
 
 
 @patch("dkv.etcd.services.watch_feed.perf_counter", count(step=0.06).__next__)

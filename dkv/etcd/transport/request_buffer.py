@@ -1,0 +1,107 @@
+"""The buffer in which a request's body arrives.
+
+Bodies are always accepted. Leaving one with its client would fill the buffers of a proxy, which
+then could not deliver the other requests of that connection either.
+"""
+
+import asyncio
+from collections.abc import Awaitable
+from typing import TypeVar
+
+from dkv.etcd.errors import too_many_requests
+from dkv.etcd.logging_config import throttled_logger
+from dkv.etcd.memory import MemoryAccount
+from dkv.etcd.proto.methods import Method
+from dkv.etcd.transport.connection import Connection
+from dkv.limits import ETCD_SMALL_MESSAGE_BYTES, MAX_REQUEST_BYTES
+
+T = TypeVar("T")
+
+_WRITE_METHODS = ("KV.Put", "KV.Txn")
+_MAX_UNREAD_BYTES = 2 * MAX_REQUEST_BYTES  # A stream's handler may fall behind its client.
+
+
+class RequestBuffer:
+    """The part of a body that has arrived and has not been decoded. Call `close` when done.
+
+    It has its own account, so evicting it refuses this request and leaves the connection open.
+
+    Attributes:
+        data: The bytes. Only the methods of this class may change them.
+    """
+
+    __slots__ = ("_account", "_connection", "_wait", "data")
+
+    def __init__(self, connection: Connection) -> None:
+        self.data = bytearray()
+        self._connection = connection
+        self._account = MemoryAccount(connection.account.pool, self._refuse)
+        self._account.is_request = True
+        self._wait: asyncio.Timeout | None = None  # Expires if the request is refused.
+
+    def append(self, data: bytes) -> None:
+        """Buffer the next bytes, or discard them if the request has been refused."""
+        account = self._account
+        account.move_to_pool(self._connection.account.pool)  # The client may have logged in.
+        if len(self.data) > _MAX_UNREAD_BYTES:
+            account.evict("its stream has too many unread requests")
+        if not account.is_closed:
+            self.data += data
+            account.record_transfer(len(data))
+            account.charge(len(data))
+
+    def check(self) -> None:
+        """Raise `EtcdError` if the request has been refused."""
+        if self._account.is_closed:
+            raise too_many_requests()
+
+    async def wait_for_client(self, arrival: Awaitable[T]) -> T:
+        """Await the arrival of more bytes. Raises `EtcdError` if the request is refused."""
+        if not self.data:  # An idle stream holds nothing, so its client is not late.
+            return await arrival
+        self._account.begin_client_wait()
+        try:
+            return await self._unless_refused(arrival)
+        finally:
+            self._account.end_client_wait()
+
+    async def take(self, start: int, end: int, method: Method, account: MemoryAccount) -> bytes:
+        """Return a message, and discard all bytes before its end. A large write waits for its turn.
+
+        Args:
+            start: The offset of the message in `data`.
+            end: The offset after the message.
+            method: The method that is called.
+            account: The call's account, to which the caller must charge the decoded message.
+
+        Raises:
+            EtcdError: The request has been refused.
+        """
+        if end > ETCD_SMALL_MESSAGE_BYTES and method.name in _WRITE_METHODS:
+            await self._unless_refused(account.pool.start_write(account, end))
+        self.check()
+        message = bytes(self.data[start:end])
+        del self.data[:end]
+        self._account.charge(-end)
+        return message
+
+    def close(self) -> None:
+        """Free the buffer, and discard whatever arrives later."""
+        self._account.close()
+        self.data.clear()
+
+    async def _unless_refused(self, work: Awaitable[T]) -> T:
+        try:
+            async with asyncio.timeout(None) as self._wait:
+                return await work
+        except TimeoutError:
+            raise too_many_requests() from None
+        finally:
+            self._wait = None
+
+    def _refuse(self, reason: str) -> None:
+        host = self._connection.host or "a client"
+        throttled_logger.warning("refused a request from %s: %s", host, reason)
+        self.data.clear()
+        if self._wait is not None:
+            self._wait.reschedule(0)
