@@ -37,6 +37,7 @@ from dkv.etcd.errors import (
     too_many_requests,
 )
 from dkv.etcd.logging_config import throttled_logger
+from dkv.etcd.memory import REQUEST_COPIES
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import Method
@@ -59,8 +60,6 @@ _EVENT_STREAMS = ("Watch.Watch", "Election.Observe")
 # misleading for a write in flight, which may still be applied.
 _RANGE_METHOD = "KV.Range"
 _KEEP_ALIVE_METHOD = "Lease.LeaseKeepAlive"
-# A request is in memory as a protobuf message, as Python values, and encoded for the node.
-_REQUEST_COPIES = 3
 _MESSAGES_PER_STEP = 32  # A stream yields to other tasks after this many messages.
 _TIMED_OUT = "etcdserver: request timed out"  # Clients know that the write may have been applied.
 _STOPPED = "etcdserver: server stopped"
@@ -356,7 +355,7 @@ class Dispatcher:
         size = estimate_message_bytes(request)
         is_large = size > FLAT_MESSAGE_BYTES
         if is_large:
-            account.charge(_REQUEST_COPIES * size)
+            account.charge(REQUEST_COPIES * size)
         # A node that has a leader has answered recently, and small requests add little until then.
         may_pile_up = is_large or not self.node.has_leader
         if account.is_closed or (

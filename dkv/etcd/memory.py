@@ -5,7 +5,7 @@ implements the rule that is stated in docs/decisions/etcd-port.md, "One rule for
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from time import monotonic
 from weakref import WeakValueDictionary
@@ -25,10 +25,12 @@ _PRESSURE_FRACTION = 1 / 4
 _READS_FRACTION = 3 / 4
 _EVENTS_FRACTION = 7 / 8
 _SLOW_FRACTION = 1 / 8
-_WRITES_FRACTION = 1 / 32  # As received. A running write takes three times as much.
+_WRITES_FRACTION = 1 / 32  # As received.
 # Eviction sorts accounts, so it frees a little extra in order to run less often.
 _AFTER_EVICTION_FRACTION = 31 / 32
 
+# A running request is in memory as a protobuf message, as Python values, and encoded for the node.
+REQUEST_COPIES = 3
 _RECHECK_S = 0.25  # No event tells a waiting call that a client has become slow.
 _LONG_WAIT_S = 5
 _MAX_PROTOBUF_BYTES = 2**31 - 1
@@ -51,7 +53,7 @@ class MemoryAccount:
     Attributes:
         calls: For a connection, the number of running calls that its eviction would abort.
         response_bytes: The part of `used_bytes` that belongs to the next response.
-        transferred_bytes: How much the client has sent or read.
+        transferred_bytes: How much of the current message the client has sent or read.
         is_request: Whether it holds a request that has not started, and can still be refused.
         is_urgent: Whether the account is scheduled first and evicted last, as lease renewals are.
     """
@@ -108,6 +110,7 @@ class MemoryAccount:
     def end_response(self) -> None:
         """Release a response that has been sent or discarded."""
         self.resize_response(0)
+        self.transferred_bytes = 0
         self.pool.end_response(self)
 
     def move_to_pool(self, pool: "MemoryPool") -> None:
@@ -137,13 +140,19 @@ class MemoryAccount:
     def record_transfer(self, size: int) -> None:
         """Record that the client has sent or read `size` bytes."""
         self.transferred_bytes += size
-        if self in self.pool.client_waits:
-            self.end_client_wait()
-            self.begin_client_wait()
-        if self._lag_s:
+        if self._lag_s or self in self.pool.client_waits:
             bytes_per_s = min(max(self.used_bytes, 1) / ETCD_TRANSFER_S, ETCD_FAST_BYTES_PER_S)
-            # The cap lets a client recover quickly from a long pause.
-            self._lag_s = max(min(self._lag_s, 2 * ETCD_MAX_LAG_S) - size / bytes_per_s, 0)
+            self._catch_up(size / bytes_per_s)
+
+    def record_shared_transfer(self, size: int) -> None:
+        """Record that the client has read `size` bytes of other calls, for which this one waits."""
+        self._catch_up(size / ETCD_FAST_BYTES_PER_S)
+
+    def _catch_up(self, duration_s: float) -> None:
+        # The cap lets a client recover quickly from a long pause.
+        self._lag_s = max(min(self.lag_s(), 2 * ETCD_MAX_LAG_S) - duration_s, 0)
+        if self in self.pool.client_waits:
+            self.begin_client_wait()
 
     def silence_s(self) -> float:
         """Return how long the port has been waiting for the client without any progress."""
@@ -198,8 +207,6 @@ class _Turn:
         return self.holder is not account and bool(self.holder or self._waiter_count)
 
     async def acquire(self, account: MemoryAccount) -> None:
-        if self.holder is account:
-            return
         self._waiter_count += 1
         try:
             async with self._client_locks.setdefault(account.client, asyncio.Lock()):
@@ -221,14 +228,15 @@ class MemoryPool:
 
         reads    above 1/4 of the limit, one response is read at a time; above 3/4, it waits too
         events   above 7/8, one watch stream is served at a time, and it waits
-        writes   start while the running ones take at most 1/32
+        writes   start while the running ones take at most 1/32, and wait if they would not fit
 
     The size of a response is unknown until its last page has been read. If all calls kept reading,
     they could fill the pool with partial responses, none of which could finish. Here, waiting reads
     hold at most a quarter together, and one response may take half.
 
-    There is no deadlock. Writes wait for running writes, which wait for the node or for their turn
-    to read. Reads and events wait only for responses that are being sent to clients that keep pace.
+    Work waits for room only while earlier responses are being sent to clients that keep pace. Then
+    it proceeds, and the limit decides. Writes also wait for running writes, which wait for the node
+    or for their turn to read. So there is no deadlock, and later work cannot prolong a wait.
 
     Args:
         limit_bytes: The size of the pool.
@@ -254,7 +262,8 @@ class MemoryPool:
         self._read_turn = _Turn()
         self._event_turn = _Turn()
         self._write_turn = _Turn()
-        self._senders: set[MemoryAccount] = set()
+        self._senders: dict[MemoryAccount, float] = {}  # When each began to send.
+        self._read_turn_since_s = 0.0
         self._response_sent = asyncio.Event()
         self._running_writes: dict[MemoryAccount, int] = {}  # The size of each request.
         self._write_done = asyncio.Event()
@@ -279,7 +288,8 @@ class MemoryPool:
         """Return whether `reserve` may wait, if called now with the same arguments."""
         if not self._needs_read_turn(account, size):
             return False
-        return self._read_turn.would_wait(account) or self._must_wait(size, _READS_FRACTION)
+        is_short = self._must_wait(size, _READS_FRACTION, self.clock())
+        return is_short or self._read_turn.would_wait(account)
 
     async def reserve(self, account: MemoryAccount, size: int) -> None:
         """Wait until a response may grow by `size` bytes, and charge them.
@@ -294,8 +304,12 @@ class MemoryPool:
             raise ResponseTooLargeError(self.max_response_bytes)
         if self._needs_read_turn(account, size):
             with _explain_long_wait("a large read"):
-                await self._read_turn.acquire(account)
-                await self._wait_for_room(account, size, _READS_FRACTION)
+                if account is not self.exclusive_reader:
+                    await self._read_turn.acquire(account)
+                    self._read_turn_since_s = self.clock()
+                await self._wait_for_room(account, size, _READS_FRACTION, self._read_turn_since_s)
+                # Watches keep sending meanwhile, until they have to wait as well.
+                await self._wait_for_room(account, size, _EVENTS_FRACTION, self.clock())
         account.resize_response(account.response_bytes + size)
 
     def has_room_for_events(self, account: MemoryAccount) -> bool:
@@ -309,7 +323,7 @@ class MemoryPool:
             if not self.has_room_for_events(account):
                 with _explain_long_wait("a watch"):
                     await self._event_turn.acquire(account)
-                    await self._wait_for_room(account, 0, _EVENTS_FRACTION)
+                    await self._wait_for_room(account, 0, _EVENTS_FRACTION, self.clock())
             yield
         finally:
             self._event_turn.release(account)
@@ -323,6 +337,7 @@ class MemoryPool:
                 while running and sum(running.values(), size) > self.limit_bytes * _WRITES_FRACTION:
                     self._write_done.clear()
                     await self._write_done.wait()
+                await self._wait_for_room(account, (REQUEST_COPIES - 1) * size, 1, self.clock())
             finally:
                 self._write_turn.release(account)
         running[account] = size
@@ -331,13 +346,13 @@ class MemoryPool:
         """Record that a response is complete, so that only its client can delay its release."""
         # Waiting for a small response would make no room.
         if account.used_bytes > ETCD_SMALL_MESSAGE_BYTES and not account.is_urgent:
-            self._senders.add(account)
+            self._senders[account] = self.clock()
         self._end_turns(account)
 
     def end_response(self, account: MemoryAccount) -> None:
         """Record that a response has been sent or discarded."""
         if account in self._senders:
-            self._senders.remove(account)
+            del self._senders[account]
             self._response_sent.set()
         self._end_turns(account)
 
@@ -353,14 +368,18 @@ class MemoryPool:
         is_large = account.response_bytes + size > ETCD_SMALL_MESSAGE_BYTES
         return is_large and self.is_under_pressure(size)
 
-    def _must_wait(self, size: int, fraction: float) -> bool:
-        """Return whether memory is short, and waiting would bring some back."""
-        return not (self._fits(size, fraction) or all(map(MemoryAccount.is_slow, self._senders)))
+    def _must_wait(self, size: int, fraction: float, since_s: float) -> bool:
+        """Return whether memory is short, and a response from before `since_s` will free some."""
+        return not self._fits(size, fraction) and any(
+            start_s <= since_s and not sender.is_slow() for sender, start_s in self._senders.items()
+        )
 
-    async def _wait_for_room(self, account: MemoryAccount, size: int, fraction: float) -> None:
-        while not account.is_closed:
+    async def _wait_for_room(
+        self, account: MemoryAccount, size: int, fraction: float, since_s: float
+    ) -> None:
+        while not (account.is_closed or self._fits(size, fraction)):
             self._evict_slow(size, fraction)
-            if not self._must_wait(size, fraction):
+            if not self._must_wait(size, fraction, since_s):
                 return
             self._response_sent.clear()
             with suppress(TimeoutError):
@@ -370,42 +389,49 @@ class MemoryPool:
     # -- Making room -----------------------------------------------------------------------------
     def enforce_limit(self) -> None:
         """Evict slow clients, then the newest large requests, and then whatever holds the most."""
-        self._evict_slow(0, _AFTER_EVICTION_FRACTION)
+        self._evict_excess(self._slow_accounts(), self._SLOW)
         requests = [
             account
             for account in self.accounts
             if account.is_request and account.used_bytes > ETCD_SMALL_MESSAGE_BYTES
         ]
         # The oldest is spared, or open streams could leave so little room that none ever arrives.
-        self._evict_excess(requests[:0:-1])
+        self._evict_excess(requests[:0:-1], self._FULL)
         if not self._fits(0, _AFTER_EVICTION_FRACTION):
-            self._evict_excess(sorted(self.accounts, key=self._eviction_priority, reverse=True))
+            self._evict_excess(self._rank(self.accounts), self._FULL)
 
-    def _evict_excess(self, accounts: list[MemoryAccount]) -> None:
+    def _evict_excess(self, accounts: list[MemoryAccount], reason: str) -> None:
         for account in accounts:
             if self._fits(0, _AFTER_EVICTION_FRACTION):
                 break
             if account.used_bytes:
-                account.evict(self._FULL)
+                account.evict(reason)
 
     def _evict_slow(self, size: int, fraction: float) -> None:
         """Evict slow clients until `size` more bytes fit, or they hold only their share."""
-        if self._fits(size, fraction):
-            return
-        slow = [account for account in self.client_waits if account.is_slow()]
+        slow = self._slow_accounts()
         slow_bytes = sum(account.used_bytes for account in slow)
-        for account in sorted(slow, key=_slowness, reverse=True):
+        for account in slow:
             if self._fits(size, fraction) or slow_bytes <= self.limit_bytes * _SLOW_FRACTION:
                 break
             slow_bytes -= account.used_bytes
             account.evict(self._SLOW)
 
+    def _slow_accounts(self) -> list[MemoryAccount]:
+        return self._rank(filter(MemoryAccount.is_slow, self.client_waits))
+
+    def _rank(self, accounts: Iterable[MemoryAccount]) -> list[MemoryAccount]:
+        """Return accounts in the order of their eviction. Of equal ones, the first comes first."""
+        return sorted(accounts, key=self._eviction_priority, reverse=True)
+
     def _eviction_priority(self, account: MemoryAccount) -> tuple[bool, float]:
-        """Return a sort key. The highest is evicted first, and of equal ones the oldest."""
-        is_protected = account.is_urgent and not account.is_slow()
-        # Prefer large accounts whose client lags, and whose eviction aborts few calls.
+        """Prefer large accounts whose client is silent, and whose eviction aborts few calls."""
+        silence_s = account.silence_s()
+        is_protected = account.is_urgent and silence_s < 1
+        # Of equally slow clients, spare those that have come furthest, so that some finish.
+        size = account.used_bytes - min(account.transferred_bytes, account.used_bytes) / 2
         calls = min(account.calls, _MAX_PROTECTING_CALLS)
-        return not is_protected, account.used_bytes * (1 + 10 * account.lag_s()) / (1 + calls)
+        return not is_protected, size * max(silence_s, 1) / (1 + calls)
 
 
 class UnauthenticatedPool(MemoryPool):
@@ -417,11 +443,6 @@ class UnauthenticatedPool(MemoryPool):
         # If the largest always went first, an attacker could fill the pool with tiny connections.
         # Every real login would then be the largest account, and be evicted.
         return account.used_bytes > _LOGIN_BYTES, 0
-
-
-def _slowness(account: MemoryAccount) -> float:
-    """Rank slow clients. Those that have come furthest rank lowest, so that some of them finish."""
-    return account.used_bytes * (1 + account.silence_s()) / (1 + account.transferred_bytes)
 
 
 @contextmanager

@@ -21,6 +21,7 @@ from dkv.client import RequestError
 from dkv.errors import DkvError
 from dkv.etcd.call import Call
 from dkv.etcd.errors import INTERNAL, RESOURCE_EXHAUSTED, EtcdError
+from dkv.etcd.logging_config import throttled_logger
 from dkv.etcd.memory import MemoryAccount
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
@@ -46,8 +47,8 @@ class _Spool:
 
     def __init__(self, node: NodeView) -> None:
         self._directory = node.settings.data_dir or gettempdir()
-        self._first_waiter = asyncio.Lock()
-        self._holder: MemoryAccount | None = None
+        self._lock = asyncio.Lock()
+        self._snapshot_count = 0  # Includes those that wait.
 
     @asynccontextmanager
     async def open(self, account: MemoryAccount) -> AsyncIterator[IO[bytes]]:
@@ -61,22 +62,32 @@ class _Spool:
 
     @asynccontextmanager
     async def _turn(self, account: MemoryAccount) -> AsyncIterator[None]:
-        """Wait for earlier snapshots. As with memory, a slow client must make way."""
-        async with self._first_waiter:
-            while self._holder is not None:
-                if self._holder.is_slow():
-                    self._holder.evict("the client is too slow, and another snapshot is waiting")
-                await asyncio.sleep(_RECHECK_S)
-            self._holder = account
+        if self._snapshot_count:
+            throttled_logger.warning("a snapshot waits until an earlier one has been downloaded")
+        self._snapshot_count += 1
         try:
-            yield
+            async with self._lock:
+                monitor = asyncio.create_task(self._make_way_if_slow(account))
+                try:
+                    yield
+                finally:
+                    monitor.cancel()
         finally:
-            self._holder = None
+            self._snapshot_count -= 1
+
+    async def _make_way_if_slow(self, account: MemoryAccount) -> None:
+        """As with memory, a slow client keeps the file until something else needs the space."""
+        while not (account.is_slow() and (self._snapshot_count > 1 or not self._has_room(0))):
+            await asyncio.sleep(_RECHECK_S)
+        account.evict("the client is too slow, and the disk space of its snapshot is needed")
+
+    def _has_room(self, size: int) -> bool:
+        usage = shutil.disk_usage(self._directory)
+        return usage.free - size >= 2 * min(MAX_LOW_WATER_BYTES, usage.total // LOW_WATER_DIVISOR)
 
     def write(self, file: IO[bytes], data: bytes) -> None:
         """Write to the file, but stop well before the node would reject puts for lack of space."""
-        usage = shutil.disk_usage(self._directory)
-        if usage.free - len(data) < 2 * min(MAX_LOW_WATER_BYTES, usage.total // LOW_WATER_DIVISOR):
+        if not self._has_room(len(data)):
             raise _storage_error("not enough free space")
         file.write(data)
         file.flush()

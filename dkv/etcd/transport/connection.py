@@ -180,6 +180,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
 
     Attributes:
         account: Tracks the memory of the connection and of its HTTP protocol.
+        sender: With HTTP/1.1, the account of the response that is being sent, or None.
         certificate: The client's certificate, if TLS has verified one.
         caller: Who made the latest authenticated call (see `Authenticator`).
         login_attempts: The number of failed or pending logins on this connection.
@@ -190,6 +191,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
     def __init__(self, connections: Connections, host: str, tls: SSLContext | None) -> None:
         self.host = host
         self.account = ResourceAccount(connections.budgets.unauthenticated, self.drop)
+        self.sender: ResourceAccount | None = None
         self.certificate: dict[str, Any] | None = None
         self.caller: Caller | None = None
         self.login_attempts = 0
@@ -444,6 +446,8 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
             chunk = self._output[:_WRITE_BYTES]
             del self._output[: len(chunk)]
             self.account.record_transfer(len(chunk))
+            if self.sender is not None:
+                self.sender.record_transfer(len(chunk))
             self.account.charge(-len(chunk))
             try:
                 self._socket.write(self._tls.encrypt(chunk) if self._tls else chunk)

@@ -47,6 +47,7 @@ async def serve_grpc(dispatcher: Dispatcher, stream: Stream) -> None:
     except EtcdError as error:
         text = quote(error.message, safe=_UNESCAPED).encode()
         trailers = ((b"grpc-status", b"%d" % error.code), (b"grpc-message", text))
+    stream.request.close()
     if not stream.is_finished:
         await stream.finish(trailers if stream.has_sent_headers else response_headers + trailers)
 
@@ -76,6 +77,8 @@ class _Exchange:
             end = _PREFIX_BYTES + size
             if len(data) >= end or await stream.wait_for(end):
                 message = await stream.request.take(_PREFIX_BYTES, end, self._method, account)
+                if not self._method.streams_requests:
+                    stream.request.close()
                 return decode_request(self._method.request, message)
         if data:
             raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the request is truncated")

@@ -84,6 +84,7 @@ class Http2Server(asyncio.Protocol):
         self._streams: dict[int, Stream] = {}
         self._table_slots = _UNCHARGED_TABLE_SLOTS
         self._is_writable = True
+        self._unreported_bytes = 0  # Sent since the queued streams last heard of progress.
         self._tokens = float(_MAX_TOKENS)
         self._refilled_s = monotonic()
 
@@ -139,6 +140,13 @@ class Http2Server(asyncio.Protocol):
         """Pass data to the session. It must fit both `capacity` and the stream's window."""
         self.session.send_data(stream_id, data)
         self._tokens += _TOKENS_PER_SENT_FRAME * (1 + len(data) // _FRAME_BYTES)
+        self._unreported_bytes += len(data)
+        if self._unreported_bytes >= MIB:
+            # These streams wait for their turn on the connection, and not for their own reader.
+            for stream in self.send_queue:
+                if stream.sender is not None:
+                    stream.sender.record_shared_transfer(self._unreported_bytes)
+            self._unreported_bytes = 0
 
     def _handle_event(self, event: ngh2.Event) -> None:
         """Handle an event without using the session, whose state may be ahead of the event."""
@@ -214,6 +222,7 @@ class Stream:
             take more memory than the stream is charged for.
         request: The request's body, as far as it has arrived.
         at_eof: Whether the whole body has arrived.
+        sender: The account of the response that is being sent, or None.
         has_sent_headers: Whether the response has begun.
         is_finished: Whether the response has ended.
     """
@@ -224,6 +233,7 @@ class Stream:
         self.headers = headers
         self.request = RequestBuffer(self.connection)
         self.at_eof = False
+        self.sender: MemoryAccount | None = None
         self.has_sent_headers = False
         self.task: asyncio.Task[None] | None = None
         self.has_started = False
@@ -304,8 +314,9 @@ class Stream:
     async def _send_chunk(self, chunk: memoryview, account: MemoryAccount) -> None:
         unsent_bytes = len(chunk)
         self._unsent_data = chunk
-        self.send_some()
+        self.sender = account
         try:
+            self.send_some()
             while True:
                 remaining_bytes = len(self._unsent_data or b"")
                 account.record_transfer(unsent_bytes - remaining_bytes)
@@ -315,7 +326,7 @@ class Stream:
                 account.begin_client_wait()
                 await self._wait_for_progress()
         finally:
-            self._unsent_data = None
+            self._unsent_data = self.sender = None
             account.end_client_wait()
 
     async def _wait_for_progress(self) -> None:

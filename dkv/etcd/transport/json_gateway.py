@@ -12,6 +12,7 @@ from typing import cast
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
 
+from dkv.etcd.budgets import ResourceAccount
 from dkv.etcd.dispatcher import Dispatcher, is_browser_request, parse_metadata
 from dkv.etcd.endpoints import HttpEndpoints
 from dkv.etcd.errors import (
@@ -19,7 +20,6 @@ from dkv.etcd.errors import (
     EtcdError,
     message_too_large,
 )
-from dkv.etcd.memory import MemoryAccount
 from dkv.etcd.proto.methods import Method
 from dkv.etcd.transport.connection import CALL_BYTES, IO_CHUNK_BYTES, Connection
 from dkv.etcd.transport.json_calls import METHODS_BY_PATH, JsonExchange, encode_error, http_status
@@ -158,13 +158,14 @@ class _Exchange(JsonExchange):
             for chunk in body.chunks():
                 await self._send_chunk(chunk, body.account)
 
-    async def _send_chunk(self, chunk: bytes | memoryview, account: MemoryAccount) -> None:
+    async def _send_chunk(self, chunk: bytes | memoryview, account: ResourceAccount) -> None:
+        self._connection.sender = account
         account.begin_client_wait()
         try:
             await self.write(chunk)
         finally:
             account.end_client_wait()
-        account.record_transfer(len(chunk))
+            self._connection.sender = None
 
     async def write(self, data: bytes | memoryview) -> None:
         if not self.response.prepared:

@@ -97,6 +97,7 @@ async def _wait_for_request_end(stream: Stream) -> None:
     with suppress(TimeoutError, EtcdError):
         async with asyncio.timeout(_UNUSED_BODY_TIMEOUT_S):
             await stream.wait_for(_MAX_UNUSED_BODY_BYTES)
+    stream.request.close()
 
 
 def _headers(status: int, content_type: str) -> Headers:

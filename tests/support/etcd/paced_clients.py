@@ -13,6 +13,7 @@ from unittest.mock import Mock
 
 from h2 import events
 from h2.connection import H2Connection
+from h2.settings import SettingCodes
 
 from dkv.client import ClusterInfo, Response
 from dkv.etcd.dispatcher import Dispatcher
@@ -175,11 +176,11 @@ class PacedPort:
         self.memory.clock = dispatcher.budgets.unauthenticated.memory.clock = self._clock
         self._connections = Port([], None, dispatcher).connections
 
-    async def run_grpc(self, *calls: PacedCall) -> None:
-        """Make concurrent calls on one connection, on which each keeps its own pace."""
+    async def run_grpc(self, *calls: PacedCall, link_bytes_per_s: float | None = None) -> None:
+        """Make concurrent calls on one connection, each at its own pace or at that of a link."""
         await self.node.initialize()
         connection = self._connections.open()
-        client = _GrpcClient(_Socket(connection), calls)
+        client = _GrpcClient(_Socket(connection), calls, link_bytes_per_s)
         start_s = self._clock()
         while pending := [call for call in calls if call.outcome is None]:
             await client.tick()
@@ -188,7 +189,7 @@ class PacedPort:
         connection.abort()
 
     async def run_json(self, call: PacedCall) -> None:
-        """Make a unary call over HTTP/1.1, whose pace is that of its whole connection."""
+        """Make a call over HTTP/1.1, whose pace is that of its whole connection."""
         await self.node.initialize()
         connection = self._connections.open()
         socket = _Socket(connection)
@@ -220,6 +221,8 @@ async def _pause(*calls: PacedCall) -> None:
 
 
 def _json_outcome(response: bytearray, socket: _Socket) -> int | str | None:
+    if response.endswith(b"\r\n0\r\n\r\n") and b'"error"' not in response:
+        return 0  # The end of a stream.
     if response.endswith(b"}"):
         head, _, body = bytes(response).partition(b"\r\n\r\n")
         if b"Content-Length: %d\r\n" % len(body) in head:
@@ -230,14 +233,19 @@ def _json_outcome(response: bytearray, socket: _Socket) -> int | str | None:
 class _GrpcClient:
     """Paces each call by HTTP/2's flow control, as gRPC's libraries and proxies do."""
 
-    def __init__(self, socket: _Socket, calls: tuple[PacedCall, ...]) -> None:
+    def __init__(
+        self, socket: _Socket, calls: tuple[PacedCall, ...], link_bytes_per_s: float | None
+    ) -> None:
         self._socket = socket
+        self._link_bytes_per_s = link_bytes_per_s or _WINDOW_BYTES / TICK_S
         self._calls = dict(zip(range(1, 2 * len(calls), 2), calls, strict=True))
         self._unread_bytes = dict.fromkeys(self._calls, 0)
         self._next_tick_s = 0.0
         self._h2 = H2Connection()
         self._h2.initiate_connection()
         self._h2.increment_flow_control_window(_WINDOW_BYTES)
+        if link_bytes_per_s:
+            self._h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: _WINDOW_BYTES})
         for stream, call in self._calls.items():
             path = METHODS[call.method].grpc_path
             headers = {":method": "POST", ":path": path, ":scheme": "http", ":authority": "h"}
@@ -254,7 +262,8 @@ class _GrpcClient:
                 self._advance(stream, call)
         self._socket.client_send(self._h2.data_to_send())
         await _pause(*self._calls.values())
-        for event in self._h2.receive_data(self._socket.client_read(_WINDOW_BYTES)):
+        size = int(self._link_bytes_per_s * (asyncio.get_running_loop().time() - now_s))
+        for event in self._h2.receive_data(self._socket.client_read(size)):
             if isinstance(event, events.DataReceived):
                 self._unread_bytes[event.stream_id] += len(event.data)
             elif status := dict(getattr(event, "headers", ())).get(b"grpc-status"):

@@ -55,7 +55,7 @@ async def test_lagging_calls_are_evicted_first_and_renewals_last(budgets: Budget
     renewals.is_urgent = True
     budgets.memory.clock = Mock(return_value=0)
     lagging.begin_client_wait()
-    budgets.memory.clock.return_value = 1
+    budgets.memory.clock.return_value = 1.9
     renewals.charge(1)
     assert are_closed(renewals, large, lagging) == [False, False, True]
     renewals.charge(300)

@@ -18,6 +18,7 @@ from h2.settings import SettingCodes
 from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.transport.connection import Connections
+from dkv.etcd.transport.grpc_server import serve_grpc
 from dkv.etcd.transport.http2 import Http2Server, Stream
 from dkv.etcd.transport.json_http2 import serve_json
 from dkv.etcd.transport.response_body import ResponseBody
@@ -323,3 +324,25 @@ async def test_response_to_head_has_no_body(port: PortFixture) -> None:
     [response] = await client.wait_for(events.ResponseReceived)
     assert dict(response.headers)[b":status"] == b"200"
     assert response.stream_ended
+
+
+@with_port
+async def test_data_after_a_unary_request_is_discarded(port: PortFixture) -> None:
+    dispatcher = Dispatcher(port.node)
+    client = Client(dispatcher.budgets, partial(serve_grpc, dispatcher))
+    await client.wait_for(events.SettingsAcknowledged)
+    client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
+    stream_id = client.h2.get_next_available_stream_id()
+    body = raw.encode_request("KV.Range", {"key": b"k"})
+    headers = [(":method", "POST"), (":path", "/etcdserverpb.KV/Range"), (":scheme", "http")]
+    client.h2.send_headers(
+        stream_id, [*headers, (":authority", "h"), ("content-type", "application/grpc")]
+    )
+    client.h2.send_data(stream_id, body)
+    await client.wait_for(events.ResponseReceived)
+    memory = client.connection.account.pool
+    before = memory.used_bytes
+    client.server.data_received(raw.frame(raw.DATA, 0, stream_id, bytes(16 * KIB)))
+    assert memory.used_bytes <= before
+    client.server.connection_lost(None)
+    await async_wait_until(lambda: len(asyncio.all_tasks()) == 1, "the call ends")

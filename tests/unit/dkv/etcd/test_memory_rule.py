@@ -16,6 +16,7 @@ from tests.support.etcd.paced_clients import PAGE_BYTES, PacedCall, PacedPort, V
 from tests.support.seeds import seeds
 
 LIMIT = 16 * MIB
+MAX_WRITE_BYTES = 1_100 * KIB  # In JSON.
 TOLD_TO_RETRY = (RESOURCE_EXHAUSTED, UNAVAILABLE, "reset")
 SLOW = 80 * KIB  # Bytes per second.
 PROMPTLY_S = 0.5
@@ -23,11 +24,13 @@ PROMPTLY_S = 0.5
 PATIENCE_S = ETCD_TRANSFER_S + ETCD_MAX_LAG_S
 
 
-def run_port(scenario: Callable[[PacedPort], Coroutine[Any, Any, None]]) -> None:
+def run_port(
+    scenario: Callable[[PacedPort], Coroutine[Any, Any, None]], limit: int = LIMIT
+) -> None:
     """Run a scenario, which must end in virtual time and leave no memory charged."""
 
     async def main() -> None:
-        port = PacedPort(LIMIT)
+        port = PacedPort(limit)
         async with asyncio.timeout(1_000):
             await scenario(port)
         await asyncio.sleep(1)
@@ -64,6 +67,7 @@ def find_violations(pool: MemoryPool) -> Iterator[list[str]]:
 
     def checked_evict(account: MemoryAccount, reason: str) -> None:
         is_full = pool.used_bytes > LIMIT * 31 / 32
+        is_full |= account.is_slow() and pool.used_bytes + 2 * MAX_WRITE_BYTES > LIMIT
         is_awaited = pool.exclusive_reader and pool.used_bytes + PAGE_BYTES + KIB > LIMIT * 3 / 4
         if not (is_full or (is_awaited and account.is_slow())):
             violations.append(f"evicted at {pool.used_bytes} bytes: {reason}")
@@ -238,26 +242,96 @@ def test_slow_range_stream_outlasts_the_eviction_of_large_holders() -> None:
     run_port(scenario)
 
 
-def test_client_on_an_ordinary_link_is_waited_for_and_the_wait_is_logged() -> None:
-    """A response of 250 MiB takes 21 s at 100 Mbit/s."""
+@pytest.mark.ci
+def test_reads_that_share_a_fast_connection_are_not_slow() -> None:
+    async def scenario(port: PacedPort) -> None:
+        reads = [PacedCall("KV.Range", 8 * MIB) for _ in range(16)]
+        await port.run_grpc(*reads, link_bytes_per_s=6 * MIB)
+        assert {call.outcome for call in reads} == {OK}
+
+    run_port(scenario, limit=128 * MIB)
+
+
+@pytest.mark.ci
+def test_json_stream_keeps_pace_within_a_long_line() -> None:
+    async def scenario(port: PacedPort) -> None:
+        client = start(port, "json", PacedCall("KV.RangeStream", PAGE_BYTES, bytes_per_s=SLOW))
+        while not client.done():
+            assert not any(account.is_slow() for account in port.memory.accounts)
+            await asyncio.sleep(0.1)
+
+    run_port(scenario)
+
+
+def with_pool(test: Callable[[MemoryPool], Coroutine[Any, Any, None]]) -> Callable[[], None]:
+    """Run a test with a pool of 128 MiB in virtual time."""
 
     async def main() -> None:
-        pool = MemoryPool(512 * MIB, asyncio.get_running_loop().time)
-        sender, reader = MemoryAccount(pool), MemoryAccount(pool)
-        await pool.reserve(sender, 250 * MIB)
-        pool.begin_sending(sender)
-        reservation = asyncio.create_task(pool.reserve(reader, 250 * MIB))
-        for _ in range(21):
-            sender.begin_client_wait()
+        async with asyncio.timeout(100):
+            await test(MemoryPool(128 * MIB, asyncio.get_running_loop().time))
+
+    def run() -> None:
+        with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+            runner.run(main())
+
+    return run
+
+
+def begin_response(account: MemoryAccount, size: int) -> MemoryAccount:
+    account.resize_response(size)
+    account.pool.begin_sending(account)
+    account.begin_client_wait()
+    return account
+
+
+@with_pool
+async def test_client_on_an_ordinary_link_is_waited_for_and_logged(pool: MemoryPool) -> None:
+    pool.limit_bytes = 512 * MIB
+    sender = begin_response(MemoryAccount(pool), 250 * MIB)
+    with patch("dkv.etcd.memory.throttled_logger", Mock()) as logger:
+        reservation = asyncio.create_task(pool.reserve(MemoryAccount(pool), 250 * MIB))
+        for _ in range(21):  # At 100 Mbit/s.
             await asyncio.sleep(1)
             sender.record_transfer(12 * MIB)
-        assert (sender.is_closed, reservation.done()) == (False, False)
-        sender.close()
-        await reservation
-
-    with (
-        patch("dkv.etcd.memory.throttled_logger", Mock()) as logger,
-        asyncio.Runner(loop_factory=VirtualTimeLoop) as runner,
-    ):
-        runner.run(main())
+    assert (sender.is_closed, reservation.done()) == (False, False)
     assert "a large read has waited" in logger.warning.call_args.args[0]
+    sender.close()
+    await reservation
+
+
+@with_pool
+async def test_read_does_not_wait_for_events_that_are_sent_after_it(pool: MemoryPool) -> None:
+    async def read() -> None:
+        for _ in range(60):
+            await pool.reserve(reader, MIB)
+
+    idle, reader, *watches = (MemoryAccount(pool) for _ in range(4))
+    idle.charge(40 * MIB)
+    for watch in watches:
+        begin_response(watch, MIB)
+    task = asyncio.create_task(read())
+    for watch in 3 * watches:  # One of them is always sending.
+        await asyncio.sleep(0.5)
+        watch.record_transfer(MIB)
+        watch.end_response()
+        begin_response(watch, MIB)
+    assert task.done()
+
+
+@with_pool
+async def test_write_that_would_not_fit_waits_for_a_response(pool: MemoryPool) -> None:
+    sender = begin_response(MemoryAccount(pool), 100 * MIB)
+    write = asyncio.create_task(pool.start_write(MemoryAccount(pool), 15 * MIB))
+    await asyncio.sleep(1)
+    assert not write.done()
+    sender.close()
+    await write
+
+
+@with_pool
+async def test_stalled_renewals_outlast_a_large_stalled_read(pool: MemoryPool) -> None:
+    renewals = begin_response(MemoryAccount(pool), 12 * KIB)
+    read = begin_response(MemoryAccount(pool), 60 * MIB)
+    read.record_transfer(30 * MIB)
+    await pool.reserve(MemoryAccount(pool), 60 * MIB)
+    assert (renewals.is_closed, read.is_closed) == (False, True)
