@@ -19,13 +19,13 @@ export PATH := $(TOOLS)/etcd/bin:$(PATH):$(TOOLS)/helm/bin:$(TOOLS)/weed/bin
 
 # A target that depends on $(INSTALLED)-NAME gets dkv and the packages of requirements/NAME.txt.
 INSTALLED := $(VENV)/.installed
-GROUPS := test docs dev plots release build
+GROUPS := test docs dev plots release build audit
 
 .PHONY: help run test ci nightly nightly-parts sim mutants chaos check certs format clean
 .PHONY: compose-up compose-restore compose-rotate compose-down kubernetes-yaml
 .PHONY: bindings docs docs-serve docs-tables screenshots
 .PHONY: bench bench-check bench-scale bench-tail bench-backup bench-links bench-api-server bench-plots wheel
-.PHONY: check-docs check-types check-workflows packages pins proto
+.PHONY: check-docs check-types check-workflows packages pins audit proto
 
 FROM ?= 1
 SEEDS ?= 300
@@ -234,6 +234,17 @@ pins: $(INSTALLED)-release  ## Pin all dependencies in requirements/ to their ne
 	for group in $(GROUPS); do \
 		$(RESOLVE) --group $$group -c build/pins.txt -o requirements/$$group.txt || exit; done
 	$(RESOLVE) --group proto -o requirements/proto.txt
+
+# SECURITY.md explains why each of these does not affect dkv.
+IGNORED_ADVISORIES := CVE-2024-35515
+
+# The files are audited one by one, because two of them may pin different versions of a package.
+# With --strict, a package that cannot be looked up is an error.
+audit: $(INSTALLED)-audit  ## Check the pinned dependencies in requirements/ for security advisories (needs PyPI).
+	@status=0; for file in requirements/*.txt; do echo "$$file"; \
+		$(BIN)/pip-audit --strict --no-deps --disable-pip --progress-spinner off \
+			$(IGNORED_ADVISORIES:%=--ignore-vuln %) --requirement "$$file" || status=1; \
+	done; exit $$status
 
 format: $(INSTALLED)-dev  ## Format the code, and generate the methods of Client.
 	$(BIN)/python -m tools.sync_methods

@@ -1,4 +1,5 @@
 # Runs each part of `make nightly` as a job, and keeps its JUnit report.
+# Also checks the pinned dependencies for security advisories.
 name: Nightly
 
 on:
@@ -17,6 +18,15 @@ defaults:
     shell: bash
 
 jobs:
+  audit:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: make audit
+
   debian:
     name: ${{ matrix.part }}
     runs-on: ubuntu-24.04

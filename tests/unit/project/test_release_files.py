@@ -68,6 +68,12 @@ def test_every_requirement_is_pinned_to_a_matching_version(name: str) -> None:
         )
 
 
+def test_every_ignored_advisory_is_explained() -> None:
+    [ignored] = _find(r"^IGNORED_ADVISORIES :=(.*)", "Makefile")
+    explained = re.findall(r"^\| (\w+-[\w-]+)", (ROOT / "SECURITY.md").read_text(), re.MULTILINE)
+    assert sorted(ignored.split()) == sorted(explained)
+
+
 def test_all_images_use_the_same_pinned_base() -> None:
     files = ("compose/.env", "compose/Dockerfile", "compose/patroni/Dockerfile")
     [base] = {base for file in files for base in _find(r"^(?:ARG |DKV_)BASE_IMAGE=(.+)", file)}
