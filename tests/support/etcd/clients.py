@@ -5,6 +5,7 @@ import json
 import queue
 import ssl
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -133,3 +134,17 @@ class JsonClient:
         text = response.read().decode()
         is_json = response.headers["Content-Type"] == "application/json"
         return response.status, json.loads(text) if is_json else text
+
+
+@dataclass(frozen=True)
+class Endpoint:
+    """An etcd port, or a proxy in front of one. `ca` is None if it does not use TLS."""
+
+    address: str
+    ca: Path | None
+
+    def grpc(self) -> GrpcClient:
+        return GrpcClient(self.address, ca=self.ca)
+
+    def json(self) -> JsonClient:
+        return JsonClient(self.address, self.ca and ssl.create_default_context(cafile=self.ca))

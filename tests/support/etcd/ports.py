@@ -4,7 +4,7 @@ import ssl
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from tests.support.etcd.clients import GrpcClient, JsonClient
+from tests.support.etcd.clients import Endpoint, GrpcClient, JsonClient
 from tests.support.waiting import wait_until
 from tests.support.x509_authority import ExternalAuthority
 
@@ -57,6 +57,9 @@ class EtcdPorts:
     def address(self, name: str = "n1") -> str:
         node = self._cluster.nodes[name]
         return f"{node.host}:{node.etcd_port}"
+
+    def endpoint(self, name: str = "n1") -> Endpoint:
+        return Endpoint(self.address(name), self.ca if self._scheme == "https" else None)
 
     def pid(self, name: str = "n1") -> int:
         """Return the process id of a node's etcd port."""

@@ -21,6 +21,7 @@ from dkv.etcd.services.registry import HANDLERS
 from dkv.security.issuing.provisioning import provision_cluster
 from tests.support.etcd import raw
 from tests.support.etcd.clients import GrpcClient, JsonClient
+from tests.support.etcd.proxies import also_through_proxies
 from tests.support.processes.cluster import Cluster
 
 LARGE_VALUE = bytes(1_000_000)
@@ -36,6 +37,7 @@ def curl(*arguments: str | Path, body: str = "") -> str:
     return subprocess.run(command, input=body, capture_output=True, text=True, check=True).stdout
 
 
+@also_through_proxies
 def test_grpc_and_json_share_the_port(etcd: GrpcClient, gateway: JsonClient, prefix: bytes) -> None:
     revision = etcd("KV.Put", key=prefix, value=b"\xff")["header"]["revision"]
     revisions = {"create_revision": str(revision), "mod_revision": str(revision)}
@@ -82,6 +84,7 @@ def test_each_stream_message_is_one_http_chunk(
             assert read_chunk()["events"][0]["kv"]["value"] == b64(value)
 
 
+@also_through_proxies
 def test_json_keepalive_responds_to_each_id_and_closes(
     etcd: GrpcClient, gateway: JsonClient
 ) -> None:

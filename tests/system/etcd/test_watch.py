@@ -8,9 +8,11 @@ import pytest
 
 from dkv.etcd.errors import UNAVAILABLE, EtcdError
 from tests.support.etcd.clients import GrpcClient, JsonClient
+from tests.support.etcd.proxies import also_through_proxies
 from tests.support.processes.cluster import Cluster
 
 
+@also_through_proxies
 def test_json_gateway_sends_one_message_per_line(
     gateway: JsonClient, etcd: GrpcClient, prefix: bytes
 ) -> None:
