@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dkv.client import AsyncClient, Code, RequestError, Response
+from dkv.etcd.auth.caller_client import CallerClient
 from dkv.etcd.budgets import FLAT_MESSAGE_BYTES, Budgets, RequestKind, ResourceAccount
 from dkv.etcd.errors import no_leader
 from dkv.etcd.node_view import NodeView
@@ -51,7 +52,7 @@ class Call:
     def __init__(
         self,
         node: NodeView,
-        kv: AsyncClient,
+        kv: AsyncClient | CallerClient,
         user: str = "",
         authority: str = "",
         timeout: float = 5.0,

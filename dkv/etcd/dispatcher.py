@@ -10,7 +10,7 @@ import asyncio
 import re
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from dataclasses import dataclass, field
 from time import monotonic
 from typing import Protocol, TypeVar
@@ -18,8 +18,9 @@ from typing import Protocol, TypeVar
 from google.protobuf.message import Message
 
 from dkv.client import RequestError
-from dkv.etcd.auth.authenticator import LONG_LIVED_METHODS, PUBLIC_METHODS, Authenticator
+from dkv.etcd.auth.authenticator import PUBLIC_METHODS, Authenticator
 from dkv.etcd.auth.caller import Caller
+from dkv.etcd.auth.caller_client import CallerClient
 from dkv.etcd.budgets import FLAT_MESSAGE_BYTES, Budgets, ResourceAccount
 from dkv.etcd.call import Call
 from dkv.etcd.errors import (
@@ -272,7 +273,11 @@ class Dispatcher:
         connection = metadata.connection
         self._check_available(running.method, metadata)
         caller = await _pause_if_unauthenticated(connection, self._authenticate(running))
-        with self._authenticator.client_for(caller) as kv:
+        with (
+            CallerClient(self._authenticator, caller, running.method.name, running.abort)
+            if caller.identity
+            else nullcontext(self.node.kv)
+        ) as kv:
             timeout_s = running.request_timeout_s(self.node.settings.request_timeout_s)
             call = Call(
                 self.node,
@@ -283,11 +288,7 @@ class Dispatcher:
                 running.account,
                 connection,
             )
-            if running.method.name in LONG_LIVED_METHODS:
-                with self._authenticator.monitor(caller, running.abort):
-                    await self._handle(running, call, exchange)
-            else:
-                await self._handle(running, call, exchange)
+            await self._handle(running, call, exchange)
 
     def _check_available(self, method: Method, metadata: CallMetadata) -> None:
         if method.name not in HANDLERS:
@@ -424,6 +425,8 @@ async def _receive_unary(exchange: Exchange, call: Call) -> Message:
     request = await exchange.receive(max_bytes, call.account)
     if request is None:
         raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the request message is missing")
+    if isinstance(call.kv, CallerClient):
+        call.kv.confirm()
     return request
 
 

@@ -66,7 +66,8 @@ class RequestMessage(Struct, frozen=True, array_like=True, gc=False):
         ops: The operations, not yet validated.
         user: The user on whose behalf the etcd port sends the message, or "".
         serial: When that user's password or certificate was created, for revocation checks.
-        password_id: Identifies the password with which that user logged in.
+        password_id: Identifies the password with which that user logged in. For a shared user, it
+            identifies the revocations against which the port has checked the certificate.
     """
 
     id: int

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import NOBODY
-from dkv.kv.access import NO_RULES, SHARED_PASSWORD_ID, Access, Denial
+from dkv.kv.access import NO_RULES, REVOCATIONS_ID_BYTES, Access, Denial
 from dkv.limits import (
     INT_MAX,
     MAX_CONNECTIONS,
@@ -69,7 +69,7 @@ _RAW_OPEN_SESSION = ops.OpenSession().to_wire()
 # Each new session may evict another session of the same principal. Without this limit, a single
 # message could evict a large number of them.
 _MAX_NEW_SESSIONS_PER_MESSAGE = 16
-_CREDENTIALS_BY_PASSWORD_ID = {b"": Credential.X509, SHARED_PASSWORD_ID: Credential.SHARED}
+_CREDENTIALS_BY_ID_LENGTH = {0: Credential.X509, REVOCATIONS_ID_BYTES: Credential.SHARED}
 _SCALAR_TYPES = frozenset((bytes, int, str, bool, type(None)))
 
 
@@ -468,13 +468,13 @@ class Admission:
 
 def _identify_user(port: Principal, message: RequestMessage) -> Principal:
     """Return the user that the etcd port has authenticated. An unknown one merely has no roles."""
-    credential = _CREDENTIALS_BY_PASSWORD_ID.get(message.password_id, Credential.PASSWORD)
+    credential = _CREDENTIALS_BY_ID_LENGTH.get(len(message.password_id), Credential.PASSWORD)
     return Principal(
         name=message.user,
         role=Role.NONE,
         not_after=port.not_after,
         serial=message.serial,
-        key=message.password_id if credential is Credential.PASSWORD else b"",
+        key=message.password_id,
         credential=credential,
     )
 

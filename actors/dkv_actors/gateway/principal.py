@@ -22,7 +22,7 @@ class Principal:
         not_after: When the certificate expires, in Unix seconds.
         is_node: Whether this is a node's certificate, which may only be used to join the cluster.
         key: The certificate's public CURVE key, or the id of the password that a user logged in
-            with.
+            with, or of the revocations that a shared user's certificate has passed.
         certificate: The certificate itself, for nodes only.
         serial: The certificate's serial number, or when a user's credentials were created.
             Both are issue times. Revoking a name rejects its credentials up to a given serial.

@@ -12,12 +12,13 @@ import asyncio
 import logging
 import ssl
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import lru_cache
 from hmac import compare_digest
 from typing import Any
 
-from dkv.client import AsyncClient, Code, RequestError
+from dkv.client import Code, RequestError
 from dkv.etcd.auth.caller import Caller, Credential, Identity
 from dkv.etcd.auth.passwords import Login, PasswordChecker
 from dkv.etcd.auth.tokens import Tokens
@@ -26,6 +27,7 @@ from dkv.etcd.errors import (
     FAILED_PRECONDITION,
     INVALID_ARGUMENT,
     UNAUTHENTICATED,
+    UNAVAILABLE,
     EtcdError,
     permission_denied,
 )
@@ -34,8 +36,8 @@ from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.scheduler import create_shared_task
 from dkv.etcd.transport.connection import Connection
 from dkv.ids import ETCD_PORT_NAME, NOBODY, is_valid_user_name
-from dkv.kv.access import ADMIN, NO_RULES, SHARED_PASSWORD_ID, User, access_from_dict
-from dkv.limits import MAX_NAME_BYTES
+from dkv.kv.access import ADMIN, NO_RULES, User, access_from_dict
+from dkv.limits import ETCD_MAX_CONNECTIONS, MAX_NAME_BYTES
 from dkv.protocol import ops
 from dkv.protocol.results import UNKNOWN_ACCESS_VERSION, WatchResult
 from dkv.retry_log import RetryLog
@@ -48,18 +50,18 @@ PUBLIC_METHODS = frozenset(
 )
 # Anyone may list alarms, which /health also reports. The method's other actions need an admin.
 ALARM_METHOD = "Maintenance.Alarm"
+_STREAMS = frozenset(method.name for method in METHODS.values() if method.streams_responses)
 # These calls can last indefinitely, so they are aborted when their credential becomes invalid.
 # That includes every stream, because a client can keep one open by not reading it.
 # Other calls may finish, because an auth error would wrongly imply that a write was not applied.
-LONG_LIVED_METHODS = frozenset(
-    method.name for method in METHODS.values() if method.streams_responses
-) | {"Lock.Lock", "Election.Campaign"}
+LONG_LIVED_METHODS = _STREAMS | {"Lock.Lock", "Election.Campaign"}
 _LONG_POLL_S = 20
 _RETRY_S = 0.2
 _READ_TIMEOUT_S = 1.5  # Clients must learn within two seconds that there is no leader.
 _IDLE_S = 60  # A per-user client is closed after one to two such intervals without a call.
 # Verifying a credential again keeps a token from expiring, and notices changes of the members.
 _REUSE_S = 1.0
+_LOG_IN_AGAIN = "etcdserver: dkv: the access rules have changed; authenticate again"
 
 # The node treats this name as an admin, but only until authentication is enabled.
 _ANONYMOUS = Credential(ETCD_PORT_NAME, 0)
@@ -67,6 +69,8 @@ _ANONYMOUS = Credential(ETCD_PORT_NAME, 0)
 # health check, and keeps them to one budget and one client however many there are.
 _NOBODY = Credential(NOBODY, 0)
 _UNVERIFIED = Caller()
+# Parsing is slow, and a change of the rules verifies the certificates of all streams at once.
+_parse_time = lru_cache(maxsize=2 * ETCD_MAX_CONNECTIONS)(ssl.cert_time_to_seconds)
 
 
 class Authenticator:
@@ -79,11 +83,15 @@ class Authenticator:
     Args:
         node: The port's view of its node.
         clock: Returns the time in Unix seconds.
+
+    Attributes:
+        clients: The clients that act for the callers.
+        listeners: Called whenever the port's copy of the access rules has been loaded.
     """
 
     def __init__(self, node: NodeView, clock: Callable[[], float] = time.time) -> None:
         self._node = node
-        self._clock = clock
+        self.clock = clock
         self._is_secured = node.settings.keys is not None
         self._access = NO_RULES  # The copy of the users and permissions; initially empty.
         self._version = 0  # The version of `_access`; 0 before the first read.
@@ -92,9 +100,8 @@ class Authenticator:
         self._pending_refresh: asyncio.Task[None] | None = None
         self._tokens = Tokens()
         self._passwords = PasswordChecker()
-        self._clients = UserClients(node.kv)
-        # Each key aborts a call.
-        self._long_lived_calls: dict[Callable[[], None], Credential] = {}
+        self.clients = UserClients(node.kv)
+        self.listeners: set[Callable[[], None]] = set()
 
     async def is_enabled(self) -> bool:
         """Return whether clients can log in.
@@ -106,10 +113,10 @@ class Authenticator:
             RequestError: The users could not be read from the node.
         """
         if self._is_secured and self._node.settings.is_open:
-            await self._refresh()
+            await self.refresh()
             return not self.allows_anonymous
         if self._node.settings.shared_user:
-            await self._refresh()
+            await self.refresh()
         return self._is_secured and not self._shared_user()
 
     @property
@@ -121,7 +128,7 @@ class Authenticator:
         """Load a change that a call has just made, so that the client's next call sees it."""
         if self._is_secured:
             with suppress(RequestError):  # The change has succeeded, and `run` will load it.
-                await self._refresh()
+                await self.refresh()
 
     async def hash_password(self, password: str) -> str | None:
         """Hash a new password in the queue of logins. Return None if it is too long."""
@@ -146,7 +153,7 @@ class Authenticator:
         """
         if not await self.is_enabled():
             raise EtcdError(FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
-        await self._refresh()
+        await self.refresh()
         user = self._access.users.get(name)
         login = Login(host, name, attempts)
         if user is None:
@@ -176,8 +183,8 @@ class Authenticator:
                 if error.code is Code.CONDITION_FAILED:
                     return None
                 raise
-            await self._refresh()
-        return self._tokens.issue(user, key, self._clock())
+            await self.refresh()
+        return self._tokens.issue(user, key, self.clock())
 
     async def authenticate(self, method: str, token: str, connection: Connection) -> Caller:
         """Return who makes a call.
@@ -195,57 +202,64 @@ class Authenticator:
             return _UNVERIFIED
         token = token.removeprefix("Bearer ")
         caller = connection.caller
-        if (
-            caller is None
-            or caller.access_version != self._version
-            or self._clock() >= caller.reusable_until_s
-            or not _is_same_token(caller.token, token)
-        ):
+        if caller is None or not (self.is_reusable(caller) and _is_same_token(caller.token, token)):
             credential = await self._identify(method, token, connection.certificate)
-            caller = self._create_caller(credential, token, bool(token or connection.certificate))
+            caller = self._create_caller(credential, token, connection.certificate)
             connection.caller = caller
         return caller
 
-    def client_for(self, caller: Caller) -> AbstractContextManager[AsyncClient]:
-        """Provide a client that acts for the caller, for the duration of a `with` block.
+    def is_reusable(self, caller: Caller) -> bool:
+        """Return whether a caller was verified so recently that the result still holds."""
+        return caller.access_version == self._version and self.clock() < caller.reusable_until_s
+
+    def reauthenticate(self, caller: Caller, method: str) -> Caller:
+        """Return who makes a running call, judging by the port's copy of the rules.
 
         Raises:
-            EtcdError: Too many users have calls in progress.
+            EtcdError: The call cannot continue. The error tells clients to log in if that may help.
         """
-        if caller.identity is None:
-            return nullcontext(self._node.kv)
-        return self._clients.acquire(caller.identity, caller.is_admin)
+        token, certificate = caller.token, caller.certificate
+        if self.allows_anonymous:
+            return self._create_caller(_ANONYMOUS, token, certificate)
+        credential = self._verify_credential(token, certificate)
+        if caller.credential is _NOBODY and not (certificate and self._find_defect(certificate)):
+            credential = credential or _NOBODY
+        # Clients get no token until `auth enable`, so this one may have a password that it has not
+        # used yet. That would override its certificate.
+        may_have_password = self._access.auth_enabled and not token and _is_anonymous(caller)
+        if credential and not (may_have_password and method in _STREAMS):
+            return self._create_caller(credential, token, certificate)
+        uses_token = token and not (certificate and self._shared_user())
+        if not (may_have_password or uses_token):
+            raise permission_denied()
+        # Go clients log in and repeat a unary call after etcd's two errors. They reopen a stream
+        # only after UNAVAILABLE, and always log in first.
+        if method in _STREAMS:
+            raise EtcdError(UNAVAILABLE, _LOG_IN_AGAIN)
+        raise _invalid_token() if token else _no_user()
 
-    @contextmanager
-    def monitor(self, caller: Caller, abort: Callable[[EtcdError], None]) -> Iterator[None]:
-        """Call `abort` if the caller's credential becomes invalid during a `with` block.
+    def update(self, caller: Caller, method: str) -> Caller:
+        """Like `reauthenticate`, but for a call that has kept its token in use.
 
-        Enter the block directly after `authenticate`, so that no change of the rules is missed.
+        Raises:
+            EtcdError: The call cannot continue.
         """
-        credential = caller.credential
-        if credential is None:
-            yield
-            return
+        if caller.access_version == self._version:
+            return caller
+        self.record_use(caller)
+        return self.reauthenticate(caller, method)
 
-        def deny() -> None:
-            abort(_invalid_token() if caller.token else permission_denied())
+    def record_use(self, caller: Caller) -> None:
+        """Keep the token of a running call valid, so that the client can also use it afterwards."""
+        if caller.credential and caller.credential.password_id:
+            self._tokens.record_use(caller.token, self.clock())
 
-        timer = asyncio.get_running_loop().call_later(credential.expiry_s - self._clock(), deny)
-        self._long_lived_calls[deny] = credential
-        try:
-            yield
-        finally:
-            timer.cancel()
-            del self._long_lived_calls[deny]
-            # A token stays valid while it is in use. Count the end of this call as a use, so
-            # that the client can reopen its stream with the same token.
-            if credential.password_id:
-                self._tokens.record_use(caller.token, self._clock())
-
-    def _create_caller(self, credential: Credential, token: str, claims_user: bool) -> Caller:
-        """`claims_user` tells whether the call came with a token or a certificate."""
+    def _create_caller(
+        self, credential: Credential, token: str, certificate: Mapping[str, Any] | None
+    ) -> Caller:
         record = self._access.users.get(credential.name)
         is_anonymous = credential is _ANONYMOUS
+        claims_user = bool(token or certificate)
         # A credential that proves no user may do so after a change that the port has not seen yet.
         is_reusable = record is not None or (is_anonymous and not claims_user)
         return Caller(
@@ -254,8 +268,9 @@ class Authenticator:
             identity=self._identity_of(credential),
             is_admin=ADMIN in record.roles if record else is_anonymous,
             token=token,
+            certificate=certificate,
             access_version=self._version,
-            reusable_until_s=min(self._clock() + _REUSE_S, credential.expiry_s)
+            reusable_until_s=min(self.clock() + _REUSE_S, credential.expiry_s)
             if is_reusable
             else 0,
         )
@@ -263,26 +278,26 @@ class Authenticator:
     def _identity_of(self, credential: Credential) -> Identity:
         if credential.subject is None:
             return Identity(credential.name, credential.serial, credential.password_id)
-        # The pool has one client per serial, and thousands of certificates may share this user.
-        # The lowest valid serial stands for them all. The password id makes the node deny the
-        # call after `auth enable`.
+        # The pool has one client per identity, and thousands of certificates may share this user.
+        # So the node does not learn which one this is, but which revocations it has passed. The
+        # node denies the request once there are others, or after `auth enable`.
         serial = self._access.lowest_valid_serial(credential.name)
-        return Identity(credential.name, serial, SHARED_PASSWORD_ID)
+        return Identity(credential.name, serial, self._access.revocations_id)
 
     async def _identify(
         self, method: str, token: str, certificate: Mapping[str, Any] | None
     ) -> Credential:
         if not token and not certificate:
             if self._node.settings.is_open and (self._access.auth_enabled or not self._version):
-                await self._refresh()  # The port's copy may be outdated, or not loaded yet.
+                await self.refresh()  # The port's copy may be outdated, or not loaded yet.
             if self.allows_anonymous:
                 return _ANONYMOUS
             if method == ALARM_METHOD:
                 return _NOBODY
-            raise EtcdError(INVALID_ARGUMENT, "etcdserver: user name is empty")
+            raise _no_user()
         if credential := self._verify_credential(token, certificate):
             return credential
-        await self._refresh()  # The user or password may be newer than the port's copy.
+        await self.refresh()  # The user or password may be newer than the port's copy.
         if credential := self._verify_credential(token, certificate):
             return credential
         if self.allows_anonymous:
@@ -310,7 +325,7 @@ class Authenticator:
         """Return an explanation if a certificate has expired or been revoked, and otherwise ""."""
         credential = _certificate_credential(certificate, common_name(certificate))
         remedy = "issue a new one with `dkvctl certs renew NAME` or your external CA"
-        if self._clock() >= credential.expiry_s:
+        if self.clock() >= credential.expiry_s:
             return f"it has expired; {remedy}"
         names = credential.name, self._shared_user()
         if credential.serial < max(map(self._access.lowest_valid_serial, names)):
@@ -343,7 +358,7 @@ class Authenticator:
             credential = _certificate_credential(certificate, shared_user)
             credential = credential._replace(subject=common_name(certificate))
         elif token:
-            if user := self._tokens.verify(token, self._access, self._clock()):
+            if user := self._tokens.verify(token, self._access, self.clock()):
                 credential = Credential(user.name, user.serial, user.password_id)
         elif certificate:
             name = common_name(certificate)
@@ -354,18 +369,15 @@ class Authenticator:
         return credential if credential and self._is_valid(credential) else None
 
     def _is_valid(self, credential: Credential) -> bool:
-        if credential is _ANONYMOUS:
-            return self.allows_anonymous
-        if credential.subject is not None:
-            is_revoked = credential.serial < self._access.lowest_valid_serial(credential.subject)
-            if is_revoked or not self._shared_user():
-                return False
+        subject = credential.subject
+        if subject is not None and credential.serial < self._access.lowest_valid_serial(subject):
+            return False
         user = self._access.users.get(credential.name)
         return (
             user is not None
             and (not credential.password_id or credential.password_id == user.password_id)
             and credential.serial >= self._access.lowest_valid_serial(user.name)
-            and self._clock() < credential.expiry_s
+            and self.clock() < credential.expiry_s
         )
 
     async def run(self) -> None:
@@ -395,9 +407,9 @@ class Authenticator:
     async def _close_idle_clients(self) -> None:
         while True:
             await asyncio.sleep(_IDLE_S)
-            self._clients.close_idle()
+            self.clients.close_idle()
 
-    async def _refresh(self) -> None:
+    async def refresh(self) -> None:
         """Load all committed changes to users, or the node's local state if there is no leader.
 
         Concurrent callers share a read, so a flood of bad tokens causes one request at a time.
@@ -446,12 +458,8 @@ class Authenticator:
         rules = (await self._node.kv.execute(ops.Access(serializable=True))).result
         self._access = access_from_dict(rules)
         self._version = rules["version"]
-        self._abort_invalid_calls()
-
-    def _abort_invalid_calls(self) -> None:
-        for deny, credential in self._long_lived_calls.items():
-            if not self._is_valid(credential):
-                deny()
+        for listener in self.listeners:
+            listener()
 
 
 def common_name(certificate: Mapping[str, Any]) -> str:
@@ -462,14 +470,24 @@ def common_name(certificate: Mapping[str, Any]) -> str:
 
 
 def _certificate_credential(certificate: Mapping[str, Any], user: str) -> Credential:
-    start_s = ssl.cert_time_to_seconds(certificate["notBefore"])
-    expiry_s = ssl.cert_time_to_seconds(certificate["notAfter"])
+    start_s = _parse_time(certificate["notBefore"])
+    expiry_s = _parse_time(certificate["notAfter"])
     return Credential(user, max(start_s, 0) * 1_000, expiry_s=expiry_s)
+
+
+def _is_anonymous(caller: Caller) -> bool:
+    """Return whether a caller was admitted by an open port, or as the shared user."""
+    credential = caller.credential
+    return credential is _ANONYMOUS or (credential is not None and credential.subject is not None)
 
 
 def _is_same_token(known: str, given: str) -> bool:
     """Compare in constant time, because a proxy sends many clients' calls on one connection."""
     return known.isascii() and given.isascii() and compare_digest(known, given)
+
+
+def _no_user() -> EtcdError:
+    return EtcdError(INVALID_ARGUMENT, "etcdserver: user name is empty")
 
 
 def _invalid_token() -> EtcdError:

@@ -1,7 +1,8 @@
 """The result of authenticating an etcd call."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 
 class Credential(NamedTuple):
@@ -23,7 +24,13 @@ class Credential(NamedTuple):
 
 
 class Identity(NamedTuple):
-    """The fields of a `Credential` that the node receives and checks with every request."""
+    """What the node receives and checks with every request.
+
+    Attributes:
+        name: The user's name.
+        serial: As in `Credential`.
+        password_id: As in `Credential`, but `Access.revocations_id` for the shared user.
+    """
 
     name: str
     serial: int
@@ -40,6 +47,7 @@ class Caller:
         identity: On whose behalf the port sends requests to the node, or None for its own.
         is_admin: Whether the user has the admin role.
         token: The auth token that the call carried, or "".
+        certificate: The client certificate of the call's connection, if any.
         access_version: The version of the access rules against which it was verified.
         reusable_until_s: Until when the connection's calls may reuse this result, in Unix seconds.
     """
@@ -49,5 +57,6 @@ class Caller:
     identity: Identity | None = None
     is_admin: bool = False
     token: str = field(default="", repr=False)
+    certificate: Mapping[str, Any] | None = None
     access_version: int = 0
     reusable_until_s: float = 0.0

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections import OrderedDict
-from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from dkv.client import AsyncClient
@@ -12,7 +11,9 @@ from dkv.limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
 
 
 @dataclass(slots=True)
-class _PoolEntry:
+class PoolEntry:
+    """A client, which stays open while `active_calls` is positive, as in a `with` block."""
+
     kv: AsyncClient
     active_calls: int = 0
     was_used: bool = True  # Since the last `close_idle`.
@@ -22,6 +23,10 @@ class _PoolEntry:
         return self.kv
 
     def __exit__(self, *_exception: object) -> None:
+        self.release()
+
+    def release(self) -> None:
+        """Count the end of a call."""
         self.active_calls -= 1
         self.was_used = True
 
@@ -35,12 +40,10 @@ class UserClients:
 
     def __init__(self, kv: AsyncClient) -> None:
         self._kv = kv
-        self._entries: OrderedDict[Identity, _PoolEntry] = OrderedDict()  # In LRU order.
+        self._entries: OrderedDict[Identity, PoolEntry] = OrderedDict()  # In LRU order.
         self._close_tasks: set[asyncio.Task[None]] = set()
 
-    def acquire(
-        self, identity: Identity, is_admin: bool = False
-    ) -> AbstractContextManager[AsyncClient]:
+    def acquire(self, identity: Identity, is_admin: bool = False) -> PoolEntry:
         """Provide a client that stays open for the duration of a `with` block.
 
         Args:
@@ -53,7 +56,7 @@ class UserClients:
         entry = self._entries.get(identity)
         if entry is None:
             self._ensure_capacity(identity.name, is_admin)
-            entry = _PoolEntry(self._kv.acting_for(*identity))
+            entry = PoolEntry(self._kv.acting_for(*identity))
             self._entries[identity] = entry
         self._entries.move_to_end(identity)
         return entry

@@ -17,7 +17,7 @@ from contextlib import aclosing, suppress
 from copy import copy
 from typing import Any, NamedTuple
 
-from dkv.client import Compacted, Item, RequestError, Response, Unavailable
+from dkv.client import Compacted, Denied, Item, RequestError, Response, Unavailable
 from dkv.etcd.budgets import RequestKind
 from dkv.etcd.call import Call
 from dkv.etcd.errors import UNAVAILABLE, UNKNOWN, EtcdError
@@ -258,10 +258,12 @@ async def _acquire(
                     return position.item, position.revision
                 has_waited = True
                 # Check again after the deletion: the predecessor may be a waiter that gave up.
-                async with call.kv.watch(
-                    position.predecessor, revision=position.revision + 1, only="deletes"
-                ) as deletions:
-                    await anext(deletions)
+                # Also check after a denial, which may only be due to a change of the access rules.
+                with suppress(Denied):
+                    async with call.kv.watch(
+                        position.predecessor, revision=position.revision + 1, only="deletes"
+                    ) as deletions:
+                        await anext(deletions)
             except (Unavailable, Compacted) as error:
                 # A contender keeps its position during an outage.
                 retry_log.record_failure(error)
@@ -374,7 +376,9 @@ async def _list_position(
     predecessor = None
     token = b""
     while True:
-        page = await call.kv.page(prefix, keys_only=True, token=token)
+        op = ops.List(start=prefix, end=end_of_prefix(prefix), token=token, keys_only=True)
+        reply = await call.kv.execute(op)
+        page = ListResult.from_wire(reply.result)
         for item in page.items:
             if item.key == key and item.create_revision == create_revision:
                 own_item = item
@@ -385,7 +389,9 @@ async def _list_position(
             ):
                 predecessor = item
         if not (token := page.token):
-            return _QueuePosition(own_item, predecessor.key if predecessor else None, page.revision)
+            return _QueuePosition(
+                own_item, predecessor.key if predecessor else None, reply.revision
+            )
 
 
 async def _read_leader(call: Call, prefix: bytes) -> tuple[Item | None, int]:

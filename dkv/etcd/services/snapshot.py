@@ -125,7 +125,7 @@ async def _build(call: Call, file: IO[bytes]) -> int:
     except BaseException:
         # The port's connection outlives the caller's, so the node would keep the history for it.
         abandon = ops.Snapshot(revision=response.revision, after=INT_MAX - 1, serializable=True)
-        with suppress(DkvError):
+        with suppress(DkvError, EtcdError):
             await call.kv.execute(abandon, timeout=_ABANDON_TIMEOUT_S)
         raise
     return response.revision

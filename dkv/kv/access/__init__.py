@@ -14,7 +14,7 @@ from dkv.ids import personal_role
 from dkv.kv.access.changes import AccessChange, Conflict, apply_change, reset_access
 from dkv.kv.access.denials import Denial, format_range
 from dkv.kv.access.permissions import Permissions
-from dkv.kv.access.revocations import Revocation, RevocationId
+from dkv.kv.access.revocations import REVOCATIONS_ID_BYTES, Revocation, RevocationId
 from dkv.kv.access.roles import (
     ADMIN,
     BACKUP,
@@ -31,7 +31,7 @@ from dkv.kv.access.roles import (
     rename_reserved,
 )
 from dkv.kv.access.rules import NO_RULES, Access, access_from_dict, access_summary, unpack_access
-from dkv.kv.access.users import SHARED_PASSWORD_ID, User
+from dkv.kv.access.users import User
 
 __all__ = [
     "ADMIN",
@@ -39,8 +39,8 @@ __all__ = [
     "BUILT_IN_ROLES",
     "NO_RULES",
     "READER",
+    "REVOCATIONS_ID_BYTES",
     "ROOT",
-    "SHARED_PASSWORD_ID",
     "WRITER",
     "Access",
     "AccessChange",

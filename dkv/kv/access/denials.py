@@ -30,7 +30,7 @@ class Revoked(NamedTuple):
             case Credential.ANONYMOUS:
                 return "authentication has been enabled; log in as a user"
             case Credential.SHARED:
-                cause = "authentication has been enabled, or the user was revoked"
+                cause = "authentication has been enabled, or the revocations have changed"
             case Credential.PASSWORD:
                 cause = "the user was deleted or revoked, or their password was changed"
             case _:

@@ -2,6 +2,9 @@
 
 from typing import NamedTuple
 
+# The length of `Access.revocations_id`, which tells it from a `User.password_id` on the wire.
+REVOCATIONS_ID_BYTES = 16
+
 
 class RevocationId(NamedTuple):
     """The fields that uniquely identify a `Revocation`."""

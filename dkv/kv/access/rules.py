@@ -1,13 +1,15 @@
 """The access rules: checking requests against them, and serializing them."""
 
 from collections.abc import Iterable, Mapping
+from functools import cached_property
+from hashlib import sha256
 from types import MappingProxyType
 from typing import Any
 from zlib import crc32
 
 from dkv.kv.access.denials import Denial, Revoked
 from dkv.kv.access.permissions import LeaseCheck, Permissions
-from dkv.kv.access.revocations import Revocation
+from dkv.kv.access.revocations import REVOCATIONS_ID_BYTES, Revocation
 from dkv.kv.access.roles import (
     ADMIN,
     BUILT_IN_PERMISSIONS,
@@ -26,6 +28,8 @@ from dkv.protocol.txn import TxnBody
 _ROW_OVERHEAD_BYTES = 20
 _TOKEN_KEY_BYTES = 32
 _PASSWORD = Credential.PASSWORD  # Looking up an enum member is slow, and every request needs this.
+_SHARED = Credential.SHARED
+_CHECKED_BY_ID = (_PASSWORD, _SHARED)
 _NO_ROLES: Roles = MappingProxyType({})
 _NO_PERMISSIONS = Permissions({})
 _CARRIED_PERMISSIONS = {
@@ -87,12 +91,21 @@ class Access:
                 return True
         elif self.auth_enabled and caller.credential in ANONYMOUS_CREDENTIALS:
             return True
+        elif caller.credential == _SHARED and caller.key not in (self.revocations_id, b""):
+            # The certificate was checked against other revocations. Only log entries of
+            # 1.0.0rc1 have no id, and they must replay as they were applied.
+            return True
         revoked_serial = self._revoked_serials.get(caller.name, -1)
         return caller.key in self._revoked_keys or caller.serial <= revoked_serial
 
     def revocation_reason(self, caller: Caller) -> str:
         """Return the error message if `is_revoked`, otherwise ""."""
         return Revoked(caller).message() if self.is_revoked(caller) else ""
+
+    @cached_property
+    def revocations_id(self) -> bytes:
+        """A fingerprint of the revoked names and serials that is equal on all nodes."""
+        return sha256(pack(sorted(self._revoked_serials.items()))).digest()[:REVOCATIONS_ID_BYTES]
 
     def lowest_valid_serial(self, name: str) -> int:
         """Return the lowest serial number that has not been revoked for a principal."""
@@ -142,7 +155,7 @@ class Access:
         Returns:
             The reason for denying the operation, or None if it is permitted.
         """
-        is_revocable = self.revoked or self.auth_enabled or caller.credential == _PASSWORD
+        is_revocable = self.revoked or self.auth_enabled or caller.credential in _CHECKED_BY_ID
         if is_revocable and self.is_revoked(caller):
             return Revoked(caller)
         if caller.role == ADMIN:

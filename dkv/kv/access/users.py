@@ -5,9 +5,6 @@ from typing import NamedTuple
 
 from dkv.packing import pack
 
-# What an etcd port sends in place of a `User.password_id` for a certificate of its shared user.
-SHARED_PASSWORD_ID = b"shared".ljust(32, b"\0")
-
 
 class User(NamedTuple):
     """A user, on either protocol.

@@ -6,12 +6,12 @@ from random import Random
 import pytest
 
 from dkv.ids import ETCD_PORT_NAME
-from dkv.kv.access import SHARED_PASSWORD_ID
+from dkv.kv.access import NO_RULES, access_from_dict
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
 from dkv.protocol.schema import RawOp
 from tests.simulation.scenarios.etcd_user_world import GET, PUT, EtcdUserWorld
-from tests.simulation.scenarios.secured_world import WEB
+from tests.simulation.scenarios.secured_world import ROOT, WEB
 from tests.support.model.permissions import Identity
 from tests.support.model.role_changes import (
     ADDITIONS,
@@ -85,11 +85,11 @@ def check_auth_enable_on_lagging_node(_seed: int) -> None:
     world = EtcdUserWorld()
     world.add_user("root", "admin")
     assert world.call_as_user(ETCD_PORT_NAME, PUT).ok
-    assert world.call_as_user("pg", PUT, password_id=SHARED_PASSWORD_ID).ok
+    assert world.call_as_user("pg", PUT, password_id=NO_RULES.revocations_id).ok
     world.pause_apply()
     world.change_access("access_auth", on=True)
     request_ids = [
-        world.submit_as_user(user, op, world.follower, password_id=SHARED_PASSWORD_ID)
+        world.submit_as_user(user, op, world.follower, password_id=NO_RULES.revocations_id)
         for user, op in product((ETCD_PORT_NAME, "pg"), (PUT, GET, ("access_auth", False)))
     ]
     world.wait(100_000)
@@ -104,3 +104,18 @@ def test_roles_are_additive_and_match_the_model(seed: int) -> None:
 
 def test_auth_enable_is_enforced_on_lagging_node() -> None:
     check_auth_enable_on_lagging_node(1)
+
+
+def test_shared_user_is_denied_on_lagging_node_unless_it_has_passed_all_revocations() -> None:
+    world = EtcdUserWorld()
+    world.pause_apply()
+    world.change_access("access_revoke", name="thief", serial=5, until=2**40)
+    access = access_from_dict(world.call_as(ROOT, world.initial_leader, "access").result)
+    request_ids = [
+        world.submit_as_user("pg", op, world.follower, password_id=NO_RULES.revocations_id)
+        for op in (PUT, GET)
+    ]
+    world.wait(100_000)
+    world.resume_apply()
+    assert {world.wait_for_outcome(request_id).code for request_id in request_ids} == {"denied"}
+    assert world.call_as_user("pg", PUT, password_id=access.revocations_id).ok

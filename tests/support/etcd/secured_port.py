@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import Any, Self
 from unittest.mock import patch
 
 from google.protobuf.message import Message
@@ -37,11 +37,35 @@ def connect(common_name: str = "", budgets: Budgets | None = None) -> Connection
     return connection
 
 
-class _SingleRequest(FakeExchange):
+class OpenCall(FakeExchange):
+    """A call whose headers have arrived. Its requests arrive when the test sends them."""
+
+    def __init__(self, dispatcher: Dispatcher, method: str, metadata: CallMetadata) -> None:
+        self._method = METHODS[method]
+        super().__init__(self._method.request())
+        self._requests = asyncio.Queue[Message]()
+        self.is_authenticated = asyncio.Event()
+        self._task = asyncio.create_task(dispatcher.serve(self._method, metadata, self))
+
     async def receive(self, max_bytes: int, account: ResourceAccount) -> Message:
-        if self.is_read:
-            await asyncio.Future()
-        return await super().receive(max_bytes, account)
+        self.is_authenticated.set()
+        return await self._requests.get()
+
+    def request_with(self, **fields: Any) -> Self:
+        self._requests.put_nowait(self._method.request(**fields))
+        return self
+
+    async def response(self) -> Any:
+        """Return the next response, or raise the call's error."""
+        response = asyncio.create_task(self.responses.get())
+        await asyncio.wait((self._task, response), return_when=asyncio.FIRST_COMPLETED)
+        response.cancel()
+        await asyncio.wait((response,))
+        return self._task.result() if response.cancelled() else response.result()
+
+    async def close(self) -> None:
+        self._task.cancel()
+        await asyncio.gather(self._task, return_exceptions=True)
 
 
 class SecuredPort:
@@ -50,21 +74,28 @@ class SecuredPort:
     def __init__(self, node: NodeView) -> None:
         self.node = node
         self._dispatcher = Dispatcher(node)
+        self.open_calls = list[OpenCall]()
 
     async def __call__(
         self, common_name: str, method: str, /, token: str = "", **request: Any
     ) -> Any:
         """Return a call's first response. An empty `common_name` means no certificate."""
+        call = self._start(common_name, method, token).request_with(**request)
+        try:
+            return await call.response()
+        finally:
+            await call.close()
+
+    async def begin(self, common_name: str, method: str, token: str = "") -> OpenCall:
+        """Send only the headers of a call, and wait until the port has accepted them."""
+        call = self._start(common_name, method, token)
+        self.open_calls.append(call)
+        await call.is_authenticated.wait()
+        return call
+
+    def _start(self, common_name: str, method: str, token: str) -> OpenCall:
         connection = connect(common_name, self._dispatcher.budgets)
-        metadata = CallMetadata(connection, token, "", None, False)
-        exchange = _SingleRequest(METHODS[method].request(**request))
-        call = asyncio.create_task(self._dispatcher.serve(METHODS[method], metadata, exchange))
-        response = asyncio.create_task(exchange.responses.get())
-        await asyncio.wait((call, response), return_when=asyncio.FIRST_COMPLETED)
-        call.cancel()
-        response.cancel()
-        await asyncio.wait((call, response))
-        return call.result() if response.cancelled() else response.result()
+        return OpenCall(self._dispatcher, method, CallMetadata(connection, token, "", None, False))
 
     async def enable_auth(self, common_name: str = "") -> None:
         await self(common_name, "Auth.UserAdd", name="root")
@@ -90,4 +121,9 @@ async def secured_port(port: PortFixture, **settings: Any) -> AsyncIterator[Secu
         patch.object(kv, "acting_for", act_for),
         patch("dkv_actors.gateway.writes.RENEWAL_LINGER_US", 0),
     ):
-        yield SecuredPort(node)
+        etcd = SecuredPort(node)
+        try:
+            yield etcd
+        finally:
+            for call in etcd.open_calls:
+                await call.close()

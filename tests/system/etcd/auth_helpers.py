@@ -21,6 +21,7 @@ OK = Status(0, "")
 DENIED = Status(7, "etcdserver: permission denied")
 NO_USER = Status(3, "etcdserver: user name is empty")
 BAD_TOKEN = Status(16, "etcdserver: invalid auth token")
+LOG_IN_AGAIN = Status(14, "etcdserver: dkv: the access rules have changed; authenticate again")
 BAD_LOGIN = Status(3, "etcdserver: authentication failed, invalid user ID or password")
 NOT_ENABLED = Status(9, "etcdserver: authentication is not enabled")
 

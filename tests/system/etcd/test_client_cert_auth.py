@@ -16,6 +16,7 @@ from tests.support.waiting import wait_until
 from tests.support.x509_authority import ExternalAuthority
 from tests.system.etcd.auth_helpers import (
     DENIED,
+    LOG_IN_AGAIN,
     NOT_ENABLED,
     OK,
     Status,
@@ -128,7 +129,7 @@ def test_after_auth_enable_a_deleted_user_does_not_become_the_shared_user(
         root("Auth.UserGrantRole", user="root", role="root")
         root("Auth.AuthEnable")
         assert expect_error(unregistered) == DENIED
-        with pytest.raises(EtcdError, match=DENIED.message):
+        with pytest.raises(EtcdError, match=LOG_IN_AGAIN.message):
             list(watch)
 
         cluster.ctl("access user add anna --role writer")

@@ -14,14 +14,14 @@ from tests.support.etcd.clients import GrpcClient
 from tests.support.processes.cluster import Cluster
 from tests.system.etcd.auth_helpers import (
     BAD_LOGIN,
-    BAD_TOKEN,
     DENIED,
+    LOG_IN_AGAIN,
     NO_USER,
     NOT_ENABLED,
     expect_error,
     open_watch,
 )
-from tests.system.etcd.etcdctl import Etcdctl
+from tests.system.etcd.etcdctl import Etcdctl, run_in_background
 
 
 @pytest.fixture(scope="module")
@@ -99,11 +99,29 @@ def test_auth_enable_closes_other_ports_and_their_watches(
     with cluster.etcd.tls_grpc(node="n2") as anonymous, open_watch(anonymous, b"secret") as watch:
         root("Auth.AuthEnable")
         root("KV.Put", key=b"secret")
-        assert expect_error(anonymous) in (NO_USER, DENIED)
+        assert expect_error(anonymous) == NO_USER
         responses = []
-        with pytest.raises(EtcdError, match=DENIED.message):
+        with pytest.raises(EtcdError, match=LOG_IN_AGAIN.message):
             responses.extend(watch)
         assert not any("events" in response for response in responses)
+
+
+def test_etcdctl_with_a_password_resumes_after_auth_enable(
+    cluster: Cluster, root: GrpcClient
+) -> None:
+    root("Auth.AuthDisable")
+    app = Etcdctl(
+        cluster.etcd.address("n2"),
+        f"--cacert={cluster.etcd.ca}",
+        "--user=a:b@c",
+        "--password=sesame",
+    )
+    revision = root("KV.Put", key=b"app/k", value=b"before")["header"]["revision"]
+    with run_in_background(app.command(f"watch app/k --rev={revision}")) as watch:
+        assert watch.read_lines(3) == ["PUT", "app/k", "before"]
+        root("Auth.AuthEnable")
+        root("KV.Put", key=b"app/k", value=b"after")
+        assert watch.read_lines(3) == ["PUT", "app/k", "after"]
 
 
 def test_revoking_affects_open_watches_and_tokens(cluster: Cluster, root: GrpcClient) -> None:
@@ -117,7 +135,7 @@ def test_revoking_affects_open_watches_and_tokens(cluster: Cluster, root: GrpcCl
         assert next(watch)["canceled"]
         assert expect_error(app, key=b"app/k") == DENIED
         root("Auth.UserChangePassword", name="a:b@c", password="other")
-        assert expect_error(watch) == BAD_TOKEN
+        assert expect_error(watch).message.startswith(LOG_IN_AGAIN.message)
 
 
 def test_password_hashes_are_interchangeable_with_etcd(cluster: Cluster, root: GrpcClient) -> None:

@@ -30,6 +30,7 @@ from tests.system.etcd.auth_helpers import (
     BAD_LOGIN,
     BAD_TOKEN,
     DENIED,
+    LOG_IN_AGAIN,
     NO_USER,
     NOT_ENABLED,
     OK,
@@ -178,7 +179,7 @@ def test_password_change_invalidates_token_and_its_streams(
     with secured.etcd.tls_grpc(node="n2", token=secured.etcd.log_in(name)) as etcd:
         with open_watch(etcd, name.encode()) as watch:
             secured.ctl(f"access user {change} {name}", "another\n")
-            with pytest.raises(EtcdError, match=BAD_TOKEN.message):
+            with pytest.raises(EtcdError, match=LOG_IN_AGAIN.message):
                 list(watch)
         assert expect_error(etcd) == BAD_TOKEN
         assert expect_error(etcd, "Auth.Authenticate", name=name, password="sesame") == BAD_LOGIN
@@ -314,7 +315,7 @@ def test_concurrent_users_are_limited(tmp_path: Path) -> None:
         etcd.metadata["token"] = cluster.etcd.log_in(f"u{max_users}")
         assert expect_error(etcd) == (8, "etcdserver: too many requests")
         kv.access.user_delete("u0")
-        with pytest.raises(EtcdError, match=BAD_TOKEN.message):
+        with pytest.raises(EtcdError, match=LOG_IN_AGAIN.message):
             list(watches[0])
         etcd("KV.Put", key=b"k")
         assert all(next(watch)["events"] for watch in watches[1:])

@@ -8,6 +8,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from dkv.etcd.auth.authenticator import PUBLIC_METHODS, Authenticator
+from dkv.etcd.auth.caller_client import CallerClient
 from dkv.etcd.call import Call
 from dkv.etcd.errors import PERMISSION_DENIED, EtcdError
 from dkv.etcd.proto import etcd_pb2 as pb
@@ -57,7 +58,7 @@ async def test_expiry_ends_open_streams_and_denies_new_calls(port: PortFixture) 
     connection = connect("web")
     caller = await authenticator.authenticate("Watch.Watch", "", connection)
     errors = asyncio.Queue[EtcdError]()
-    with authenticator.monitor(caller, errors.put_nowait):
+    with CallerClient(authenticator, caller, "Watch.Watch", errors.put_nowait):
         assert (await errors.get()).code == PERMISSION_DENIED
     clock.return_value = expiry_s
     assert "it has expired; issue a new one" in await expect_rejection(authenticator, connection)
@@ -102,7 +103,7 @@ async def test_a_new_user_takes_effect_on_an_open_connection_at_once(port: PortF
 
 @with_port
 async def test_revoking_a_certificate_ends_every_kind_of_stream(port: PortFixture) -> None:
-    """The node sees only the shared user, so the port must end these streams."""
+    """A stream may send nothing to the node, so the port must end it."""
     await port.kv.access.user_add("clients")
 
     async def revoke_caller(call: Call, _request: object) -> AsyncIterator[pb.Empty]:

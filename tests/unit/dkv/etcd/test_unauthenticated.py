@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from dkv.etcd.auth.authenticator import ALARM_METHOD, PUBLIC_METHODS, Authenticator
+from dkv.etcd.auth.caller_client import CallerClient
 from dkv.etcd.dispatcher import CallMetadata, Dispatcher
 from dkv.etcd.errors import RESOURCE_EXHAUSTED
 from dkv.etcd.proto import etcd_pb2 as pb
@@ -104,7 +105,7 @@ async def test_token_does_not_expire_while_its_stream_is_open(port: PortFixture)
     connection = connect()
     for _ in range(2):
         caller = await authenticator.authenticate("Watch.Watch", token, connection)
-        with authenticator.monitor(caller, Mock()):
+        with CallerClient(authenticator, caller, "Watch.Watch", Mock()):
             now_s[0] += 2 * ETCD_TOKEN_TTL_S
         assert caller.user == "web"
 
