@@ -36,6 +36,7 @@ async def serve_grpc(dispatcher: Dispatcher, stream: Stream) -> None:
     """Run a call, and send its status. Raises `ConnectionError` if the client has gone."""
     response_headers = _RESPONSE_HEADERS
     trailers = _OK_TRAILERS
+    method = None
     try:
         if stream.headers.get("content-type") not in _CONTENT_TYPES:
             response_headers = ((b":status", b"415"),)
@@ -47,8 +48,10 @@ async def serve_grpc(dispatcher: Dispatcher, stream: Stream) -> None:
     except EtcdError as error:
         text = quote(error.message, safe=_UNESCAPED).encode()
         trailers = ((b"grpc-status", b"%d" % error.code), (b"grpc-message", text))
-    stream.request.close()
     if not stream.is_finished:
+        stream.request.close()
+        if method and not (method.streams_requests or stream.has_sent_headers):
+            await stream.discard_request()
         await stream.finish(trailers if stream.has_sent_headers else response_headers + trailers)
 
 

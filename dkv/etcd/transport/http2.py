@@ -9,6 +9,7 @@ connection CALL_BYTES for its task and headers. Flow control never holds back a 
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from time import monotonic
 
 import ngh2
@@ -23,6 +24,7 @@ from dkv.limits import ETCD_MAX_HEADER_BYTES, KIB, MIB
 Headers = tuple[tuple[bytes, bytes], ...]
 
 _CANCEL_RETRY_S = 0.1
+_UNUSED_BODY_TIMEOUT_S = 2.0
 _FRAME_BYTES = 16 * KIB  # HTTP/2's default for the largest frame.
 _WINDOW_BYTES = 4 * MIB  # Of the connection, and of each stream.
 # As in etcd, the number of streams is not limited. Their memory is.
@@ -71,6 +73,7 @@ class Http2Server(asyncio.Protocol):
 
     Attributes:
         send_queue: The streams that wait for `capacity`, in round-robin order.
+        data_frame_count: How many parts of request bodies have arrived.
     """
 
     def __init__(
@@ -79,6 +82,7 @@ class Http2Server(asyncio.Protocol):
         self.connection = connection
         self.session = ngh2.Connection(ngh2.Role.SERVER, _CONFIG)
         self.send_queue: OrderedDict[Stream, None] = OrderedDict()
+        self.data_frame_count = 0
         self._serve = serve
         self._loop = asyncio.get_running_loop()
         self._streams: dict[int, Stream] = {}
@@ -154,6 +158,7 @@ class Http2Server(asyncio.Protocol):
             case ngh2.RequestReceived():
                 self._open_stream(event)
             case ngh2.DataReceived() if stream := self._streams.get(event.stream_id):
+                self.data_frame_count += 1
                 stream.feed(event.data, event.end_stream)
             case ngh2.StreamClosed() if stream := self._streams.get(event.stream_id):
                 stream.mark_closed()
@@ -258,10 +263,28 @@ class Stream:
         request = self.request
         request.check()
         while len(request.data) < size and not self.at_eof:
-            self._data_waiter = asyncio.get_running_loop().create_future()
-            await request.wait_for_client(self._data_waiter)
+            await request.wait_for_client(self._next_data())
             request.check()
         return len(request.data) >= size
+
+    async def discard_request(self) -> None:
+        """Discard the rest of the body. Return when it has ended, or the connection falls silent.
+
+        If a response ends before its request, HAProxy cancels the stream or closes the connection,
+        and its client never sees the response.
+        """
+        self.request.close()
+        frame_count = None
+        while not self.at_eof and frame_count != self._server.data_frame_count:
+            frame_count = self._server.data_frame_count
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_UNUSED_BODY_TIMEOUT_S):
+                    while not self.at_eof:
+                        await self._next_data()
+
+    def _next_data(self) -> asyncio.Future[None]:
+        self._data_waiter = asyncio.get_running_loop().create_future()
+        return self._data_waiter
 
     # -- The response ----------------------------------------------------------------------------
     async def send(self, headers: Headers, body: ResponseBody) -> None:

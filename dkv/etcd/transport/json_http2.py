@@ -1,7 +1,5 @@
 """Serves etcd's JSON gateway, and endpoints such as /health, on an HTTP/2 stream."""
 
-import asyncio
-from contextlib import suppress
 from urllib.parse import unquote
 
 from dkv.etcd.budgets import ResourceAccount
@@ -12,11 +10,8 @@ from dkv.etcd.proto.methods import Method
 from dkv.etcd.transport.http2 import Headers, Stream
 from dkv.etcd.transport.json_calls import METHODS_BY_PATH, JsonExchange, encode_error, http_status
 from dkv.etcd.transport.response_body import ResponseBody
-from dkv.limits import KIB
 
 _JSON = "application/json"
-_UNUSED_BODY_TIMEOUT_S = 5.0
-_MAX_UNUSED_BODY_BYTES = 64 * KIB
 _PARSED_QUERY_FACTOR = 20  # A query of many short parameters grows this much when it is parsed.
 
 
@@ -32,7 +27,7 @@ async def serve_json(dispatcher: Dispatcher, stream: Stream) -> None:
         await _serve_call(dispatcher, stream, method)
     else:
         stream.headers.clear()
-        await _wait_for_request_end(stream)
+        await stream.discard_request()
         await stream.finish(((b":status", b"405"), (b"allow", b"POST")))
 
 
@@ -82,22 +77,11 @@ async def _finish_with(stream: Stream, headers: Headers, content: bytes) -> None
     try:
         body = ResponseBody(account)
         body.append(content)
-        await _wait_for_request_end(stream)
+        await stream.discard_request()
         await stream.send(headers, body)
         await stream.finish()
     finally:
         account.close()
-
-
-async def _wait_for_request_end(stream: Stream) -> None:
-    """Give a small body that is not needed a moment to arrive.
-
-    HAProxy closes its client's connection if the response ends before the request does.
-    """
-    with suppress(TimeoutError, EtcdError):
-        async with asyncio.timeout(_UNUSED_BODY_TIMEOUT_S):
-            await stream.wait_for(_MAX_UNUSED_BODY_BYTES)
-    stream.request.close()
 
 
 def _headers(status: int, content_type: str) -> Headers:

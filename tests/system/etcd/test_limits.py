@@ -105,6 +105,7 @@ def test_restart_raises_size_limits(tmp_path: Path) -> None:
                 etcd("KV.Put", key=b"etcd", value=bytes(6 * MIB + 1))
 
 
+@pytest.mark.nightly
 def test_remaining_data_of_rejected_request_keeps_connection_open(node: Cluster) -> None:
     opening = PREFACE + raw.call(1, PUT_HEADERS, (3 * MIB).to_bytes(5), 0)
     with raw.connect(node.etcd.address(), opening) as connection:

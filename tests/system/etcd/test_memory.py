@@ -1,7 +1,7 @@
 """Large responses and events wait for the etcd port's memory, and stay within its limit."""
 
 from base64 import b64encode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from itertools import islice
@@ -10,9 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from dkv.etcd.errors import EtcdError
+from dkv.etcd.errors import OK, RESOURCE_EXHAUSTED, EtcdError
 from dkv.limits import ETCD_DEFAULT_MEMORY_BYTES, ETCD_MIN_MEMORY_BYTES, MIB
 from tests.support.etcd import raw
+from tests.support.etcd.clients import Endpoint
+from tests.support.etcd.proxies import also_through_proxies
 from tests.support.platforms import IS_LINUX
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.memory import MemoryMonitor
@@ -67,9 +69,24 @@ def test_reads_wait_for_a_slow_client_but_renewals_do_not(small_node: Cluster) -
         assert "kvs" not in etcd("KV.Range", key=b"small")
         slow.sendall(raw.OPEN_WINDOWS)
         statuses = [trailers["grpc-status"] for trailers in islice(raw.read_trailers(slow), count)]
-    # On a slow machine, the first calls may time out because their responses were unread.
-    assert statuses[-1] == "0"
-    assert "--etcd-memory-max" not in small_node.read_log("n1")
+    # The first calls are evicted if their responses have been unread for long.
+    assert (statuses[-1], {*statuses} <= {"0", str(RESOURCE_EXHAUSTED)}) == ("0", True)
+
+
+@pytest.mark.parametrize("protocol", ["grpc", "json"])
+def test_stalled_readers_make_way_for_a_large_read(small_node: Cluster, protocol: str) -> None:
+    store_values(small_node, 50)
+    request = b'{"key": "YmlnLw==", "range_end": "YmlnMA=="}'
+    opening = b"POST /v3/kv/range HTTP/1.1\r\nHost: h\r\nContent-Length: 44\r\n\r\n" + request
+    if protocol == "grpc":
+        body = raw.encode_request("KV.Range", PREFIX)
+        opening = raw.PREFACE + raw.call(1, raw.header_block("KV.Range"), body)
+    with raw.connect(small_node.etcd.address(), opening) as stalled, small_node.etcd.grpc() as etcd:
+        received_bytes = 0
+        while received_bytes < 10_000:
+            received_bytes += len(stalled.recv(10_000))
+        assert len(etcd("KV.Range", timeout=_TIMEOUT_S, **PREFIX)["kvs"]) == 50
+    small_node.wait_for_log("n1", "the client is too slow")
 
 
 def test_many_watch_streams_do_not_block_their_connection(fresh_node: Cluster) -> None:
@@ -119,22 +136,32 @@ def test_memory_metric_includes_the_port(small_node: Cluster) -> None:
     assert reported == pytest.approx(pages * PAGESIZE, rel=0.1)
 
 
-def test_concurrent_large_writes_succeed(small_node: Cluster) -> None:
-    def write(_client: int) -> None:
-        etcd("KV.Put", timeout=_TIMEOUT_S, key=b"k", value=VALUE)
+@also_through_proxies
+@pytest.mark.parametrize("protocol", ["grpc", "json"])
+@pytest.mark.parametrize("count", [60, 200], ids=["within the limit", "beyond it"])
+def test_concurrent_large_writes_succeed_or_are_refused(
+    small_node: Cluster, route_to: Callable[[Cluster], Endpoint], protocol: str, count: int
+) -> None:
+    def write_with_grpc(key: bytes) -> int:
+        try:
+            etcd("KV.Put", timeout=_TIMEOUT_S, key=key, value=VALUE)
+        except EtcdError as error:
+            return error.code
+        return OK
 
-    count = 150  # These requests exceed the limit.
-    with small_node.etcd.grpc() as etcd, ThreadPoolExecutor(count) as pool:
-        list(pool.map(write, range(count)))
-    assert "--etcd-memory-max" not in small_node.read_log("n1")
+    def write_with_json(key: bytes) -> int:
+        with endpoint.json() as gateway:
+            _status, reply = gateway("/v3/kv/put", {"key": b64encode(key).decode(), "value": value})
+        return int(reply.get("code", OK))
 
-
-def test_concurrent_large_json_writes_succeed(small_node: Cluster) -> None:
-    def write(_client: int) -> int:
-        with small_node.etcd.json() as gateway:
-            return gateway("/v3/kv/put", request)[0]
-
-    request = {"key": "aw==", "value": b64encode(VALUE).decode()}
-    count = 120  # These requests exceed the limit.
-    with ThreadPoolExecutor(count) as pool:
-        assert set(pool.map(write, range(count))) == {200}
+    value = b64encode(VALUE).decode()
+    keys = [b"big/%d" % number for number in range(count)]
+    endpoint = route_to(small_node)
+    memory = MemoryMonitor(small_node.etcd.pid())
+    with endpoint.grpc() as etcd, ThreadPoolExecutor(count) as pool:
+        codes = list(pool.map(write_with_grpc if protocol == "grpc" else write_with_json, keys))
+        stored = {kv["key"] for kv in etcd("KV.Range", keys_only=True, **PREFIX)["kvs"]}
+    assert stored == {key for key, code in zip(keys, codes, strict=True) if code == OK}
+    assert {*codes} <= {OK, RESOURCE_EXHAUSTED}
+    assert len(stored) >= 60
+    assert memory.peak_growth_mib < 1.4 * ETCD_MIN_MEMORY_BYTES / MIB
