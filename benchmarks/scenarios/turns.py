@@ -1,4 +1,4 @@
-"""Measure how long the state machine blocks its node's thread when it has many keys.
+"""Measure how long the state machine blocks its node's thread when it has many keys or leases.
 
     python -m benchmarks.scenarios.turns [--keys 1000000]
 
@@ -13,9 +13,9 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from dkv.limits import MS, Timing
+from dkv.limits import MAX_LEASES, MS, Timing
 from dkv_actors.process.gc_settings import GcSettings
-from tests.support.large_state import measure_turns
+from tests.support.large_state import measure_lease_turns, measure_turns
 
 
 def _measure_cpu_us(work: Callable[[], object]) -> int:
@@ -32,6 +32,8 @@ def main() -> None:
     GcSettings().apply()
     with tempfile.TemporaryDirectory() as directory, ExitStack() as cleanup:
         phases = measure_turns(args.keys, Path(directory), _measure_cpu_us, cleanup)
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as cleanup:
+        phases |= measure_lease_turns(MAX_LEASES, Path(directory), _measure_cpu_us, cleanup)
     print(f"heartbeat interval: {Timing().heartbeat_us // MS} ms")
     for phase, turns_us in phases.items():
         print(f"{phase}: total {sum(turns_us) // MS} ms, longest turn {max(turns_us) // MS} ms")

@@ -10,7 +10,7 @@ from typing import IO, Any, NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.backup.file_format import BackupSummary, parse_header, save_backup
+from dkv.backup.file_format import BackupSummary, header_from_metadata, save_backup
 from dkv.backup.lineage import cluster_lineage
 from dkv.client import Client
 from dkv.client.engine.calls import SERIALIZABLE
@@ -97,10 +97,10 @@ class SnapshotDownload:
         serializable = (consistency or kv.consistency) == SERIALIZABLE
         self._first_part = _fetch_part(kv, ops.Snapshot(serializable=serializable))
         self._is_finished = not self._first_part.versions
-        metadata = self._first_part.metadata
-        self.header = parse_header(metadata, now_ms())
-        self.last_write_ms = BackupMetadata.from_wire(metadata).last_write_ms
-        self.terms = BackupMetadata.from_wire(metadata).terms
+        metadata = BackupMetadata.from_wire(self._first_part.metadata)
+        self.header = header_from_metadata(metadata, now_ms())
+        self.last_write_ms = metadata.last_write_ms
+        self.terms = metadata.terms
         self.access_tag = access_rules_tag(self.header.access)
 
     def save(

@@ -23,6 +23,8 @@ from hashlib import blake2b
 from typing import IO, Any, NamedTuple, Protocol, cast
 from zlib import crc32
 
+from msgspec.structs import asdict
+
 from dkv.backup import legacy
 from dkv.backup.batches import decode_batch
 from dkv.errors import Misconfigured
@@ -36,7 +38,7 @@ from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Version, last_compacted_id, pack_versions
 from dkv.limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB
 from dkv.packing import pack, unpack
-from dkv.protocol.results import BackupLease
+from dkv.protocol.results import BackupLease, BackupMetadata, ungroup_leases
 
 OTHER_BACKUP_ADVICE = "Use another backup"
 FORMAT = 5
@@ -92,20 +94,15 @@ class BackupHeader(NamedTuple):
         return pack(self._asdict())
 
 
-def parse_header(fields: Mapping[str, Any], timestamp_ms: int = 0) -> BackupHeader:
-    """Validate and convert a header that was read from a file or received from a node.
+def parse_header(fields: Mapping[str, Any]) -> BackupHeader:
+    """Validate and convert the decoded msgpack map of a header.
 
     Unknown fields are ignored, for forward compatibility.
-
-    Args:
-        fields: The decoded msgpack map.
-        timestamp_ms: The start time in Unix milliseconds, which a node's response does not include.
 
     Raises:
         KeyError, TypeError, ValueError: The header is malformed.
     """
-    values: dict[str, Any] = {"timestamp_ms": timestamp_ms}
-    values |= {name: fields[name] for name in BackupHeader._fields if name in fields}
+    values = {name: fields[name] for name in BackupHeader._fields if name in fields}
     values["leases"] = tuple(parse_lease(*lease) for lease in fields["leases"])
     values["gaps"] = tuple(Gap(*pair) for pair in fields["gaps"])
     header = BackupHeader(**values)
@@ -119,6 +116,16 @@ def parse_header(fields: Mapping[str, Any], timestamp_ms: int = 0) -> BackupHead
             raise ValueError("the backup contains an invalid revision range")
     unpack_access(header.access)
     return header
+
+
+def header_from_metadata(metadata: BackupMetadata, timestamp_ms: int) -> BackupHeader:
+    """Return the header for a node's metadata, of a backup that started at a Unix time.
+
+    Raises:
+        TypeError, ValueError: The metadata is malformed.
+    """
+    leases = ungroup_leases(metadata.leases)
+    return parse_header(asdict(metadata) | {"leases": leases, "timestamp_ms": timestamp_ms})
 
 
 def parse_stored_header(fields: Mapping[str, Any], format_number: int) -> BackupHeader:

@@ -71,6 +71,7 @@ _UNCOMMITTED_VERSION_BYTES = 512
 # With this size, the ids wrap around only after about a million terms.
 _SESSION_SKIP_BYTES = 4
 _TXN_BYTES_PARSED_PER_US = 10
+_LEASE_EXPIRY_US = 2 * OPERATION_US  # The estimated time to end a lease, apart from its keys.
 
 
 class EntryResults(Struct, frozen=True, gc=False):
@@ -186,17 +187,17 @@ class Applier:
                 batch.node, batch.boot_id, batch.number, tuple(responses), count, partial
             )
         else:
-            self._apply_internal(entry)
+            yield from self._apply_internal(entry)
             results = NO_RESULTS
         state.finish_entry(entry)
         return results
 
-    def _apply_internal(self, entry: Entry) -> None:
+    def _apply_internal(self, entry: Entry) -> Steps[None]:
         state = self._state
         # Keys that the cluster deletes by itself have no author.
         self._caller = Caller("")
         if entry.kind == EntryKind.EXPIRE:
-            self._expire(entry.cluster_time_ms)
+            yield from self._expire(entry.cluster_time_ms)
         elif entry.kind == EntryKind.NOOP and state.begins_term and state.is_bootstrapped:
             # If all data directories are rolled back, for example to VM snapshots, the cluster
             # forgets session ids that clients still use. It must not issue those ids again. So each
@@ -220,12 +221,16 @@ class Applier:
                 "newer version of dkv",
             )
 
-    def _expire(self, cluster_time_ms: int) -> None:
+    def _expire(self, cluster_time_ms: int) -> Steps[None]:
         """Remove expired sessions and leases. The next EXPIRE entry takes those that do not fit."""
         state = self._state
         state.sessions.expire(cluster_time_ms)
         with suppress(EntryFullError):
             for lease in list(state.leases.expired(cluster_time_ms)):
+                if state.budget.spent_us >= self._yield_at_us:
+                    yield
+                    self._yield_at_us = state.budget.spent_us + TURN_WORK_US
+                state.budget.charge(_LEASE_EXPIRY_US)
                 self._end_lease(lease)
         self._delete_orphaned_keys()
 

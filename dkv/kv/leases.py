@@ -7,23 +7,28 @@ change therefore neither resets a TTL nor loses a renewal.
 A key is *orphaned* if its lease no longer exists. That happens only after a restore: the backup
 lacks the lease, or the lease had more keys than one entry can delete. EXPIRE entries delete such
 keys in batches.
+
+The number of leases is limited, and each owner has a share of that limit. The last part of both is
+reserved for *short* leases, such as those of locks (see `Leases.has_room`).
 """
 
 from collections import Counter
-from collections.abc import Container, Iterator
+from collections.abc import Collection, Container, Iterator
 from itertools import islice
 from types import MappingProxyType
-from typing import NamedTuple
 
+from msgspec import Struct
+from msgspec.msgpack import Decoder, encode
+
+from dkv.ids import INSECURE_PRINCIPAL
 from dkv.kv.records import Records
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.store import RecordId, RecordKind
-from dkv.limits import MAX_LEASE_ID
-from dkv.messages.entries import ANONYMOUS_CREDENTIALS, Caller
-from dkv.packing import pack, unpack
+from dkv.limits import MAX_LEASE_ID, MAX_SHORT_LEASE_TTL_MS, StateLimits
+from dkv.messages.entries import ANONYMOUS_CREDENTIALS, Caller, Credential
 
-# Bounds the work of an EXPIRE entry even if its leases have no keys.
-MAX_EXPIRED_LEASES_PER_ENTRY = 4_096
+# Bounds the work of an EXPIRE entry, for which other writes wait, even if its leases have no keys.
+MAX_EXPIRED_LEASES_PER_ENTRY = 1_024
 # The owner of a lease that was created anonymously, or imported from etcd, which records no owner.
 NO_OWNER = ""
 _ID_BITS = MAX_LEASE_ID.bit_length()
@@ -34,7 +39,12 @@ def lease_owner(creator: Caller) -> str:
     return NO_OWNER if creator.credential in ANONYMOUS_CREDENTIALS else creator.name
 
 
-class LeaseRecord(NamedTuple):
+def is_short(ttl_ms: int) -> bool:
+    """Return whether a lease with this TTL may use the reserve. A lease's TTL never changes."""
+    return ttl_ms <= MAX_SHORT_LEASE_TTL_MS
+
+
+class LeaseRecord(Struct, frozen=True, array_like=True, gc=False):
     """The stored state of a lease.
 
     Attributes:
@@ -49,7 +59,10 @@ class LeaseRecord(NamedTuple):
 
     def pack(self) -> bytes:
         """Serialize the lease for storage."""
-        return pack(self)
+        return encode(self)
+
+
+_decode_record = Decoder(LeaseRecord).decode
 
 
 class LeasedKeys:
@@ -97,6 +110,10 @@ class LeasedKeys:
         """Compute `orphaned`, after loading the keys or removing a lease that has keys."""
         self.orphaned = {lease for lease in self._count_by_lease if lease not in existing_leases}
 
+    def copy_lease_ids(self) -> Container[int]:
+        """Return the ids of the leases that have keys now. Copying a dict is the fastest way."""
+        return self._count_by_lease.copy()
+
     def key_bytes(self, lease: int) -> int:
         """Return the total size of the keys attached to a lease."""
         return self._bytes_by_lease.get(lease, 0)
@@ -121,18 +138,22 @@ class Leases:
     `Records` stores the replicated state other than keys, by integer id.
 
     Attributes:
+        records: Where the leases are stored.
         by_id: A read-only view of the leases.
         ids: The lease ids in ascending order.
     """
 
     def __init__(self, records: Records) -> None:
-        self._records = records
+        self.records = records
         self._by_id = {
-            lease: LeaseRecord(*unpack(packed))
+            lease: _decode_record(packed)
             for lease, packed in records.of_kind(RecordKind.LEASE).items()
         }
         self.by_id = MappingProxyType(self._by_id)
         self._count_by_owner = Counter([record.owner for record in self._by_id.values()])
+        self._short_count_by_owner = Counter(
+            [record.owner for record in self._by_id.values() if is_short(record.ttl_ms)]
+        )
         self.ids = SortedSet(0)  # The argument is a lower bound for the values.
         self.ids.extend(sorted(self.by_id))
         self._expiry_queue = SortedSet(0)
@@ -140,30 +161,78 @@ class Leases:
             sorted(_expiry_key(lease, record) for lease, record in self.by_id.items())
         )
 
+    def load(self, lease: int, packed: bytes) -> None:
+        """Index a lease that `records` has loaded since. Raises `ValueError` if it is malformed."""
+        self._index(lease, _decode_record(packed))
+
     def count_owned_by(self, owner: str) -> int:
         """Return the number of leases that a principal owns."""
         return self._count_by_owner[owner]
 
+    def count_of_largest_owner(self) -> int:
+        """Return the most leases that one authenticated principal owns."""
+        counts = dict(self._count_by_owner)  # Monitoring calls this from another thread.
+        counts.pop(NO_OWNER, None)
+        counts.pop(INSECURE_PRINCIPAL, None)
+        return max(counts.values(), default=0)
+
+    def has_room(
+        self, limits: StateLimits, caller: Caller, ttl_ms: int, pending_ttls_ms: Collection[int]
+    ) -> bool:
+        """Return whether a caller may be granted another lease.
+
+        A principal gets one only while it owns fewer leases than there are free slots. The first
+        principal can thus take half of the slots, a second one half of the remainder, and so on.
+        In insecure mode and on an open etcd port, all clients are one, and may use every slot.
+
+        Args:
+            limits: The number of slots, and how many of them only short leases may take.
+            caller: The principal that asks for the lease.
+            ttl_ms: The lease's TTL.
+            pending_ttls_ms: The TTLs of the leases that the same transaction has granted so far.
+        """
+        free_count = limits.leases_max - len(self._by_id) - len(pending_ttls_ms)
+        if not is_short(ttl_ms):
+            free_count -= limits.leases_reserved
+        if caller.credential in (Credential.ANONYMOUS, Credential.TRUSTED):
+            return free_count > 0
+        owner = lease_owner(caller)
+        if self._count_by_owner[owner] + len(pending_ttls_ms) < free_count:
+            return True
+        # A share shrinks as others take leases, so a principal's long leases may already exceed
+        # it. They therefore do not count against its half of the reserve.
+        short_count = self._short_count_by_owner[owner] + sum(map(is_short, pending_ttls_ms))
+        return is_short(ttl_ms) and short_count < min(free_count, limits.leases_reserved // 2)
+
     def set(self, lease: int, record: LeaseRecord) -> None:
-        """Grant or renew a lease. A renewal must not change the owner."""
+        """Grant or renew a lease. A renewal must not change the owner or the TTL."""
+        self._index(lease, record)
+        self.records.put(RecordId(RecordKind.LEASE, lease), record)
+
+    def _index(self, lease: int, record: LeaseRecord) -> None:
         if lease in self.by_id:
             self._expiry_queue.remove(_expiry_key(lease, self.by_id[lease]))
         else:
             self.ids.add(lease)
-            self._count_by_owner[record.owner] += 1
+            self._count(record, 1)
         self._by_id[lease] = record
-        self._records.put(RecordId(RecordKind.LEASE, lease), record)
         self._expiry_queue.add(_expiry_key(lease, record))
 
     def remove(self, lease: int) -> None:
         """Remove an existing lease. The caller is responsible for deleting its keys."""
         record = self._by_id.pop(lease)
         self._expiry_queue.remove(_expiry_key(lease, record))
-        self._count_by_owner[record.owner] -= 1
-        if not self._count_by_owner[record.owner]:
-            del self._count_by_owner[record.owner]
+        self._count(record, -1)
         self.ids.remove(lease)
-        self._records.remove(RecordId(RecordKind.LEASE, lease))
+        self.records.remove(RecordId(RecordKind.LEASE, lease))
+
+    def _count(self, record: LeaseRecord, change: int) -> None:
+        owner = record.owner
+        self._count_by_owner[owner] += change
+        self._short_count_by_owner[owner] += change if is_short(record.ttl_ms) else 0
+        if not self._count_by_owner[owner]:
+            del self._count_by_owner[owner]
+            del self._short_count_by_owner[owner]
 
     def next_expiry(self) -> int:
         """Return the earliest deadline, or 0 if there are no leases."""

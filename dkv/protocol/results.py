@@ -298,6 +298,23 @@ class BackupLease(NamedTuple):
     owner: str
 
 
+class LeaseGroup(NamedTuple):
+    """The leases of one owner, whose name would otherwise take most of a backup's first part."""
+
+    owner: str
+    ids: list[int]
+    ttls_ms: list[int]
+
+
+def ungroup_leases(groups: list[LeaseGroup]) -> list[BackupLease]:
+    """Return the leases of all groups, sorted by id."""
+    return sorted(
+        BackupLease(lease, ttl_ms, group.owner)
+        for group in groups
+        for lease, ttl_ms in zip(group.ids, group.ttls_ms, strict=True)
+    )
+
+
 class BackupMetadata(MapResult):
     """The header of a full backup. `dkv.backup.file_format` documents the fields."""
 
@@ -311,8 +328,8 @@ class BackupMetadata(MapResult):
     session_count: int
     access: bytes
     gaps: tuple[tuple[int, int], ...]
-    leases: list[BackupLease]
-    unused_leases: list[BackupLease]  # Those without keys, which only etcd's file format stores.
+    leases: list[LeaseGroup]
+    unused_leases: list[LeaseGroup]  # Those without keys, which only etcd's file format stores.
     last_write_ms: int = 0  # See `ChangesMetadata`.
     terms: bytes = b""  # Likewise.
 

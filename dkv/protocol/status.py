@@ -322,6 +322,8 @@ class StateMachineStatus(ActorStatus):
         history_bytes: Their size.
         unpurged_versions: `history_versions`, plus the compacted ones that this node still stores.
         unpurged_bytes: Their size.
+        leases_of_largest_owner: The most leases that one authenticated principal owns.
+        leases_without_owner: The leases of anonymous and shared users, and those from etcd.
     """
 
     applied_index: int = 0
@@ -350,6 +352,8 @@ class StateMachineStatus(ActorStatus):
     history_bytes_max: int = 0
     unpurged_versions: int = 0
     unpurged_bytes: int = 0
+    leases_of_largest_owner: int = 0
+    leases_without_owner: int = 0
 
 
 class NodeStatus(MapResult):

@@ -16,10 +16,19 @@ from msgspec.structs import astuple
 
 from dkv.counters import Counters
 from dkv.kv.state import State
-from dkv.limits import MAX_IMPLICIT_KEYS, NEVER_US, StateLimits
+from dkv.limits import (
+    INT_MAX,
+    MAX_IMPLICIT_KEYS,
+    MAX_LEASE_ID,
+    MAX_NAME_BYTES,
+    MAX_SHORT_LEASE_TTL_MS,
+    NEVER_US,
+    StateLimits,
+)
 from dkv.messages.address import Instant, Outbox
 from dkv.messages.entries import (
     TRUSTED_CALLER,
+    Caller,
     EntryKind,
     create_entry,
     pack_batch,
@@ -40,6 +49,7 @@ from dkv.messages.messages import (
 )
 from dkv.packing import pack
 from dkv.protocol.ops import operation
+from dkv.protocol.results import BackupMetadata, LeasesResult, ungroup_leases
 from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.state_machine import StateMachine
@@ -56,7 +66,7 @@ class _MeteredStateMachine:
     def __init__(self, directory: Path, meter: Meter, costs: list[int], cleanup: ExitStack) -> None:
         self._committed = Event()
         self._meter = meter
-        self._costs = costs
+        self.costs = costs
         data_directory = DataDirectory(directory, wake=self._committed.set)
         cleanup.callback(data_directory.close)
         state = State(data_directory.state_store(7), StateLimits())
@@ -68,7 +78,7 @@ class _MeteredStateMachine:
         outbox: Outbox = []
         now = Instant(self.now_us, 0)
         cost = self._meter(lambda: outbox.extend(self.machine.handle(list(messages), now)))
-        self._costs.append(cost)
+        self.costs.append(cost)
         return [msg for _destination, msg in outbox]
 
     def run(self, *messages: Any) -> list[Any]:
@@ -99,13 +109,13 @@ class _MeteredStateMachine:
         )
         self.run(Apply((entry,)))
 
-    def write(self, *ops: RawOp) -> None:
+    def write(self, *ops: RawOp, author: str = "") -> None:
         self.apply_entry(
-            EntryKind.COMMANDS, pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),))
+            EntryKind.COMMANDS, pack_batch("n1", 1, 1, (pack_request(author, 0, 0, 0, ops),))
         )
 
-    def read(self, name: str, **fields: Any) -> Any:
-        read = ClientRead(b"client", NEVER_US, pack([operation(name, **fields)]), TRUSTED_CALLER)
+    def read(self, name: str, caller: Caller = TRUSTED_CALLER, **fields: Any) -> Any:
+        read = ClientRead(b"client", NEVER_US, pack([operation(name, **fields)]), caller)
         outbox = self.run(Read(1, 0, (read,)))
         (read_response,) = [msg for msg in outbox if isinstance(msg, ReadResponse)]
         return unpack_op_responses(read_response.responses[0])[0].result
@@ -121,6 +131,20 @@ class _MeteredStateMachine:
             outbox = self.run(*[msg.chunk for msg in responses if isinstance(msg, ChunkRead)])
 
 
+class _Phases:
+    """Groups the costs of turns by the phase of a workload."""
+
+    def __init__(self) -> None:
+        self.costs: list[int] = []
+        self.costs_by_phase: dict[str, list[int]] = {}
+
+    @contextmanager
+    def measure(self, phase: str) -> Iterator[None]:
+        self.costs.clear()
+        yield
+        self.costs_by_phase[phase] = self.costs.copy()
+
+
 def measure_turns(
     key_count: int, directory: Path, meter: Meter, cleanup: ExitStack
 ) -> dict[str, list[int]]:
@@ -133,15 +157,9 @@ def measure_turns(
         cleanup: Receives the callbacks that close the data directories.
     """
     rng = Random(1)
-    costs: list[int] = []
-    costs_by_phase: dict[str, list[int]] = {}
-
-    @contextmanager
-    def measure(phase: str) -> Iterator[None]:
-        costs.clear()
-        yield
-        costs_by_phase[phase] = costs.copy()
-
+    phases = _Phases()
+    costs = phases.costs
+    measure = phases.measure
     leader = _MeteredStateMachine(directory / "n1", meter, costs, cleanup)
     follower = _MeteredStateMachine(directory / "n2", meter, costs, cleanup)
     with measure("puts"):
@@ -178,4 +196,50 @@ def measure_turns(
         restarted_leader = _MeteredStateMachine(directory / "n1", meter, costs, cleanup)
         assert restarted_leader.count_keys() == key_count - 32_000
     restarted_leader.run_turn(Stop())
-    return costs_by_phase
+    return phases.costs_by_phase
+
+
+def measure_lease_turns(
+    lease_count: int, directory: Path, meter: Meter, cleanup: ExitStack
+) -> dict[str, list[int]]:
+    """Like `measure_turns`, for leases that have one key each and an owner with the longest name.
+
+    `lease_count` is a multiple of 500.
+    """
+    rng = Random(1)
+    phases = _Phases()
+    leader = _MeteredStateMachine(directory / "n1", meter, phases.costs, cleanup)
+    follower = _MeteredStateMachine(directory / "n2", meter, phases.costs, cleanup)
+    with phases.measure("lease grants"):
+        leader.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
+        for _ in range(lease_count // 500):
+            leases = [rng.randint(1, MAX_LEASE_ID) for _ in range(500)]
+            grants = [("lease_grant", lease, MAX_SHORT_LEASE_TTL_MS) for lease in leases]
+            puts = [operation("put", key=b"%x" % lease, value=b"", lease=lease) for lease in leases]
+            leader.write(*grants, *puts, author="a" * MAX_NAME_BYTES)
+        assert leader.count_keys() == lease_count
+    with phases.measure("a page of leases"):
+        leader.read("leases")
+    with phases.measure("a page of hidden leases"):
+        leader.write(("access_role_grant", "@web", b"web/", b"web0", True))
+        assert not LeasesResult.from_wire(leader.read("leases", Caller("web"))).leases
+    with phases.measure("the start of a backup"):
+        _versions, _last_id, metadata = leader.read("snapshot")
+        assert len(ungroup_leases(BackupMetadata.from_wire(metadata).leases)) == lease_count
+        # More would not cross a slow link before the connection's heartbeat times out.
+        assert len(pack(metadata)) < 16 * lease_count
+    leader.read("snapshot", revision=1, after=INT_MAX - 1)  # This ends the backup.
+    sender_costs: list[int] = []
+    leader.costs = sender_costs
+    with phases.measure("receiving a snapshot of leases"):
+        follower.receive_snapshot(leader)
+        assert follower.count_keys() == lease_count
+    phases.costs_by_phase["sending a snapshot of leases"] = sender_costs
+    leader.costs = phases.costs
+    with phases.measure("mass expiry"):
+        while leader.machine.status().leases:
+            leader.apply_entry(EntryKind.EXPIRE, b"", cluster_time_ms=MAX_SHORT_LEASE_TTL_MS)
+        assert leader.count_keys() == 0
+    leader.run_turn(Stop())
+    follower.run_turn(Stop())
+    return phases.costs_by_phase

@@ -6,12 +6,10 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from random import Random
 
-from msgspec.structs import asdict
-
 from dkv.backup.file_format import (
     BackupReader,
     BackupSummary,
-    parse_header,
+    header_from_metadata,
     save_backup,
     verify_backup,
 )
@@ -47,7 +45,7 @@ def back_up(replica: Replica) -> bytes:
         versions, after, _metadata = replica.read(
             "snapshot", revision=replica.state.revision, after=after
         ).result
-    save_backup(file, parse_header(asdict(backup_metadata(replica.state)), 1), parts)
+    save_backup(file, header_from_metadata(backup_metadata(replica.state), 1), parts)
     return file.getvalue()
 
 

@@ -7,8 +7,9 @@ gateway reconstructs the explanation from that code and the operation.
 from dkv.errors import Code
 from dkv.host.text import quote_key
 from dkv.kv.access import Access, AccessChange, Conflict
+from dkv.kv.leases import is_short
 from dkv.kv.response import OperationFailure
-from dkv.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
+from dkv.limits import MAX_KEY_BYTES, MAX_SHORT_LEASE_TTL_MS, MAX_VALUE_BYTES
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
@@ -95,6 +96,15 @@ _CONFLICTS = {
         "in, and @NAME is the personal role of the user NAME; choose another name"
     ),
 }
+_NO_SHORT_LEASE = (
+    "too many leases: the cluster or this user has reached its limit; revoke unused leases (see "
+    "`dkvctl lease list`), or wait until they expire"
+)
+_NO_LONG_LEASE = (
+    "too many leases: the cluster or this user has reached its limit for leases with a TTL above "
+    f"{MAX_SHORT_LEASE_TTL_MS // 1_000} s, and the rest is reserved for shorter ones; revoke "
+    "unused leases (see `dkvctl lease list`), let keys share a lease, or use a shorter TTL"
+)
 _DEFAULT_EXPLANATIONS = {
     Code.INVALID: "request has conflicting arguments",
     Code.TXN_TOO_LARGE: (
@@ -175,6 +185,8 @@ def _explain_operation(op: Operation, failure: OperationFailure) -> str:
             return f"lease {lease:x} not found"
         case Code.LEASE_EXISTS, ops.LeaseGrant(lease=lease):
             return f"lease {lease:x} already exists"
+        case Code.LEASE_LIMIT_EXCEEDED, ops.LeaseGrant(ttl_ms=ttl_ms):
+            return _NO_SHORT_LEASE if is_short(ttl_ms) else _NO_LONG_LEASE
         case Code.FUTURE_REVISION, ops.Get() | ops.List() | ops.Compact() as read if read.revision:
             return f"revision {read.revision} does not exist yet"
         case Code.COMPACTED, ops.Get(revision=revision) | ops.List(revision=revision) if revision:

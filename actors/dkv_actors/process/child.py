@@ -58,6 +58,7 @@ class ChildSpec(NamedTuple):
         listen: The addresses that the child listens on.
         warning: A warning to log once at startup, or "".
         version: The etcd version that the child reports.
+        has_shared_user: Whether all client certificates act as one user.
     """
 
     module: str
@@ -65,6 +66,7 @@ class ChildSpec(NamedTuple):
     listen: tuple[Address, ...]
     warning: str = ""
     version: str = DEFAULT_VERSION
+    has_shared_user: bool = False
 
 
 class ChildSupervisor(threading.Thread):

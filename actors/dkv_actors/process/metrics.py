@@ -21,10 +21,10 @@ from dkv import __version__
 from dkv.counters import Counters, Histogram
 from dkv.etcd.metrics import EtcdCollector, Measurements
 from dkv.health import PARTS
-from dkv.limits import SECOND
+from dkv.limits import MAX_LEASES, RESERVED_LEASES, SECOND
 from dkv.messages.address import ACTOR_NAMES
 from dkv.metric_families import MetricDescription, NodeProcessCollector, create_family, to_buckets
-from dkv.protocol.status import NodeStatus, actor_counters
+from dkv.protocol.status import NodeStatus, StateMachineStatus, actor_counters
 from dkv_actors.gateway.request_stats import RequestStats
 
 _STORAGE_TIMEOUT_S = 0.5
@@ -208,6 +208,12 @@ METRICS = (
     MetricDescription("dkv_state_sessions", "gauge", "Number of open client sessions."),
     MetricDescription("dkv_state_leases", "gauge", "Number of active leases."),
     MetricDescription(
+        "dkv_state_lease_usage_ratio",
+        "gauge",
+        "Usage of the lease limit or of the fullest user's share. At 1, leases of more than 60 s "
+        "are refused.",
+    ),
+    MetricDescription(
         "dkv_state_watches", "gauge", "Number of watch requests waiting for events on this node."
     ),
     MetricDescription(
@@ -380,6 +386,7 @@ class MetricSources(NamedTuple):
         client_expiries: Returns the earliest expiry of a connected client's certificate, by port.
         cluster_id: Returns the cluster's id, which is empty until it has bootstrapped.
         etcd: Returns the input of the metrics with etcd's names. None if the etcd API is disabled.
+        has_shared_user: Whether the node runs with `--etcd-shared-user`.
     """
 
     node: str
@@ -395,6 +402,7 @@ class MetricSources(NamedTuple):
     client_expiries: Callable[[], dict[str, int]] = dict
     cluster_id: Callable[[], bytes] = bytes
     etcd: Callable[[], Measurements] | None = None
+    has_shared_user: bool = False
 
 
 class MetricsCollector(Collector):
@@ -430,6 +438,8 @@ class MetricsCollector(Collector):
         status = sources.status()
         for name, value in _gauges(status).items():
             yield _Sample(name, [], value)
+        lease_usage = _lease_usage(status.state_machine, sources.has_shared_user)
+        yield _Sample("dkv_state_lease_usage_ratio", [], lease_usage)
         for actor in ACTOR_NAMES:
             yield from _counter_samples(actor, actor_counters(status, actor))
         for (op, outcome), count in sources.requests.counts().items():
@@ -462,6 +472,14 @@ class MetricsCollector(Collector):
             yield name, [], get_histogram()
         for route, histogram in self._sources.requests.durations.items():
             yield "dkv_gateway_request_seconds", [route], histogram
+
+
+def _lease_usage(status: StateMachineStatus, has_shared_user: bool) -> float:
+    """Return a ratio that reaches 1 when `Leases.has_room` first refuses somebody a long lease."""
+    # A shared user's leases have no owner, but unlike those of an open port, they form a share.
+    shared_count = status.leases_without_owner if has_shared_user else 0
+    owned_count = max(status.leases_of_largest_owner, shared_count)
+    return (status.leases + owned_count) / (MAX_LEASES - RESERVED_LEASES)
 
 
 def _gauges(status: NodeStatus) -> dict[str, int]:

@@ -340,6 +340,7 @@ class Node:
             stalled=self._check_health,
             cluster_id=lambda: gateway.cluster_id,
             etcd=measure_etcd if self._etcd else None,
+            has_shared_user=self._etcd is not None and self._etcd.has_shared_user,
         )
         return MetricsCollector(sources)
 

@@ -33,7 +33,7 @@ from dkv.kv.sessions import Sessions
 from dkv.kv.snapshot_format import running_checksum, unpack_meta
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, TURN_WORK_US
-from dkv.kv.store import Meta, RecordId, Store, Stores
+from dkv.kv.store import Meta, RecordId, RecordKind, Store, Stores
 from dkv.kv.version import unpack_versions, version_bytes
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, SPACE_AMPLIFICATION
 from dkv.messages.address import Local
@@ -111,9 +111,14 @@ class SnapshotReceiver:
         self._uncommitted_bytes = 0
         self.waits_for_space = False
         self._packed_meta: bytes = b""
+        self._reset_records()
+
+    def _reset_records(self) -> None:
         # The log index at which the sender copied the metadata and records.
         self._copy_index = 0
         self.records: list[tuple[RecordId, bytes]] = []
+        # Leases are indexed as they arrive, because all of them would take too long for one turn.
+        self._leases = Leases(Records({}))
 
     @property
     def last_id(self) -> int:
@@ -240,13 +245,15 @@ class SnapshotReceiver:
                 # A chunk can be much smaller than its rows, because it holds equal values once.
                 self._uncommitted_bytes += version_bytes(version)
         if is_new_copy:
-            self._copy_index = 0
-            self.records = []
+            self._reset_records()
         self._checksum = chunk.checksum
         self._packed_meta = chunk.meta
-        self.records.extend(
-            (RecordId(kind, number), packed) for kind, number, packed in chunk.records
-        )
+        for kind, number, packed in chunk.records:
+            record_id = RecordId(kind, number)
+            self.records.append((record_id, packed))
+            self._leases.records.load(record_id, packed)
+            if kind == RecordKind.LEASE:
+                self._leases.load(number, packed)
         # These values come from another node, and will be copied into messages between this node's
         # actors. Validate them with `convert` now, so that those messages cannot fail to decode.
         convert(self.last_id, Uint)
@@ -259,11 +266,10 @@ class SnapshotReceiver:
         return None if chunk.has_more else self._verify_complete(meta)
 
     def _verify_complete(self, meta: Meta) -> Meta:
-        records = Records(dict(self.records))
+        records = self._leases.records
         # Decode the records now, so that a malformed record fails the transfer and not the node.
         Sessions(self._runner.state.limits, records, meta.last_session_id)
         unpack_gaps(records.get(GAPS_RECORD))  # The revisions that restores from backups skipped.
-        Leases(records)
         if (self.keys.id_sum, records.checksum()) != (meta.id_sum, meta.record_sum):
             raise ValueError("snapshot checksum mismatch")
         # `purged_id` is how far the sender has got with deleting compacted versions. It may have
@@ -278,6 +284,7 @@ class SnapshotReceiver:
         """
         store = self.store
         keys = self.keys
+        leases = self._leases
         old = self._runner.state
         assert store is not None
         yield from self._wait_for_commit(store)
@@ -293,6 +300,7 @@ class SnapshotReceiver:
             old.incarnation.bootstrap_id,
             keys,
             old.cache.capacity_bytes,
+            leases,
         )
 
     def discard(self) -> None:

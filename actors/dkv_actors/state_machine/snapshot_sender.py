@@ -15,8 +15,9 @@ index (`copy_index`).
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -29,6 +30,9 @@ from dkv.limits import MAX_SUB_REVISIONS, take_within_size
 from dkv.messages.entries import WINDOW_BYTES
 from dkv.messages.messages import MAX_CHUNKS_IN_FLIGHT, Chunk, ChunkRead, ReadChunk, SnapshotRecord
 
+# The receiver indexes a chunk in one turn, and a lease's record can be as small as 8 bytes.
+_MAX_RECORDS_PER_CHUNK = 2_048
+
 
 @dataclass
 class _StateCopy:
@@ -38,7 +42,14 @@ class _StateCopy:
     configuration: bytes
     purged_id: int
     packed_meta: bytes
-    records: list[tuple[RecordId, bytes]]
+    unread_records: Iterator[tuple[RecordId, bytes]]
+    records: list[SnapshotRecord] = field(default_factory=list)
+
+    def read(self, offset: int, count: int) -> list[SnapshotRecord]:
+        """Return up to `count` records. Earlier ones are kept, in case a chunk is lost."""
+        missing = islice(self.unread_records, max(offset + count - len(self.records), 0))
+        self.records += (SnapshotRecord(*record_id, packed) for record_id, packed in missing)
+        return self.records[offset : offset + count]
 
     def is_continued_by(self, request: ReadChunk) -> bool:
         is_same_copy = 0 < request.copy_index == self.applied_index
@@ -150,12 +161,12 @@ class SnapshotSender:
         """Build a chunk from the final versions and as many records as fit, but at least one."""
         size = sum(map(version_bytes, versions))
         records = []
-        for record_id, packed in copy.records[offset:]:
-            records.append(SnapshotRecord(*record_id, packed))
-            size += len(packed)
+        for record in copy.read(offset, _MAX_RECORDS_PER_CHUNK):
+            records.append(record)
+            size += len(record.packed)
             if size >= self._chunk_bytes:
                 break
-        has_more = offset + len(records) < len(copy.records)
+        has_more = bool(copy.read(offset + len(records), 1))
         return _build_chunk(
             request, copy.purged_id, versions, records, offset, copy.packed_meta, has_more=has_more
         )

@@ -22,6 +22,7 @@ from msgspec import msgpack
 from dkv.counters import Counters
 from dkv.kv.access import Access
 from dkv.kv.compaction import is_compaction_due
+from dkv.kv.leases import NO_OWNER
 from dkv.kv.retention import UNLIMITED, StorageLimits
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, TURN_WORK_US, StepSizes
@@ -367,6 +368,8 @@ class StateMachine:
             sessions=len(state.sessions),
             keys=len(state.key_index),
             leases=len(state.leases.by_id),
+            leases_of_largest_owner=state.leases.count_of_largest_owner(),
+            leases_without_owner=state.leases.count_owned_by(NO_OWNER),
             watches=len(self._watches),
             compact_revision=state.compacted_revision,
             revision_gaps=state.incarnation.gaps.ranges,

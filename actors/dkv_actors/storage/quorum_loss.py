@@ -14,9 +14,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from msgspec.structs import asdict
-
-from dkv.backup.file_format import parse_header, save_backup
+from dkv.backup.file_format import header_from_metadata, save_backup
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.kv.apply import Applier
 from dkv.kv.key_index import is_live
@@ -224,7 +222,7 @@ def save(state: State, file: IO[bytes], timestamp_ms: int, unconfirmed: Gap | No
             "nothing to recover: this node never received any data from its cluster; use "
             "another member's data directory"
         )
-    header = parse_header(asdict(backup_metadata(state)), timestamp_ms)
+    header = header_from_metadata(backup_metadata(state), timestamp_ms)
     if unconfirmed is not None:
         header = header._replace(gaps=(*header.gaps, unconfirmed))
     save_backup(file, header, _all_versions(state))

@@ -95,7 +95,12 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
         f"{' or '.join(map(str, addresses))} can read and write every key, {abilities}"
     )
     return ChildSpec(
-        "dkv.etcd.main", encode_config, addresses, warning if is_open else "", port_settings.version
+        "dkv.etcd.main",
+        encode_config,
+        addresses,
+        warning if is_open else "",
+        port_settings.version,
+        has_shared_user=bool(port_settings.shared_user),
     )
 
 

@@ -19,7 +19,7 @@ from dkv.limits import (
     MAX_LEASE_TTL_MS,
 )
 from dkv.protocol import ops
-from dkv.protocol.results import LeasesResult, LeaseStatus
+from dkv.protocol.results import LeasesResult
 
 # The memory that is charged for each pending renewal.
 # It is twice the size of the task and request, to allow for fragmentation: a few surviving
@@ -170,17 +170,17 @@ async def time_to_live(
 
 async def list_leases(call: Call, _request: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:
     """List the leases in order of expiry, as etcd does."""
-    leases: list[LeaseStatus] = []
+    # The rows also have keys, which would take far more memory than the response.
+    expiries: list[tuple[int, int]] = []
     token = b""
     while True:
         result, revision = await call.read(ops.Leases(token=token))
         page = LeasesResult.from_wire(result)
         token = page.token
-        leases += page.leases
+        expiries += [(lease.remaining_ms, lease.id) for lease in page.leases]
         if not token:
             break
-    leases.sort(key=lambda lease: (lease.remaining_ms, lease.id))
-    statuses = (pb.LeaseStatus(ID=lease.id) for lease in leases)
+    statuses = (pb.LeaseStatus(ID=lease) for _remaining_ms, lease in sorted(expiries))
     return pb.LeaseLeasesResponse(header=call.header(revision), leases=statuses)
 
 

@@ -16,7 +16,7 @@ from hashlib import sha256
 from tempfile import TemporaryFile, gettempdir
 from typing import IO
 
-from dkv.backup.file_format import BackupError, BackupHeader, parse_header
+from dkv.backup.file_format import BackupError, BackupHeader, header_from_metadata
 from dkv.client import RequestError
 from dkv.errors import DkvError
 from dkv.etcd.call import Call
@@ -32,7 +32,7 @@ from dkv.kv.access import unpack_access
 from dkv.kv.version import Version
 from dkv.limits import INT_MAX, KIB, LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
 from dkv.protocol import ops
-from dkv.protocol.results import BackupMetadata, SnapshotResult
+from dkv.protocol.results import BackupMetadata, SnapshotResult, ungroup_leases
 
 logger = logging.getLogger(__name__)
 
@@ -133,8 +133,8 @@ async def _build(call: Call, file: IO[bytes]) -> int:
 
 async def _write_parts(call: Call, file: IO[bytes], part: SnapshotResult) -> None:
     spool = call.node.singleton(_Spool)
-    header = await asyncio.to_thread(parse_header, part.metadata, now_ms())
     metadata = BackupMetadata.from_wire(part.metadata)
+    header = await asyncio.to_thread(header_from_metadata, metadata, now_ms())
     writer = await asyncio.to_thread(_create_writer, call, header, metadata)
     while rows := part.versions:
         for start in range(0, len(rows), _VERSIONS_PER_STEP):
@@ -164,7 +164,7 @@ def _create_writer(call: Call, header: BackupHeader, metadata: BackupMetadata) -
     for warning in warnings:
         logger.warning("if this snapshot is restored into etcd, %s", warning)
     writer = SnapshotWriter(header, auth)
-    writer.add_leases(sorted([*header.leases, *metadata.unused_leases]))
+    writer.add_leases(ungroup_leases(metadata.leases + metadata.unused_leases))
     return writer
 
 

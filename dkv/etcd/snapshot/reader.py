@@ -25,16 +25,18 @@ from dkv.etcd.snapshot.history import History
 from dkv.formatting.text import format_count
 from dkv.host.text import quote_key
 from dkv.ids import CLUSTER_ID_BYTES
-from dkv.kv.leases import NO_OWNER
+from dkv.kv.leases import NO_OWNER, is_short
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Version, version_bytes
 from dkv.limits import (
     MAX_LEASE_ID,
     MAX_LEASE_TTL_MS,
     MAX_LEASES,
+    MAX_SHORT_LEASE_TTL_MS,
     MAX_SUB_REVISIONS,
     MIB,
     MIN_LEASE_TTL_MS,
+    RESERVED_LEASES,
 )
 from dkv.packing import unpack
 from dkv.protocol.results import BackupLease
@@ -209,6 +211,13 @@ class SnapshotReader:
                     "revoke some in etcd, and save a new snapshot"
                 )
             ttls_ms[lease.ID] = min(max(lease.TTL * 1_000, MIN_LEASE_TTL_MS), MAX_LEASE_TTL_MS)
+        # A restore must leave the reserve to locks, as grants do.
+        if sum(not is_short(ttl_ms) for ttl_ms in ttls_ms.values()) > MAX_LEASES - RESERVED_LEASES:
+            raise BackupError(
+                f"{self._name} contains more than {MAX_LEASES - RESERVED_LEASES} leases with a TTL "
+                f"above {MAX_SHORT_LEASE_TTL_MS // 1_000} s, which is dkv's limit; revoke some in "
+                "etcd, and save a new snapshot"
+            )
         unused_ids = (lease_id for lease_id in count(MAX_LEASE_ID, -1) if lease_id not in ttls_ms)
         for lease_id in ttls_ms:
             if lease_id < 0:

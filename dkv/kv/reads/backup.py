@@ -23,14 +23,20 @@ from dkv.errors import Code
 from dkv.kv.records import ACCESS_RECORD, TERMS_RECORD
 from dkv.kv.response import pack_rejection, pack_response
 from dkv.kv.state import State
-from dkv.kv.steps import TURN_WORK_US, Steps
+from dkv.kv.steps import KEYS_PER_STEP, STEP_US, TURN_WORK_US, Steps, run_to_completion
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Version, last_compacted_id, last_id_in, version_bytes
 from dkv.limits import KIB, MIB
 from dkv.messages.messages import CHUNK_BYTES
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.results import BackupLease, BackupMetadata, ChangesMetadata, SnapshotResult
+from dkv.protocol.results import (
+    BackupLease,
+    BackupMetadata,
+    ChangesMetadata,
+    LeaseGroup,
+    SnapshotResult,
+)
 
 # A backup gets about one part per turn, so a part must hold more than a turn's writes. Small
 # versions take more CPU time per byte, both to write and to read, so their parts stay small.
@@ -38,6 +44,7 @@ _PART_BYTES = 2 * MIB
 # A part must cross a link of 10 Mbit/s before the connection's heartbeat times out.
 _MAX_PART_BYTES = 3 * MIB
 _SMALL_VERSION_BYTES = 2 * KIB
+_LEASE_BYTES = 14  # A serialized id, and a TTL of up to 49 days.
 _EXPIRED_MESSAGE = (
     "revisions needed by the backup were compacted while it was running; start the backup again. "
     "If this keeps happening, check the node's free disk space, or raise --history-versions-max "
@@ -45,15 +52,13 @@ _EXPIRED_MESSAGE = (
 )
 
 
-def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
+def read_backup_part(state: State, op: ops.Snapshot) -> Steps[bytes]:
     """Return the serialized response with a backup's next part. Revision 0 starts a new backup.
 
     Raises:
         InvalidRequestError: This replica cannot continue the backup.
     """
     revision = op.revision
-    after_id = op.after
-    metadata = None
     # A request for a later part repeats the fields of the metadata that identify the backup.
     # `after` is the id of the last version received. Ids ascend in write order.
     if op.cluster_id not in (b"", state.incarnation.cluster_id):
@@ -69,19 +74,26 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
     if op.since is not None:
         return _read_changes(state, op, op.since)
     if not revision:
-        revision = state.revision
-        after_id = 0
-        metadata = backup_metadata(state)
-        metadata.last_write_ms = _write_time_ms(state, revision)
-        metadata.terms = state.records.get(TERMS_RECORD)
-        # Collecting the metadata is slow, so count it as a full time slice of the event loop.
-        state.budget.charge(TURN_WORK_US)
-    elif state.purging_id > max(last_compacted_id(op.compact_revision), after_id):
+        return (yield from _read_first_part(state))
+    if state.purging_id > max(last_compacted_id(op.compact_revision), op.after):
         # Since the backup began, compaction has started deleting versions that are not sent yet:
         # `purging_id` is the highest version id that it may have deleted.
         raise InvalidRequestError(Code.COMPACTED, _EXPIRED_MESSAGE)
-    versions = _scan_part(state, after_id, last_id_in(revision))
-    return _pack_part(state, versions, metadata)
+    versions = _scan_part(state, op.after, last_id_in(revision), _MAX_PART_BYTES)
+    return _pack_part(state, state.revision, versions, None)
+
+
+def _read_first_part(state: State) -> Steps[bytes]:
+    # Everything is read or copied before the first yield, after which the state may change.
+    metadata = _metadata_without_leases(state)
+    metadata.last_write_ms = _write_time_ms(state, state.revision)
+    metadata.terms = state.records.get(TERMS_RECORD)
+    metadata_bytes = len(metadata.access) + _LEASE_BYTES * len(state.leases.by_id)
+    versions = _scan_part(state, 0, state.last_id, _MAX_PART_BYTES - metadata_bytes)
+    yield from _add_leases(state, metadata)
+    # Encoding the metadata is slow, so count it as a full time slice of the event loop.
+    state.budget.charge(TURN_WORK_US)
+    return _pack_part(state, metadata.revision, versions, metadata)
 
 
 def reject_expired_backup(state: State) -> Steps[bytes]:
@@ -105,7 +117,7 @@ def _read_changes(state: State, op: ops.Snapshot, since: int) -> bytes:
     if is_compacted or state.incarnation.gaps.is_lost(since):
         message = f"the changes after revision {since} have been compacted; take a full backup"
         raise InvalidRequestError(Code.COMPACTED, message)
-    versions = _scan_part(state, after_id, last_id)
+    versions = _scan_part(state, after_id, last_id, _MAX_PART_BYTES)
     access = state.records.get(ACCESS_RECORD)
     tag = access_rules_tag(access)
     history = state.keys.usage.history_after(last_id_in(since))
@@ -123,15 +135,15 @@ def _read_changes(state: State, op: ops.Snapshot, since: int) -> bytes:
         history_bytes=history.bytes,
         terms=state.records.get(TERMS_RECORD),
     )
-    return _pack_part(state, versions, metadata)
+    return _pack_part(state, state.revision, versions, metadata)
 
 
-def _scan_part(state: State, after_id: int, last_id: int) -> list[Version]:
+def _scan_part(state: State, after_id: int, last_id: int, max_bytes: int) -> list[Version]:
     versions: list[Version] = []
     size = 0
     while after_id < last_id and (batch := state.store.scan(after_id, CHUNK_BYTES, last_id)):
         size += sum(map(version_bytes, batch))
-        if versions and size > _MAX_PART_BYTES:
+        if versions and size > max_bytes:
             break
         versions += batch
         after_id = batch[-1].id
@@ -165,7 +177,10 @@ def _leases_used_by(state: State, versions: list[Version]) -> list[BackupLease]:
 
 
 def _pack_part(
-    state: State, versions: list[Version], metadata: BackupMetadata | ChangesMetadata | None
+    state: State,
+    revision: int,
+    versions: list[Version],
+    metadata: BackupMetadata | ChangesMetadata | None,
 ) -> bytes:
     # The budget counts estimated CPU time. Each version takes about a microsecond.
     state.budget.charge(len(versions))
@@ -174,17 +189,36 @@ def _pack_part(
         last_id=versions[-1].id if versions else 0,
         metadata=metadata,
     )
-    return pack_response(state.revision, [part])
+    return pack_response(revision, [part])
 
 
 def backup_metadata(state: State) -> BackupMetadata:
     """Return the header for a backup of the current state."""
-    access = state.records.get(ACCESS_RECORD)
-    leases: list[BackupLease] = []
-    unused_leases: list[BackupLease] = []
-    for lease, record in sorted(state.leases.by_id.items()):
-        group = leases if state.leased_keys.count(lease) else unused_leases
-        group.append(BackupLease(lease, record.ttl_ms, record.owner))
+    metadata = _metadata_without_leases(state)
+    run_to_completion(_add_leases(state, metadata))
+    return metadata
+
+
+def _add_leases(state: State, metadata: BackupMetadata) -> Steps[None]:
+    """Add the leases as they are at the first step. The client sorts them."""
+    leases: dict[str, LeaseGroup] = {}
+    unused_leases: dict[str, LeaseGroup] = {}
+    used_ids = state.leased_keys.copy_lease_ids()
+    for count, (lease, record) in enumerate(state.leases.by_id.copy().items(), 1):
+        groups = leases if lease in used_ids else unused_leases
+        group = groups.get(record.owner)
+        if group is None:
+            group = groups[record.owner] = LeaseGroup(record.owner, [], [])
+        group.ids.append(lease)
+        group.ttls_ms.append(record.ttl_ms)
+        if not count % KEYS_PER_STEP:
+            state.budget.charge(STEP_US)
+            yield
+    metadata.leases = list(leases.values())
+    metadata.unused_leases = list(unused_leases.values())
+
+
+def _metadata_without_leases(state: State) -> BackupMetadata:
     return BackupMetadata(
         cluster_id=state.incarnation.cluster_id,
         applied_index=state.applied_index,
@@ -194,8 +228,8 @@ def backup_metadata(state: State) -> BackupMetadata:
         id_sum=state.id_sum & SUM_MASK,
         state_hash=state.state_hash & SUM_MASK,
         session_count=len(state.sessions),
-        access=access,
+        access=state.records.get(ACCESS_RECORD),
         gaps=state.incarnation.gaps.ranges,
-        leases=leases,
-        unused_leases=unused_leases,
+        leases=[],
+        unused_leases=[],
     )

@@ -85,7 +85,7 @@ def execute_read(
         if isinstance(op, ops.Access):
             return _read_access(state, caller)
         if isinstance(op, ops.Leases):
-            return list_leases(state, op, caller)
+            return (yield from list_leases(state, op, caller))
         if type(op) in _SINGLE_STEP_READS:
             return _SINGLE_STEP_READS[type(op)](state, op)
         return (yield from _MULTI_STEP_READS[type(op)](state, op))
@@ -130,7 +130,6 @@ _SINGLE_STEP_READS: dict[type, Callable[[State, Any], bytes]] = {
     ops.LockQueue: _read_lock_queue,
     ops.Hash: _read_state_hash,
     ops.Watch: watch_from_now,
-    ops.Snapshot: read_backup_part,
 }
 _MULTI_STEP_READS: dict[type, Callable[[State, Any], Steps[bytes]]] = {
     ops.Get: get_at_revision,
@@ -138,4 +137,5 @@ _MULTI_STEP_READS: dict[type, Callable[[State, Any], Steps[bytes]]] = {
     TxnBody: execute_read_only_txn,
     ops.History: read_history,
     ops.Space: read_space_usage,
+    ops.Snapshot: read_backup_part,
 }

@@ -15,7 +15,7 @@ from dkv.kv.access import Permissions
 from dkv.kv.leases import NO_OWNER
 from dkv.kv.response import pack_response
 from dkv.kv.state import State
-from dkv.kv.steps import OPERATION_US, STEP_US
+from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.limits import MAX_LIST_BYTES, MAX_LIST_LIMIT, take_within_size
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
@@ -29,7 +29,7 @@ _LEASE_ID_BYTES = 8
 _PAGE_BUDGET_US = 4 * STEP_US
 
 
-def list_leases(state: State, op: ops.Leases, caller: Caller) -> bytes:
+def list_leases(state: State, op: ops.Leases, caller: Caller) -> Steps[bytes]:
     """Return the serialized response with one page of leases.
 
     Raises:
@@ -42,7 +42,7 @@ def list_leases(state: State, op: ops.Leases, caller: Caller) -> bytes:
     if op.lease:
         page = _read_lease(state, caller, op.lease, position)
     else:
-        page = _read_all_leases(state, caller, int.from_bytes(position))
+        page = yield from _read_all_leases(state, caller, int.from_bytes(position))
     if page.token:
         page = LeasesResult(page.leases, page.token + nonce)
     return pack_response(state.revision, [page])
@@ -57,15 +57,22 @@ def _read_lease(state: State, caller: Caller, lease: int, start_key: bytes) -> L
     return LeasesResult([_build_row(state, lease, keys[:count])], token=next_key)
 
 
-def _read_all_leases(state: State, caller: Caller, start_lease: int) -> LeasesResult:
+def _read_all_leases(state: State, caller: Caller, start_lease: int) -> Steps[LeasesResult]:
     rows: list[LeaseStatus] = []
     size = 0
     limit_us = state.budget.spent_us + _PAGE_BUDGET_US
+    yield_at_us = limit_us
     permissions = state.access.permissions_for(caller)
-    for lease in state.leases.ids.iter_from(start_lease):
-        # A page must not end at a hidden lease, because the token would leak that lease's id.
+    leases = state.leases.ids.iter_from(start_lease)
+    while lease := next(leases, 0):
+        # A page must not end at a hidden lease, because the token would leak that lease's id. So
+        # a long run of them is skipped in steps.
         if not permissions.reads_all and not _is_own(state, caller.name, permissions, lease):
             state.budget.charge(1)
+            if state.budget.spent_us >= yield_at_us:
+                yield
+                yield_at_us = state.budget.spent_us + STEP_US
+                leases = state.leases.ids.iter_from(lease + 1)
             continue
         if state.budget.spent_us >= limit_us or size >= MAX_LIST_BYTES:
             return LeasesResult(rows, token=lease.to_bytes(_LEASE_ID_BYTES))

@@ -895,8 +895,8 @@ CATALOGUE = (
             Edit(
                 snapshot_receiver.SnapshotReceiver,
                 "_verify_complete",
-                "    records = Records",
-                "    meta = meta._replace(record_sum=0)\n    records = Records",
+                "    records = self",
+                "    meta = meta._replace(record_sum=0)\n    records = self",
             ),
         ),
     ),

@@ -118,7 +118,13 @@ DATA_MODEL = (
         "lease_quota_not_restored",
         "After a restart, existing leases do not count towards their owner's quota.",
         check_lease_fair_share,
-        (Edit(Leases, "__init__", "record.owner for record in self._by_id.values()", ""),),
+        (Edit(Leases, "__init__", "[record.owner for record in self._by_id.values()]", ""),),
+    ),
+    Mutant(
+        "long_leases_take_the_reserve",
+        "Long leases can fill the whole limit, after which nobody can lock.",
+        check_lease_fair_share,
+        (Edit(Leases, "has_room", "free_count -= limits.leases_reserved", "pass"),),
     ),
     Mutant(
         "expiry_deadline_cleared_at_append",

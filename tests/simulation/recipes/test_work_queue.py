@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 
 from dkv.client import ConditionFailed, Do, RequestError
-from dkv.limits import SECOND
+from dkv.limits import SECOND, StateLimits
 from dkv.recipes import AsyncJob, AsyncWorkQueue
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
@@ -67,10 +67,8 @@ def test_failing_job_backs_off_and_becomes_a_dead_letter(world: World, app: Clie
     assert app.run(queue.count()) == 0
 
 
-def test_job_backs_off_at_the_lease_limit(
-    world: World, app: ClientProcess, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("dkv.kv.txn.MAX_LEASES", 1)
+def test_job_backs_off_at_the_lease_limit(world: World, app: ClientProcess) -> None:
+    world.nodes["n1"].state.limits = StateLimits(leases_max=1, leases_reserved=0)
     queue = AsyncWorkQueue(app.kv, "q", ttl=2)
     app.run(queue.put("job"))
     app.run(app.run(queue.claim()).retry(4))

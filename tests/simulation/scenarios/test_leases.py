@@ -10,7 +10,8 @@ its `peer_filter` returns False.
 
 import pytest
 
-from dkv.limits import MAX_LEASES, MS, SECOND
+from dkv.kv.leases import MAX_EXPIRED_LEASES_PER_ENTRY
+from dkv.limits import MS, SECOND
 from dkv.messages.entries import EntryKind
 from dkv.messages.messages import AppendEntries, DiskPressure
 from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, put_values
@@ -134,13 +135,11 @@ def test_overloaded_gateway_accepts_renewals() -> None:
 def test_mass_expiry_is_split_across_entries() -> None:
     world = World(6, ["n1"])
     world.serve()
-    execute_writes(world, "n1", [("lease_grant", lease, 0) for lease in range(1, MAX_LEASES + 1)])
-    assert (
-        execute_op(world, "n1", ("lease_grant", MAX_LEASES + 1, 0)).code == "lease_limit_exceeded"
-    )
+    count = 2 * MAX_EXPIRED_LEASES_PER_ENTRY + 1
+    execute_writes(world, "n1", [("lease_grant", lease, 0) for lease in range(1, count + 1)])
     node = world.nodes["n1"]
     world.run_until(lambda: not node.state.leases.by_id, 4 * SECOND)
-    assert [entry.kind for entry in node.disk.entries.values()].count(EntryKind.EXPIRE) == 13
+    assert [entry.kind for entry in node.disk.entries.values()].count(EntryKind.EXPIRE) == 3
 
 
 @pytest.mark.ci

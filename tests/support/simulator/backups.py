@@ -6,12 +6,13 @@ from collections.abc import Callable
 from dkv.backup.file_format import (
     BackupReader,
     BackupSummary,
-    parse_header,
+    header_from_metadata,
     save_backup,
     verify_backup,
 )
 from dkv.ids import ClusterSeed, generate_id
 from dkv.kv.version import Version
+from dkv.protocol.results import BackupMetadata
 from dkv_actors.storage.restore import create_log, write_state
 from tests.support.simulator.world import World
 from tests.support.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore
@@ -50,7 +51,7 @@ def take_backup(
         versions, after, _metadata = world.call(
             choose_node(len(parts)), "snapshot", **snapshot_fields, after=after
         ).result
-    save_backup(file, parse_header(metadata, 1), parts)
+    save_backup(file, header_from_metadata(BackupMetadata.from_wire(metadata), 1), parts)
     return file.getvalue()
 
 

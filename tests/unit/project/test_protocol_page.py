@@ -93,6 +93,8 @@ def test_documented_fixed_limits_match_constants() -> None:
         f"{limits.MAX_TXN_KEYS:,} existing keys",
         f"in ms, which is at least {limits.MIN_LEASE_TTL_MS:,}",
         f"{limits.MAX_LEASES:,} leases, each with up to {limits.MAX_IMPLICIT_KEYS:,} keys",
+        f"last {limits.RESERVED_LEASES:,} slots are reserved for leases with a `ttl_ms` of at most "
+        f"{limits.MAX_SHORT_LEASE_TTL_MS:,}",
         f"{limits.MAX_WATCHES:,} per node, "
         f"{limits.MAX_WATCHES_PER_PRINCIPAL:,} per certificate name",
         f"{limits.MAX_WATCHES_PER_CONNECTION:,} per connection",

@@ -7,7 +7,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dkv.counters import Counters, Histogram
 from dkv.messages.messages import Applied
-from dkv.protocol.status import ConsensusStatus, NodeStatus
+from dkv.protocol.status import ConsensusStatus, NodeStatus, StateMachineStatus
 from dkv_actors.gateway.request_stats import ROUTES
 from dkv_actors.process.metrics import METRICS, MetricsCollector, MetricSources
 from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness
@@ -110,3 +110,26 @@ def test_requests_are_counted_by_op_and_outcome(tmp_path: Path) -> None:
 def test_each_request_kind_has_latency_histogram(tmp_path: Path, route: str) -> None:
     samples = parse_samples(MetricsCollector(build_sources(tmp_path)).text())
     assert ("dkv_gateway_request_seconds_count", (("kind", route),)) in samples
+
+
+@pytest.mark.parametrize(
+    ("owned", "ownerless", "has_shared_user", "usage"),
+    [
+        (50_000, 0, False, 1),
+        (0, 50_000, False, 0.5),
+        (0, 50_000, True, 1),
+        (10_000, 60_000, False, 0.8),
+    ],
+)
+def test_lease_usage_is_that_of_the_fullest_share(
+    tmp_path: Path, owned: int, ownerless: int, has_shared_user: bool, usage: float
+) -> None:
+    status = StateMachineStatus(
+        leases=owned + ownerless, leases_of_largest_owner=owned, leases_without_owner=ownerless
+    )
+    sources = build_sources(tmp_path)._replace(
+        status=lambda: NodeStatus(state_machine=status), has_shared_user=has_shared_user
+    )
+    assert (
+        parse_samples(MetricsCollector(sources).text())["dkv_state_lease_usage_ratio", ()] == usage
+    )

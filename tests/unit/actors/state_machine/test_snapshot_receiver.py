@@ -150,7 +150,7 @@ def assert_same_state(actual: State, expected: State) -> None:
     assert actual.id_sum == expected.id_sum  # The sum of all version ids.
     assert actual.state_hash == expected.state_hash
     assert dict(actual.key_index.items()) == dict(expected.key_index.items())
-    assert actual.records.packed() == expected.records.packed()
+    assert list(actual.records.packed()) == list(expected.records.packed())
 
 
 def test_received_state_equals_source(source: Replica, reopen: Callable[[], NodeStorage]) -> None:

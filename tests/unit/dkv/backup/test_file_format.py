@@ -10,15 +10,15 @@ from collections.abc import Callable
 
 import pytest
 from msgspec import defstruct
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from dkv.backup.file_format import (
     BackupError,
     BackupHeader,
     BackupReader,
     BackupSummary,
+    header_from_metadata,
     pack_backup,
-    parse_header,
     save_backup,
     verify_backup,
 )
@@ -50,7 +50,7 @@ def build_replica() -> Replica:
 
 
 def build_header(replica: Replica) -> BackupHeader:
-    return parse_header(asdict(backup_metadata(replica.state)), timestamp_ms=1_700_000_000_000)
+    return header_from_metadata(backup_metadata(replica.state), timestamp_ms=1_700_000_000_000)
 
 
 def build_backup(batch_count: int = 3) -> bytes:

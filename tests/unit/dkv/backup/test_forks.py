@@ -25,6 +25,7 @@ from dkv.kv.apply import EntryResults
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.reads.backup import read_backup_part
 from dkv.kv.records import ACCESS_RECORD
+from dkv.kv.steps import run_to_completion
 from dkv.kv.terms import MAX_TERMS
 from dkv.messages.entries import TRUSTED_CALLER, EntryKind, pack_bootstrapped
 from dkv.protocol import ops
@@ -109,7 +110,9 @@ class Agent:
 
     def execute(self, op: ops.Snapshot, **_options: Any) -> Response:
         try:
-            [response] = unpack_op_responses(read_backup_part(self.cluster.state, op))
+            [response] = unpack_op_responses(
+                run_to_completion(read_backup_part(self.cluster.state, op))
+            )
         except InvalidRequestError as error:
             error_type = Compacted if error.code is Code.COMPACTED else RequestError
             raise error_type(error.code, str(error)) from error

@@ -285,3 +285,23 @@ def test_saved_access_with_field_of_wrong_type_is_rejected() -> None:
     users = [user._replace(password=1) for user in ACCESS.users.values()]
     with pytest.raises(ValueError, match="Expected `str`"):
         check_saved_access(ACCESS.replace(users=users).pack())
+
+
+@pytest.mark.parametrize(
+    ("ttls_s", "problem"),
+    [((61, 61, 60), ""), ((61, 61, 61), "2 leases with a TTL above 60 s"), ((2,) * 4, "3 leases")],
+)
+def test_restored_leases_keep_to_the_limit_and_leave_the_reserve(
+    monkeypatch: pytest.MonkeyPatch, ttls_s: tuple[int, ...], problem: str
+) -> None:
+    monkeypatch.setattr("dkv.etcd.snapshot.reader.MAX_LEASES", 3)
+    monkeypatch.setattr("dkv.etcd.snapshot.reader.RESERVED_LEASES", 1)
+    writer = etcd_writer([put(2, b"a")])
+    for lease, ttl_s in enumerate(ttls_s, 1):
+        stored = pb.StoredLease(ID=lease, TTL=ttl_s)
+        writer.bucket(layout.LEASES).add(lease.to_bytes(8), stored.SerializeToString())
+    if problem:
+        with pytest.raises(BackupError, match=f"more than {problem}"):
+            verify(finish(writer))
+    else:
+        assert len(verify(finish(writer)).header.leases) == len(ttls_s)

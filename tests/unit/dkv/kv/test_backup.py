@@ -12,16 +12,22 @@ from typing import Any
 
 import pytest
 
-from dkv.backup.file_format import parse_header, save_backup
+from dkv.backup.file_format import header_from_metadata, save_backup
 from dkv.errors import Code
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.state import State
+from dkv.kv.steps import KEYS_PER_STEP
 from dkv.kv.store import Store
 from dkv.kv.version import Version, id_at, version_bytes
 from dkv.limits import INT_MAX, KIB, StateLimits
-from dkv.protocol.results import ListResult
+from dkv.protocol.results import BackupMetadata, ListResult
 from dkv_actors.storage.state_db import SqliteStateStore
-from tests.support.replica import Replica
+from tests.support.replica import (
+    Replica,
+    SteppedRead,
+    create_bootstrapped_replica,
+    unpack_op_responses,
+)
 
 CLUSTER_ID = b"c" * 16
 
@@ -91,7 +97,9 @@ def test_backup_is_consistent_despite_concurrent_writes(tmp_path: Path) -> None:
     assert all_versions[-1].revision == backup["revision"]
     assert sqlite_replica.state.revision > backup["revision"]
     # Saving verifies the versions against the checksums in the header.
-    save_backup(io.BytesIO(), parse_header(metadata, 0), [all_versions])
+    save_backup(
+        io.BytesIO(), header_from_metadata(BackupMetadata.from_wire(metadata), 0), [all_versions]
+    )
 
 
 @pytest.mark.ci
@@ -197,6 +205,31 @@ def test_parts_form_valid_backup_file() -> None:
     while versions:
         parts.append([Version(*fields) for fields in versions])
         versions, after, _metadata = replica.read("snapshot", **backup, after=after).result
-    summary = save_backup(io.BytesIO(), parse_header(metadata, 5), parts)
+    summary = save_backup(
+        io.BytesIO(), header_from_metadata(BackupMetadata.from_wire(metadata), 5), parts
+    )
     assert summary.keys == ListResult(*replica.read("list", count_only=True).result).count
     assert summary.header.state_hash == replica.state.state_hash
+
+
+def test_leases_count_toward_the_size_of_the_first_part(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dkv.kv.reads.backup._MAX_PART_BYTES", 602_000)
+    replica = create_bootstrapped_replica()
+    for key in (b"a", b"b"):
+        replica.put(key, bytes(300_000))
+    assert len(replica.read("snapshot").result[0]) == 2
+    replica.request(*[("lease_grant", lease, 5_000) for lease in range(1, 500)])
+    assert len(replica.read("snapshot").result[0]) == 1
+
+
+def test_first_part_is_unaffected_by_writes_between_its_steps() -> None:
+    replica = create_bootstrapped_replica()
+    replica.request(*[("lease_grant", lease, 5_000) for lease in range(1, KEYS_PER_STEP + 2)])
+    replica.execute("put", key=b"k", value=b"", lease=KEYS_PER_STEP + 1)
+    expected = replica.read("snapshot")
+    read = SteppedRead(replica.state, (("snapshot",),))
+    assert read.step() is None
+    replica.request(("lease_revoke", KEYS_PER_STEP + 1), ("put", b"later", b""))
+    packed = read.step()
+    assert packed is not None
+    assert unpack_op_responses(packed) == [expected]

@@ -246,7 +246,7 @@ def test_restarted_replica_evicts_same_session() -> None:
         replica.cluster_time_ms = 2 * SESSION_IDLE_MS
         replica.session()
         replica.session()
-    assert replicas[0].state.records.packed() == replicas[1].state.records.packed()
+    assert list(replicas[0].state.records.packed()) == list(replicas[1].state.records.packed())
 
 
 def test_multi_operation_request_is_deduplicated_as_a_unit() -> None:
