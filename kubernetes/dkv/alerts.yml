@@ -168,6 +168,17 @@ groups:
             quota. Delete keys or raise --quota.
           runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvquotareached'
 
+      - alert: DkvLeasesNearlyExhausted
+        expr: dkv_state_lease_usage_ratio > 0.7
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: dkv is approaching its lease limit.
+          description: >-
+            {{ $labels.instance }} reports that the cluster or one user has {{ $value | humanizePercentage }}
+            of the leases it may have. At 100%, leases of more than 60 s are refused.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvleasesnearlyexhausted'
+
       - alert: DkvEtcdPortRestarts
         expr: increase(dkv_etcd_restarts_total[15m]) > 0
         labels: {severity: ticket}
