@@ -47,5 +47,6 @@ def test_work_per_turn_is_bounded_with_many_leases(lease_count: int, tmp_path: P
         lines = measure_lease_turns(lease_count, tmp_path, count_lines, cleanup)
     # Installing a snapshot checks each lease for orphaned keys, with one line.
     assert max(lines.pop("receiving a snapshot of leases")) < lease_count + MAX_LINES_PER_STEP
+    assert max(lines["mass expiry"]) < MAX_LINES_PER_TURN / 2
     for phase, turns in lines.items():
         assert max(turns) < MAX_LINES_PER_TURN, phase
