@@ -70,20 +70,21 @@ class _Exchange:
 
     async def receive(self, max_bytes: int, account: ResourceAccount) -> Message | None:
         stream = self._stream
-        data = stream.request.data
+        request = stream.request
         if await stream.wait_for(_PREFIX_BYTES):
-            if data[0]:
+            prefix = request.peek(_PREFIX_BYTES)
+            if prefix[0]:
                 raise EtcdError(UNIMPLEMENTED, "etcdserver: not supported by dkv: compression")
-            size = int.from_bytes(data[1:_PREFIX_BYTES])
+            size = int.from_bytes(prefix[1:])
             if size > max_bytes:
                 raise message_too_large(size, max_bytes)
             end = _PREFIX_BYTES + size
-            if len(data) >= end or await stream.wait_for(end):
-                message = await stream.request.take(_PREFIX_BYTES, end, self._method, account)
+            if request.size >= end or await stream.wait_for(end):
+                message = await request.take(_PREFIX_BYTES, end, self._method, account)
                 if not self._method.streams_requests:
-                    stream.request.close()
+                    request.close()
                 return decode_request(self._method.request, message)
-        if data:
+        if request.size:
             raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the request is truncated")
         return None
 

@@ -262,10 +262,10 @@ class Stream:
         """
         request = self.request
         request.check()
-        while len(request.data) < size and not self.at_eof:
+        while request.size < size and not self.at_eof:
             await request.wait_for_client(self._next_data())
             request.check()
-        return len(request.data) >= size
+        return request.size >= size
 
     async def discard_request(self) -> None:
         """Discard the rest of the body. Return when it has ended, or the connection falls silent.

@@ -107,7 +107,7 @@ class JsonExchange(ABC):
         buffer = self._buffer
         try:
             await self._fill_buffer(max_bytes)
-            text = await buffer.take(0, len(buffer.data), self._method, account)
+            text = await buffer.take(0, buffer.size, self._method, account)
             return from_json(self._method.request, text)[::-1]
         except EtcdError:
             self.is_request_invalid = True

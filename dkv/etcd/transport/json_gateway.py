@@ -141,7 +141,7 @@ class _Exchange(JsonExchange):
         self._body.invite()
         while not self._request.content.at_eof():
             chunk = await buffer.wait_for_client(self._body.read_chunk())
-            size = self._request.content_length or len(buffer.data) + len(chunk)
+            size = self._request.content_length or buffer.size + len(chunk)
             if size > max_bytes:
                 raise message_too_large(size, max_bytes)
             buffer.append(chunk)

@@ -99,7 +99,7 @@ class _Exchange(JsonExchange):
         if self._awaits_continue:
             self._stream.send_continue()
         if await self._stream.wait_for(max_bytes + 1):
-            raise message_too_large(len(self._buffer.data), max_bytes)
+            raise message_too_large(self._buffer.size, max_bytes)
 
     async def send(self, body: ResponseBody) -> None:
         self.is_sending = True

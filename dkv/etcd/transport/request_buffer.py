@@ -13,11 +13,12 @@ from dkv.etcd.logging_config import throttled_logger
 from dkv.etcd.memory import MemoryAccount
 from dkv.etcd.proto.methods import Method
 from dkv.etcd.transport.connection import Connection
-from dkv.limits import ETCD_SMALL_MESSAGE_BYTES, MAX_REQUEST_BYTES
+from dkv.limits import ETCD_SMALL_MESSAGE_BYTES, KIB, MAX_REQUEST_BYTES
 
 T = TypeVar("T")
 
 _WRITE_METHODS = ("KV.Put", "KV.Txn")
+_BLOCK_BYTES = 32 * KIB
 _MAX_UNREAD_BYTES = 2 * MAX_REQUEST_BYTES  # A stream's handler may fall behind its client.
 
 
@@ -27,13 +28,15 @@ class RequestBuffer:
     It has its own account, so evicting it refuses this request and leaves the connection open.
 
     Attributes:
-        data: The bytes. Only the methods of this class may change them.
+        size: The number of bytes.
     """
 
-    __slots__ = ("_account", "_connection", "_wait", "data")
+    __slots__ = ("_account", "_blocks", "_connection", "_wait", "size")
 
     def __init__(self, connection: Connection) -> None:
-        self.data = bytearray()
+        self.size = 0
+        # Hundreds of large buffers that grow side by side would fragment the heap.
+        self._blocks = [bytearray()]
         self._connection = connection
         self._account = MemoryAccount(connection.account.pool, self._refuse)
         self._account.is_request = True
@@ -43,12 +46,19 @@ class RequestBuffer:
         """Buffer the next bytes, or discard them if the request has been refused."""
         account = self._account
         account.move_to_pool(self._connection.account.pool)  # The client may have logged in.
-        if len(self.data) > _MAX_UNREAD_BYTES:
+        if self.size > _MAX_UNREAD_BYTES:
             account.evict("its stream has too many unread requests")
         if not account.is_closed:
-            self.data += data
+            if len(self._blocks[-1]) >= _BLOCK_BYTES:
+                self._blocks.append(bytearray())
+            self._blocks[-1] += data
+            self.size += len(data)
             account.record_transfer(len(data))
             account.charge(len(data))
+
+    def peek(self, size: int) -> bytearray:
+        """Return the first few bytes. A block is only followed by another when it is full."""
+        return self._blocks[0][:size]
 
     def check(self) -> None:
         """Raise `EtcdError` if the request has been refused."""
@@ -57,7 +67,7 @@ class RequestBuffer:
 
     async def wait_for_client(self, arrival: Awaitable[T]) -> T:
         """Await the arrival of more bytes. Raises `EtcdError` if the request is refused."""
-        if not self.data:  # An idle stream holds nothing, so its client is not late.
+        if not self.size:  # An idle stream holds nothing, so its client is not late.
             return await arrival
         self._account.begin_client_wait()
         try:
@@ -69,7 +79,7 @@ class RequestBuffer:
         """Return a message, and discard all bytes before its end. A large write waits for its turn.
 
         Args:
-            start: The offset of the message in `data`.
+            start: The offset of the message in the buffer.
             end: The offset after the message.
             method: The method that is called.
             account: The call's account, to which the caller must charge the decoded message.
@@ -80,15 +90,20 @@ class RequestBuffer:
         if end > ETCD_SMALL_MESSAGE_BYTES and method.name in _WRITE_METHODS:
             await self._unless_refused(account.pool.start_write(account, end))
         self.check()
-        message = bytes(self.data[start:end])
-        del self.data[:end]
+        if len(self._blocks) > 1:
+            self._blocks = [bytearray().join(self._blocks)]
+        [data] = self._blocks
+        message = bytes(memoryview(data)[start:end])
+        del data[:end]
+        self.size -= end
         self._account.charge(-end)
         return message
 
     def close(self) -> None:
         """Free the buffer, and discard whatever arrives later."""
         self._account.close()
-        self.data.clear()
+        self._blocks = [bytearray()]
+        self.size = 0
 
     async def _unless_refused(self, work: Awaitable[T]) -> T:
         try:
@@ -102,6 +117,6 @@ class RequestBuffer:
     def _refuse(self, reason: str) -> None:
         host = self._connection.host or "a client"
         throttled_logger.warning("refused a request from %s: %s", host, reason)
-        self.data.clear()
+        self.close()
         if self._wait is not None:
             self._wait.reschedule(0)
