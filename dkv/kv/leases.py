@@ -110,9 +110,9 @@ class LeasedKeys:
         """Compute `orphaned`, after loading the keys or removing a lease that has keys."""
         self.orphaned = {lease for lease in self._count_by_lease if lease not in existing_leases}
 
-    def copy_lease_ids(self) -> Container[int]:
-        """Return the ids of the leases that have keys now. Copying a dict is the fastest way."""
-        return self._count_by_lease.copy()
+    def copy_lease_ids(self) -> frozenset[int]:
+        """Return the ids of the leases that have keys now."""
+        return frozenset(self._count_by_lease)
 
     def key_bytes(self, lease: int) -> int:
         """Return the total size of the keys attached to a lease."""

@@ -171,7 +171,7 @@ def test_reads_change_nothing(seed: int) -> None:
 
 
 def is_mutable(hint: Any) -> bool:
-    if get_origin(hint) in (tuple, Iterator, Generator, UnionType):
+    if get_origin(hint) in (tuple, frozenset, Iterator, Generator, UnionType):
         return any(map(is_mutable, get_args(hint)))
     is_frozen_struct = hasattr(hint, "__struct_config__") and hint.__struct_config__.frozen
     if is_frozen_struct or hasattr(hint, "_fields"):
