@@ -1,7 +1,8 @@
 """Sends one call's requests to the node, as the caller's credential and the access rules change."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Self
 
 from dkv.client import AsyncWatch, Denied, Response
@@ -94,9 +95,13 @@ class CallerClient:
                 if self._caller.identity == identity:
                     raise
 
-    def watch(self, key: bytes, *, revision: int, only: str) -> AsyncWatch:
+    @asynccontextmanager
+    async def watch(self, key: bytes, *, revision: int, only: str) -> AsyncIterator[AsyncWatch]:
         """Watch a key, like `AsyncClient.watch`. Only `execute` can tell if a denial is final."""
-        return self._entry.kv.watch(key, revision=revision, only=only)
+        # The watch keeps its client even if the caller's identity changes meanwhile.
+        with self._entry as kv:
+            async with kv.watch(key, revision=revision, only=only) as events:
+                yield events
 
     def confirm(self) -> None:
         """Verify the credential again, because a client may delay its request for any time.

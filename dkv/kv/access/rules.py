@@ -91,10 +91,8 @@ class Access:
                 return True
         elif self.auth_enabled and caller.credential in ANONYMOUS_CREDENTIALS:
             return True
-        elif caller.credential == _SHARED and caller.key not in (self.revocations_id, b""):
-            # The certificate was checked against other revocations. Only log entries of
-            # 1.0.0rc1 have no id, and they must replay as they were applied.
-            return True
+        elif caller.credential == _SHARED and caller.key != self.revocations_id:
+            return True  # The certificate was checked against other revocations.
         revoked_serial = self._revoked_serials.get(caller.name, -1)
         return caller.key in self._revoked_keys or caller.serial <= revoked_serial
 

@@ -27,7 +27,7 @@ from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.txn import TxnEvaluator
 from dkv.kv.version import id_at, last_id_in
 from dkv.limits import MAX_TXN_READ_BYTES
-from dkv.messages.entries import TRUSTED_CALLER, Caller
+from dkv.messages.entries import ANONYMOUS_CREDENTIALS, TRUSTED_CALLER, Caller
 from dkv.packing import unpack_fast
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
@@ -85,7 +85,10 @@ def fill_applied_txn(state: State, fill: Fill, caller: Caller) -> Steps[bytes]:
     result = TxnResult(*raw_result)
     try:
         # Lease ownership is not checked again, because it only affects the writes.
-        if reason := state.access.denial_reason(caller, txn):
+        # Nor are the etcd port's anonymous callers: a revocation of somebody else outdates their
+        # credential too, and the reads only show the revision at which they were authorized.
+        is_anonymous = caller.credential in ANONYMOUS_CREDENTIALS
+        if not is_anonymous and (reason := state.access.denial_reason(caller, txn)):
             raise InvalidRequestError(Code.DENIED, reason)
         return (yield from _execute_reads(state, reads, result))
     except InvalidRequestError as error:

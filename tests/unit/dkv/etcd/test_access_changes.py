@@ -235,3 +235,39 @@ def test_watch_needs_no_user_after_auth_disable() -> None:
         assert (await watch.response()).events
 
     run(check, **OPEN)
+
+
+@pytest.mark.parametrize(("settings", "name"), [(OPEN, ""), (SHARED, "web")])
+def test_lock_keeps_its_client_after_auth_disable(settings: dict, name: str) -> None:
+    async def check(port: PortFixture, etcd: SecuredPort) -> None:
+        await port.kv.execute(ops.AccessAuth(on=True))
+        await catch_up(etcd)
+        token = await log_in(etcd)
+        await port.kv.put("lock/holder", "")
+        await etcd(name, "Lease.LeaseGrant", token=token, ID=1, TTL=600)
+        lock = (await etcd.begin(name, "Lock.Lock", token)).request_with(name=b"lock", lease=1)
+        await port.wait_for_watches(1)
+        await port.kv.execute(ops.AccessAuth(on=False))
+        await catch_up(etcd)
+        for _ in range(2):
+            etcd.node.singleton(Authenticator).clients.close_idle()
+        await port.kv.delete("lock/holder")
+        assert (await lock.response()).key == b"lock/1"
+
+    run(check, **settings)
+
+
+def test_revocation_directly_after_a_transaction_does_not_fail_its_reads() -> None:
+    async def check(port: PortFixture, etcd: SecuredPort) -> None:
+        async def revoke_after(steps: int) -> None:
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            await revoke(port, f"thief{steps}")
+
+        await etcd("web", "Lease.LeaseGrant", ID=1, TTL=600)
+        for steps in range(0, 12, 2):
+            names = [b"%d-%d" % (steps, number) for number in range(3)]
+            locks = [etcd("web", "Lock.Lock", name=name, lease=1) for name in names]
+            await asyncio.gather(*locks, revoke_after(steps))
+
+    run(check, **SHARED)
