@@ -8,6 +8,7 @@ other output, such as a traceback, as a warning.
 import json
 import logging
 import time
+from collections import Counter
 
 _THROTTLE_INTERVAL_S = 10
 
@@ -18,22 +19,22 @@ class _JsonFormatter(logging.Formatter):
 
 
 class _ThrottleFilter(logging.Filter):
-    """Passes one record per interval, and appends the number of records suppressed before it."""
+    """Passes one record per message format and interval, and says how many it has suppressed."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._next_record_s = 0.0
-        self._suppressed_count = 0
+        self._next_record_s: dict[str, float] = {}
+        self._suppressed_counts = Counter[str]()
 
     def filter(self, record: logging.LogRecord) -> bool:
         now_s = time.monotonic()
-        if now_s < self._next_record_s:
-            self._suppressed_count += 1
+        kind = record.msg
+        if now_s < self._next_record_s.get(kind, 0):
+            self._suppressed_counts[kind] += 1
             return False
-        if self._suppressed_count:
-            record.msg = f"{record.msg} ({self._suppressed_count} more warnings suppressed)"
-        self._next_record_s = now_s + _THROTTLE_INTERVAL_S
-        self._suppressed_count = 0
+        if count := self._suppressed_counts.pop(kind, 0):
+            record.msg = f"{kind} ({count} more warnings suppressed)"
+        self._next_record_s[kind] = now_s + _THROTTLE_INTERVAL_S
         return True
 
 

@@ -33,6 +33,8 @@ _AFTER_EVICTION_FRACTION = 31 / 32
 REQUEST_COPIES = 3
 _RECHECK_S = 0.25  # No event tells a waiting call that a client has become slow.
 _LONG_WAIT_S = 5
+_NEEDS_MEMORY = "earlier responses use the memory; if this is frequent, raise --etcd-memory-max"
+_NEEDS_COMMITS = "earlier ones are still being committed; send fewer at once"
 _MAX_PROTOBUF_BYTES = 2**31 - 1
 _LOGIN_BYTES = 128 * KIB  # A connection that only logs in stays below this.
 # If all calls counted, a connection that fills the pool with them would outlast idle connections.
@@ -303,7 +305,7 @@ class MemoryPool:
         if account.response_bytes + size > self.max_response_bytes:
             raise ResponseTooLargeError(self.max_response_bytes)
         if self._needs_read_turn(account, size):
-            with _explain_long_wait("a large read"):
+            with _explain_long_wait("a large read", _NEEDS_MEMORY):
                 if account is not self.exclusive_reader:
                     await self._read_turn.acquire(account)
                     self._read_turn_since_s = self.clock()
@@ -321,7 +323,7 @@ class MemoryPool:
         """Wait until a watch stream may queue events. The block must wait only for the node."""
         try:
             if not self.has_room_for_events(account):
-                with _explain_long_wait("a watch"):
+                with _explain_long_wait("a watch", _NEEDS_MEMORY):
                     await self._event_turn.acquire(account)
                     await self._wait_for_room(account, 0, _EVENTS_FRACTION, self.clock())
             yield
@@ -331,7 +333,7 @@ class MemoryPool:
     async def start_write(self, account: MemoryAccount, size: int) -> None:
         """Wait until a call may decode and run a write of `size` bytes, which has arrived."""
         running = self._running_writes
-        with _explain_long_wait("a large write"):
+        with _explain_long_wait("a large write", _NEEDS_COMMITS):
             await self._write_turn.acquire(account)
             try:
                 while running and sum(running.values(), size) > self.limit_bytes * _WRITES_FRACTION:
@@ -446,11 +448,8 @@ class UnauthenticatedPool(MemoryPool):
 
 
 @contextmanager
-def _explain_long_wait(waiter: str) -> Iterator[None]:
-    message = (
-        f"{waiter} has waited for {_LONG_WAIT_S}s, because earlier calls still use the memory that "
-        "it needs; if this is frequent, raise --etcd-memory-max"
-    )
+def _explain_long_wait(waiter: str, cause: str) -> Iterator[None]:
+    message = f"{waiter} has waited for {_LONG_WAIT_S}s, because {cause}"
     timer = asyncio.get_running_loop().call_later(_LONG_WAIT_S, throttled_logger.warning, message)
     try:
         yield

@@ -227,6 +227,11 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         """Whether the TLS handshake has begun, but not finished."""
         return self._tls is not None and self._handshake_timer is not None
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether input waits for its turn to be parsed."""
+        return self._can_parse()
+
     def assign(self, budget: Budget) -> None:
         """Charge the connection to the user who made its latest authenticated call.
 

@@ -274,13 +274,14 @@ class Stream:
         and its client never sees the response.
         """
         self.request.close()
-        frame_count = None
-        while not self.at_eof and frame_count != self._server.data_frame_count:
+        while not self.at_eof:
             frame_count = self._server.data_frame_count
             with suppress(TimeoutError):
                 async with asyncio.timeout(_UNUSED_BODY_TIMEOUT_S):
                     while not self.at_eof:
                         await self._next_data()
+            if frame_count == self._server.data_frame_count and not self.connection.has_backlog:
+                return
 
     def _next_data(self) -> asyncio.Future[None]:
         self._data_waiter = asyncio.get_running_loop().create_future()
