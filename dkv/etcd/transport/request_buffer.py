@@ -25,36 +25,46 @@ _MAX_UNREAD_BYTES = 2 * MAX_REQUEST_BYTES  # A stream's handler may fall behind 
 class RequestBuffer:
     """The part of a body that has arrived and has not been decoded. Call `close` when done.
 
-    It has its own account, so evicting it refuses this request and leaves the connection open.
+    A small body is charged to its connection. A large one gets an account of its own, so evicting
+    it refuses this request and leaves the connection open.
 
     Attributes:
         size: The number of bytes.
     """
 
-    __slots__ = ("_account", "_blocks", "_connection", "_wait", "size")
+    __slots__ = ("_account", "_blocks", "_connection", "_is_closed", "_wait", "size")
 
     def __init__(self, connection: Connection) -> None:
         self.size = 0
         # Hundreds of large buffers that grow side by side would fragment the heap.
         self._blocks = [bytearray()]
         self._connection = connection
-        self._account = MemoryAccount(connection.account.pool, self._refuse)
-        self._account.is_request = True
+        self._account: MemoryAccount = connection.account
+        self._is_closed = False
         self._wait: asyncio.Timeout | None = None  # Expires if the request is refused.
 
     def append(self, data: bytes) -> None:
         """Buffer the next bytes, or discard them if the request has been refused."""
-        account = self._account
-        account.move_to_pool(self._connection.account.pool)  # The client may have logged in.
-        if self.size > _MAX_UNREAD_BYTES:
-            account.evict("its stream has too many unread requests")
-        if not account.is_closed:
-            if len(self._blocks[-1]) >= _BLOCK_BYTES:
-                self._blocks.append(bytearray())
+        if self.size + len(data) > ETCD_SMALL_MESSAGE_BYTES and not self._is_closed:
+            self._prepare_large(len(data))
+        if not self._is_closed:
             self._blocks[-1] += data
             self.size += len(data)
-            account.record_transfer(len(data))
-            account.charge(len(data))
+            self._account.charge(len(data))
+
+    def _prepare_large(self, added_bytes: int) -> None:
+        pool = self._connection.account.pool
+        if not self._account.is_request:
+            self._account.charge(-self.size)
+            self._account = MemoryAccount(pool, self._refuse)
+            self._account.is_request = True
+            self._account.charge(self.size)
+        self._account.move_to_pool(pool)  # The client may have logged in.
+        self._account.record_transfer(added_bytes)
+        if self.size > _MAX_UNREAD_BYTES:
+            self._account.evict("its stream has too many unread requests")
+        elif len(self._blocks[-1]) >= _BLOCK_BYTES:
+            self._blocks.append(bytearray())
 
     def peek(self, size: int) -> bytearray:
         """Return the first few bytes. A block is only followed by another when it is full."""
@@ -62,12 +72,12 @@ class RequestBuffer:
 
     def check(self) -> None:
         """Raise `EtcdError` if the request has been refused."""
-        if self._account.is_closed:
+        if self._is_closed:
             raise too_many_requests()
 
     async def wait_for_client(self, arrival: Awaitable[T]) -> T:
         """Await the arrival of more bytes. Raises `EtcdError` if the request is refused."""
-        if not self.size:  # An idle stream holds nothing, so its client is not late.
+        if self.size <= ETCD_SMALL_MESSAGE_BYTES:  # Nobody needs this memory, so there is no hurry.
             return await arrival
         self._account.begin_client_wait()
         try:
@@ -101,9 +111,14 @@ class RequestBuffer:
 
     def close(self) -> None:
         """Free the buffer, and discard whatever arrives later."""
-        self._account.close()
-        self._blocks = [bytearray()]
-        self.size = 0
+        if not self._is_closed:
+            self._is_closed = True
+            if self._account.is_request:
+                self._account.close()
+            elif self.size:
+                self._account.charge(-self.size)
+            self._blocks = [bytearray()]
+            self.size = 0
 
     async def _unless_refused(self, work: Awaitable[T]) -> T:
         try:
