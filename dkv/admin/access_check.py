@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from dkv.client import Client
-from dkv.client.lock_contenders import contender_key
+from dkv.client.locks.contenders import contender_key
 from dkv.formatting.text import format_timestamp
 from dkv.kv.access import access_from_dict
 from dkv.limits import INT_MAX

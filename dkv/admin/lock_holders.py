@@ -6,7 +6,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from dkv.client import AsyncClient, Client, Denied, LeaseInfo, Unavailable
-from dkv.client.lock_contenders import parse_lock_name
+from dkv.client.locks.contenders import parse_lock_name
 
 # This many leases are looked up concurrently, so that their reads share messages.
 _BATCH_SIZE = 128

@@ -14,7 +14,8 @@ Only the names that this module exports are public. The implementation, from top
     sync_client, async_client    the two clients
     blocking/                    what the synchronous client needs to share the asynchronous code
     async_methods, pipeline      the request methods, and batches of synchronous calls
-    watch, lease, lock           watches, leases, locks and elections, as coroutines
+    locks/                       locks and elections
+    watch, lease                 watches and leases, as coroutines
     txn, results                 transactions, and the types that methods return
     tracing, spans               OpenTelemetry
     loop_client                  drives the engine from an event loop
@@ -26,10 +27,10 @@ Only the names that this module exports are public. The implementation, from top
 
 from typing import TYPE_CHECKING
 
-from dkv.client.blocking.locks import BaseLock, Election, LeaderPermit, Lock, Permit
 from dkv.client.blocking.methods import AccessControl
 from dkv.client.blocking.wrappers import Lease, Watch
 from dkv.client.connection_state import ConnectionState
+from dkv.client.locks.blocking import BaseLock, Election, LeaderPermit, Lock, Permit
 from dkv.client.pipeline import PendingResult, Pipeline
 from dkv.client.results import (
     AccessList,
@@ -71,9 +72,9 @@ if TYPE_CHECKING:
     from dkv.client.async_methods import AsyncAccessControl
     from dkv.client.blocking.background_thread import BackgroundRunner
     from dkv.client.lease import AsyncLease
-    from dkv.client.lock import AsyncElection, AsyncLock
-    from dkv.client.lock_permit import AsyncLeaderPermit
-    from dkv.client.permit import AsyncBaseLock, AsyncPermit
+    from dkv.client.locks.lock import AsyncElection, AsyncLock
+    from dkv.client.locks.lock_permit import AsyncLeaderPermit
+    from dkv.client.locks.permit import AsyncBaseLock, AsyncPermit
     from dkv.client.watch import AsyncWatch
 
 __all__ = [
@@ -143,8 +144,9 @@ if not TYPE_CHECKING:
         """Import the async classes lazily, because asyncio loads slowly."""
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from dkv.client import async_client, async_methods, permit
+        from dkv.client import async_client, async_methods
         from dkv.client.blocking import background_thread
+        from dkv.client.locks import permit
 
         modules = {
             "AsyncAccessControl": async_methods,

@@ -14,7 +14,6 @@ from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from dkv.client.blocking.locks import Election, LeaderPermit, Lock, Permit
 from dkv.client.blocking.methods import SyncMethods
 from dkv.client.blocking.shared_engine import SharedEngine
 from dkv.client.blocking.wrappers import Lease, Watch
@@ -25,6 +24,7 @@ from dkv.client.engine import calls
 from dkv.client.engine.calls import CallSpec, Key
 from dkv.client.engine.core import Engine, closed_error
 from dkv.client.engine.grouping import DoneCallback
+from dkv.client.locks.blocking import Election, LeaderPermit, Lock, Permit
 from dkv.client.pipeline import Pipeline
 from dkv.client.tracing import TRACING_API, active_spans
 from dkv.errors import RequestError

@@ -11,7 +11,7 @@ contender is displayed, and is not read again until it changes.
 import asyncio
 
 from dkv.client import AsyncClient, Denied, Item, RequestError
-from dkv.client.lock_contenders import parse_lock_name, sort_contenders
+from dkv.client.locks.contenders import parse_lock_name, sort_contenders
 from dkv.dashboard.model import ClusterModel
 from dkv.dashboard.payloads import Contender, LeaseRow, LeaseTables, LockRow
 from dkv.formatting.json_values import to_json_value

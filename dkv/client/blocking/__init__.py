@@ -2,6 +2,6 @@
 
 methods              the request methods, generated from `dkv.client.async_methods`
 shared_engine        drives the engine from the calling threads
-wrappers             watches, leases, locks and elections
+wrappers             watches and leases
 background_thread    the event loop on which those run
 """

@@ -9,8 +9,8 @@ the lock is held.
 """
 
 from dkv.client.lease import AsyncLease
-from dkv.client.lock_contenders import QueuePosition
-from dkv.client.lock_permit import LockPermit
+from dkv.client.locks.contenders import QueuePosition
+from dkv.client.locks.lock_permit import LockPermit
 from dkv.kv import compaction
 from dkv.kv.apply import Applier
 from dkv.kv.entry_budget import EntryBudget

@@ -1,6 +1,6 @@
 """Mutants of the index of lock queues, and of the way in which a waiter confirms its turn."""
 
-from dkv.client.lock_permit import LockPermit
+from dkv.client.locks.lock_permit import LockPermit
 from dkv.kv import lock_queues
 from dkv.kv.keys import Keys
 from tests.simulation.mutants import Edit, Mutant

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from dkv.client import Client
-from dkv.client.lock_contenders import parse_lock_name
+from dkv.client.locks.contenders import parse_lock_name
 from dkv.errors import RequestError
 from dkv.formatting.items import item_to_json
 from dkv.formatting.text import escape, format_count, format_lease_id

@@ -17,9 +17,9 @@ from dkv.protocol.results import Item
 
 if TYPE_CHECKING:
     from dkv.client.blocking.background_thread import BackgroundRunner
-    from dkv.client.lock import AsyncElection, AsyncLock
-    from dkv.client.lock_permit import AsyncLeaderPermit
-    from dkv.client.permit import AsyncBaseLock, AsyncPermit
+    from dkv.client.locks.lock import AsyncElection, AsyncLock
+    from dkv.client.locks.lock_permit import AsyncLeaderPermit
+    from dkv.client.locks.permit import AsyncBaseLock, AsyncPermit
 
 PermitT = TypeVar("PermitT", bound="Permit")
 

@@ -1,6 +1,6 @@
 """One contender for a lock or election, from joining the queue until its release.
 
-Each contender puts a key with its own lease under the lock's prefix (`lock_contenders.py`). The
+Each contender puts a key with its own lease under the lock's prefix (`contenders.py`). The
 oldest key holds the lock, and its creation revision is the fencing token. Each waiter watches only
 its predecessor's key, so a release wakes a single client (Hunt et al., "ZooKeeper", §2.4).
 
@@ -19,10 +19,10 @@ from typing import NamedTuple
 
 from dkv.client.engine.calls import Key, as_bytes
 from dkv.client.lease import AsyncLease, HeldLeases
-from dkv.client.lock_contenders import QueuePosition
-from dkv.client.lock_queue import LockQueue
+from dkv.client.locks.contenders import QueuePosition
+from dkv.client.locks.permit import AsyncPermit
+from dkv.client.locks.queue import LockQueue
 from dkv.client.loop_client import LoopClient
-from dkv.client.permit import AsyncPermit
 from dkv.client.txn import Compare, Do, Outcome
 from dkv.client.watch import RETRY_DELAY_S, AsyncWatch, SharedPolls, start_task
 from dkv.errors import Code, Compacted, LeaseLost, RequestError, Unavailable

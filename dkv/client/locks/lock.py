@@ -11,10 +11,10 @@ from typing import TypeVar
 
 from dkv.client.engine import calls
 from dkv.client.engine.calls import Key, as_bytes
-from dkv.client.lock_contenders import sort_contenders
-from dkv.client.lock_permit import AsyncLeaderPermit, LockPermit, LockSpec
-from dkv.client.lock_queue import LockQueue
-from dkv.client.permit import AsyncBaseLock, AsyncPermit, wait_seconds
+from dkv.client.locks.contenders import sort_contenders
+from dkv.client.locks.lock_permit import AsyncLeaderPermit, LockPermit, LockSpec
+from dkv.client.locks.permit import AsyncBaseLock, AsyncPermit, wait_seconds
+from dkv.client.locks.queue import LockQueue
 from dkv.client.tracing import trace_acquisition
 from dkv.client.watch import RETRY_DELAY_S, AsyncWatch
 from dkv.errors import Code, DkvError, Invalid, LeaseLost, Unavailable, Uncertain

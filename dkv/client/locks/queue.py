@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from dkv.client.engine.calls import LINEARIZABLE
-from dkv.client.lock_contenders import contender_key
+from dkv.client.locks.contenders import contender_key
 from dkv.client.loop_client import LoopClient
 from dkv.client.txn import Compare, Do, Outcome
 from dkv.errors import Compacted

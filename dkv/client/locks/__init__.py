@@ -1,0 +1,9 @@
+"""Distributed locks and leader elections.
+
+permit         the rules of ownership, which semaphores and read-write locks share
+lock           the asynchronous lock and election
+lock_permit    one contender, from joining the queue until its release
+queue          reading a lock's queue
+contenders     which keys are in that queue
+blocking       the synchronous counterparts of all public classes
+"""
