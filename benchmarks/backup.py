@@ -155,7 +155,7 @@ class BackupBenchmark:
             file = str(nodes.directory / "snapshot.dkv")
             repository.run("dkvctl", *connection_flags(nodes.cluster), "snapshot", "save", file)
             with nodes.cluster.client() as kv:
-                revision = kv.page(key(0)).revision
+                revision = kv.page(key(0)).store_revision
             nodes.close()
             bucket = (repository.url, f"--identity={repository.identity}")
             for _ in range(rounds):

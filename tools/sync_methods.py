@@ -21,6 +21,7 @@ def generate() -> str:
     _before_docstring, _docstring, code = SOURCE.read_text().split('"""', 2)
     code = re.sub(r"\b(async|await) ", "", code)
     code = code.replace("AsyncIterator", "Iterator")
+    code = code.replace("AsyncLazyResults", "LazyResults")
     code = code.replace("AsyncMethods", "SyncMethods")
     code = code.replace("AsyncAccessControl", "AccessControl")
     code = code.replace("anext(", "next(")

@@ -38,7 +38,7 @@ class DkvClient:
     def compare_and_swap(self, key: bytes, revision: int, value: bytes) -> int:
         outcome = self._client.txn([If.mod_revision(key) == revision], [Do.put(key, value)])
         require(outcome, "a comparison failed")
-        return outcome.revision
+        return outcome.store_revision
 
     def read_range(self, keys: KeyRange) -> int:
         items = self._client.list(keys.prefix, limit=PAGE_KEYS)
@@ -63,7 +63,7 @@ class AsyncDkvClient:
     async def compare_and_swap(self, key: bytes, revision: int, value: bytes) -> int:
         outcome = await self._client.txn([If.mod_revision(key) == revision], [Do.put(key, value)])
         require(outcome, "a comparison failed")
-        return outcome.revision
+        return outcome.store_revision
 
     def lock(self, name: bytes) -> AbstractAsyncContextManager[object]:
         return self._client.lock(name)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from dkv.client import Client
 from dkv.client.locks.contenders import contender_key
 from dkv.formatting.text import format_timestamp
-from dkv.kv.access import access_from_dict
+from dkv.kv.access import access_from_result
 from dkv.limits import INT_MAX
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
@@ -87,7 +87,7 @@ def check_access(
         certificate_role: The built-in role that the user's certificate carries, or "".
         ignore_revocations: Assume that the certificate is newer than any revocation.
     """
-    rules = access_from_dict(client.execute(ops.Access()).result)
+    rules = access_from_result(client.access.rules(consistency="linearizable"))
     # A certificate's serial number is the time at which it was issued.
     serials = [revocation.serial for revocation in rules.revoked if revocation.name == name]
     if serials and not ignore_revocations:

@@ -11,8 +11,9 @@ from dkv.admin.revocations import revocation_expiry_s, send_revocation
 from dkv.client import Client
 from dkv.errors import after_change
 from dkv.host.clock import now_ms
-from dkv.kv.access import Access, Revocation, access_from_dict, reset_access
+from dkv.kv.access import Access, access_from_result, reset_access, revocation_id
 from dkv.protocol import ops
+from dkv.protocol.access import Revocation
 from dkv.security.certificate import Certificate
 from dkv.security.issuing.revocation_file import RevocationRecord
 from dkv.tool_errors import AccessDeniedError, PreconditionError
@@ -48,7 +49,7 @@ def plan_reset(access: Access, records: Sequence[RevocationRecord]) -> ResetPlan
     # An entry that expires before the certificates that it covers does not count. Neither do
     # further copies of an entry, with which an intruder could fill the list.
     entries = {
-        RevocationRecord(entry.name, entry.serial, entry.key or None): entry
+        RevocationRecord(entry.name, entry.serial, entry.public_key or None): entry
         for entry in access.revoked
         if entry.until >= revocation_expiry_s(entry.serial)
     }
@@ -76,7 +77,7 @@ def build_reset_rules(records: Sequence[RevocationRecord]) -> Access:
                 name=record.name,
                 serial=record.serial,
                 until=revocation_expiry_s(record.serial),
-                key=record.key or b"",
+                public_key=record.key or b"",
                 author=_RESTORE_AUTHOR,
                 timestamp_ms=record.serial,
             )
@@ -91,7 +92,7 @@ def fetch_reset_plan(kv: Client, records: Sequence[RevocationRecord]) -> ResetPl
     Raises:
         RequestError: The rules could not be fetched.
     """
-    return plan_reset(access_from_dict(kv.execute(ops.Access()).result), records)
+    return plan_reset(access_from_result(kv.access.rules(consistency="linearizable")), records)
 
 
 def reset_cluster(
@@ -146,9 +147,9 @@ def _reconcile_revocations(
         send_revocation(kv, record)
     # An entry with the same identity as a new one has been replaced by it.
     added = {(record.name, record.serial, caller.name, record.key or b"") for record in missing}
-    _delete(kv, (entry for entry in deferred if entry.identity not in added))
+    _delete(kv, (entry for entry in deferred if revocation_id(entry) not in added))
 
 
 def _delete(kv: Client, entries: Iterable[Revocation]) -> None:
     for entry in entries:
-        kv.execute(ops.AccessUnrevoke(entry.name, entry.serial, entry.author, entry.key))
+        kv.execute(ops.AccessUnrevoke(entry.name, entry.serial, entry.author, entry.public_key))

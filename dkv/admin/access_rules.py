@@ -26,7 +26,7 @@ def assigned_roles(rules: AccessList, name: str) -> tuple[str, ...]:
 def role_permissions(rules: AccessList, role: str) -> tuple[RangePermission, ...]:
     """Return the permissions on keys of a stored or built-in role."""
     if role in BUILT_IN_ROLES:
-        return tuple(map(RangePermission._make, NO_RULES.role_permissions(role)))
+        return NO_RULES.role_permissions(role)
     return rules.roles.get(role, ())
 
 

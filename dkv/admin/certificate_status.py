@@ -72,7 +72,7 @@ def fetch_certificate_status(client_options: dict[str, Any]) -> CertificateStatu
     for revocation in rules.revoked:
         revoked[revocation.name] = max(revocation.serial, revoked.get(revocation.name, 0))
     reports = asyncio.run(collect_cluster_status(client_options))
-    keys = sorted({revocation.key.hex() for revocation in rules.revoked if revocation.key})
+    keys = sorted({row.public_key.hex() for row in rules.revoked if row.public_key})
     return CertificateStatus(
         trust_domain, now_ms(), describe_members(members, reports), revoked, keys
     )

@@ -244,7 +244,7 @@ def _send_all(kv: Client, records: list[RevocationRecord], caller: Certificate) 
 def send_revocation(kv: Client, record: RevocationRecord) -> None:
     """Add one of the CA's records to the cluster's revocations, or raise `RequestError`."""
     until = revocation_expiry_s(record.serial)
-    kv.access.revoke(record.name, serial=record.serial, until=until, key=record.key)
+    kv.access.revoke(record.name, serial=record.serial, until=until, public_key=record.key)
 
 
 def revocation_expiry_s(serial: int) -> int:

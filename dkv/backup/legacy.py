@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from dkv.ids import ETCD_PORT_NAME
 from dkv.kv.access import (
@@ -23,14 +24,12 @@ from dkv.kv.access import (
     ROOT,
     WRITER,
     Access,
-    RangePermission,
-    Revocation,
-    User,
     personal_role,
     rename_reserved,
 )
 from dkv.kv.leases import NO_OWNER
 from dkv.packing import pack, unpack
+from dkv.protocol.access import RangePermission, Revocation, User
 from dkv.protocol.ranges import end_of_prefix
 
 SNAPSHOT_FORMATS = (2, 3, 4)
@@ -211,7 +210,7 @@ def _convert_permissions(
     writing = [role for role in named if any(row.write for row in old.roles[role])]
     personal += [row for role in writing for row in old.roles[role]]
     read_only = [role for role in named if role not in writing]
-    return read_only, [row._replace(write=False) for row in personal]
+    return read_only, [replace(row, write=False) for row in personal]
 
 
 def _merge_duplicates(permissions: Iterable[RangePermission]) -> tuple[RangePermission, ...]:

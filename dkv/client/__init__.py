@@ -33,21 +33,18 @@ from dkv.client.connection_state import ConnectionState
 from dkv.client.locks.blocking import BaseLock, Election, LeaderPermit, Lock, Permit
 from dkv.client.pipeline import PendingResult, Pipeline
 from dkv.client.results import (
-    AccessList,
     Deleted,
     Difference,
     Event,
     LeaseInfo,
+    Outcome,
     Page,
-    RangePermission,
     Response,
-    Revocation,
-    User,
     Written,
 )
 from dkv.client.sync_client import Client
 from dkv.client.tracing import background_work
-from dkv.client.txn import Compare, Do, If, Outcome
+from dkv.client.txn import Compare, Do, If
 from dkv.errors import (
     Code,
     Compacted,
@@ -63,6 +60,7 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
+from dkv.protocol.access import AccessList, RangePermission, Revocation, User
 from dkv.protocol.results import Item, SpaceRow
 from dkv.protocol.status import ClusterInfo, MemberInfo, NodeStatus
 from dkv.security.errors import CertificateError

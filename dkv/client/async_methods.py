@@ -12,6 +12,8 @@ from functools import partial
 from random import Random, SystemRandom
 from typing import TypeVar, Unpack
 
+from msgspec.structs import replace
+
 from dkv.client import txn
 from dkv.client.engine import calls
 from dkv.client.engine.calls import (
@@ -26,22 +28,24 @@ from dkv.client.engine.calls import (
     as_bytes,
 )
 from dkv.client.results import (
-    AccessList,
+    AsyncLazyResults,
     Deleted,
     Difference,
     Event,
     LeaseInfo,
+    Outcome,
     Page,
     Response,
     Written,
 )
-from dkv.client.txn import Compare, Do, Outcome
+from dkv.client.txn import Compare, Do
 from dkv.errors import Code, ConditionFailed, Invalid, Rejected, RequestError, after_change
 from dkv.host.text import quote_key
 from dkv.limits import MAX_TXN_KEYS
 from dkv.protocol import ops
+from dkv.protocol.access import AccessList
 from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.results import DeleteRangeResult, Item, SpaceRow
+from dkv.protocol.results import DeleteRangeResult, Item, SpaceRow, add_space
 from dkv.protocol.status import ClusterInfo, NodeStatus
 from dkv.protocol.txn import TxnBody
 
@@ -91,14 +95,14 @@ class AsyncMethods(ABC):
         Args:
             key: The key. Text is encoded as UTF-8.
             value: The new value. Text is encoded as UTF-8.
-            expected: Write only if the key is at this revision, or with 0, if it does not exist.
+            expected: Write only if the key has this `mod_revision`, or with 0, does not exist.
             lease: A lease or lease id. The key is deleted when the lease expires or is revoked.
             ttl: Delete the key after this many seconds, using a new lease that is not renewed.
             ignore_lease: Keep the key attached to its current lease.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
-            The revision of the put and of the store.
+            A result with the key's new `mod_revision`.
 
         Raises:
             ConditionFailed: The key is not at the revision `expected`.
@@ -139,11 +143,11 @@ class AsyncMethods(ABC):
 
         Args:
             key: The key.
-            expected: Delete only if the key is at this revision.
+            expected: Delete only if the key has this `mod_revision`.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
-            A result whose `count` is 1, or 0 if the key did not exist.
+            A result that is true if the key existed.
 
         Raises:
             ConditionFailed: The key is not at the revision `expected`.
@@ -232,7 +236,7 @@ class AsyncMethods(ABC):
             calls.page(prefix, consistency or self.consistency, options), timeout
         )
 
-    async def list(
+    def list(
         self,
         prefix: Key | None = None,
         *,
@@ -246,12 +250,17 @@ class AsyncMethods(ABC):
             timeout: Seconds allowed for each request, including retries. Default: the client's.
             **options: The keyword arguments of `page`. `limit` sets the page size.
 
-        Yields:
-            The items in key order, all as of the first page's revision.
+        Returns:
+            An iterator of the items in key order, all as of the first page's revision.
 
         Raises:
             Compacted: That revision was compacted before the last page was read.
         """
+        return AsyncLazyResults(self._list(prefix, timeout, options))
+
+    async def _list(
+        self, prefix: Key | None, timeout: float | None, options: ListOptions
+    ) -> AsyncIterator[Item]:
         while True:
             page = await self.page(prefix, timeout=timeout, **options)
             for item in page.items:
@@ -391,7 +400,7 @@ class AsyncMethods(ABC):
             timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
-            The revision of the write and of the store.
+            A result with the key's new `mod_revision`.
 
         Raises:
             ConditionFailed: Every attempt conflicted with another write.
@@ -400,8 +409,9 @@ class AsyncMethods(ABC):
             item = await self.get(key, consistency=LINEARIZABLE, timeout=timeout)
             value = change(item.value if item else None)
             lease = item.lease if item else 0
-            if result := await self._call(txn.compare_and_swap(key, item, value, lease), timeout):
-                return result
+            written = await self._call(txn.compare_and_swap(key, item, value, lease), timeout)
+            if written is not None:
+                return written
         message = (
             f"cannot update key {quote_key(key)}: another client modified it during each of "
             f"{tries} attempts"
@@ -422,7 +432,8 @@ class AsyncMethods(ABC):
         Returns:
             An iterator of put and delete events, newest first.
         """
-        return self._paginate(partial(calls.history, key, consistency or self.consistency), timeout)
+        build_call = partial(calls.history, key, consistency or self.consistency)
+        return AsyncLazyResults(self._paginate(build_call, timeout))
 
     def diff(
         self, prefix: Key, first: int, second: int = 0, *, timeout: float | None = None
@@ -441,7 +452,7 @@ class AsyncMethods(ABC):
         Raises:
             Compacted: One of the revisions has been compacted.
         """
-        return self._diff(prefix, first, second, self.consistency, timeout)
+        return AsyncLazyResults(self._diff(prefix, first, second, self.consistency, timeout))
 
     async def _diff(
         self, prefix: Key, first: int, second: int, consistency: str, timeout: float | None
@@ -490,7 +501,7 @@ class AsyncMethods(ABC):
             timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
-            The revision of the new write and of the store.
+            A result with the key's new `mod_revision`.
 
         Raises:
             Compacted: The revision has been compacted.
@@ -506,8 +517,9 @@ class AsyncMethods(ABC):
             raise calls.lease_error(
                 item, f"read its value at revision {revision} and write it back with put()"
             )
-        if result := await self._call(txn.compare_and_swap(key, item, value, lease), timeout):
-            return result
+        written = await self._call(txn.compare_and_swap(key, item, value, lease), timeout)
+        if written is not None:
+            return written
         raise ConditionFailed(
             Code.CONDITION_FAILED,
             f"cannot revert key {quote_key(key)}: another client modified it at the same time; "
@@ -605,7 +617,7 @@ class AsyncMethods(ABC):
         Returns:
             An iterator of leases, each with its first four keys.
         """
-        return self._paginate(partial(calls.leases, 0, self.consistency), timeout)
+        return AsyncLazyResults(self._paginate(partial(calls.leases, 0, self.consistency), timeout))
 
     async def lease_info(
         self, lease: HasId | int, *, timeout: float | None = None
@@ -632,7 +644,7 @@ class AsyncMethods(ABC):
             info = page.rows[0]
             keys += info.keys
             if not page.token:
-                return info._replace(keys=keys)
+                return replace(info, keys=keys)
             token = page.token
 
     # -- space -----------------------------------------------------------------------------------
@@ -679,10 +691,7 @@ class AsyncMethods(ABC):
         totals: dict[bytes, SpaceRow] = {}
         # The same prefix may occur in several pages.
         async for row in rows:
-            total = totals.setdefault(row.prefix, SpaceRow(row.prefix))
-            total.key_count += row.key_count
-            total.live_bytes += row.live_bytes
-            total.history_bytes += row.history_bytes
+            add_space(totals, row)
         return tuple(totals[name] for name in sorted(totals))
 
     # -- access ----------------------------------------------------------------------------------
@@ -847,7 +856,7 @@ class AsyncAccessControl:
         *,
         serial: int,
         until: int,
-        key: bytes | None = None,
+        public_key: bytes | None = None,
         timeout: float | None = None,
     ) -> bool:
         """Revoke certificates.
@@ -858,7 +867,7 @@ class AsyncAccessControl:
             name: The name in the certificates.
             serial: Revoke the certificates issued up to this time, in Unix milliseconds.
             until: A time by which all these certificates have expired, in Unix seconds.
-            key: Also revoke all certificates for this 32-byte public key.
+            public_key: Also revoke all certificates for this 32-byte key.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
@@ -868,7 +877,7 @@ class AsyncAccessControl:
         Raises:
             Denied: The client is not an admin.
         """
-        op = ops.AccessRevoke(name, serial, until, calls.nullable(key))
+        op = ops.AccessRevoke(name, serial, until, calls.nullable(public_key))
         return await self._kv._call(calls.change_access(op), timeout)
 
     async def user_add(

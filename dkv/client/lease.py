@@ -13,8 +13,9 @@ from typing import Any, Literal, Self
 from dkv.client.concurrency.callbacks import INFO, WARNING
 from dkv.client.engine import calls
 from dkv.client.loop_client import LoopClient
+from dkv.client.results import Outcome
 from dkv.client.tracing import background_work
-from dkv.client.txn import Do, Outcome, generate_lease_id
+from dkv.client.txn import Do, generate_lease_id
 from dkv.client.watch import RETRY_DELAY_S
 from dkv.errors import Code, LeaseLost, RequestError, Uncertain
 from dkv.host.process_identity import current_process

@@ -1,13 +1,13 @@
 """Concurrent calls for the synchronous client, each with its own result or error."""
 
 from collections.abc import Callable, Iterable
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, NoReturn, Self, TypeVar
 
 from dkv.client.engine import calls
 from dkv.client.engine.calls import CallSpec, Key
 from dkv.client.engine.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS, CallResult, DoneCallback
-from dkv.client.results import Deleted, Written
-from dkv.client.txn import Compare, Do, Outcome, transact
+from dkv.client.results import Deleted, Outcome, Written
+from dkv.client.txn import Compare, Do, transact
 from dkv.errors import RequestError
 from dkv.protocol.results import Item
 
@@ -29,6 +29,9 @@ class PendingResult(Generic[T]):
         self._run = run
         self._response: CallResult | None = None
         self._error: RequestError | None = None
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError("a pending result cannot be used as a boolean; test its `result()`")
 
     def done(self) -> bool:
         """Return whether the call has completed, so that `result` does not block."""
@@ -101,7 +104,7 @@ class Pipeline:
         Args:
             key: The key.
             value: The new value.
-            expected: Write only if the key is at this revision, or with 0, if it does not exist.
+            expected: Write only if the key has this `mod_revision`, or with 0, does not exist.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
@@ -131,7 +134,7 @@ class Pipeline:
 
         Args:
             key: The key.
-            expected: Delete only if the key is at this revision.
+            expected: Delete only if the key has this `mod_revision`.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:

@@ -1,45 +1,95 @@
-"""The types that client methods build from the results in `dkv.protocol.results`."""
+"""The types that client methods build from the results in `dkv.protocol.results`.
+
+All results follow the same rules, which docs/python.md promises:
+
+- They are frozen structs, so that a release can add fields. Only `Difference` is a tuple.
+- `mod_revision` is a key's revision, and `store_revision` the store's. None has a `revision`.
+- A result is false if the call found nothing or did nothing of what it was asked to do.
+"""
 
 import json
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import AsyncIterator, Iterator
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
-from dkv.protocol.results import Item
+from msgspec import Struct
 
-RecordT = TypeVar("RecordT", bound=NamedTuple)
+from dkv.protocol.results import Item, MissingAttribute
+
+T = TypeVar("T")
+
+_STORE_REVISION_ADVICE = (
+    "use `store_revision` to read or watch from there. For `expected`, use the key's `mod_revision`"
+)
+_RESUME_ADVICE = "to resume a watch, pass it `cursor=watch.cursor`"
 
 
-class Written(NamedTuple):
-    """The result of a `put` operation.
+class Written(Struct, frozen=True, gc=False):
+    """The result of a write to one key. It is false if there was nothing to write.
 
     Attributes:
-        revision: The store's revision. It is above `mod_revision` if later writes were sent in the
-            same message.
-        mod_revision: The revision of this put. Use it for `expected`, or to watch later changes.
+        mod_revision: The revision of the write. Use it for `expected`, or to watch later changes.
+            It is 0 if `update` or `revert` was to delete a key that did not exist.
         node: The name of the node that responded.
     """
 
-    revision: int
     mod_revision: int
     node: str
 
+    def __bool__(self) -> bool:
+        return self.mod_revision != 0
 
-class Deleted(NamedTuple):
-    """The result of a `delete` operation.
+    if not TYPE_CHECKING:
+        revision = MissingAttribute("use `mod_revision`")
+
+
+class Deleted(Struct, frozen=True, gc=False):
+    """The result of deleting one key. It is false if the key did not exist.
 
     Attributes:
-        revision: The store's revision.
-        count: The number of deleted keys.
+        count: The number of deleted keys: 1 or 0.
+        store_revision: The revision of the deletion, or one at which the key did not exist.
         node: The name of the node that responded.
     """
 
-    revision: int
     count: int
+    store_revision: int
     node: str
+
+    def __bool__(self) -> bool:
+        return self.count != 0
+
+    if not TYPE_CHECKING:
+        revision = MissingAttribute(
+            "use `store_revision`. To create the key again, pass `expected=0`"
+        )
+
+
+class Outcome(Struct, frozen=True):
+    """The result of a transaction. It is false if a condition failed.
+
+    Attributes:
+        succeeded: Whether all conditions held, so that the `then` branch was executed.
+        results: One result per operation of the executed branch. See the methods of `Do`.
+        store_revision: The store's revision right after the transaction. It is the `mod_revision`
+            of the keys that the transaction wrote, and of no others.
+    """
+
+    succeeded: bool
+    results: tuple[Any, ...]
+    store_revision: int
+
+    def __bool__(self) -> bool:
+        return self.succeeded
+
+    if not TYPE_CHECKING:
+        revision = MissingAttribute(_STORE_REVISION_ADVICE)
+        mod_revision = MissingAttribute(
+            "take it from the operation's result, as in `results[0].mod_revision`"
+        )
 
 
 class Difference(NamedTuple):
-    """The states of one key at two revisions.
+    """The states of one key at two revisions. It will always be a pair, so you can unpack it.
 
     Attributes:
         old: The item at the first revision, or None if the key did not exist.
@@ -50,25 +100,31 @@ class Difference(NamedTuple):
     new: Item | None
 
 
-class Page(NamedTuple):
-    """One page of a key range.
+class Page(Struct, frozen=True, gc=False):
+    """One page of a key range. It is false if neither it nor a later page has keys.
 
     Attributes:
         items: The items, sorted by key.
         count: The number of keys in this page, or in the range with the option `count_only`.
-        revision: The revision at which the page was read.
+        store_revision: The revision at which the page was read.
         token: The token for the next page. It is empty on the last page.
         total: With the option `total`, the number of keys in this page and all later pages.
     """
 
     items: tuple[Item, ...]
     count: int
-    revision: int
+    store_revision: int
     token: bytes
     total: int | None = None
 
+    def __bool__(self) -> bool:
+        return bool(self.count or self.token)
 
-class LeaseInfo(NamedTuple):
+    if not TYPE_CHECKING:
+        revision = MissingAttribute(_STORE_REVISION_ADVICE)
+
+
+class LeaseInfo(Struct, frozen=True, gc=False):
     """The cluster's view of a lease.
 
     Attributes:
@@ -89,113 +145,35 @@ class LeaseInfo(NamedTuple):
     keys: tuple[bytes, ...]
 
 
-class RangePermission(NamedTuple):
-    """A role's permission to access a range of keys.
-
-    Attributes:
-        start: The first key.
-        end: The exclusive end, or empty if the range has no upper bound.
-        write: Whether the keys may be written as well as read.
-        author: The admin who added the permission.
-        timestamp_ms: When the permission was added, in Unix milliseconds.
-    """
-
-    start: bytes
-    end: bytes
-    write: bool
-    author: str
-    timestamp_ms: int
-
-
-class Revocation(NamedTuple):
-    """An entry of the certificate revocation list.
-
-    Attributes:
-        name: The name in the revoked certificates.
-        serial: Certificates with that name and at most this serial number are revoked.
-        until: The entry is kept at least until this time, in Unix seconds.
-        key: If not empty, all certificates for this public key are revoked too.
-        author: The admin who added the entry.
-        timestamp_ms: When the entry was added, in Unix milliseconds.
-    """
-
-    name: str
-    serial: int
-    until: int
-    key: bytes
-    author: str
-    timestamp_ms: int
-
-
-class User(NamedTuple):
-    """A user of either protocol.
-
-    Attributes:
-        name: The user name.
-        roles: The assigned roles. A certificate may carry one more.
-        password: The Argon2id or bcrypt hash. It is empty if the user has no password, or
-            if the caller is not an admin.
-        serial: When the password was set, in Unix milliseconds.
-        author: The admin who last changed the user.
-        timestamp_ms: When the user was last changed, in Unix milliseconds.
-    """
-
-    name: str
-    roles: tuple[str, ...]
-    password: str
-    serial: int
-    author: str
-    timestamp_ms: int
-
-
-class Response(NamedTuple):
+class Response(Struct, frozen=True):
     """The result of `Client.execute`.
 
     Attributes:
         result: The operation's raw result, as docs/protocol.md describes it.
-        revision: The store's revision when the node responded. It may be the revision of a later
-            write in the same message.
+        store_revision: The store's revision when the node responded. It may be the revision of a
+            later write in the same message.
     """
 
     result: Any
-    revision: int
+    store_revision: int
+
+    if not TYPE_CHECKING:
+        revision = MissingAttribute(_STORE_REVISION_ADVICE)
 
 
-class AccessList(NamedTuple):
-    """The access rules. Only an admin receives those of other users.
-
-    Attributes:
-        users: The users, sorted by name.
-        roles: The permissions of each role, except the built-in roles.
-        revoked: The certificate revocation list.
-        auth_enabled: Whether even open etcd-compatible ports require a user.
-        version: A number that changes whenever the rules change.
-        caller_roles: All roles of the client that read the rules, including its certificate's.
-    """
-
-    users: tuple[User, ...]
-    roles: Mapping[str, tuple[RangePermission, ...]]
-    revoked: tuple[Revocation, ...]
-    auth_enabled: bool
-    version: int
-    caller_roles: tuple[str, ...]
-
-    @property
-    def is_admin(self) -> bool:
-        """Whether the client that read the rules is an admin."""
-        return "admin" in self.caller_roles
-
-
-class Event(NamedTuple):
+class Event(Struct, frozen=True, gc=False):
     """A change of a key, or a notification from a watch.
+
+    To resume a watch after an event, use the watch's `cursor`. Unlike a revision, it also works
+    between two events of one transaction.
 
     Attributes:
         kind: "put", "delete", "reset" or "progress". A reset means that changes were missed, so
             discard all cached keys; the current keys follow as puts. A progress event means that
-            every change up to `revision` has been delivered.
+            every change up to `store_revision` has been delivered. Neither has a key.
         key: The key that changed.
         value: The new value, or None for a delete.
-        revision: The revision of the change.
+        mod_revision: The revision at which the key changed, or 0 if there is no key.
         create_revision: The revision that created the key.
         version: The number of puts since the key was created.
         author: The certificate name of the client that made the change. It is empty if the key's
@@ -204,14 +182,17 @@ class Event(NamedTuple):
         lease: For a put, the key's lease. For a delete, the lease whose expiry or revocation
             caused it. Otherwise 0.
         prev_kv: The item before the change, if the watch has the option `prev_kv`.
-        last: Whether this is the last event of its revision, or of the initial keys. If so, the
-            events up to here add up to a state that the store really had.
+        last: Whether this is the last event of its `store_revision`. If so, the events up to here
+            add up to the state that the store had at that revision.
+        store_revision: The store's revision that the event belongs to. For a change, it equals
+            `mod_revision`. For a reset and the initial keys, it is the revision that they were
+            read at.
     """
 
     kind: str
     key: bytes = b""
     value: bytes | None = None
-    revision: int = 0
+    mod_revision: int = 0
     create_revision: int = 0
     version: int = 0
     author: str = ""
@@ -219,6 +200,7 @@ class Event(NamedTuple):
     lease: int = 0
     prev_kv: Item | None = None
     last: bool = True
+    store_revision: int = 0
 
     @property
     def text(self) -> str | None:
@@ -241,14 +223,20 @@ class Event(NamedTuple):
         text = self.text
         return None if text is None else json.loads(text)
 
+    if not TYPE_CHECKING:
+        revision = MissingAttribute(
+            f"use `mod_revision` for the key's revision, and {_RESUME_ADVICE}"
+        )
+        cursor = MissingAttribute(_RESUME_ADVICE)
 
-def parse_record(record_type: type[RecordT], fields: Sequence[Any]) -> RecordT:
-    """Convert a protocol array to a named tuple, ignoring fields that a newer node has appended."""
-    return record_type(*fields[: len(record_type._fields)])
 
+def to_event(
+    item: Item, last: bool = True, prev_kv: Item | None = None, store_revision: int = 0
+) -> Event:
+    """Build a put event, or a delete event if the item has no value.
 
-def to_event(item: Item, last: bool = True, prev_kv: Item | None = None) -> Event:
-    """Build a put event, or a delete event if the item has no value."""
+    `store_revision` is the revision at which the item was read, if the event is not a change.
+    """
     kind = "delete" if item.value is None else "put"
     # Positional arguments are faster, and this runs for every event of a watch.
     return Event(
@@ -263,4 +251,43 @@ def to_event(item: Item, last: bool = True, prev_kv: Item | None = None) -> Even
         item.lease,
         prev_kv,
         last,
+        store_revision or item.mod_revision,
     )
+
+
+class LazyResults(Iterator[T]):
+    """An iterator that makes its requests only when it is read, and so has no truth value."""
+
+    def __init__(self, results: Iterator[T]) -> None:
+        self._results = results
+
+    def __iter__(self) -> Iterator[T]:
+        return self._results
+
+    def __next__(self) -> T:
+        return next(self._results)
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError(
+            "this iterator cannot tell whether it has results before it is read; "
+            "wrap the call in `list(...)`"
+        )
+
+
+class AsyncLazyResults(AsyncIterator[T]):
+    """The asynchronous version of `LazyResults`."""
+
+    def __init__(self, results: AsyncIterator[T]) -> None:
+        self._results = results
+
+    def __aiter__(self) -> AsyncIterator[T]:
+        return self._results
+
+    async def __anext__(self) -> T:
+        return await anext(self._results)
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError(
+            "this iterator cannot tell whether it has results before it is read; "
+            "collect them with `[result async for result in ...]`"
+        )

@@ -17,10 +17,12 @@ from functools import partial
 from random import Random
 from typing import Any, NamedTuple, NoReturn, TypeVar, Unpack
 
+from msgspec.structs import replace
+
 from dkv.client.engine import calls
 from dkv.client.engine.calls import CallSpec, HasId, Key, PageOptions, as_bytes, encode, lease_id
 from dkv.client.engine.grouping import PUTS, UNBATCHED, WRITES, CallResult
-from dkv.client.results import Difference, Response, Written
+from dkv.client.results import Deleted, Difference, Outcome, Page, Response, Written
 from dkv.errors import Code, Invalid
 from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, MS, take_within_size
 from dkv.protocol import ops
@@ -32,23 +34,6 @@ from dkv.protocol.txn import TxnBody, WriteFlags, classify_txn, pack_txn
 T = TypeVar("T")
 
 _MAX_REVERT_BYTES_PER_TXN = 256 * KIB
-
-
-class Outcome(NamedTuple):
-    """The result of a transaction. Its truth value is `succeeded`.
-
-    Attributes:
-        succeeded: Whether all conditions held, so that the `then` branch was executed.
-        results: One result per operation of the executed branch. See the methods of `Do`.
-        revision: The revision of the changes, or the store's revision if nothing changed.
-    """
-
-    succeeded: bool
-    results: tuple[Any, ...]
-    revision: int
-
-    def __bool__(self) -> bool:
-        return self.succeeded
 
 
 class Compare:
@@ -273,7 +258,7 @@ class Do:
                 exists, the transaction raises `ConditionFailed`.
 
         Returns:
-            An operation whose result is 1.
+            An operation whose result is a `Written`.
         """
         op = ops.Put(
             key=as_bytes(key),
@@ -284,7 +269,7 @@ class Do:
             sequential=sequential or False,
             suffix=as_bytes(suffix),
         )
-        return Do(op)
+        return Do(op, lambda response: Written(response.revision, response.node))
 
     @staticmethod
     def add(key: Key, by: int = 1) -> "Do":
@@ -307,9 +292,9 @@ class Do:
             key: The key.
 
         Returns:
-            An operation whose result is 1, or 0 if the key did not exist.
+            An operation whose result is a `Deleted`.
         """
-        return Do(ops.Delete(as_bytes(key)))
+        return Do(ops.Delete(as_bytes(key)), _parse_deleted)
 
     @staticmethod
     def delete_range(start: Key, end: Key = b"") -> "Do":
@@ -407,7 +392,13 @@ class Do:
             Invalid: `prefix` is combined with `start` or `end`.
         """
         call = calls.page(prefix, calls.LINEARIZABLE, options)
-        return Do(ops.List.from_wire(call.op), call.parse)
+
+        def parse(response: CallResult) -> Page:
+            # The response has the transaction's revision, even if the page was read at another.
+            revision = options.get("revision") or response.revision
+            return replace(call.parse(response), store_revision=revision)
+
+        return Do(ops.List.from_wire(call.op), parse)
 
     @staticmethod
     def txn(
@@ -445,6 +436,10 @@ class Do:
             otherwise=tuple(step._op for step in otherwise),
         )
         return Do(body, parse)
+
+
+def _parse_deleted(response: CallResult) -> Deleted:
+    return Deleted(response.result, response.revision, response.node)
 
 
 def _validate_list(argument: object, element_type: type[T], name: str) -> tuple[T, ...]:
@@ -522,6 +517,7 @@ def put(
         return calls.put(key, value, expected)
     key = as_bytes(key)
     value = as_bytes(value)
+    calls.check_expected(expected)
     if bool(lease) + (ttl is not None) + bool(ignore_lease) > 1:
         raise Invalid(Code.BAD_REQUEST, "specify only one of `lease`, `ttl` and `ignore_lease`")
     if ttl is None:
@@ -534,7 +530,7 @@ def put(
     )
 
     def parse(response: CallResult) -> Written:
-        return Written(response.revision, call.parse(response).revision, response.node)
+        return Written(call.parse(response).store_revision, response.node)
 
     return CallSpec(call.op, parse, kind=call.kind)
 
@@ -555,7 +551,9 @@ def compare_and_swap(
 
     def parse(response: CallResult) -> Written | None:
         outcome = call.parse(response)
-        return Written(response.revision, outcome.revision, response.node) if outcome else None
+        if not outcome:
+            return None
+        return Written(outcome.store_revision if outcome.results[0] else 0, response.node)
 
     return CallSpec(call.op, parse, kind=call.kind)
 

@@ -22,6 +22,7 @@ from functools import partial
 from typing import Any, NamedTuple, Self
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dkv.client.concurrency.forks import keep_for_parent
 from dkv.client.engine.calls import LINEARIZABLE, Key, as_bytes, as_seconds
@@ -458,7 +459,7 @@ class AsyncWatch:
     async def _start(self) -> None:
         """Find the start position."""
         if self._initial and not self._start_cursor:
-            await self._read_initial_keys([])
+            await self._read_initial_keys()
             return
         try:
             result = await self._poll(wait_ms=0, revision=self._revision, cursor=self._start_cursor)
@@ -470,7 +471,7 @@ class AsyncWatch:
 
     async def _reset(self) -> None:
         self._has_delivered = True
-        await self._read_initial_keys([Event("reset", last=False)])
+        await self._read_initial_keys(is_reset=True)
 
     @property
     def _timeout(self) -> float | None:
@@ -493,27 +494,30 @@ class AsyncWatch:
         complete_revision = cursor.complete_revision
         if self._partial and entries:
             tail = self._partial[-1]
-            if tail.event.revision == entries[0].event.revision:
-                self._partial[-1] = _BufferedEvent(tail.resume_id, tail.event._replace(last=False))
+            if tail.event.store_revision == entries[0].event.store_revision:
+                self._partial[-1] = _BufferedEvent(tail.resume_id, replace(tail.event, last=False))
         entries = self._partial + entries
         # Report progress only at the end of a revision. A watch that resumes in the middle of
         # revision 8 has completed only revision 7. But the application has already seen events of
         # revision 8, so reporting 7 would appear to go backwards.
         if self._progress and not entries and cursor.is_at_revision_end:
-            progress = Event("progress", revision=complete_revision)
+            progress = Event("progress", store_revision=complete_revision)
             entries = [_BufferedEvent(cursor.version_id, progress)]
-        self._events += [entry for entry in entries if entry.event.revision <= complete_revision]
-        self._partial = [entry for entry in entries if entry.event.revision > complete_revision]
+        self._events += [
+            entry for entry in entries if entry.event.store_revision <= complete_revision
+        ]
+        self._partial = [
+            entry for entry in entries if entry.event.store_revision > complete_revision
+        ]
         self._position = cursor
 
-    async def _read_initial_keys(self, events: list[Event]) -> None:
-        """Queue `events` and a snapshot of the watched keys, and resume after that snapshot."""
+    async def _read_initial_keys(self, *, is_reset: bool = False) -> None:
+        """Queue a snapshot of the watched keys, and resume after that snapshot."""
         while True:
             cursor = (await self._poll(wait_ms=0)).cursor
             revision = cursor.complete_revision
             try:
                 items = await self._read_items(revision)
-                events += [to_event(item, last=False) for item in items]
                 break
             except Rejected as error:
                 # Retry with a fresh revision if this one was compacted after the poll. Do the same
@@ -521,11 +525,13 @@ class AsyncWatch:
                 if error.code not in (Code.COMPACTED, Code.FUTURE_REVISION):
                     raise
                 self._retry_log.record_failure(error)
+        events = [Event("reset", last=False, store_revision=revision)] if is_reset else []
+        events += [to_event(item, last=False, store_revision=revision) for item in items]
         if events:
-            events[-1] = events[-1]._replace(last=True)
+            events[-1] = replace(events[-1], last=True)
         elif not self._progress:
             # The application may be waiting for an event that marks the snapshot as complete.
-            events.append(Event("progress", revision=revision))
+            events.append(Event("progress", store_revision=revision))
         self._events += [_BufferedEvent(0, event) for event in events]
         self._partial = []
         self._buffer([], cursor)

@@ -6,10 +6,10 @@ An admin receives all access rules. Any other user receives only its own.
 import asyncio
 
 from dkv.client import AsyncClient, RequestError
-from dkv.client.results import AccessList, Revocation, User
 from dkv.dashboard.model import ClusterModel
 from dkv.dashboard.payloads import AccessTables, RevocationRow, RoleRow, UserRow
 from dkv.kv.access import format_range
+from dkv.protocol.access import AccessList, Revocation, User
 
 MAX_ROWS_PER_TABLE = 200
 _POLL_INTERVAL_S = 1.0
@@ -82,7 +82,7 @@ def _build_revocation_row(revocation: Revocation) -> RevocationRow:
         # The name's certificates are revoked up to this serial number. With "has_key", so are all
         # certificates for one public key.
         "serial": revocation.serial,
-        "has_key": bool(revocation.key),
+        "has_key": bool(revocation.public_key),
         "author": revocation.author,
         "timestamp_ms": revocation.timestamp_ms,
     }

@@ -352,7 +352,7 @@ class Routes:
 
 def _describe_version(event: Event) -> JsonObject:
     return {
-        "revision": event.revision,
+        "revision": event.mod_revision,
         "author": event.author,
         "timestamp_ms": event.timestamp_ms,
         "size": None if event.value is None else len(event.value),

@@ -105,7 +105,7 @@ class Tree:
                 page = await self._kv.page(
                     start=start, end=end, limit=_SCAN_BATCH_SIZE, keys_only=True
                 )
-                self._watch_revision = self._watch_revision or page.revision + 1
+                self._watch_revision = self._watch_revision or page.store_revision + 1
                 for item in page.items:
                     folder = self._containing_folder(item.key)
                     children[folder or item.key] = None if folder else item

@@ -35,7 +35,7 @@ def event_to_json(event: Event) -> JsonObject:
     """Return the fields that `dkvctl history` prints for a `put` or `delete` event."""
     return {
         "event": event.kind,
-        "revision": event.revision,
+        "mod_revision": event.mod_revision,
         "key": event.key,
         "value": event.value,
         "create_revision": event.create_revision,
@@ -50,7 +50,11 @@ def watch_event_to_json(event: Event) -> JsonObject:
     """Return the fields that `dkvctl watch` prints for an event."""
     prev_kv = event.prev_kv and item_to_json(event.prev_kv)
     # "last" marks the final event of a revision, or of a watch's initial keys.
-    return event_to_json(event) | {"prev_kv": prev_kv, "last": event.last}
+    return event_to_json(event) | {
+        "prev_kv": prev_kv,
+        "last": event.last,
+        "store_revision": event.store_revision,
+    }
 
 
 def format_event_value(record: JsonObject) -> bytes | str | None:

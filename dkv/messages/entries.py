@@ -186,7 +186,7 @@ class Caller(Struct, frozen=True, array_like=True, gc=False):
         name: The user's name.
         role: The built-in role that the credential carries in addition to the user's roles, or "".
         serial: When the certificate or password was created, in Unix milliseconds.
-        key: A dkv certificate's 32-byte CURVE key, a password's `User.password_id`, the
+        key: A dkv certificate's 32-byte CURVE key, a password's `password_id`, the
             `Access.revocations_id` that a shared user's certificate has passed, or empty.
         credential: The kind of credential. Compare it with `==`: the log holds a plain integer.
     """

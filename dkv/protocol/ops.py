@@ -39,6 +39,7 @@ from dkv.limits import (
     MAX_WATCH_WAIT_MS,
 )
 from dkv.protocol import results, status
+from dkv.protocol.access import AccessList
 from dkv.protocol.schema import Operation as Operation
 from dkv.protocol.schema import (
     OperationKind,
@@ -406,7 +407,7 @@ class AccessAuth(Operation, frozen=True):
 class Access(Operation, frozen=True):
     """Read the users, roles and certificate revocations."""
 
-    kind = replace(_READ, returns=dict, scope=Scope.NOTHING)
+    kind = replace(_READ, returns=AccessList, scope=Scope.NOTHING)
 
     serializable: bool = False
 

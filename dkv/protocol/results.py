@@ -7,9 +7,26 @@ protocol (docs/protocol.md). Readers ignore fields that a newer node adds. In a 
 
 import json
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Self
 
 from msgspec import Struct, convert, defstruct, structs
+
+
+class MissingAttribute:
+    """A descriptor for an attribute that users would guess, which tells them what to use instead.
+
+    Define it under `if not TYPE_CHECKING`, or type checkers would accept the attribute. A class's
+    `__getattr__` could give the same advice, but would slow down access to all its fields.
+    """
+
+    def __init__(self, advice: str) -> None:
+        self._advice = advice
+
+    def __set_name__(self, _owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, _instance: object, owner: type) -> NoReturn:
+        raise AttributeError(f"{owner.__name__} has no attribute `{self._name}`; {self._advice}")
 
 
 class ArrayResult(Struct, array_like=True, gc=False, frozen=True):
@@ -24,7 +41,7 @@ class ArrayResult(Struct, array_like=True, gc=False, frozen=True):
         return convert(result, cls)
 
 
-class MapResult(Struct):
+class MapResult(Struct, frozen=True):
     """The result of an operation that returns a map."""
 
     @classmethod
@@ -88,6 +105,9 @@ class Item(BriefItem, frozen=True):
             ValueError: The value is not valid JSON, or only keys were requested.
         """
         return json.loads(self.text)
+
+    if not TYPE_CHECKING:
+        revision = MissingAttribute("use `mod_revision`")
 
 
 # A `get` returns an item without its key, which the caller knows.
@@ -267,7 +287,7 @@ class HashResult(ArrayResult, frozen=True):
     hash: str
 
 
-class SpaceRow(Struct, array_like=True, gc=False):
+class SpaceRow(ArrayResult, frozen=True):
     """The storage that the keys under one prefix use.
 
     Attributes:
@@ -281,6 +301,17 @@ class SpaceRow(Struct, array_like=True, gc=False):
     key_count: int = 0
     live_bytes: int = 0
     history_bytes: int = 0
+
+
+def add_space(totals: dict[bytes, SpaceRow], row: SpaceRow) -> None:
+    """Add a row to the total of its prefix."""
+    total = totals.get(row.prefix) or SpaceRow(row.prefix)
+    totals[row.prefix] = SpaceRow(
+        row.prefix,
+        total.key_count + row.key_count,
+        total.live_bytes + row.live_bytes,
+        total.history_bytes + row.history_bytes,
+    )
 
 
 class SpaceResult(ArrayResult, frozen=True):
@@ -315,7 +346,7 @@ def ungroup_leases(groups: list[LeaseGroup]) -> list[BackupLease]:
     )
 
 
-class BackupMetadata(MapResult):
+class BackupMetadata(MapResult, frozen=True):
     """The header of a full backup. `dkv.backup.file_format` documents the fields."""
 
     cluster_id: bytes
@@ -334,7 +365,7 @@ class BackupMetadata(MapResult):
     terms: bytes = b""  # Likewise.
 
 
-class ChangesMetadata(MapResult):
+class ChangesMetadata(MapResult, frozen=True):
     """The map that accompanies every part of an incremental backup.
 
     Attributes:
@@ -405,7 +436,7 @@ class CommandSummary(ArrayResult, frozen=True):
     code: str
 
 
-class EntrySummary(MapResult):
+class EntrySummary(MapResult, frozen=True):
     """An applied log entry. The node's times are None unless it knows when the entry arrived.
 
     Attributes:
@@ -437,7 +468,7 @@ class EntrySummary(MapResult):
     commands: Sequence[CommandSummary] = ()
 
 
-class TailResult(MapResult):
+class TailResult(MapResult, frozen=True):
     """The result of the `tail` operation. It is a diagnostic, and may change in any release.
 
     Attributes:
@@ -469,13 +500,13 @@ class TailResult(MapResult):
 
 
 # -- Membership and authentication -----------------------------------------------------------------
-class LeaderTransferResult(MapResult):
+class LeaderTransferResult(MapResult, frozen=True):
     """The name of the new leader."""
 
     leader: str
 
 
-class JoinInfoResult(MapResult):
+class JoinInfoResult(MapResult, frozen=True):
     """A node's cluster and how far it has come, from which a starting node decides what to do.
 
     Attributes:
@@ -500,7 +531,7 @@ class JoinInfoResult(MapResult):
     feature_level: int = 0
 
 
-class AuthenticateResult(MapResult):
+class AuthenticateResult(MapResult, frozen=True):
     """The client's accepted certificate, and the node's own.
 
     Attributes:

@@ -10,7 +10,7 @@ from dkv.protocol.results import MapResult
 
 
 # -- Members ---------------------------------------------------------------------------------------
-class MemberInfo(Struct):
+class MemberInfo(Struct, frozen=True):
     """A cluster member.
 
     Attributes:
@@ -24,7 +24,7 @@ class MemberInfo(Struct):
     client_address: str = ""
 
 
-class ClusterInfo(MapResult):
+class ClusterInfo(MapResult, frozen=True):
     """The result of `Client.members`: one node's view of the cluster.
 
     Attributes:
@@ -46,7 +46,7 @@ class ClusterInfo(MapResult):
     feature_level: int = 0
 
 
-class MemberReport(MemberInfo):
+class MemberReport(MemberInfo, frozen=True):
     """What the leader reports about a member. A field is None if it is unknown or does not apply.
 
     Attributes:
@@ -80,7 +80,7 @@ class MemberReport(MemberInfo):
     version: str | None = None
 
 
-class MemberList(MapResult):
+class MemberList(MapResult, frozen=True):
     """The result of `member_list` and of membership changes: the leader's view of the cluster.
 
     Attributes:
@@ -105,7 +105,7 @@ class MemberList(MapResult):
     warnings: list[str] = field(default_factory=list)
 
 
-class JoinResult(MemberList):
+class JoinResult(MemberList, frozen=True):
     """The result of `join`, which adds the encoded committed configuration."""
 
     configuration: bytes = b""
@@ -356,7 +356,7 @@ class StateMachineStatus(ActorStatus):
     leases_without_owner: int = 0
 
 
-class NodeStatus(MapResult):
+class NodeStatus(MapResult, frozen=True):
     """The result of `Client.status`: diagnostics of each component of a node.
 
     The contents of the sections may change in any release. Only `node.name` is stable.

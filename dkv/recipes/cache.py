@@ -384,7 +384,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         # Finding a new watch's position is a linearizable read that touches no keys.
         async with self._kv.watch(prefix=self._prefix, progress=True) as watch:
             progress = await anext(watch)
-        return _Round(self._round_count, started_at, progress.revision)
+        return _Round(self._round_count, started_at, progress.store_revision)
 
     def _time_left(self, round_: _Round) -> float:
         return self._stale_after / _ROUNDS_PER_PERIOD - self._age(round_)
@@ -417,7 +417,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         cursor = watch.cursor
         builder = StateBuilder(self._state or State(), self._prefix, self._decode)
         await self._decode_events(builder, events)
-        state, change = builder.finish(events[-1].revision)
+        state, change = builder.finish(events[-1].store_revision)
         has_changed = self._state is None or bool(change.updated or change.deleted)
         self._state = state
         self._cursor = cursor

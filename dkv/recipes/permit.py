@@ -74,7 +74,7 @@ class SharedPermit(AsyncPermit):
                 return False
             raise
         if outcome:
-            self.token = outcome.revision
+            self.token = outcome.store_revision
             self._watcher = self._kv.create_task(self._watch_key())
         return outcome.succeeded
 
@@ -124,7 +124,7 @@ class SharedPermit(AsyncPermit):
                 outcome = await self._kv.txn([self.held], consistency="linearizable")
                 if not outcome:
                     return _KEY_CHANGED
-                await wait_for_change(self._kv, outcome.revision, pause, key=self._key)
+                await wait_for_change(self._kv, outcome.store_revision, pause, key=self._key)
             except Denied as error:
                 return str(error)
             except RequestError as error:

@@ -175,7 +175,7 @@ class StateBuilder(Generic[T]):
                 self._delete(key)
             elif event.kind == "put":
                 self._vanished.discard(key)
-                self._put(key, event.value or b"", event.revision)
+                self._put(key, event.value or b"", event.mod_revision)
 
     def finish(self, revision: int) -> tuple[State[T], CacheChange[T]]:
         """Return the new state, and how it differs from the old one."""

@@ -234,7 +234,7 @@ class Contender:
             try:
                 conflicts = await self._line.read_conflicts()
                 if not self._line.has_room(conflicts):
-                    await self._wait_for_release(place, conflicts.revision)
+                    await self._wait_for_release(place, conflicts.store_revision)
                     continue
                 if permit := await self._create_permit(place.held):
                     return permit

@@ -1,6 +1,6 @@
 """Named views of the positional results that nodes return (see docs/protocol.md)."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, get_origin
 
 from msgspec import Struct, structs
@@ -19,6 +19,7 @@ _WIRE_TYPES: dict[object, str] = {
     list: "array",
     tuple: "array",
     Sequence: "array",
+    Mapping: "array",  # Of pairs, in `AccessList`.
 }
 
 
@@ -96,4 +97,4 @@ def result_fields(returns: type | None) -> list[tuple[str, str]]:
     """Return the name and wire type of each field of a result. A single value has no name."""
     if returns is None or not issubclass(returns, Struct):
         return [("", wire_type(returns))]
-    return [(field.name, wire_type(field.type)) for field in structs.fields(returns)]
+    return [(field.encode_name, wire_type(field.type)) for field in structs.fields(returns)]

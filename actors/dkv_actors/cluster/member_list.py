@@ -1,5 +1,7 @@
 """The response to `member_list`: the members and their health, as the leader sees them."""
 
+from msgspec.structs import replace
+
 from dkv.limits import MS
 from dkv.protocol.status import MemberList, MemberReport
 from dkv_actors.cluster import bootstrap_guard
@@ -54,18 +56,24 @@ def _describe_member(
     )
     progress = leader.progress.get(record.name)
     if record.name == raft.name:
-        status.match_index = raft.persisted_index
-        status.disk_pressure = health.disk_pressure
-        status.version = raft.settings.release.version
-    elif progress is not None:
-        status.last_contact_ms = (raft.now.us - progress.last_contact_us) // MS
-        status.match_index = progress.match_index
-        status.lag_entries = health.lag_entries
-        status.lag_ms = (raft.now.us - progress.caught_up_us) // MS if health.lag_entries else 0
-        status.disk_pressure = health.disk_pressure
-        if progress.status.release is not None:
-            status.version = progress.status.release.version
-    return status
+        return replace(
+            status,
+            match_index=raft.persisted_index,
+            disk_pressure=health.disk_pressure,
+            version=raft.settings.release.version,
+        )
+    if progress is None:
+        return status
+    release = progress.status.release
+    return replace(
+        status,
+        last_contact_ms=(raft.now.us - progress.last_contact_us) // MS,
+        match_index=progress.match_index,
+        lag_entries=health.lag_entries,
+        lag_ms=(raft.now.us - progress.caught_up_us) // MS if health.lag_entries else 0,
+        disk_pressure=health.disk_pressure,
+        version=None if release is None else release.version,
+    )
 
 
 def _role_name(raft: Raft, record: MemberRecord) -> str:

@@ -517,7 +517,7 @@ class Gateway:
 
     def _handle_access_changed(self, msg: AccessChanged) -> None:
         self._admission.set_access_current(msg.is_current)
-        access = unpack_access(msg.access, self._admission.access)
+        access = unpack_access(msg.access)
         if access.revoked != self._admission.access.revoked:
             self._context.outbox.append((Local.CONSENSUS, msg))
         if user_ids := self._admission.update_access(access):

@@ -40,7 +40,7 @@ def write_export(
     total = client.count(prefix, revision=revision) if progress.is_shown else None
     # `full` requests all metadata of each key, including its lease.
     page = client.page(prefix, full=True, revision=revision)
-    writer = ExportWriter(file, page.revision)
+    writer = ExportWriter(file, page.store_revision)
     leased_count = 0
     while True:
         for item in page.items:
@@ -55,4 +55,4 @@ def write_export(
             break
         page = client.page(prefix, full=True, revision=revision, token=page.token)
     writer.finish()
-    return ExportResult(page.revision, writer.key_count, leased_count)
+    return ExportResult(page.store_revision, writer.key_count, leased_count)

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from msgspec.structs import replace
+
 from dkv.admin.access_rules import caller_permissions
 from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.client import Client, RequestError
@@ -108,8 +110,9 @@ def poll_member_list(
         if member_list.leader != previous.leader or member_list.term != previous.term:
             started_s = now_s()
             requested_s = started_s
-    for member in silent_members:
-        member.alive = False
-    for member in lagging_members:
-        member.stalled = REPLICATION
-    return member_list
+    members = []
+    for member in member_list.members:
+        alive = member.alive and member not in silent_members
+        stalled = REPLICATION if member in lagging_members else member.stalled
+        members.append(replace(member, alive=alive, stalled=stalled))
+    return replace(member_list, members=members)

@@ -13,6 +13,8 @@ import os
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from dkv.admin.supervisor.guard_control import GuardedCommand
 from dkv.client import Event
 from dkv.formatting.items import watch_event_to_json
@@ -69,7 +71,8 @@ class WatchRunner:
                 continue
             variables = {
                 "DKV_EVENT": event.kind,
-                "DKV_REVISION": str(event.revision),
+                "DKV_MOD_REVISION": str(event.mod_revision),
+                "DKV_STORE_REVISION": str(event.store_revision),
                 "DKV_KEY": os.fsdecode(event.key.replace(b"\0", b"\\x00")),
                 "DKV_KEY_HEX": event.key.hex(),
                 "DKV_KEY_VERSION": str(event.version),
@@ -79,7 +82,7 @@ class WatchRunner:
                 "DKV_LEASE": format_lease_id(event.lease) or "",
                 "DKV_LAST": str(int(event.last)),
             }
-            trigger = f'key "{escape(event.key)}" at revision {event.revision}'
+            trigger = f'key "{escape(event.key)}" at revision {event.mod_revision}'
             await self._run_command(variables, event.value or b"", trigger)
 
     async def _run_batches(self, events: AsyncIterator[Event]) -> None:
@@ -98,8 +101,8 @@ class WatchRunner:
                     changes.clear()
                 if event.kind != "progress":
                     oldest = changes.pop(event.key, event)
-                    changes[event.key] = event._replace(prev_kv=oldest.prev_kv)
-                revision = max(revision, event.revision) if event.key else event.revision
+                    changes[event.key] = replace(event, prev_kv=oldest.prev_kv)
+                revision = event.store_revision
                 if event.last:
                     batch_ready.set()
 
@@ -112,12 +115,12 @@ class WatchRunner:
                     batch_ready.clear()
                 elif not changes:
                     break
-                batch = [event._replace(last=False) for event in changes.values()]
+                batch = [replace(event, last=False) for event in changes.values()]
                 if batch:
-                    batch[-1] = batch[-1]._replace(last=True)
+                    batch[-1] = replace(batch[-1], last=True)
                 changes.clear()
                 lines = "".join(f"{dump_json(watch_event_to_json(event))}\n" for event in batch)
-                variables = {"DKV_REVISION": str(revision)}
+                variables = {"DKV_STORE_REVISION": str(revision)}
                 await self._run_command(variables, lines.encode(), f"revision {revision}")
             collect_task.result()
         finally:

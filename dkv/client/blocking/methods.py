@@ -10,6 +10,8 @@ from functools import partial
 from random import Random, SystemRandom
 from typing import TypeVar, Unpack
 
+from msgspec.structs import replace
+
 from dkv.client import txn
 from dkv.client.engine import calls
 from dkv.client.engine.calls import (
@@ -24,22 +26,24 @@ from dkv.client.engine.calls import (
     as_bytes,
 )
 from dkv.client.results import (
-    AccessList,
+    LazyResults,
     Deleted,
     Difference,
     Event,
     LeaseInfo,
+    Outcome,
     Page,
     Response,
     Written,
 )
-from dkv.client.txn import Compare, Do, Outcome
+from dkv.client.txn import Compare, Do
 from dkv.errors import Code, ConditionFailed, Invalid, Rejected, RequestError, after_change
 from dkv.host.text import quote_key
 from dkv.limits import MAX_TXN_KEYS
 from dkv.protocol import ops
+from dkv.protocol.access import AccessList
 from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.results import DeleteRangeResult, Item, SpaceRow
+from dkv.protocol.results import DeleteRangeResult, Item, SpaceRow, add_space
 from dkv.protocol.status import ClusterInfo, NodeStatus
 from dkv.protocol.txn import TxnBody
 
@@ -89,14 +93,14 @@ class SyncMethods(ABC):
         Args:
             key: The key. Text is encoded as UTF-8.
             value: The new value. Text is encoded as UTF-8.
-            expected: Write only if the key is at this revision, or with 0, if it does not exist.
+            expected: Write only if the key has this `mod_revision`, or with 0, does not exist.
             lease: A lease or lease id. The key is deleted when the lease expires or is revoked.
             ttl: Delete the key after this many seconds, using a new lease that is not renewed.
             ignore_lease: Keep the key attached to its current lease.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
-            The revision of the put and of the store.
+            A result with the key's new `mod_revision`.
 
         Raises:
             ConditionFailed: The key is not at the revision `expected`.
@@ -137,11 +141,11 @@ class SyncMethods(ABC):
 
         Args:
             key: The key.
-            expected: Delete only if the key is at this revision.
+            expected: Delete only if the key has this `mod_revision`.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
-            A result whose `count` is 1, or 0 if the key did not exist.
+            A result that is true if the key existed.
 
         Raises:
             ConditionFailed: The key is not at the revision `expected`.
@@ -240,12 +244,17 @@ class SyncMethods(ABC):
             timeout: Seconds allowed for each request, including retries. Default: the client's.
             **options: The keyword arguments of `page`. `limit` sets the page size.
 
-        Yields:
-            The items in key order, all as of the first page's revision.
+        Returns:
+            An iterator of the items in key order, all as of the first page's revision.
 
         Raises:
             Compacted: That revision was compacted before the last page was read.
         """
+        return LazyResults(self._list(prefix, timeout, options))
+
+    def _list(
+        self, prefix: Key | None, timeout: float | None, options: ListOptions
+    ) -> Iterator[Item]:
         while True:
             page = self.page(prefix, timeout=timeout, **options)
             for item in page.items:
@@ -385,7 +394,7 @@ class SyncMethods(ABC):
             timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
-            The revision of the write and of the store.
+            A result with the key's new `mod_revision`.
 
         Raises:
             ConditionFailed: Every attempt conflicted with another write.
@@ -394,8 +403,9 @@ class SyncMethods(ABC):
             item = self.get(key, consistency=LINEARIZABLE, timeout=timeout)
             value = change(item.value if item else None)
             lease = item.lease if item else 0
-            if result := self._call(txn.compare_and_swap(key, item, value, lease), timeout):
-                return result
+            written = self._call(txn.compare_and_swap(key, item, value, lease), timeout)
+            if written is not None:
+                return written
         message = (
             f"cannot update key {quote_key(key)}: another client modified it during each of "
             f"{tries} attempts"
@@ -416,7 +426,8 @@ class SyncMethods(ABC):
         Returns:
             An iterator of put and delete events, newest first.
         """
-        return self._paginate(partial(calls.history, key, consistency or self.consistency), timeout)
+        build_call = partial(calls.history, key, consistency or self.consistency)
+        return LazyResults(self._paginate(build_call, timeout))
 
     def diff(
         self, prefix: Key, first: int, second: int = 0, *, timeout: float | None = None
@@ -435,7 +446,7 @@ class SyncMethods(ABC):
         Raises:
             Compacted: One of the revisions has been compacted.
         """
-        return self._diff(prefix, first, second, self.consistency, timeout)
+        return LazyResults(self._diff(prefix, first, second, self.consistency, timeout))
 
     def _diff(
         self, prefix: Key, first: int, second: int, consistency: str, timeout: float | None
@@ -484,7 +495,7 @@ class SyncMethods(ABC):
             timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
-            The revision of the new write and of the store.
+            A result with the key's new `mod_revision`.
 
         Raises:
             Compacted: The revision has been compacted.
@@ -500,8 +511,9 @@ class SyncMethods(ABC):
             raise calls.lease_error(
                 item, f"read its value at revision {revision} and write it back with put()"
             )
-        if result := self._call(txn.compare_and_swap(key, item, value, lease), timeout):
-            return result
+        written = self._call(txn.compare_and_swap(key, item, value, lease), timeout)
+        if written is not None:
+            return written
         raise ConditionFailed(
             Code.CONDITION_FAILED,
             f"cannot revert key {quote_key(key)}: another client modified it at the same time; "
@@ -597,7 +609,7 @@ class SyncMethods(ABC):
         Returns:
             An iterator of leases, each with its first four keys.
         """
-        return self._paginate(partial(calls.leases, 0, self.consistency), timeout)
+        return LazyResults(self._paginate(partial(calls.leases, 0, self.consistency), timeout))
 
     def lease_info(self, lease: HasId | int, *, timeout: float | None = None) -> LeaseInfo | None:
         """Look up one lease.
@@ -622,7 +634,7 @@ class SyncMethods(ABC):
             info = page.rows[0]
             keys += info.keys
             if not page.token:
-                return info._replace(keys=keys)
+                return replace(info, keys=keys)
             token = page.token
 
     # -- space -----------------------------------------------------------------------------------
@@ -669,10 +681,7 @@ class SyncMethods(ABC):
         totals: dict[bytes, SpaceRow] = {}
         # The same prefix may occur in several pages.
         for row in rows:
-            total = totals.setdefault(row.prefix, SpaceRow(row.prefix))
-            total.key_count += row.key_count
-            total.live_bytes += row.live_bytes
-            total.history_bytes += row.history_bytes
+            add_space(totals, row)
         return tuple(totals[name] for name in sorted(totals))
 
     # -- access ----------------------------------------------------------------------------------
@@ -831,7 +840,7 @@ class AccessControl:
         *,
         serial: int,
         until: int,
-        key: bytes | None = None,
+        public_key: bytes | None = None,
         timeout: float | None = None,
     ) -> bool:
         """Revoke certificates.
@@ -842,7 +851,7 @@ class AccessControl:
             name: The name in the certificates.
             serial: Revoke the certificates issued up to this time, in Unix milliseconds.
             until: A time by which all these certificates have expired, in Unix seconds.
-            key: Also revoke all certificates for this 32-byte public key.
+            public_key: Also revoke all certificates for this 32-byte key.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
@@ -852,7 +861,7 @@ class AccessControl:
         Raises:
             Denied: The client is not an admin.
         """
-        op = ops.AccessRevoke(name, serial, until, calls.nullable(key))
+        op = ops.AccessRevoke(name, serial, until, calls.nullable(public_key))
         return self._kv._call(calls.change_access(op), timeout)
 
     def user_add(self, name: str, password_hash: str = "", *, timeout: float | None = None) -> bool:

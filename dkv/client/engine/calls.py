@@ -16,16 +16,11 @@ from msgspec.structs import astuple, replace
 
 from dkv.client.engine.grouping import ACCESS, UNBATCHED, CallResult
 from dkv.client.results import (
-    AccessList,
     Deleted,
     Event,
     LeaseInfo,
     Page,
-    RangePermission,
-    Revocation,
-    User,
     Written,
-    parse_record,
     to_event,
 )
 from dkv.errors import Code, ConditionFailed, Invalid
@@ -33,6 +28,7 @@ from dkv.host.text import quote_key
 from dkv.ids import personal_role
 from dkv.limits import MAX_LEASE_TTL_MS, MAX_TXN_KEYS
 from dkv.protocol import ops
+from dkv.protocol.access import AccessList
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.results import (
     BriefListResult,
@@ -174,6 +170,16 @@ def check_revision(revision: int) -> None:
         raise Invalid(Code.BAD_REQUEST, f"`revision` must be at least 1, not {revision}")
 
 
+def check_expected(expected: int | None) -> int | None:
+    """Return the argument `expected`. Raise `TypeError` if it is neither a revision nor None."""
+    if expected is None or type(expected) is int:
+        return expected
+    raise TypeError(
+        "`expected` must be the key's `mod_revision`, or 0 for a missing key, not a value of type "
+        f"{type(expected).__name__}"
+    )
+
+
 def lease_id(lease: HasId | int) -> int:
     """Return the id of a lease that is given as an object or as an id."""
     value = getattr(lease, "id", lease)
@@ -229,7 +235,7 @@ def parse_ttl(response: CallResult) -> float:
 
 def parse_written(response: CallResult) -> Written:
     """Parse the result of a `put` operation."""
-    return Written(response.revision, response.result, response.node)
+    return Written(response.result, response.node)
 
 
 def parse_item(key: bytes, response: CallResult) -> Item | None:
@@ -253,7 +259,7 @@ def put(key: Key, value: Key, expected: int | None) -> CallSpec[Written]:
 
     If `expected` is set, the put succeeds only if the key was last modified at that revision.
     """
-    op = ops.Put(as_bytes(key), as_bytes(value), expected)
+    op = ops.Put(as_bytes(key), as_bytes(value), check_expected(expected))
     last_field = "value" if expected is None else "expected"
     return CallSpec(encode(op, last_field), parse_written)
 
@@ -287,10 +293,11 @@ def delete(key: Key, expected: int | None) -> CallSpec[Deleted]:
     """Build an operation that deletes one key."""
 
     def parse(response: CallResult) -> Deleted:
-        count = 1 if response.result > 0 else 0
-        return Deleted(response.revision, count, response.node)
+        # The result is the revision of the deletion, or 0. The response's may be a later one.
+        count = 1 if response.result else 0
+        return Deleted(count, response.result or response.revision, response.node)
 
-    return CallSpec(encode(ops.Delete(as_bytes(key), expected)), parse)
+    return CallSpec(encode(ops.Delete(as_bytes(key), check_expected(expected))), parse)
 
 
 def compact(revision: int | None, keep: int | None) -> CallSpec[int]:
@@ -376,22 +383,8 @@ def space(prefix: Key, depth: int, consistency: str, token: bytes) -> CallSpec[R
 # -- access control ------------------------------------------------------------------------------
 def access(consistency: str) -> CallSpec[AccessList]:
     """Build a read of the access control rules."""
-
-    def parse(response: CallResult) -> AccessList:
-        rules = response.result
-        return AccessList(
-            revoked=tuple(parse_record(Revocation, row) for row in rules["revoked"]),
-            users=tuple(parse_record(User, row) for row in rules["users"]),
-            version=rules["version"],
-            roles={
-                name: tuple(parse_record(RangePermission, row) for row in rows)
-                for name, rows, *_ in rules["roles"]
-            },
-            caller_roles=tuple(rules["caller_roles"]),
-            auth_enabled=rules["auth_enabled"],
-        )
-
-    return CallSpec(encode(ops.Access(serializable_flag(consistency))), parse)
+    op = ops.Access(serializable_flag(consistency))
+    return CallSpec(encode(op), lambda response: AccessList.from_wire(response.result))
 
 
 def change_access(op: ops.Operation) -> CallSpec[bool]:

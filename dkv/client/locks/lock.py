@@ -196,7 +196,7 @@ class AsyncElection:
                     items[event.key] = Item(
                         key=event.key,
                         value=event.value,
-                        mod_revision=event.revision,
+                        mod_revision=event.mod_revision,
                         create_revision=event.create_revision,
                         version=event.version,
                         author=event.author,

@@ -23,7 +23,8 @@ from dkv.client.locks.contenders import QueuePosition
 from dkv.client.locks.permit import AsyncPermit
 from dkv.client.locks.queue import LockQueue
 from dkv.client.loop_client import LoopClient
-from dkv.client.txn import Compare, Do, Outcome
+from dkv.client.results import Outcome
+from dkv.client.txn import Compare, Do
 from dkv.client.watch import RETRY_DELAY_S, AsyncWatch, SharedPolls, start_task
 from dkv.errors import Code, Compacted, LeaseLost, RequestError, Unavailable
 from dkv.protocol import ops
@@ -129,10 +130,12 @@ class LockPermit(AsyncPermit):
         if outcome is None:
             outcome = await self._confirm()
         queue = outcome.results[-1]
-        self._position.revision = outcome.revision
+        self._position.revision = outcome.store_revision
         if not queue.predecessor:
             return None
-        return QueuePosition(self._name, queue.predecessor, token=0, revision=outcome.revision)
+        return QueuePosition(
+            self._name, queue.predecessor, token=0, revision=outcome.store_revision
+        )
 
     async def _confirm(self) -> Outcome:
         """Read the queue, and raise `LeaseLost` unless this contender has never left it."""
@@ -154,7 +157,7 @@ class LockPermit(AsyncPermit):
             async for event in events:
                 if not position.survives(event):
                     return
-                position.confirm(event.version, event.revision)
+                position.confirm(event.version, event.mod_revision)
 
     # -- acquiring -------------------------------------------------------------------------------
     async def _acquire(self, value: bytes, deadline: float) -> bool:
@@ -167,7 +170,7 @@ class LockPermit(AsyncPermit):
             put = Do.put(self._position.key, value, lease=lease)
             # Grant the lease, put the key and read the queue in one transaction.
             joined = await lease._grant(put, self._queue.summary())
-            self.token = self._position.token = joined.revision
+            self.token = self._position.token = joined.store_revision
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._request_timeout()):
                     self._was_acquired = await self._wait_for_turn(joined, deadline)

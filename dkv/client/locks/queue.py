@@ -7,7 +7,8 @@ from typing import NamedTuple
 from dkv.client.engine.calls import LINEARIZABLE
 from dkv.client.locks.contenders import contender_key
 from dkv.client.loop_client import LoopClient
-from dkv.client.txn import Compare, Do, Outcome
+from dkv.client.results import Outcome
+from dkv.client.txn import Compare, Do
 from dkv.errors import Compacted
 from dkv.protocol import ops
 from dkv.protocol.results import Item, LockQueueResult
@@ -56,5 +57,8 @@ class LockQueue(NamedTuple):
                     return None
                 key = contender_key(self.name, queue.first)
                 return await self.kv.get(
-                    key, revision=outcome.revision, consistency=LINEARIZABLE, timeout=self.timeout
+                    key,
+                    revision=outcome.store_revision,
+                    consistency=LINEARIZABLE,
+                    timeout=self.timeout,
                 )

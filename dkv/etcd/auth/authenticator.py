@@ -36,9 +36,10 @@ from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.scheduler import create_shared_task
 from dkv.etcd.transport.connection import Connection
 from dkv.ids import ETCD_PORT_NAME, NOBODY, is_valid_user_name
-from dkv.kv.access import ADMIN, NO_RULES, User, access_from_dict
+from dkv.kv.access import ADMIN, NO_RULES, access_from_result, password_id
 from dkv.limits import ETCD_MAX_CONNECTIONS, MAX_NAME_BYTES
 from dkv.protocol import ops
+from dkv.protocol.access import User
 from dkv.protocol.results import UNKNOWN_ACCESS_VERSION, WatchResult
 from dkv.retry_log import RetryLog
 
@@ -169,7 +170,7 @@ class Authenticator:
 
     async def _issue_token(self, user: User, password: str, login: Login) -> str | None:
         """Return None if the password is wrong, revoked, or was changed during the check."""
-        credential = Credential(user.name, user.serial, user.password_id)
+        credential = Credential(user.name, user.serial, password_id(user))
         key = await self._passwords.derive_signing_key(password, user, login)
         if key is None or not self._is_valid(credential):
             return None
@@ -177,7 +178,7 @@ class Authenticator:
             public_key = bytes(key.verify_key)
             try:
                 await self._node.kv.execute(
-                    ops.AccessTokenKey(user.name, user.password_id, public_key)
+                    ops.AccessTokenKey(user.name, password_id(user), public_key)
                 )
             except RequestError as error:
                 if error.code is Code.CONDITION_FAILED:
@@ -359,7 +360,7 @@ class Authenticator:
             credential = credential._replace(subject=common_name(certificate))
         elif token:
             if user := self._tokens.verify(token, self._access, self.clock()):
-                credential = Credential(user.name, user.serial, user.password_id)
+                credential = Credential(user.name, user.serial, password_id(user))
         elif certificate:
             name = common_name(certificate)
             # An external CA may issue server certificates that are also valid for clients. Reject
@@ -375,7 +376,7 @@ class Authenticator:
         user = self._access.users.get(credential.name)
         return (
             user is not None
-            and (not credential.password_id or credential.password_id == user.password_id)
+            and (not credential.password_id or credential.password_id == password_id(user))
             and credential.serial >= self._access.lowest_valid_serial(user.name)
             and self.clock() < credential.expiry_s
         )
@@ -455,9 +456,9 @@ class Authenticator:
         return result.access_version, result.cursor
 
     async def _read(self) -> None:
-        rules = (await self._node.kv.execute(ops.Access(serializable=True))).result
-        self._access = access_from_dict(rules)
-        self._version = rules["version"]
+        rules = await self._node.kv.access.rules(consistency="serializable")
+        self._access = access_from_result(rules)
+        self._version = rules.access_version
         for listener in self.listeners:
             listener()
 

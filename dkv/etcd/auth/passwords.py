@@ -19,7 +19,7 @@ from nacl.pwhash import argon2id
 from nacl.signing import SigningKey
 
 from dkv.etcd.errors import too_many_requests
-from dkv.kv.access import User
+from dkv.kv.access import password_id
 from dkv.limits import (
     ETCD_MAX_LOGINS,
     MAX_BCRYPT_COST,
@@ -28,6 +28,7 @@ from dkv.limits import (
     MAX_PASSWORD_PASSES,
     MIB,
 )
+from dkv.protocol.access import User
 
 # OWASP's recommended minimum. Higher costs would slow etcdctl, which logs in for every command.
 _PASSES = 2
@@ -238,7 +239,7 @@ def _derive_signing_key(password_bytes: bytes, user: User) -> SigningKey | None:
     else:
         return None
     # The password id changes whenever the password is set.
-    salt = user.password_id[: argon2id.SALTBYTES]
+    salt = password_id(user)[: argon2id.SALTBYTES]
     seed = argon2id.kdf(_SEED_BYTES, password_bytes, salt, passes, memory_bytes)
     key = SigningKey(seed)
     return (

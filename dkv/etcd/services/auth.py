@@ -8,8 +8,9 @@ from dkv.etcd.budgets import Budgets
 from dkv.etcd.call import Call
 from dkv.etcd.errors import FAILED_PRECONDITION, EtcdError, permission_denied
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.kv.access import ADMIN, BUILT_IN_ROLES, ROOT, Access, access_from_dict
+from dkv.kv.access import ADMIN, BUILT_IN_ROLES, ROOT, Access, access_from_result
 from dkv.protocol import ops
+from dkv.protocol.access import AccessList
 
 
 class VisibleRules(NamedTuple):
@@ -82,9 +83,10 @@ async def role_get(call: Call, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGet
 
 async def read_rules(call: Call) -> VisibleRules:
     """Read the rules as the caller."""
-    result, revision = await call.execute(ops.Access())
-    caller_roles = frozenset(result["caller_roles"])
-    return VisibleRules(call.header(revision), access_from_dict(result), caller_roles)
+    response = await call.execute(ops.Access())
+    rules = AccessList.from_wire(response.result)
+    header = call.header(response.store_revision)
+    return VisibleRules(header, access_from_result(rules), frozenset(rules.caller_roles))
 
 
 async def require_admin(call: Call) -> VisibleRules:
@@ -98,4 +100,4 @@ async def require_admin(call: Call) -> VisibleRules:
 async def _read_header(call: Call) -> pb.ResponseHeader:
     # The key is arbitrary: the read only serves to learn the store's revision.
     reply = await call.execute(ops.Get(key=b"\0", serializable=True))
-    return call.header(reply.revision)
+    return call.header(reply.store_revision)

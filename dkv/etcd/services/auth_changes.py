@@ -156,7 +156,7 @@ async def _change(call: Call, op: ops.Operation) -> pb.ResponseHeader:
             raise _failed_precondition(message) from None
         raise
     await call.node.singleton(Authenticator).catch_up()
-    return call.header(reply.revision)
+    return call.header(reply.store_revision)
 
 
 def _failed_precondition(message: str) -> EtcdError:

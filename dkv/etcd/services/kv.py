@@ -40,7 +40,7 @@ async def range_(call: Call, request: pb.RangeRequest) -> pb.RangeResponse:
     if request == plain_get and len(key) <= call.node.max_key_bytes:
         reply = await call.read(ops.Get(key=key, serializable=request.serializable))
         response = pb.RangeResponse()
-        call.node.fill_header(response.header, reply.revision)
+        call.node.fill_header(response.header, reply.store_revision)
         if reply.result:
             fill_key_value(response.kvs.add(), item_from_get(key, reply.result))
             response.count = 1
@@ -172,4 +172,4 @@ async def compact(call: Call, request: pb.CompactionRequest) -> pb.CompactionRes
     if request.revision < 0 or (compact_revision and request.revision <= compact_revision):
         raise EtcdError(OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted")
     reply = await call.execute(ops.Compact(revision=request.revision))
-    return pb.CompactionResponse(header=call.header(reply.revision))
+    return pb.CompactionResponse(header=call.header(reply.store_revision))

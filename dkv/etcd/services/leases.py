@@ -56,9 +56,9 @@ async def grant(call: Call, request: pb.LeaseGrantRequest) -> pb.LeaseGrantRespo
     while True:
         lease = request.ID or call.node.singleton(LeaseIdGenerator).generate()
         try:
-            granted_ms, revision = await call.execute(ops.LeaseGrant(lease=lease, ttl_ms=ttl_ms))
+            response = await call.execute(ops.LeaseGrant(lease=lease, ttl_ms=ttl_ms))
             return pb.LeaseGrantResponse(
-                header=call.header(revision), ID=lease, TTL=granted_ms // 1_000
+                header=call.header(response.store_revision), ID=lease, TTL=response.result // 1_000
             )
         except Denied:
             # The node denies any use of another user's lease, but here the ID is merely taken.
@@ -76,7 +76,7 @@ async def revoke(call: Call, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeRe
     """Revoke a lease, and delete its keys."""
     check_lease(request.ID)
     reply = await call.execute(ops.LeaseRevoke(lease=request.ID))
-    return pb.LeaseRevokeResponse(header=call.header(reply.revision))
+    return pb.LeaseRevokeResponse(header=call.header(reply.store_revision))
 
 
 async def keep_alive(
@@ -150,10 +150,10 @@ async def time_to_live(
     keys: list[bytes] = []
     token = b""
     while True:
-        result, revision = await call.read(ops.Leases(lease=lease, token=token))
-        page = LeasesResult.from_wire(result)
+        response = await call.read(ops.Leases(lease=lease, token=token))
+        page = LeasesResult.from_wire(response.result)
         token = page.token
-        header = call.header(revision)
+        header = call.header(response.store_revision)
         if not page.leases:
             return pb.LeaseTimeToLiveResponse(header=header, ID=lease, TTL=-1)
         row = page.leases[0]
@@ -174,24 +174,25 @@ async def list_leases(call: Call, _request: pb.LeaseLeasesRequest) -> pb.LeaseLe
     expiries: list[tuple[int, int]] = []
     token = b""
     while True:
-        result, revision = await call.read(ops.Leases(token=token))
-        page = LeasesResult.from_wire(result)
+        response = await call.read(ops.Leases(token=token))
+        page = LeasesResult.from_wire(response.result)
         token = page.token
         expiries += [(lease.remaining_ms, lease.id) for lease in page.leases]
         if not token:
             break
     statuses = (pb.LeaseStatus(ID=lease) for _remaining_ms, lease in sorted(expiries))
-    return pb.LeaseLeasesResponse(header=call.header(revision), leases=statuses)
+    return pb.LeaseLeasesResponse(header=call.header(response.store_revision), leases=statuses)
 
 
 async def _renew(call: Call, lease: int) -> pb.LeaseKeepAliveResponse:
     if lease <= 0:
         return pb.LeaseKeepAliveResponse(header=await _read_header(call), ID=lease, TTL=0)
-    ttl_ms, revision = await call.execute(ops.LeaseRenew(lease=lease))
-    return pb.LeaseKeepAliveResponse(header=call.header(revision), ID=lease, TTL=ttl_ms // 1_000)
+    response = await call.execute(ops.LeaseRenew(lease=lease))
+    header = call.header(response.store_revision)
+    return pb.LeaseKeepAliveResponse(header=header, ID=lease, TTL=response.result // 1_000)
 
 
 async def _read_header(call: Call) -> pb.ResponseHeader:
     """Return a header with the current revision, using a lookup that every user may make."""
     reply = await call.execute(ops.Leases(lease=MAX_LEASE_ID))
-    return call.header(reply.revision)
+    return call.header(reply.store_revision)

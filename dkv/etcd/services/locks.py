@@ -104,8 +104,9 @@ async def lock(call: Call, request: pb.LockRequest) -> pb.LockResponse:
 async def unlock(call: Call, request: pb.UnlockRequest) -> pb.UnlockResponse:
     """Release a lock by deleting its key."""
     check_key(request.key)
-    delete_revision, revision = await call.execute(ops.Delete(key=request.key))
-    return pb.UnlockResponse(header=call.header(delete_revision or revision))
+    response = await call.execute(ops.Delete(key=request.key))
+    # The result is the revision of the deletion, or 0 if the key did not exist.
+    return pb.UnlockResponse(header=call.header(response.result or response.store_revision))
 
 
 # -- Election ------------------------------------------------------------------------------------
@@ -390,7 +391,7 @@ async def _list_position(
                 predecessor = item
         if not (token := page.token):
             return _QueuePosition(
-                own_item, predecessor.key if predecessor else None, reply.revision
+                own_item, predecessor.key if predecessor else None, reply.store_revision
             )
 
 
@@ -419,7 +420,7 @@ async def _find_oldest_key(call: Call, prefix: bytes) -> tuple[bytes | None, int
             if oldest is None or item.create_revision < oldest.create_revision:
                 oldest = item
         if not (token := page.token):
-            return (oldest.key if oldest else None), reply.revision
+            return (oldest.key if oldest else None), reply.store_revision
         del reply, page  # The page is not charged, so free it before waiting for the next.
 
 

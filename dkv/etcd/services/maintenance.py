@@ -73,7 +73,9 @@ async def hash_(call: Call, _request: pb.HashRequest) -> pb.HashResponse:
     """Return 32 bits of the state hash, which is equal on members with the same applied index."""
     reply = await call.execute(ops.Hash(serializable=True))
     hex_hash = HashResult.from_wire(reply.result).hash
-    return pb.HashResponse(header=call.header(reply.revision), hash=int(hex_hash, 16) & 0xFFFF_FFFF)
+    return pb.HashResponse(
+        header=call.header(reply.store_revision), hash=int(hex_hash, 16) & 0xFFFF_FFFF
+    )
 
 
 async def hash_kv(call: Call, request: pb.HashKVRequest) -> pb.HashKVResponse:

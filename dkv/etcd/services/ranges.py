@@ -185,7 +185,7 @@ class RangeReader:
         page = ListResult.from_wire(reply.result)
         # Clients start watches from the header's revision, so unless the request is for a specific
         # revision, the header must have exactly the revision that was read.
-        revision = page.current_revision if self._request.revision > 0 else reply.revision
+        revision = page.current_revision if self._request.revision > 0 else reply.store_revision
         return page, call.header(revision)
 
     async def _read_next_page(self, call: Call, token: bytes, item_count: int) -> ListResult:

@@ -124,11 +124,13 @@ async def _build(call: Call, file: IO[bytes]) -> int:
         await _write_parts(call, file, SnapshotResult.from_wire(response.result))
     except BaseException:
         # The port's connection outlives the caller's, so the node would keep the history for it.
-        abandon = ops.Snapshot(revision=response.revision, after=INT_MAX - 1, serializable=True)
+        abandon = ops.Snapshot(
+            revision=response.store_revision, after=INT_MAX - 1, serializable=True
+        )
         with suppress(DkvError, EtcdError):
             await call.kv.execute(abandon, timeout=_ABANDON_TIMEOUT_S)
         raise
-    return response.revision
+    return response.store_revision
 
 
 async def _write_parts(call: Call, file: IO[bytes], part: SnapshotResult) -> None:

@@ -344,7 +344,9 @@ class _Stream:
     async def _read_store_revision(self) -> int:
         """Read the node's revision. The feed may lag behind a write that the client has seen."""
         async with self.call.limiter(RequestKind.READ):
-            return (await self.call.node.kv.execute(ops.Get(key=b"\0", serializable=True))).revision
+            return (
+                await self.call.node.kv.execute(ops.Get(key=b"\0", serializable=True))
+            ).store_revision
 
     async def _create(self, request: pb.WatchCreateRequest) -> str | None:
         """Create a watch, or return the reason for rejecting it."""

@@ -197,7 +197,7 @@ async def read_changes(
         new_changes = [KeyChange(event) for event in result.events]
         changes += new_changes
         size += sum(change.size() for change in new_changes)
-        if result.complete_revision >= reply.revision or (
+        if result.complete_revision >= reply.store_revision or (
             result.is_at_revision_end and not new_changes
         ):
             break

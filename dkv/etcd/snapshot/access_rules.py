@@ -27,9 +27,6 @@ from dkv.kv.access import (
     ROOT,
     WRITER,
     Access,
-    RangePermission,
-    Revocation,
-    User,
     is_valid_range,
     is_valid_role_name,
     personal_role,
@@ -38,6 +35,7 @@ from dkv.kv.access import (
     unpack_access,
 )
 from dkv.limits import MAX_USERS, MIB
+from dkv.protocol.access import RangePermission, Revocation, User
 
 _ENABLED_KEY = b"authEnabled"
 _REVISION_KEY = b"authRevision"

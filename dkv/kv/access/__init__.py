@@ -3,7 +3,7 @@
 A credential proves a user's name. Users have roles, a dkv certificate may carry one more, and roles
 have permissions on key ranges. Permissions only add up, and everything else is denied.
 
-    roles, users, revocations  the rows of the rules
+    roles, users, revocations  helpers for the rows that `dkv.protocol.access` defines
     rules                      `Access`, the immutable rules in the replicated state
     permissions                what a set of roles permits, and what an operation needs
     denials                    why a request is denied
@@ -14,7 +14,7 @@ from dkv.ids import personal_role
 from dkv.kv.access.changes import AccessChange, Conflict, apply_change, reset_access
 from dkv.kv.access.denials import Denial, format_range
 from dkv.kv.access.permissions import Permissions
-from dkv.kv.access.revocations import REVOCATIONS_ID_BYTES, Revocation, RevocationId
+from dkv.kv.access.revocations import REVOCATIONS_ID_BYTES, RevocationId, revocation_id
 from dkv.kv.access.roles import (
     ADMIN,
     BACKUP,
@@ -22,7 +22,6 @@ from dkv.kv.access.roles import (
     READER,
     ROOT,
     WRITER,
-    RangePermission,
     Roles,
     is_reserved_role,
     is_valid_range,
@@ -30,8 +29,8 @@ from dkv.kv.access.roles import (
     personal_role_owner,
     rename_reserved,
 )
-from dkv.kv.access.rules import NO_RULES, Access, access_from_dict, access_summary, unpack_access
-from dkv.kv.access.users import User
+from dkv.kv.access.rules import NO_RULES, Access, access_from_result, access_summary, unpack_access
+from dkv.kv.access.users import password_id
 
 __all__ = [
     "ADMIN",
@@ -47,21 +46,20 @@ __all__ = [
     "Conflict",
     "Denial",
     "Permissions",
-    "RangePermission",
-    "Revocation",
     "RevocationId",
     "Roles",
-    "User",
-    "access_from_dict",
+    "access_from_result",
     "access_summary",
     "apply_change",
     "format_range",
     "is_reserved_role",
     "is_valid_range",
     "is_valid_role_name",
+    "password_id",
     "personal_role",
     "personal_role_owner",
     "rename_reserved",
     "reset_access",
+    "revocation_id",
     "unpack_access",
 ]

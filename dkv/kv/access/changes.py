@@ -6,25 +6,27 @@ A personal role exists only while it has a permission and is assigned to its use
 from collections.abc import Iterable
 from enum import IntEnum
 
+from msgspec.structs import replace
+
 from dkv.errors import Code
 from dkv.ids import is_valid_user_name, personal_role
-from dkv.kv.access.revocations import Revocation, RevocationId
+from dkv.kv.access.revocations import RevocationId, revocation_id
 from dkv.kv.access.roles import (
     ADMIN,
     BUILT_IN_ROLES,
     ROOT,
-    RangePermission,
     is_reserved_role,
     is_valid_range,
     is_valid_role_name,
     personal_role_owner,
 )
 from dkv.kv.access.rules import Access
-from dkv.kv.access.users import User
+from dkv.kv.access.users import password_id
 from dkv.kv.response import OperationRejectedError
 from dkv.limits import MAX_RESERVED_REVOCATIONS, MAX_REVOCATIONS
 from dkv.messages.entries import Caller, Credential
 from dkv.protocol import ops
+from dkv.protocol.access import RangePermission, Revocation, User
 
 _UserChange = ops.AccessUserDelete | ops.AccessPassword | ops.AccessAssign | ops.AccessUnassign
 _RoleChange = ops.AccessRoleAdd | ops.AccessRoleDelete | ops.AccessRoleGrant | ops.AccessRoleRemove
@@ -154,7 +156,7 @@ def _password_serial(access: Access, name: str, timestamp_ms: int) -> int:
 
 def _change_user(access: Access, op: _UserChange, author: str, timestamp_ms: int) -> Access:
     _require(op.name in access.users, Conflict.USER_NOT_FOUND)
-    user = access.users[op.name]._replace(author=author, timestamp_ms=timestamp_ms)
+    user = replace(access.users[op.name], author=author, timestamp_ms=timestamp_ms)
     is_protected = access.auth_enabled and op.name == ROOT
     match op:
         case ops.AccessUserDelete():
@@ -176,18 +178,18 @@ def _set_password(access: Access, user: User, password: str) -> Access:
     if password == user.password:
         return access
     serial = _password_serial(access, user.name, user.timestamp_ms)
-    access = _with_user(access, user._replace(password=password, serial=serial, token_key=b""))
+    access = _with_user(access, replace(user, password=password, serial=serial, token_key=b""))
     return _check_limits(access) if password else access
 
 
 def _set_token_key(access: Access, op: ops.AccessTokenKey) -> Access:
     """Store a token key, unless the password from which it was derived has changed since."""
     user = access.users.get(op.name)
-    if user is None or not user.password or user.password_id != op.password_id:
+    if user is None or not user.password or password_id(user) != op.password_id:
         raise OperationRejectedError(Code.CONDITION_FAILED)
     if user.token_key == op.public_key:
         return access
-    return _with_user(access, user._replace(token_key=op.public_key))
+    return _with_user(access, replace(user, token_key=op.public_key))
 
 
 def _assign(access: Access, user: User, role: str) -> Access:
@@ -195,14 +197,14 @@ def _assign(access: Access, user: User, role: str) -> Access:
     _require(role in access.roles or role in BUILT_IN_ROLES, Conflict.ROLE_NOT_FOUND)
     if role in user.roles:
         return access
-    user = user._replace(roles=tuple(sorted((*user.roles, role))))
+    user = replace(user, roles=tuple(sorted((*user.roles, role))))
     return _check_limits(_with_user(access, user))
 
 
 def _without_role(user: User, role: str) -> User:
     if role not in user.roles:
         return user
-    return user._replace(roles=tuple(other for other in user.roles if other != role))
+    return replace(user, roles=tuple(other for other in user.roles if other != role))
 
 
 # -- roles ---------------------------------------------------------------------------------------
@@ -236,7 +238,7 @@ def _add_personal_role(access: Access, name: str, permission: RangePermission) -
     user = access.users.get(name) or _create_user(access, name, "", author, timestamp_ms)
     role = personal_role(name)
     access = access.replace(roles=access.roles | {role: (permission,)})
-    return _assign(access, user._replace(author=author, timestamp_ms=timestamp_ms), role)
+    return _assign(access, replace(user, author=author, timestamp_ms=timestamp_ms), role)
 
 
 def _delete_role(access: Access, name: str) -> Access:
@@ -291,10 +293,10 @@ def _revoke(access: Access, new: Revocation, caller: Caller) -> Access:
     if not is_valid_user_name(new.name):
         raise OperationRejectedError(Code.INVALID)
     now_s = _earlier_clock_s(new)
-    identity = new.identity
+    identity = revocation_id(new)
     remaining = []
     for old in access.revoked:
-        if old.identity == identity:
+        if revocation_id(old) == identity:
             if old.until >= new.until:
                 return access
         elif old.until >= now_s:
@@ -313,12 +315,14 @@ def _unrevoke(access: Access, identity: RevocationId, caller: Caller) -> Access:
     attacker with two stolen admin keys could use one to restore the other. The attacker cannot
     get a newer certificate, because issuing one takes the CA key.
     """
-    revocation = next((old for old in access.revoked if old.identity == identity), None)
+    revocation = next((old for old in access.revoked if revocation_id(old) == identity), None)
     if revocation is None:
         return access
     if caller.serial <= revocation.timestamp_ms:
         raise OperationRejectedError(Code.DENIED)
-    return access.replace(revoked=tuple(old for old in access.revoked if old.identity != identity))
+    return access.replace(
+        revoked=tuple(old for old in access.revoked if revocation_id(old) != identity)
+    )
 
 
 def _earlier_clock_s(revocation: Revocation) -> int:

@@ -2,7 +2,9 @@
 
 from typing import NamedTuple
 
-# The length of `Access.revocations_id`, which tells it from a `User.password_id` on the wire.
+from dkv.protocol.access import Revocation
+
+# The length of `Access.revocations_id`, which tells it from a `password_id` on the wire.
 REVOCATIONS_ID_BYTES = 16
 
 
@@ -15,26 +17,8 @@ class RevocationId(NamedTuple):
     key: bytes
 
 
-class Revocation(NamedTuple):
-    """The revocation of a principal's certificates.
-
-    Attributes:
-        name: The principal.
-        serial: The highest revoked serial number. A serial is an issue time in Unix milliseconds.
-        until: When all the revoked certificates will have expired, in Unix seconds.
-        key: A public key whose certificates are revoked regardless of their serial, or empty.
-        author: The admin who added the revocation.
-        timestamp_ms: When the revocation was added, in Unix milliseconds.
-    """
-
-    name: str
-    serial: int
-    until: int
-    key: bytes
-    author: str
-    timestamp_ms: int
-
-    @property
-    def identity(self) -> RevocationId:
-        """The identifier of this revocation within its cluster."""
-        return RevocationId(self.name, self.serial, self.author, self.key)
+def revocation_id(revocation: Revocation) -> RevocationId:
+    """Return the identifier of a revocation within its cluster."""
+    return RevocationId(
+        revocation.name, revocation.serial, revocation.author, revocation.public_key
+    )

@@ -1,9 +1,9 @@
 """Roles: named sets of permissions on key ranges."""
 
 from collections.abc import Container, Mapping
-from typing import NamedTuple
 
 from dkv.ids import is_valid_user_name, personal_role
+from dkv.protocol.access import RangePermission
 
 READER = "reader"
 WRITER = "writer"
@@ -13,25 +13,6 @@ BUILT_IN_ROLES = (READER, WRITER, BACKUP, ADMIN)
 # etcd's name for both the admin role and the user who must have it.
 ROOT = "root"
 _PERSONAL_PREFIX = personal_role("")  # No other name starts with it.
-
-
-class RangePermission(NamedTuple):
-    """A role's permission to access a range of keys.
-
-    Attributes:
-        start: The first key.
-        end: The exclusive end, or empty if the range is unbounded.
-        write: Whether writes are allowed in addition to reads.
-        author: The admin who added the permission.
-        timestamp_ms: When the permission was added, in Unix milliseconds.
-    """
-
-    start: bytes
-    end: bytes
-    write: bool
-    author: str
-    timestamp_ms: int
-
 
 Roles = Mapping[str, tuple[RangePermission, ...]]
 

@@ -1,26 +1,29 @@
 """The access rules: checking requests against them, and serializing them."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from functools import cached_property
 from hashlib import sha256
+from itertools import starmap
 from types import MappingProxyType
 from typing import Any
 from zlib import crc32
 
+from msgspec.structs import astuple, replace
+
 from dkv.kv.access.denials import Denial, Revoked
 from dkv.kv.access.permissions import LeaseCheck, Permissions
-from dkv.kv.access.revocations import REVOCATIONS_ID_BYTES, Revocation
+from dkv.kv.access.revocations import REVOCATIONS_ID_BYTES
 from dkv.kv.access.roles import (
     ADMIN,
     BUILT_IN_PERMISSIONS,
-    RangePermission,
     Roles,
     is_reserved_role,
 )
-from dkv.kv.access.users import User
+from dkv.kv.access.users import password_id
 from dkv.limits import MAX_ACCESS_BYTES, MAX_ASSIGNED_PERMISSIONS, MAX_USERS
 from dkv.messages.entries import ANONYMOUS_CREDENTIALS, Caller, Credential
 from dkv.packing import pack, unpack
+from dkv.protocol.access import AccessList, RangePermission, Revocation, User
 from dkv.protocol.schema import Operation, OperationKind
 from dkv.protocol.txn import TxnBody
 
@@ -64,7 +67,7 @@ class Access:
         self._revoked_serials = {
             revocation.name: revocation.serial for revocation in sorted(revoked)
         }
-        self._revoked_keys = {revocation.key for revocation in revoked if revocation.key}
+        self._revoked_keys = {row.public_key for row in revoked if row.public_key}
 
     def replace(
         self,
@@ -87,7 +90,7 @@ class Access:
         """Return whether the caller's credential no longer proves its name."""
         if caller.credential == _PASSWORD:
             user = self.users.get(caller.name)
-            if user is None or caller.key != user.password_id:
+            if user is None or caller.key != password_id(user):
                 return True
         elif self.auth_enabled and caller.credential in ANONYMOUS_CREDENTIALS:
             return True
@@ -213,19 +216,29 @@ class Access:
         )
 
     # -- serialization ---------------------------------------------------------------------------
-    def to_dict(self, caller: Caller | None = None) -> dict[str, Any]:
-        """Return the rules as the map that the `access` operation returns.
+    def to_result(self, caller: Caller) -> AccessList:
+        """Return the result of the `access` operation.
 
         Args:
-            caller: The client that reads the rules, if any. Unless it is an admin, it sees only
-                its own rows, without the password hash and token key.
+            caller: The client that reads the rules. Unless it is an admin, it sees only its own
+                rows, without the password hash and token key.
         """
-        if caller is not None and not self.permissions_for(caller).is_admin:
-            return self._select_own(caller.name).to_dict()
+        visible = self if self.permissions_for(caller).is_admin else self._select_own(caller.name)
+        return AccessList(
+            users=tuple(sorted(visible.users.values())),
+            roles=dict(sorted(visible.roles.items())),
+            revoked=visible.revoked,
+            auth_enabled=visible.auth_enabled,
+            access_version=self.version,
+            caller_roles=self.roles_of(caller),
+        )
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the rules as the map that `pack` serializes."""
         return {
-            "users": sorted(self.users.values()),
-            "roles": sorted(self.roles.items()),
-            "revoked": list(self.revoked),
+            "users": sorted(map(astuple, self.users.values())),
+            "roles": sorted((name, [*map(astuple, rows)]) for name, rows in self.roles.items()),
+            "revoked": [*map(astuple, self.revoked)],
             "auth_enabled": self.auth_enabled,
         }
 
@@ -233,7 +246,7 @@ class Access:
         users = [self.users[name]] if name in self.users else []
         roles = [role for user in users for role in user.roles if role in self.roles]
         return self.replace(
-            users=[user._replace(password="", token_key=b"") for user in users],
+            users=[replace(user, password="", token_key=b"") for user in users],
             roles={role: self.roles[role] for role in roles},
             revoked=tuple(revocation for revocation in self.revoked if revocation.name == name),
         )
@@ -258,34 +271,27 @@ class Access:
 NO_RULES = Access()
 
 
-def access_from_dict(data: Mapping[str, Any], previous: Access = NO_RULES) -> Access:
-    """Rebuild the rules from the output of `Access.to_dict`, reusing the roles of `previous`.
+def access_from_result(result: AccessList) -> Access:
+    """Rebuild the rules that a client may see from the result of the `access` operation."""
+    return Access(result.users, result.roles, result.revoked, result.auth_enabled)
+
+
+def unpack_access(packed: bytes) -> Access:
+    """Deserialize the output of `Access.pack`. Empty bytes stand for `NO_RULES`.
 
     Raises:
         ValueError: The users and roles are inconsistent.
     """
-    roles = {}
-    for name, rows in data["roles"]:
-        is_unchanged = name in previous.roles and previous.roles[name] == rows
-        roles[name] = (
-            previous.roles[name] if is_unchanged else tuple(map(RangePermission._make, rows))
-        )
+    if not packed:
+        return NO_RULES
+    data = unpack(packed, use_list=False)
+    roles = {name: tuple(starmap(RangePermission, rows)) for name, rows in data["roles"]}
     if any(map(is_reserved_role, roles)):
         raise ValueError("a role has the name of a built-in role")
-    users = [User(name, tuple(assigned), *rest) for name, assigned, *rest in data["users"]]
+    users = list(starmap(User, data["users"]))
     if {role for user in users for role in user.roles}.difference(roles, BUILT_IN_PERMISSIONS):
         raise ValueError("a user has a role that does not exist")
-    return Access(users, roles, tuple(map(Revocation._make, data["revoked"])), data["auth_enabled"])
-
-
-def unpack_access(packed: bytes, previous: Access = NO_RULES) -> Access:
-    """Deserialize the output of `Access.pack`.
-
-    Args:
-        packed: The serialized rules. Empty bytes stand for `NO_RULES`.
-        previous: Earlier rules. Unchanged roles are reused, which saves time.
-    """
-    return access_from_dict(unpack(packed, use_list=False), previous) if packed else NO_RULES
+    return Access(users, roles, tuple(starmap(Revocation, data["revoked"])), data["auth_enabled"])
 
 
 def access_summary(packed: bytes) -> dict[str, int]:

@@ -17,7 +17,7 @@ revision. A backup agent polls this every few seconds, so its cost depends only 
 from functools import lru_cache
 from hashlib import blake2b
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from dkv.errors import Code
 from dkv.kv.records import ACCESS_RECORD, TERMS_RECORD
@@ -85,12 +85,14 @@ def read_backup_part(state: State, op: ops.Snapshot) -> Steps[bytes]:
 
 def _read_first_part(state: State) -> Steps[bytes]:
     # Everything is read or copied before the first yield, after which the state may change.
-    metadata = _metadata_without_leases(state)
-    metadata.last_write_ms = _write_time_ms(state, state.revision)
-    metadata.terms = state.records.get(TERMS_RECORD)
+    metadata = replace(
+        _metadata_without_leases(state),
+        last_write_ms=_write_time_ms(state, state.revision),
+        terms=state.records.get(TERMS_RECORD),
+    )
     metadata_bytes = len(metadata.access) + _LEASE_BYTES * len(state.leases.by_id)
     versions = _scan_part(state, 0, state.last_id, _MAX_PART_BYTES - metadata_bytes)
-    yield from _add_leases(state, metadata)
+    metadata = yield from _add_leases(state, metadata)
     # Encoding the metadata is slow, so count it as a full time slice of the event loop.
     state.budget.charge(TURN_WORK_US)
     return _pack_part(state, metadata.revision, versions, metadata)
@@ -194,12 +196,10 @@ def _pack_part(
 
 def backup_metadata(state: State) -> BackupMetadata:
     """Return the header for a backup of the current state."""
-    metadata = _metadata_without_leases(state)
-    run_to_completion(_add_leases(state, metadata))
-    return metadata
+    return run_to_completion(_add_leases(state, _metadata_without_leases(state)))
 
 
-def _add_leases(state: State, metadata: BackupMetadata) -> Steps[None]:
+def _add_leases(state: State, metadata: BackupMetadata) -> Steps[BackupMetadata]:
     """Add the leases as they are at the first step. The client sorts them."""
     leases: dict[str, LeaseGroup] = {}
     unused_leases: dict[str, LeaseGroup] = {}
@@ -214,8 +214,7 @@ def _add_leases(state: State, metadata: BackupMetadata) -> Steps[None]:
         if not count % KEYS_PER_STEP:
             state.budget.charge(STEP_US)
             yield
-    metadata.leases = list(leases.values())
-    metadata.unused_leases = list(unused_leases.values())
+    return replace(metadata, leases=[*leases.values()], unused_leases=[*unused_leases.values()])
 
 
 def _metadata_without_leases(state: State) -> BackupMetadata:

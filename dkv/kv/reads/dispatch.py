@@ -99,9 +99,7 @@ def _read_access(state: State, caller: Caller) -> bytes:
     """Return the access control rules."""
     access = state.access
     state.budget.charge((access.count_rows() + len(access.revoked)) // 4)
-    result = access.to_dict(caller)
-    result |= {"version": access.version, "caller_roles": access.roles_of(caller)}
-    return pack_response(state.revision, [result])
+    return pack_response(state.revision, [access.to_result(caller).to_wire()])
 
 
 def _read_state_hash(state: State, op: ops.Hash) -> bytes:

@@ -21,7 +21,7 @@ from dkv.limits import INT_MAX, MAX_LIST_BYTES, MAX_SPACE_PREFIXES
 from dkv.packing import pack, unpack
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.results import SpaceResult, SpaceRow
+from dkv.protocol.results import SpaceResult, SpaceRow, add_space
 
 _SEPARATOR = b"/"
 _SCANNED_BYTES_PER_PAGE = 2 * MAX_LIST_BYTES
@@ -61,8 +61,7 @@ def read_space_usage(state: State, op: ops.Space) -> Steps[bytes]:
         # Scanning SLICE_BYTES takes about STEP_US, but a slice may hold over 1,000 small versions.
         state.budget.charge(STEP_US + len(matches) * _US_PER_MATCH)
         for version in matches:
-            prefix = _group_prefix(version.key, op)
-            _add_usage(state, rows.setdefault(prefix, SpaceRow(prefix)), version)
+            add_space(rows, _usage(state, _group_prefix(version.key, op), version))
         after_id = versions[-1].id
         scanned_bytes += SLICE_BYTES
         if scanned_bytes >= _SCANNED_BYTES_PER_PAGE or len(rows) >= MAX_SPACE_PREFIXES:
@@ -80,14 +79,12 @@ def _group_prefix(key: bytes, op: ops.Space) -> bytes:
     return op.prefix + _SEPARATOR.join([*directories[: op.depth], b""])
 
 
-def _add_usage(state: State, row: SpaceRow, version: Version) -> None:
+def _usage(state: State, prefix: bytes, version: Version) -> SpaceRow:
     size = len(version.key) + len(version.value or b"")
     is_latest = latest_id(state.key_index.get(version.key)) == version.id
     if is_latest and version.value is not None:
-        row.key_count += 1
-        row.live_bytes += size
-    else:
-        row.history_bytes += size
+        return SpaceRow(prefix, key_count=1, live_bytes=size)
+    return SpaceRow(prefix, history_bytes=size)
 
 
 def _unpack_token(packed: bytes) -> _PageToken:

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dkv.errors import Code
 from dkv.kv.apply import EntryResults
@@ -120,9 +121,7 @@ class AppliedEntries:
             if is_filtered and not commands:
                 continue
             summary = _summarize_entry(item, now)
-            if not query.brief:
-                summary.commands = commands
-            summaries.append(summary)
+            summaries.append(summary if query.brief else replace(summary, commands=commands))
         return summaries, index
 
     def _matching_commands(

@@ -189,7 +189,7 @@ class Claim:
         if not outcome:
             return False
         attempts, job, *_writes = outcome.results
-        self.revision = outcome.revision
+        self.revision = outcome.store_revision
         self.value = job.value
         if attempts is not None:
             self.was_interrupted = True

@@ -107,7 +107,7 @@ class AsyncWorkQueue:
         suffix = self._random_suffix()
         outcome = await self._kv.txn(then=[self._build_put(value, suffix)], timeout=timeout)
         # This is the sequence number of a revision's first change (docs/protocol.md).
-        return f"{outcome.revision:016x}-000{suffix}"
+        return f"{outcome.store_revision:016x}-000{suffix}"
 
     def put_operation(self, value: Key) -> Do:
         """Build an operation that adds a job atomically with other writes.
@@ -278,7 +278,7 @@ class AsyncWorkQueue:
             )
             found = await self._first_unclaimed(page)
             if found or not page.token:
-                return _Search(found, page.revision)
+                return _Search(found, page.store_revision)
             token = page.token
 
     async def _first_unclaimed(self, page: Page) -> JobKeys | None:
@@ -288,7 +288,7 @@ class AsyncWorkQueue:
         claims = self._kv.list(
             start=jobs[0].claim,
             end=jobs[-1].claim + b"\0",
-            revision=page.revision,
+            revision=page.store_revision,
             keys_only=True,
             consistency="linearizable",
         )

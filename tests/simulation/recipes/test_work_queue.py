@@ -309,7 +309,7 @@ def test_duplicate_from_a_repeated_import_has_its_own_attempts(app: ClientProces
 
 
 def test_sequential_put_does_not_overwrite_an_imported_key(app: ClientProcess) -> None:
-    revision = app.run(app.kv.txn(then=[Do.put("other", "")])).revision
+    revision = app.run(app.kv.txn(then=[Do.put("other", "")])).store_revision
     key = b"log/%016x-000.x" % (revision + 2)
     app.run(app.kv.put(key, "imported"))
     with pytest.raises(ConditionFailed):

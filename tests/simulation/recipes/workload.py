@@ -133,7 +133,7 @@ class Workload(ABC):
         """Write under a holder's condition, which must fail once the holder's key is gone."""
         with suppress(*OUTAGE_ERRORS):
             if outcome := await client.kv.txn([held], [Do.put("resource", "")], timeout=0.5):
-                self.check_soon(self._check_fencing, token, outcome.revision)
+                self.check_soon(self._check_fencing, token, outcome.store_revision)
 
     def _check_fencing(self, token: int, revision: int) -> None:
         assert self.is_held(token, revision), f"stale holder {token} wrote revision {revision}"

@@ -2,10 +2,11 @@
 
 from typing import Any
 
-from dkv.kv.access import access_from_dict
+from dkv.kv.access import access_from_result, password_id
 from dkv.messages.address import Local
 from dkv.messages.messages import FromClient
 from dkv.packing import pack
+from dkv.protocol.access import AccessList
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.schema import RawOp
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
@@ -65,11 +66,8 @@ class EtcdUserWorld(SecuredWorld):
     def set_password(self, password_hash: str) -> bytes:
         """Set the password of the user "pg", and return the password's id."""
         self.change_access("access_password", name="pg", password=password_hash)
-        return (
-            access_from_dict(self.call_as(ROOT, self.initial_leader, "access").result)
-            .users["pg"]
-            .password_id
-        )
+        rules = AccessList.from_wire(self.call_as(ROOT, self.initial_leader, "access").result)
+        return password_id(access_from_result(rules).users["pg"])
 
     def call_as_user(self, user: str, op: RawOp, **extra_fields: Any) -> Outcome:
         return self.wait_for_outcome(self.submit_as_user(user, op, **extra_fields))

@@ -18,4 +18,4 @@ def test_backup_leaves_a_wiped_node() -> None:
         world.run(5 * SECOND)
         written = world.put(world.leader(), b"k", b"v")
 
-        assert agent.run(agent.kv.execute(ops.Snapshot(since=1))).revision == written.revision
+        assert agent.run(agent.kv.execute(ops.Snapshot(since=1))).store_revision == written.revision

@@ -80,7 +80,7 @@ class MemberSetHarness:
             raise request_error(Code.CONNECTION_LOST, "no response", "unknown")
         if response.code != Code.OK:
             raise request_error(Code(response.code), msgpack.unpackb(response.result), "no")
-        return Response(msgpack.unpackb(response.result), revision=0)
+        return Response(msgpack.unpackb(response.result), store_revision=0)
 
     def _sleep(self, seconds: float) -> None:
         """Start all invited nodes, let them request to join simultaneously, and advance time."""

@@ -6,9 +6,10 @@ from random import Random
 import pytest
 
 from dkv.ids import ETCD_PORT_NAME
-from dkv.kv.access import NO_RULES, access_from_dict
+from dkv.kv.access import NO_RULES, access_from_result
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
+from dkv.protocol.access import AccessList
 from dkv.protocol.schema import RawOp
 from tests.simulation.scenarios.etcd_user_world import GET, PUT, EtcdUserWorld
 from tests.simulation.scenarios.secured_world import ROOT, WEB
@@ -110,7 +111,8 @@ def test_shared_user_is_denied_on_lagging_node_unless_it_has_passed_all_revocati
     world = EtcdUserWorld()
     world.pause_apply()
     world.change_access("access_revoke", name="thief", serial=5, until=2**40)
-    access = access_from_dict(world.call_as(ROOT, world.initial_leader, "access").result)
+    rules = AccessList.from_wire(world.call_as(ROOT, world.initial_leader, "access").result)
+    access = access_from_result(rules)
     request_ids = [
         world.submit_as_user("pg", op, world.follower, password_id=NO_RULES.revocations_id)
         for op in (PUT, GET)

@@ -14,7 +14,7 @@ import pytest
 from dkv.backup.encryption import read_identities
 from dkv.backup.restore_point import Target
 from dkv.client import Client
-from dkv.kv.access import Access, unpack_access
+from dkv.kv.access import Access, password_id, unpack_access
 from dkv.kv.key_index import is_live
 from dkv.limits import MS, SECOND
 from dkv.messages.entries import Caller, Credential
@@ -137,7 +137,7 @@ def _caller(access: Access, recorded: dict[str, Any]) -> Caller:
         role = "admin" if recorded["role"] == "admin" else ""
         return Caller(recorded["name"], role, recorded["serial"], bytes(32))
     user = access.users[recorded["name"]]
-    return Caller(user.name, "", user.serial, user.password_id, Credential.PASSWORD)
+    return Caller(user.name, "", user.serial, password_id(user), Credential.PASSWORD)
 
 
 # The certificates whose access changes, as the restore announces.

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from dkv.ids import ClusterSeed
+from dkv.kv import access
 from dkv.kv.apply import Applier, EntryResults
 from dkv.kv.response import OperationFailure, unpack_response
 from dkv.kv.state import State
@@ -443,7 +444,7 @@ def _add_users(log: _LogBuilder) -> None:
     user = Caller("pg", "", 1, b"", Credential.X509)
     put = _request_from(user, _put(b"pg"))
     log.write("a user writes once it exists", put, _request_from(ADMIN, add, add, assign), put)
-    password_id = log.replica.state.access.users["pg"].password_id
+    password_id = access.password_id(log.replica.state.access.users["pg"])
     # Only the etcd port, which has no certificate, may store a key for auth tokens.
     store = ("access_token_key", "pg", password_id, b"k" * 32)
     stale = ("access_token_key", "pg", bytes(32), b"k" * 32)

@@ -174,7 +174,7 @@ def send_session_write(cluster: Cluster, session: int) -> Any:
 
 def read_contents(kv: Client) -> dict[str, Any]:
     return {
-        "revision": kv.page(b"").revision,
+        "revision": kv.page(b"").store_revision,
         "hash": kv.execute(ops.Hash()).result[1],
         "keys": _items_to_json(kv.list(b"")),
         "read": _items_to_json([kv.get(b"key/1")]),  # A get also returns the author and time.

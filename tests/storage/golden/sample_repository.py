@@ -31,7 +31,7 @@ def record_repository(scratch: Path, directory: Path) -> dict[str, Any]:
             for write in _write_base, _write_changes, _write_gap, _write_lease_and_rules:
                 write(kv)
                 run_dkvctl(cluster, *command, f"--recipient={identity.recipient}")
-                points.append({"revision": kv.page(b"").revision, "keys": read_keys(kv)})
+                points.append({"revision": kv.page(b"").store_revision, "keys": read_keys(kv)})
         # As separate files, the objects' long names could exceed the path limit of Windows.
         shutil.make_archive(str(directory / "repository"), "zip", scratch / "repository")
         return {"points": points, **read_leases_and_rules(cluster)}
@@ -60,7 +60,7 @@ def _write_changes(kv: Client) -> None:
 
 def _write_gap(kv: Client) -> None:
     kv.put("a", "3")
-    kv.compact(kv.put("a", "4").revision)
+    kv.compact(kv.put("a", "4").mod_revision)
 
 
 def _write_lease_and_rules(kv: Client) -> None:

@@ -121,7 +121,7 @@ def test_node_serves_recorded_data_directory(release: Path, tmp_path: Path) -> N
         session = expected["session"]
         assert sample_node.send_session_write(cluster, session["session"]) == session["response"]
         with cluster.client() as kv:  # The retry must not have been executed again.
-            assert kv.put(b"new", b"v").revision == expected["revision"] + 1
+            assert kv.put(b"new", b"v").mod_revision == expected["revision"] + 1
         assert cluster.stop() == {"n1": 0}
 
 

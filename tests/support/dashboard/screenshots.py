@@ -136,7 +136,9 @@ def create_sample_data(cluster: Cluster) -> None:
         kv.access.role_grant("postgres", "/service/", "/service0", write=True)
         kv.access.assign("patroni", "postgres")
         # Serial numbers are issue times in milliseconds, so this revokes all earlier certificates.
-        kv.access.revoke("laptop", serial=time.time_ns() // 10**6, until=2**40, key=b"k" * 32)
+        kv.access.revoke(
+            "laptop", serial=time.time_ns() // 10**6, until=2**40, public_key=b"k" * 32
+        )
 
 
 def take_screenshots(

@@ -30,13 +30,13 @@ def test_agent_resumes_serves_metrics_and_ships_on_sigterm(node: Cluster, tmp_pa
         *("backup", "run", url),
     ]
     with node.client() as kv:
-        first = kv.put("a", "1").revision
+        first = kv.put("a", "1").mod_revision
         subprocess.run([*command, "--once"], check=True)
-        expected = f"dkv_backup_revision {kv.put('a', '2').revision}.0"
+        expected = f"dkv_backup_revision {kv.put('a', '2').mod_revision}.0"
         with subprocess.Popen([*command, "--interval=1h", f"--metrics-address={address}"]) as agent:
             try:
                 wait_until(lambda: expected in scrape(address), "the agent catches up")
-                last = kv.put("a", "3").revision
+                last = kv.put("a", "3").mod_revision
             finally:
                 agent.terminate()
     assert agent.returncode == 0

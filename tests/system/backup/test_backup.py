@@ -101,7 +101,7 @@ def test_backup_taken_under_load_restores_to_the_same_hash(
     with cluster.client("n1") as kv:  # Unlike the restarted n3, n1 still remembers the hash.
         assert kv.execute(ops.Hash(metadata["applied_index"])).result[1] == metadata["state_hash"]
         expected = summarize(kv.list(b"key/"))
-        assert kv.page(b"load/", limit=1).revision > metadata["revision"]
+        assert kv.page(b"load/", limit=1).store_revision > metadata["revision"]
         items_at_backup = summarize(kv.list(b"", revision=metadata["revision"]))
     with Cluster(tmp_path / "new") as new_cluster:
         restore_cluster(new_cluster, file)
@@ -117,7 +117,7 @@ def test_backup_taken_under_load_restores_to_the_same_hash(
                 assert summarize(kv.list(b"")) == items_at_backup
         with new_cluster.client() as kv:
             # A restore skips at least FIXED_JUMP revisions, so that no revision is used twice.
-            assert kv.put(b"new", b"v").revision > metadata["revision"] + FIXED_JUMP
+            assert kv.put(b"new", b"v").mod_revision > metadata["revision"] + FIXED_JUMP
         assert Ctl(new_cluster, tmp_path).run("check", "hash").code == Exit.OK
         new_cluster.stop("n2")
         new_cluster.start("n2")
@@ -211,7 +211,7 @@ def test_export_and_import_round_trip(node: Cluster, tmp_path: Path) -> None:
     pairs = {b"a/text": "жа".encode(), b"a/\xff": b"\0\xff", b"a/empty": b"", b"b": b'"\n\x1b'}
     with node.client() as kv:
         for key, value in pairs.items():
-            revision = kv.put(key, value).revision
+            revision = kv.put(key, value).mod_revision
         kv.put(b"a/text", b"later")
     assert ctl.run("export", "all.jsonl", f"--revision={revision}").code == Exit.OK
     assert ctl.run("export", "all.jsonl").code == Exit.USAGE

@@ -62,4 +62,4 @@ def test_one_surviving_data_directory_recovers_all_data(cluster: Cluster, tmp_pa
             assert read_items(kv) == expected
     with cluster.client() as kv:
         # A restore skips at least FIXED_JUMP revisions, so that no revision is used twice.
-        assert kv.put(b"new", b"v").revision > FIXED_JUMP + 200
+        assert kv.put(b"new", b"v").mod_revision > FIXED_JUMP + 200

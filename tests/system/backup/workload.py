@@ -47,12 +47,12 @@ class Workload:
         wait_until(lambda: kv.get(key) is None, "the lease expires", interval_s=0.1)
         deletion, put = kv.history(key)
         self.history.record(
-            Write(put.revision, put.timestamp_ms, "admin", (Put(key, value, put.lease),))
+            Write(put.mod_revision, put.timestamp_ms, "admin", (Put(key, value, put.lease),))
         )
         self.history.record(
-            Write(deletion.revision, deletion.timestamp_ms, "", (EndLease(put.lease),))
+            Write(deletion.mod_revision, deletion.timestamp_ms, "", (EndLease(put.lease),))
         )
-        return deletion.revision
+        return deletion.mod_revision
 
     @contextmanager
     def running(self) -> Iterator[None]:

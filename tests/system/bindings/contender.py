@@ -32,7 +32,7 @@ async def print_events(kv: AsyncClient, prefix: str, after_revision: int) -> Non
         async for event in events:
             key = event.key.decode()
             value = (event.value or b"").decode()
-            print("event", event.revision, key, value, flush=True)
+            print("event", event.mod_revision, key, value, flush=True)
             if key == prefix + "end":
                 return
 
@@ -40,7 +40,7 @@ async def print_events(kv: AsyncClient, prefix: str, after_revision: int) -> Non
 async def take_turn(kv: AsyncClient, permit: AsyncPermit, name: str, key: str) -> None:
     async def write(value: str) -> None:
         if outcome := await kv.txn([permit.held], [Do.put(key, value)]):
-            print("wrote", outcome.revision, value, flush=True)
+            print("wrote", outcome.store_revision, value, flush=True)
 
     token = permit.token
     start_ns = time.monotonic_ns()

@@ -96,7 +96,7 @@ def contend(directory: Path, programs: Mapping[str, Sequence[str]], kills: int) 
         cluster.start()
         kv = stack.enter_context(cluster.client())
         bundle = _write_bundle(cluster)
-        after_revision = kv.put(_PREFIX + "before", "unseen").revision
+        after_revision = kv.put(_PREFIX + "before", "unseen").mod_revision
         arguments = _LOCK, _PREFIX, str(after_revision), str(_TTL_S)
         contenders = [
             Contender(name, (*command, name, *arguments), bundle, stack)
@@ -117,7 +117,7 @@ def contend(directory: Path, programs: Mapping[str, Sequence[str]], kills: int) 
             code = contender.process.wait(_TIMEOUT_S)
             assert code == 0, f"{contender.name} exited with code {code}"
         history = sorted(
-            Put(event.revision, key, (event.value or b"").decode())
+            Put(event.mod_revision, key, (event.value or b"").decode())
             for key in (_PREFIX + "turn", _PREFIX + "end")
             for event in kv.history(key)
         )

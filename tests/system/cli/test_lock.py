@@ -57,7 +57,7 @@ def test_command_waits_for_the_lock_and_inherits_token_stdin_and_descriptors(
     os.close(reader)
     assert event
     assert "(pid " in event.text
-    assert waiter.finish(42) == f"{event.revision} one two\n"
+    assert waiter.finish(42) == f"{event.mod_revision} one two\n"
     assert [*kv.leases()] == []
 
 

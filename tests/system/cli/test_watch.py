@@ -71,7 +71,9 @@ def test_command_runs_for_each_event_even_if_it_fails(start: Start, kv: Client) 
     kv.put(b"k\0", b"large" * 100_000)
     kv.put("k $(x)", "v")
     kv.delete("k $(x)")
-    script = 'printf "%s\n" "$DKV_REVISION $DKV_EVENT $DKV_KEY $DKV_KEY_HEX $(head -c 5)"; exit 3'
+    script = (
+        'printf "%s\n" "$DKV_MOD_REVISION $DKV_EVENT $DKV_KEY $DKV_KEY_HEX $(head -c 5)"; exit 3'
+    )
     lines = start("watch --prefix k --revision 1 --limit 3", script).finish(Exit.OK).splitlines()
     assert lines[:3] == [
         r"2 put k\x00 6b00 large",

@@ -35,7 +35,7 @@ print("loop", has_loop(), asyncio.run(asyncio.sleep(0, "own")))
 print("lock", yields_while_waiting(take_turn, first.release))
 with kv.watch("k") as watch:
     print("watch", yields_while_waiting(watch.next, lambda: kv.put("k", "v")))
-poll = {"start": b"p", "revision": kv.put("k", "v").revision + 1, "wait_ms": 20_000}
+poll = {"start": b"p", "revision": kv.put("k", "v").mod_revision + 1, "wait_ms": 20_000}
 def poll_events():
     return kv.execute(ops.Watch(**poll)).result[0]
 print("call", yields_while_waiting(poll_events, lambda: kv.put("p", "v")))

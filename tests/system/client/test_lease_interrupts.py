@@ -44,7 +44,7 @@ with client() as kv, kv.watch("k") as watch:
         signal_when_blocked(signal.SIGINT)
         watch.next()
     except KeyboardInterrupt:
-        print(kv.put("k", "v").revision == watch.next().revision)
+        print(kv.put("k", "v").mod_revision == watch.next().mod_revision)
 """
     )
     assert output == ["None", "1", "True"]
@@ -67,7 +67,7 @@ async def wait():
 
 async def resume():
     async with kv, watch, lock:
-        print((await kv.put("k", "v")).revision == (await watch.next()).revision)
+        print((await kv.put("k", "v")).mod_revision == (await watch.next()).mod_revision)
 
 with client() as other, other.lock("async", ttl=600):
     try:

@@ -33,7 +33,7 @@ def test_clients_and_tail_continue_in_the_new_cluster(tmp_path: Path) -> None:
                 cluster.start()
                 cluster.wait_serving()
                 with cluster.client() as new_client:
-                    assert new_client.put("new", "v").revision == 2
+                    assert new_client.put("new", "v").mod_revision == 2
                     assert [new_client.add("n"), old_client.add("n")] == [1, 2]
                     cluster_id = new_client.members().cluster_id
                 # `tail` prints a "reset" event when it finds that the cluster has been replaced.

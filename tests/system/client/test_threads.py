@@ -35,7 +35,7 @@ def test_call_does_not_wait_for_a_long_poll_in_another_thread(programs: Programs
 from concurrent.futures import ThreadPoolExecutor
 
 with client(timeout=30) as kv, ThreadPoolExecutor(1) as pool:
-    revision = kv.put("k", "v").revision
+    revision = kv.put("k", "v").mod_revision
     poll = pool.submit(kv.execute, ops.Watch(start=b"k", revision=revision + 1, wait_ms=20_000))
     while not kv.status().state_machine.watches:
         time.sleep(0.01)

@@ -39,8 +39,9 @@ class ExampleRunner(ExitStack):
         }
 
     def extract(self, page: str) -> None:
-        """Write each example to the file named by the comment in its first line."""
-        for text in re.findall(r"```python\n(.*?)```", (DOCS / page).read_text("utf-8"), re.DOTALL):
+        """Write each example that starts with a comment to the file which that comment names."""
+        markdown = (DOCS / page).read_text("utf-8")
+        for text in re.findall(r"```python\n(# .*?)```", markdown, re.DOTALL):
             name = text.split()[1]
             (self._directory / name).write_text(text, "utf-8")
             self.unused.add(name)
@@ -133,6 +134,12 @@ def test_watches_and_transactions(examples: ExampleRunner) -> None:
     for host, port in ("a1", "b2", "a1"):
         changes = {read_line(follower), read_line(follower)}
         assert changes == {f"put config/host {host}", f"put config/port {port}"}
+    assert examples.run("resume.py") == ["tea", "milk"]
+
+
+def test_results(examples: ExampleRunner) -> None:
+    examples.extract("python.md")
+    assert examples.run("results.py") == ["there was no shape", "there is a color already"]
 
 
 def test_validated_settings(examples: ExampleRunner) -> None:

@@ -58,19 +58,19 @@ def test_txn(kv: Client) -> None:
     then = [Do.put("a", "1"), Do.txn([If.absent("a")], [Do.add("n", 5), Do.get("a")])]
     outcome = kv.txn([If.absent("a"), If.count("") == 0], then, [Do.get("n")])
     total, item = outcome.results[1].results
-    assert (outcome.succeeded, total, item.mod_revision) == (True, 5, outcome.revision)
+    assert (outcome.succeeded, total, item.mod_revision) == (True, 5, outcome.store_revision)
     second = kv.txn([If.absent("a")], then, [Do.get("n")])
-    assert (bool(second), second.revision, second.results[0].value) == (
+    assert (bool(second), second.store_revision, second.results[0].value) == (
         False,
-        outcome.revision,
+        outcome.store_revision,
         b"5",
     )
-    assert kv.txn([If.all("").mod_revision == outcome.revision, If.value("n") > "4"])
+    assert kv.txn([If.all("").mod_revision == outcome.store_revision, If.value("n") > "4"])
 
 
 def test_compact(kv: Client) -> None:
-    old = kv.put("k", "1").revision
-    assert kv.compact(kv.delete("k").revision) == kv.compact(old) == old + 1
+    old = kv.put("k", "1").mod_revision
+    assert kv.compact(kv.delete("k").store_revision) == kv.compact(old) == old + 1
     with pytest.raises(Compacted):
         kv.get("k", revision=old)
 
@@ -88,7 +88,7 @@ def test_compact(kv: Client) -> None:
 
 
 def test_watch(kv: Client) -> None:
-    start_revision = kv.put("w/a", "0").revision
+    start_revision = kv.put("w/a", "0").mod_revision
     with kv.watch(prefix="w/", prev_kv=True) as watch:
         kv.txn(then=[Do.put("w/b", "1"), Do.put("x", "1"), Do.delete("w/a")])
         put = next(watch)
@@ -99,7 +99,7 @@ def test_watch(kv: Client) -> None:
     assert [*watch] == []
     assert next(kv.watch(prefix="", revision=start_revision, only="deletes")).key == b"w/a"
     progress = next(kv.watch("quiet", progress=True))
-    assert (progress.kind, progress.revision) == ("progress", start_revision + 1)
+    assert (progress.kind, progress.store_revision) == ("progress", start_revision + 1)
 
 
 def test_lease_grant(kv: Client) -> None:
@@ -118,9 +118,9 @@ def test_lease_grant(kv: Client) -> None:
 def test_lease_revoke(kv: Client) -> None:
     with kv.lease(60) as lease:
         kv.put("b", "v", lease=lease)
-        last = kv.put("a", "v", lease=lease).revision
+        last = kv.put("a", "v", lease=lease).mod_revision
     watch = kv.watch(prefix="", revision=last + 1)
-    events = [(event.key, event.revision, event.lease) for event in (next(watch), next(watch))]
+    events = [(event.key, event.mod_revision, event.lease) for event in (next(watch), next(watch))]
     assert events == [(b"a", last + 1, lease.id), (b"b", last + 1, lease.id)]
     assert (lease.remaining, lease.lost.is_set()) == (0, False)
     with pytest.raises(Rejected) as caught:

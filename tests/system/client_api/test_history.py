@@ -17,7 +17,7 @@ def test_history_goes_back_to_the_compacted_revision(kv: Client) -> None:
     with kv.pipeline() as pipeline:
         for _ in range(150):
             pipeline.add("k")  # Increments the number that the key holds.
-    delete_revision = kv.delete("k").revision
+    delete_revision = kv.delete("k").store_revision
     kv.put("k", "new")
     numbers = [b"%d" % number for number in range(150, 0, -1)]
     assert [event.value for event in kv.history("k")] == [b"new", None, *numbers]
@@ -31,7 +31,7 @@ def test_diff_and_revert_paginate_and_skip_leased_keys(kv: Client) -> None:
     with kv.pipeline() as pipeline:
         for number in range(1_100):
             pipeline.put(f"c/a/{number}", str(number))
-    revision = kv.put("c/same", "v").revision
+    revision = kv.put("c/same", "v").mod_revision
     before = read_all(kv)
     assert kv.copy("c/a/", "c/b/", move=True) == 1_100
     kv.put("c/same", "v")
@@ -65,7 +65,7 @@ def test_rejected_transaction_does_not_affect_others_in_the_pipeline(kv: Client)
         pipeline.txn(then=[Do.put(str(number), "") for number in range(129)])
         pipeline.txn(then=[Do.put("c", "1"), Do.get("c")])
     first, duplicate_key, oversized, read = pipeline.results()
-    assert (first.revision, read.results[1].value) == (kv.get("a").mod_revision, b"1")
+    assert (first.store_revision, read.results[1].value) == (kv.get("a").mod_revision, b"1")
     assert isinstance(duplicate_key, Invalid)
     assert "twice" in str(duplicate_key)
     assert "128" in str(oversized)
@@ -73,7 +73,7 @@ def test_rejected_transaction_does_not_affect_others_in_the_pipeline(kv: Client)
 
 def test_large_values_are_reverted_in_batches_of_256_kib(kv: Client) -> None:
     for number in range(6):
-        revision = kv.put(f"big/{number}", bytes(100_000)).revision
+        revision = kv.put(f"big/{number}", bytes(100_000)).mod_revision
     kv.delete_prefix("big/")
     assert kv.revert_prefix("big/", revision) == 6
     assert len({item.mod_revision for item in kv.list("big/")}) == 3

@@ -28,7 +28,7 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RawClient]:
         cluster.wait_serving()
         with cluster.client() as kv:
             kv.put(b"k", b"1")
-            kv.compact(kv.put(b"k", b"2").revision)
+            kv.compact(kv.put(b"k", b"2").mod_revision)
             wait_until(
                 lambda: _is_fully_upgraded(fetch_member_list(kv)),
                 "the feature level has risen",

@@ -66,7 +66,7 @@ async def transact(kv: AsyncClient, key: bytes, value: bytes, command: JsonObjec
         when += [permit.held for permit in held_resources if isinstance(permit, AsyncPermit)]
     outcome = await kv.txn(when, [Do.put(key, value)], [Do.get(key)])
     item = None if outcome else outcome.results[0]
-    fields = {"succeeded": outcome.succeeded, "revision": outcome.revision}
+    fields = {"succeeded": outcome.succeeded, "revision": outcome.store_revision}
     return fields | {"value": item and to_json(item.value)}
 
 
@@ -121,7 +121,9 @@ async def execute(kv: AsyncClient, command: JsonObject) -> JsonObject:
             prefix=read_bytes("prefix"), revision=command.get("after", -1) + 1
         ) as watch:
             events = [await anext(watch) for _ in range(command["count"])]
-        return {"events": [to_json((event.key, event.value, event.revision)) for event in events]}
+        return {
+            "events": [to_json((event.key, event.value, event.mod_revision)) for event in events]
+        }
     return {"node": (await kv.status()).node.name}
 
 

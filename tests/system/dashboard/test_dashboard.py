@@ -223,7 +223,7 @@ def test_roles_and_revocations_update_live_and_are_escaped(page: Page, cluster: 
     show_view(page, "#cluster?all=1")
     with cluster.client() as kv:
         kv.access.grant("app", read=[malicious_prefix], write=["k" * 1_000, b"\xff"])
-        kv.access.revoke("attacker", serial=1_700_000_000_000, until=2**40, key=b"k" * 32)
+        kv.access.revoke("attacker", serial=1_700_000_000_000, until=2**40, public_key=b"k" * 32)
         expect(role_cells).to_contain_text(
             ["app", "read", "onerror=alert(1)>\\u202e\\n", "admin, "]
         )

@@ -119,7 +119,7 @@ class FaultInjector:
                 Do.put(change.key, change.value) if change.value else Do.delete(change.key)
                 for change in generate_changes(revision)
             ]
-            assert self._kv.txn(then=then).revision == revision
+            assert self._kv.txn(then=then).store_revision == revision
             self._revision = revision
 
     def _compact(self) -> None:

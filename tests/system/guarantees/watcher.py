@@ -26,7 +26,7 @@ def expected_changes(revision: int, watch_options: dict[str, Any]) -> list[Chang
 def assert_next_events(watch: Watch, changes: list[Change]) -> None:
     for change, event in zip(changes, watch, strict=False):
         previous = event.prev_kv.value if event.prev_kv else None
-        assert (event.revision, event.key, event.value, previous) == change, (event, change)
+        assert (event.mod_revision, event.key, event.value, previous) == change, (event, change)
         # `last` marks the last event of a revision.
         assert event.last == (change is changes[-1]), event
 

@@ -20,7 +20,7 @@ _PROGRAM = """
 from dkv.testing import MemoryCluster
 
 with MemoryCluster() as cluster, cluster.client() as kv:
-    print(kv.put("k", "v").revision > 0)
+    print(kv.put("k", "v").mod_revision > 0)
 """
 
 

@@ -61,7 +61,7 @@ class Load:
                 assert event is not None
                 assert (event.kind, event.key) == ("put", key)
                 self.count = self.count + 1
-                self.revision = event.revision
+                self.revision = event.mod_revision
 
 
 class Scenario:

@@ -100,7 +100,7 @@ def test_all_nodes_can_move_to_new_ports_at_once(cluster: Cluster) -> None:
     with cluster.client() as kv:
         item = kv.get(b"before")
         assert item is not None
-        assert kv.put(b"after", b"2").revision > item.mod_revision
+        assert kv.put(b"after", b"2").mod_revision > item.mod_revision
 
     def list_peer_addresses() -> set[str]:
         return {str(m.peer_address) for m in Operator(cluster).members().values()}

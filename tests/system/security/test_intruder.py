@@ -35,7 +35,7 @@ def intrude(node: Cluster) -> InProcessCtl:
             ops.AccessAssign("mole", "admin"),
             ops.AccessAuth(True),
             ops.AccessAuth(False),
-            ops.AccessUnrevoke(lost.name, lost.serial, lost.author, lost.key),
+            ops.AccessUnrevoke(lost.name, lost.serial, lost.author, lost.public_key),
         ):
             assert kv.execute(op).result
     with node.client(principal="mole") as kv:

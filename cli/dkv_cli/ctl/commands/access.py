@@ -1,6 +1,7 @@
 """`dkvctl access`: grant, remove, list and test permissions."""
 
 import click
+from msgspec.structs import asdict, replace
 
 from dkv.admin.access_check import COMMAND_SPECS, AccessDecision, check_access
 from dkv.admin.access_rules import (
@@ -164,7 +165,8 @@ def list_access(global_options: GlobalOptions, name: str | None) -> None:
         else:
             rules = read_all_rules(client, "listing another user's permissions")
     if name is not None:
-        rules = rules._replace(
+        rules = replace(
+            rules,
             users=tuple(user for user in rules.users if user.name == name),
             roles={
                 role: rules.roles[role]
@@ -192,7 +194,7 @@ def _rules_to_json(rules: AccessList) -> JsonObject:
         "caller_roles": rules.caller_roles,
         "auth_enabled": rules.auth_enabled,
         "roles": [
-            {"name": name, "permissions": [entry._asdict() for entry in permissions]}
+            {"name": name, "permissions": [asdict(entry) for entry in permissions]}
             for name, permissions in rules.roles.items()
         ],
         "revoked": [
@@ -200,7 +202,7 @@ def _rules_to_json(rules: AccessList) -> JsonObject:
                 "name": revocation.name,
                 "serial": revocation.serial,
                 "until_ms": revocation.until * 1_000,
-                "key": revocation.key.hex() or None,
+                "key": revocation.public_key.hex() or None,
                 "author": revocation.author,
                 "timestamp_ms": revocation.timestamp_ms,
             }

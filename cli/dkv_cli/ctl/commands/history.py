@@ -42,7 +42,12 @@ def history(global_options: GlobalOptions, key: bytes, limit: int | None) -> Non
 
 def _format_history_cells(record: JsonObject) -> JsonObject:
     timestamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(record["timestamp_ms"] // 1_000))
-    return record | {"time": timestamp, "op": record["event"], "value": format_event_value(record)}
+    return record | {
+        "revision": record["mod_revision"],
+        "time": timestamp,
+        "op": record["event"],
+        "value": format_event_value(record),
+    }
 
 
 # -- diff ----------------------------------------------------------------------------------------
@@ -156,7 +161,7 @@ def _revert_key(
 
 
 def _revert_prefix(output_format: str, client: Client, prefix: bytes, revision: int) -> None:
-    undo_revision = client.page(prefix, limit=1, keys_only=True).revision
+    undo_revision = client.page(prefix, limit=1, keys_only=True).store_revision
     count = client.revert_prefix(prefix, revision)
     message = (
         f"reverted {format_count(count, 'key')} to revision {revision}; to undo this, revert to "

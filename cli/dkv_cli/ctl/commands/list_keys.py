@@ -88,10 +88,10 @@ def _fetch_pages(
     while True:
         page_size = DEFAULT_LIST_LIMIT if remaining is None else min(remaining, DEFAULT_LIST_LIMIT)
         page = client.page(**query, limit=page_size, token=token)
-        if query["revision"] not in (None, page.revision):
+        if query["revision"] not in (None, page.store_revision):
             message = (
-                f"--token belongs to a listing at revision {page.revision}, but --revision is "
-                f"{query['revision']}"
+                f"--token belongs to a listing at revision {page.store_revision}, but "
+                f"--revision is {query['revision']}"
             )
             raise click.UsageError(f"{message}; omit one of these options")
         yield page
@@ -165,8 +165,13 @@ def _print_json(pages: Iterator[Page], keys_only: bool) -> str:
     for page in pages:
         items += [item_summary_to_json(item, keys_only) for item in page.items]
         token = format_token(page)
-        revision = page.revision
-    document = {"items": items, "count": len(items), "revision": revision, "token": token or None}
+        revision = page.store_revision
+    document = {
+        "items": items,
+        "count": len(items),
+        "store_revision": revision,
+        "token": token or None,
+    }
     click.echo(dump_json(document, indent=2))
     return token
 

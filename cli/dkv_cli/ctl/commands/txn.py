@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import click
 
-from dkv.client import Outcome, Rejected
+from dkv.client import Deleted, Outcome, Rejected
 from dkv.formatting.items import item_to_json
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import escape, format_count
@@ -155,14 +155,15 @@ def _print_outcome(output_format: str, outcome: Outcome, branch: list[ParsedOper
     pairs = [*zip(branch, outcome.results, strict=True)]
     record = {
         "succeeded": outcome.succeeded,
-        "revision": outcome.revision,
+        "store_revision": outcome.store_revision,
         "results": [_result_to_json(*pair) for pair in pairs],
     }
     lines = [
         f"{_format_operation(op)}  " + "\n  ".join(_format_result(op, result))
         for op, result in pairs
     ]
-    header = f"ran the {'--then' if outcome else '--else'} branch, revision {outcome.revision}"
+    option = "--then" if outcome else "--else"
+    header = f"ran the {option} branch, revision {outcome.store_revision}"
     print_result(output_format, record, "\n".join((header, *lines)))
 
 
@@ -180,7 +181,13 @@ def _result_to_json(op: ParsedOperation, result: Any) -> JsonObject:
             # The pagination token, with which `dkvctl list` can fetch the remaining keys.
             "token": format_token(result) or None,
         }
-    return header | {"sum" if op.name == "add" else "count": result}
+    if op.name == "put":
+        return header | {"mod_revision": result.mod_revision}
+    return header | ({"sum": result} if op.name == "add" else {"count": _count_keys(result)})
+
+
+def _count_keys(result: Deleted | int) -> int:
+    return result.count if isinstance(result, Deleted) else result
 
 
 def _format_result(op: ParsedOperation, result: Any) -> Iterator[str]:
@@ -195,4 +202,4 @@ def _format_result(op: ParsedOperation, result: Any) -> Iterator[str]:
     elif op.name == "put":
         yield "done"
     else:
-        yield str(result) if op.name == "add" else format_count(result, "key")
+        yield str(result) if op.name == "add" else format_count(_count_keys(result), "key")

@@ -61,13 +61,13 @@ def watch(
 
     If COMMAND is given, runs it for each event in turn instead of printing. COMMAND receives the
     value on standard input, and the environment variables DKV_EVENT (put, delete or reset),
-    DKV_REVISION, DKV_KEY, DKV_KEY_HEX (for keys with a NUL byte, which DKV_KEY shows as \\x00),
-    DKV_KEY_VERSION, DKV_CREATE_REVISION, DKV_AUTHOR, DKV_TIMESTAMP_MS and DKV_LEASE. DKV_LAST is
-    0 if more events from the same revision or more initial keys follow, and 1 otherwise.
+    DKV_KEY, DKV_KEY_HEX (for keys with a NUL byte, which DKV_KEY shows as \\x00), DKV_KEY_VERSION,
+    DKV_MOD_REVISION, DKV_CREATE_REVISION, DKV_AUTHOR, DKV_TIMESTAMP_MS, DKV_LEASE and
+    DKV_STORE_REVISION. DKV_LAST is 0 if more events of that store revision follow, and 1 otherwise.
 
     With --batch, COMMAND runs once for the initial keys, even if there are none. Each later run
-    covers all changes since the last run started. COMMAND receives DKV_REVISION, and the latest
-    event for each changed key as JSON lines on standard input.
+    covers all changes since the last run started. COMMAND receives DKV_STORE_REVISION, and the
+    latest event for each changed key as JSON lines on standard input.
 
     If COMMAND fails, the watch reports the failure and continues. A signal that stops the watch is
     forwarded to COMMAND, which then has 5 seconds to exit, along with its children.
@@ -143,7 +143,11 @@ async def _print_events(output_format: str, events: AsyncIterator[Event], prev_k
         if event.kind == "progress":
             continue
         record = watch_event_to_json(event)
-        cells = record | {"op": event.kind, "prev_kv": event.prev_kv and event.prev_kv.value}
+        cells = record | {
+            "revision": event.mod_revision,
+            "op": event.kind,
+            "prev_kv": event.prev_kv and event.prev_kv.value,
+        }
         if output_format == "table":
             cells |= {"op": f"{event.kind:6}", "value": format_event_value(record)}
         stream.add(record, cells)

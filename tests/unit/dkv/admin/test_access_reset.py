@@ -5,14 +5,16 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from msgspec.structs import replace
 
 from dkv.admin.access_reset import build_reset_rules, fetch_reset_plan, plan_reset, reset_cluster
 from dkv.admin.revocations import revocation_expiry_s
 from dkv.client import Client
 from dkv.host.clock import now_ms
-from dkv.kv.access import ADMIN, NO_RULES, Access, Revocation, apply_change
+from dkv.kv.access import ADMIN, NO_RULES, Access, apply_change
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
+from dkv.protocol.access import Revocation
 from dkv.security.certificate import Certificate
 from dkv.security.issuing.revocation_file import RevocationRecord
 from dkv.tool_errors import PreconditionError
@@ -27,16 +29,18 @@ GENUINE = Revocation("attacker", RECORD.serial, revocation_expiry_s(RECORD.seria
 def run_reset(
     access: Access, records: list[RevocationRecord], after_change: Callable[[Access], Access]
 ) -> Access:
-    def execute(op: Any) -> SimpleNamespace:
+    def execute(op: Any) -> None:
         nonlocal access
-        if not isinstance(op, ops.Access):
-            access = after_change(apply_change(access, op, OPERATOR, NOW_MS))
-        return SimpleNamespace(result=access.to_dict())
+        access = after_change(apply_change(access, op, OPERATOR, NOW_MS))
 
-    def revoke(name: str, serial: int, until: int, key: bytes | None) -> None:
-        execute(ops.AccessRevoke(name, serial, until, key or b""))
+    def revoke(name: str, serial: int, until: int, public_key: bytes | None) -> None:
+        execute(ops.AccessRevoke(name, serial, until, public_key or b""))
 
-    methods = SimpleNamespace(reset=lambda: execute(ops.AccessReset()), revoke=revoke)
+    methods = SimpleNamespace(
+        reset=lambda: execute(ops.AccessReset()),
+        revoke=revoke,
+        rules=lambda consistency: access.to_result(OPERATOR),
+    )
     kv = cast(Client, SimpleNamespace(execute=execute, access=methods))
     caller = SimpleNamespace(name=OPERATOR.name, serial=OPERATOR.serial, curve_key=OPERATOR.key)
     reset_cluster(kv, cast(Certificate, caller), fetch_reset_plan(kv, records), records)
@@ -52,10 +56,10 @@ def add_back_door(access: Access) -> Access:
 @pytest.mark.parametrize(
     "entries",
     [
-        (GENUINE._replace(until=GENUINE.until - 1),),
-        (GENUINE._replace(until=GENUINE.until - 1, author="mole"),),
-        (GENUINE._replace(serial=NOW_MS), GENUINE._replace(serial=1)),
-        (GENUINE, GENUINE._replace(author="mole")),
+        (replace(GENUINE, until=GENUINE.until - 1),),
+        (replace(GENUINE, until=GENUINE.until - 1, author="mole"),),
+        (replace(GENUINE, serial=NOW_MS), replace(GENUINE, serial=1)),
+        (GENUINE, replace(GENUINE, author="mole")),
     ],
 )
 def test_forged_revocations_are_replaced_without_a_gap(entries: tuple[Revocation, ...]) -> None:

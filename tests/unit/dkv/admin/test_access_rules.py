@@ -2,11 +2,13 @@
 
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from dkv.admin.access_rules import find_certificate_role
 from dkv.client import AccessList, Revocation
 from tests.support.processes.cluster import issue, make_certificates
 
-EMPTY = AccessList((), {}, (), auth_enabled=False, version=2, caller_roles=("admin",))
+EMPTY = AccessList((), {}, (), auth_enabled=False, access_version=2, caller_roles=("admin",))
 
 
 def test_only_unrevoked_certificates_of_this_cluster_count(tmp_path: Path) -> None:
@@ -22,5 +24,5 @@ def test_only_unrevoked_certificates_of_this_cluster_count(tmp_path: Path) -> No
     assert find_certificate_role(options, foreign, EMPTY, "api") == ""
     assert find_certificate_role(options, foreign, EMPTY, "web") == "writer"
 
-    rules = EMPTY._replace(revoked=(Revocation("web", serial, 2**40, b"", "admin", serial),))
+    rules = replace(EMPTY, revoked=(Revocation("web", serial, 2**40, b"", "admin", serial),))
     assert find_certificate_role(options, foreign, rules, "web") is None

@@ -348,7 +348,9 @@ def test_base_with_a_wrong_checksum_is_not_stored(
     harness: AgentHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def without_versions(op: ops.Snapshot, **options: Any) -> Response:
-        (_versions, *rest), revision = harness.kv.execute(op, **options)
+        response = harness.kv.execute(op, **options)
+        _versions, *rest = response.result
+        revision = response.store_revision
         return Response(([], *rest), revision)
 
     monkeypatch.setattr(harness.agent_kv, "execute", without_versions)

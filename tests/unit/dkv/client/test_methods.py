@@ -9,7 +9,7 @@ from dkv.protocol import ops
 
 
 def test_delete_range_continues_after_short_and_empty_batches() -> None:
-    batches = [Response(result, revision=1) for result in ((3, True), (0, True), (2, False))]
+    batches = [Response(result, store_revision=1) for result in ((3, True), (0, True), (2, False))]
     kv = Client("n1:3000", insecure=True)
     with kv, patch.object(kv, "execute", side_effect=batches) as execute:
         assert kv.delete_range("a", "b") == 5

@@ -39,7 +39,7 @@ def assert_partial(error: RequestError, code: Code, progress: str) -> None:
 
 
 def batch(deleted: int) -> Response:
-    return Response((deleted, True), revision=1)
+    return Response((deleted, True), store_revision=1)
 
 
 def test_delete_reports_its_earlier_batches() -> None:

@@ -57,7 +57,7 @@ def test_results_keep_call_order_and_include_errors() -> None:
     assert client.completed_count == 3
     first, second, third = pipeline.results()
     # The result of a put has the store's revision, the key's revision and the node's name.
-    assert (first, third) == (Written(9, 1, "n1"), Written(9, 3, "n1"))
+    assert (first, third) == (Written(1, "n1"), Written(3, "n1"))
     assert isinstance(second, Unavailable)
     with pytest.raises(RequestError):
         rejected.result()

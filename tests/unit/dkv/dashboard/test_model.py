@@ -277,7 +277,7 @@ class FakeLog:
 
     async def execute(self, op: Tail) -> Response:
         page = await self.tail(after=op.after, wait_ms=op.wait_ms, brief=op.brief)
-        return Response(page, revision=0)
+        return Response(page, store_revision=0)
 
     async def tail(self, **fields: Any) -> dict[str, Any]:
         self.requests.append(fields)

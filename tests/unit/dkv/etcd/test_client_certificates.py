@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from unittest.mock import Mock, patch
 
 import pytest
+from msgspec.structs import replace
 
 from dkv.etcd.auth.authenticator import PUBLIC_METHODS, Authenticator
 from dkv.etcd.auth.caller_client import CallerClient
@@ -39,7 +40,7 @@ async def expect_rejection(authenticator: Authenticator, connection: Connection)
 @with_port
 async def test_rejection_is_explained_in_the_log(port: PortFixture) -> None:
     secure(port)
-    port.node.cluster_info.members = [MemberInfo("n1")]
+    port.node._cluster_info = replace(port.node.cluster_info, members=[MemberInfo("n1")])
     for name, explanation in (
         ("new", "create it with `dkvctl access grant new --write PREFIX`"),
         ("n1", "the name belongs to a cluster member"),

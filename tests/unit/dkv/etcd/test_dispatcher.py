@@ -89,7 +89,7 @@ async def test_stream_errors_are_retryable_until_first_leader(port: PortFixture)
     metadata = CallMetadata(
         make_connections(dispatcher.budgets).open(), "", "", None, needs_leader=True
     )
-    cluster_info = replace(node.cluster_info, leader="")
+    leaderless = replace(node.cluster_info, leader="")
 
     async def collect_stream_errors() -> set[tuple[int, str]]:
         await node.wait_until_leaderless()
@@ -104,15 +104,15 @@ async def test_stream_errors_are_retryable_until_first_leader(port: PortFixture)
         }
 
     with (
-        patch.object(node.kv, "members", return_value=cluster_info),
+        patch.object(node.kv, "members", return_value=leaderless) as members,
         patch.multiple("dkv.etcd.node_view", _LEADERLESS_GRACE_S=0.02, _POLL_INTERVAL_S=0.01),
     ):
         poll_task = asyncio.create_task(node.poll_forever())
         startup_errors = await collect_stream_errors()
-        cluster_info.leader = "n1"
+        members.return_value = replace(leaderless, leader="n1")
         while not node.has_leader:
             await asyncio.sleep(0)
-        cluster_info.leader = ""
+        members.return_value = leaderless
         later_errors = await collect_stream_errors()
         poll_task.cancel()
         await asyncio.wait([poll_task])

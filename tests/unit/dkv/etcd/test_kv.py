@@ -175,7 +175,7 @@ def test_range_stream_shows_one_revision_or_fails(port: KvFixture) -> None:
     assert [key for part in parts for key in get_keys(part)] == keys
     assert parts[-1].header.revision == parts[-1].kvs[-1].mod_revision
     port.call.after_request = lambda: port.admin.compact(
-        revision=port.admin.put(b"other", b"").revision
+        revision=port.admin.put(b"other", b"").mod_revision
     )
     assert port.error(read_stream, **ALL_KEYS) == COMPACTED
 

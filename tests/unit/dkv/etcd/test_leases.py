@@ -75,7 +75,7 @@ async def test_generated_ids_increase_and_skip_existing_leases(port: PortFixture
 @with_port
 async def test_unknown_lease_gets_same_responses_as_in_etcd(port: PortFixture) -> None:
     await leases.grant(port.call, pb.LeaseGrantRequest(ID=8))
-    header = port.node.header((await port.kv.put("k", "v")).revision)
+    header = port.node.header((await port.kv.put("k", "v")).mod_revision)
     for lease in 7, *INVALID_IDS:
         assert (
             await expect_error(leases.revoke(port.call, pb.LeaseRevokeRequest(ID=lease)))
@@ -122,7 +122,7 @@ async def test_keys_and_leases_are_listed_beyond_one_page(port: PortFixture) -> 
     ).keys == keys
     assert (await leases.time_to_live(port.call, pb.LeaseTimeToLiveRequest(ID=1))).keys == []
     await asyncio.gather(*map(port.kv.delete, keys[250:]))  # The rest fit into one revision.
-    before = (await port.kv.page()).revision
+    before = (await port.kv.page()).store_revision
     assert (
         await leases.revoke(port.call, pb.LeaseRevokeRequest(ID=1))
     ).header.revision == before + 1
@@ -197,7 +197,7 @@ async def test_streams_of_one_user_share_a_limit_of_running_renewals(port: PortF
 async def test_unread_responses_do_not_slow_down_the_users_other_streams(port: PortFixture) -> None:
     class InstantCall(Call):
         async def execute(self, _op: ops.Operation | TxnBody) -> Response:
-            return Response(result=0, revision=1)
+            return Response(result=0, store_revision=1)
 
     call = InstantCall(port.node, port.node.kv, "slow reader")
     assert await count_renewals_read_ahead(call, 7) == [8] * 7

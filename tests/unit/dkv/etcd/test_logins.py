@@ -13,6 +13,7 @@ from contextlib import ExitStack
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 from nacl.signing import SigningKey
 
 from dkv.client import AsyncClient
@@ -22,7 +23,7 @@ from dkv.etcd.auth.passwords import _THREADS, Login, PasswordChecker, hash_passw
 from dkv.etcd.auth.tokens import Tokens
 from dkv.etcd.auth.user_clients import UserClients
 from dkv.etcd.errors import UNAUTHENTICATED, EtcdError
-from dkv.kv.access import Access, User, apply_change
+from dkv.kv.access import Access, apply_change
 from dkv.limits import (
     ETCD_MAX_LOGINS,
     ETCD_MAX_TOKENS_IN_USE,
@@ -37,6 +38,7 @@ from dkv.limits import (
 )
 from dkv.messages.entries import TRUSTED_CALLER
 from dkv.protocol import ops
+from dkv.protocol.access import User
 from tests.support.etcd.handlers import PortFixture, expect_error, with_port
 from tests.support.etcd.passwords import cheap_hash
 from tests.support.etcd.secured_port import connect
@@ -44,7 +46,7 @@ from tests.support.etcd.secured_port import connect
 KEY = SigningKey(bytes(32))
 PUBLIC_KEY = bytes(KEY.verify_key)
 WEB_USER = User("web.1", ("writer",), "a hash", 7, "admin", 7, PUBLIC_KEY)
-ACCESS = Access([WEB_USER, WEB_USER._replace(name="root")])
+ACCESS = Access([WEB_USER, replace(WEB_USER, name="root")])
 
 
 def password_matches(password: str, password_hash: str) -> bool:
@@ -138,11 +140,11 @@ def test_least_recently_used_token_loses_its_extension() -> None:
 
 
 def test_signing_key_requires_correct_password() -> None:
-    user = WEB_USER._replace(password=cheap_hash("sesame"))
+    user = replace(WEB_USER, password=cheap_hash("sesame"))
 
     def derive(password: str, token_key: bytes) -> SigningKey | None:
         return asyncio.run(
-            PasswordChecker().derive_signing_key(password, user._replace(token_key=token_key))
+            PasswordChecker().derive_signing_key(password, replace(user, token_key=token_key))
         )
 
     key = derive("sesame", b"")

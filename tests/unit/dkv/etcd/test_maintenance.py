@@ -24,7 +24,7 @@ from tests.support.waiting import async_wait_until
 async def test_only_current_revision_has_a_hash(port: PortFixture) -> None:
     empty = await maintenance.hash_kv(port.call, pb.HashKVRequest())
     assert empty.compact_revision == -1
-    revision = (await port.kv.put("k", "v")).revision
+    revision = (await port.kv.put("k", "v")).mod_revision
     port.cluster.compact()
     reply = await maintenance.hash_kv(port.call, pb.HashKVRequest(revision=revision))
     assert (reply.hash_revision, reply.compact_revision) == (revision, revision)
@@ -42,7 +42,7 @@ async def test_only_current_revision_has_a_hash(port: PortFixture) -> None:
 @with_port
 async def test_a_restricted_user_gets_the_status_but_no_hash(port: PortFixture) -> None:
     call = port.new_call(name="web", read=["web/"])
-    revision = (await port.kv.put("k", "v")).revision
+    revision = (await port.kv.put("k", "v")).mod_revision
     reply = await maintenance.status(call, pb.StatusRequest())
     assert (reply.header.revision, reply.errors) == (revision, [])
     assert reply.leader == reply.header.member_id

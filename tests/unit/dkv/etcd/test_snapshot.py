@@ -8,6 +8,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from dkv.backup.file_format import BackupError, BackupHeader, BackupSummary, verify_backup
 from dkv.etcd.proto import etcd_pb2 as pb
@@ -21,9 +22,10 @@ from dkv.etcd.snapshot.access_rules import (
 from dkv.etcd.snapshot.bolt import BoltReader, BoltWriter
 from dkv.etcd.snapshot.detection import open_backup
 from dkv.etcd.snapshot.writer import SnapshotWriter
-from dkv.kv.access import Access, RangePermission, Revocation, User, unpack_access
+from dkv.kv.access import Access, unpack_access
 from dkv.kv.version import Version, id_at
 from dkv.limits import MAX_LEASE_ID, MAX_SUB_REVISIONS, MIB
+from dkv.protocol.access import RangePermission, Revocation, User
 from dkv.protocol.results import BackupLease
 from dkv_actors.storage.restore_file import restore_verified
 from dkv_actors.storage.restore_source import Reporter, RestoreSource, open_verified
@@ -282,7 +284,7 @@ def test_random_changes_are_accepted_or_reported(rounds: int) -> None:
 
 def test_saved_access_with_field_of_wrong_type_is_rejected() -> None:
     check_saved_access(ACCESS.pack())
-    users = [user._replace(password=1) for user in ACCESS.users.values()]
+    users = [replace(user, password=1) for user in ACCESS.users.values()]
     with pytest.raises(ValueError, match="Expected `str`"):
         check_saved_access(ACCESS.replace(users=users).pack())
 

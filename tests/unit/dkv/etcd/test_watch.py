@@ -355,7 +355,7 @@ async def test_event_polled_together_with_revocation_is_not_delivered(port: Watc
 async def test_poll_with_access_version_returns_when_permissions_change(port: WatchFixture) -> None:
     """A poll that passes a version of the access rules gets the current version as field 4."""
     kv = port.node.kv
-    version = (await kv.access.rules()).version
+    version = (await kv.access.rules()).access_version
     assert WatchResult.from_wire((await kv.execute(ops.Watch())).result).access_version == 0
     assert ((await kv.execute(ops.Watch(access=1))).result)[4] == version
     poll = asyncio.create_task(kv.execute(ops.Watch(revision=2, wait_ms=60_000, access=version)))
@@ -364,7 +364,9 @@ async def test_poll_with_access_version_returns_when_permissions_change(port: Wa
     await port.kv.access.grant("app", read=b"a/")
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         late = (await kv.execute(ops.Watch(revision=2, wait_ms=60_000, access=version))).result
-        assert (await poll).result[4] == late[4] == (await kv.access.rules()).version != version
+        assert (
+            (await poll).result[4] == late[4] == (await kv.access.rules()).access_version != version
+        )
 
 
 # -- limits --------------------------------------------------------------------------------------

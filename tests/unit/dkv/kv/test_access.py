@@ -9,6 +9,7 @@ in milliseconds, and optionally to a public key. It expires at `until`, in Unix 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from dkv.errors import Code
 from dkv.ids import NOBODY
@@ -18,11 +19,10 @@ from dkv.kv.access import (
     Access,
     Conflict,
     Permissions,
-    RangePermission,
-    Revocation,
-    User,
     apply_change,
+    password_id,
     rename_reserved,
+    revocation_id,
     unpack_access,
 )
 from dkv.kv.response import OperationRejectedError
@@ -36,6 +36,7 @@ from dkv.limits import (
 )
 from dkv.messages.entries import TRUSTED_CALLER, Caller, Credential
 from dkv.protocol import ops
+from dkv.protocol.access import RangePermission, Revocation, User
 from dkv.protocol.ops import Put
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import RawOp
@@ -81,7 +82,7 @@ def _rejection(access: Access, op: RawOp) -> tuple[int, int]:
 
 
 def _revoke(access: Access, row: Revocation, caller: Caller = TRUSTED_CALLER) -> Access:
-    op = ops.AccessRevoke(row.name, row.serial, row.until, row.key)
+    op = ops.AccessRevoke(row.name, row.serial, row.until, row.public_key)
     return apply_change(access, op, caller, row.timestamp_ms)
 
 
@@ -112,7 +113,7 @@ def test_attacker_who_filled_revocation_list_can_be_revoked() -> None:
     # Fill the list, including the slots that are reserved beyond the normal limit.
     count = MAX_REVOCATIONS + MAX_RESERVED_REVOCATIONS
     *junk, extra = (
-        Revocation(f"x{n}", serial=1, until=INT_MAX, key=b"", author="anna", timestamp_ms=6)
+        Revocation(f"x{n}", serial=1, until=INT_MAX, public_key=b"", author="anna", timestamp_ms=6)
         for n in range(count + 1)
     )
     full_access = Access(revoked=tuple(junk))
@@ -120,17 +121,17 @@ def test_attacker_who_filled_revocation_list_can_be_revoked() -> None:
         _revoke(full_access, extra, attacker)
     for revoker in (Caller("root", "admin", serial=5), attacker):
         revocation = Revocation(
-            "anna", serial=7, until=99, key=attacker.key, author=revoker.name, timestamp_ms=7
+            "anna", serial=7, until=99, public_key=attacker.key, author=revoker.name, timestamp_ms=7
         )
         assert _revoke(full_access, revocation, revoker).is_revoked(attacker)
 
 
 def test_unrevoke_needs_newer_certificate_and_removes_only_one_revocation() -> None:
-    genuine = Revocation("web", serial=7, until=99, key=b"", author="admin", timestamp_ms=7)
+    genuine = Revocation("web", serial=7, until=99, public_key=b"", author="admin", timestamp_ms=7)
     # To undo this, a caller needs a certificate that was issued after `timestamp_ms`.
     junk = Revocation("web", 2**62, INT_MAX, b"", "admin", timestamp_ms=8)
     admin = Caller("admin", "admin")
-    undo = ops.AccessUnrevoke(*junk.identity)
+    undo = ops.AccessUnrevoke(*revocation_id(junk))
     for access in (
         _revoke(_revoke(NO_RULES, genuine, admin), junk, admin),
         _revoke(_revoke(NO_RULES, junk, admin), genuine, admin),
@@ -148,11 +149,14 @@ def test_revocation_matches_by_principal_and_serial_or_by_key() -> None:
     new_key = b"n" * 32
     access = _revoke(
         NO_RULES,
-        Revocation("web", serial=50, until=99, key=stolen_key, author="admin", timestamp_ms=0),
+        Revocation(
+            "web", serial=50, until=99, public_key=stolen_key, author="admin", timestamp_ms=0
+        ),
     )
     # A later revocation with a lower serial does not weaken the first revocation.
     access = _revoke(
-        access, Revocation("web", serial=40, until=99, key=b"", author="admin", timestamp_ms=0)
+        access,
+        Revocation("web", serial=40, until=99, public_key=b"", author="admin", timestamp_ms=0),
     )
     for rules in (access, unpack_access(access.pack())):
         assert rules.is_revoked(Caller("web", serial=50, key=new_key))
@@ -173,7 +177,7 @@ def test_new_password_overrides_revocation_dated_in_future() -> None:
     for password, is_revoked in ("old", True), ("new", False):
         access = build_access(("access_password", "pg", password), access=access)
         user = access.users["pg"]
-        caller = Caller("pg", "", user.serial, user.password_id, Credential.PASSWORD)
+        caller = Caller("pg", "", user.serial, password_id(user), Credential.PASSWORD)
         assert access.is_revoked(caller) == is_revoked
 
 
@@ -196,7 +200,7 @@ def test_size_limit_blocks_only_additions() -> None:
         ("access_user_delete", "pg"),
         ("access_password", "pg"),
         ("access_revoke", "web", 1, 9),
-        ("access_token_key", "pg", full.users["pg"].password_id, bytes(32)),
+        ("access_token_key", "pg", password_id(full.users["pg"]), bytes(32)),
     ):
         assert build_access(op, access=full) is not full
 
@@ -217,9 +221,9 @@ def test_role_limit_counts_permissions_once_per_user() -> None:
 def test_only_admins_see_secrets() -> None:
     user = User("pg", (), "hash", 1, "admin", 1, b"key")
     access = unpack_access(Access([user]).pack())
-    assert access.to_dict(TRUSTED_CALLER)["users"] == [user]
-    assert access.to_dict(Caller("pg"))["users"] == [user._replace(password="", token_key=b"")]
-    assert access.to_dict(Caller("web", "backup"))["users"] == []
+    assert access.to_result(TRUSTED_CALLER).users == (user,)
+    assert access.to_result(Caller("pg")).users == (replace(user, password="", token_key=b""),)
+    assert access.to_result(Caller("web", "backup")).users == ()
 
 
 @pytest.mark.parametrize("role", ["", *BUILT_IN_ROLES])

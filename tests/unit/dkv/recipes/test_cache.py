@@ -25,9 +25,9 @@ async def test_applies_a_transaction_in_one_step(app: Application) -> None:
     cache = await app.start("Cache", "app/", on_change=changes.append, stale_after=HOUR_S)
     assert len(changes) == 1
     outcome = app.admin.txn(then=[Do.delete("app/a"), Do.put(b"app/\xff", "")])
-    assert await invoke(cache.wait_for_revision, outcome.revision)
+    assert await invoke(cache.wait_for_revision, outcome.store_revision)
     assert cache == {"\udcff": b""}
-    assert not await invoke(cache.wait_for_revision, outcome.revision + 1, 0)
+    assert not await invoke(cache.wait_for_revision, outcome.store_revision + 1, 0)
     await invoke(cache.sync)
     assert [(dict(c.snapshot), c.updated, c.deleted) for c in changes] == [
         ({"a": b"1"}, ("a",), ()),
@@ -42,7 +42,7 @@ async def test_sync_reaches_a_revision_outside_the_prefix(app: Application) -> N
         pipeline.put("app/a", "1")
         last = pipeline.put("other", "1")
     await invoke(cache.sync)
-    assert cache.revision == last.result().revision
+    assert cache.revision == last.result().mod_revision
 
 
 @with_either_client

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
-from msgspec.structs import astuple
+from msgspec.structs import asdict, astuple
 
 from dkv.client import Event
 from dkv.client.watch import RESET_CURSOR
@@ -47,7 +47,8 @@ def last_id_before(revision: int) -> int:
 
 
 def _event_to_item(event: Event) -> Item:
-    return Item(**{field: getattr(event, field) for field in Item._fields})
+    fields = asdict(event) | {"revision": event.mod_revision}
+    return Item(**{name: fields[name] for name in Item._fields})
 
 
 def check_poll(model: ModelStore, call: CallRecord, result: Any, counts: Counter[str]) -> None:
@@ -124,9 +125,10 @@ class WatchCheck:
                 self.end_initial(cursor)
         elif event.kind == "progress":
             missing = self.next_change()
-            version_id = last_id_before(event.revision + 1)
-            assert not missing or missing.revision > event.revision, f"progress skips {missing}"
-            assert version_id >= self.position, f"progress goes back to {event.revision}"
+            revision = event.store_revision
+            version_id = last_id_before(revision + 1)
+            assert not missing or missing.revision > revision, f"progress skips {missing}"
+            assert version_id >= self.position, f"progress goes back to {revision}"
             self.position = version_id
         else:
             self._check_change(event, self.position)
@@ -140,7 +142,7 @@ class WatchCheck:
             f"a watch yields {event}, not {expected}"
         )
         next_item = self.next_change()
-        is_last = not next_item or next_item.revision > event.revision
+        is_last = not next_item or next_item.revision > event.mod_revision
         assert event.last == is_last, f"`last` is wrong in {event}"
 
     def end_initial(self, cursor: bytes) -> None:

@@ -1,0 +1,194 @@
+"""The rules that all results follow: their names, their truth, and how they can grow."""
+
+import asyncio
+import inspect
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from msgspec import Struct, structs
+
+import dkv.client
+from dkv import AsyncClient, Client, ConditionFailed, Do, If
+from dkv.protocol.access import AccessList
+from dkv.testing import MemoryCluster
+
+EXPORTS = [getattr(dkv.client, name) for name in dkv.client.__all__]
+RESULT_TYPES = [cls for cls in EXPORTS if inspect.isclass(cls) and issubclass(cls, Struct)]
+
+
+def test_only_the_true_pair_is_a_tuple() -> None:
+    tuples = [cls for cls in EXPORTS if inspect.isclass(cls) and issubclass(cls, tuple)]
+    assert tuples == [dkv.Difference]
+    assert dkv.Difference._fields == ("old", "new")
+
+
+def test_results_are_frozen() -> None:
+    assert [cls for cls in RESULT_TYPES if not cls.__struct_config__.frozen] == []
+
+
+def test_a_field_name_has_one_type_and_none_is_a_plain_revision() -> None:
+    types = defaultdict(set)
+    for cls in RESULT_TYPES:
+        if cls is not dkv.NodeStatus:  # Diagnostics may change in any release.
+            for field in structs.fields(cls):
+                types[field.name].add(field.type)
+    # Iterating over either kind of `roles` gives the roles' names.
+    assert [name for name in types if len(types[name]) > 1] == ["roles"]
+    assert {name for name in types if "revision" in name} == {
+        "create_revision",
+        "mod_revision",
+        "store_revision",
+    }
+
+
+def test_each_write_of_a_shared_message_has_its_own_revision(dkv_client: Client) -> None:
+    kv = dkv_client
+    kv.put("old", "v")
+    with kv.watch(prefix="") as watch:
+        with kv.pipeline() as pipeline:
+            pipeline.put("a", "1")
+            pipeline.put("b", "1")
+            pipeline.delete("old")
+            pipeline.delete("b")
+        revisions = {(event.kind, event.key): event.mod_revision for event in watch.batch()}
+        while len(revisions) < 4:
+            revisions |= {(event.kind, event.key): event.mod_revision for event in watch.batch()}
+    written, _written, deleted, _deleted = pipeline.results()
+    assert written.mod_revision == revisions["put", b"a"]
+    assert deleted.store_revision == revisions["delete", b"old"]
+    kv.put("a", "2", expected=written.mod_revision)
+
+
+def test_operations_of_a_transaction_have_the_results_of_the_methods(dkv_client: Client) -> None:
+    kv = dkv_client
+    first = kv.put("a", "1").mod_revision
+    outcome = kv.txn(
+        then=[Do.put("b", "1"), Do.delete("a"), Do.delete("x"), Do.list("a", revision=first)]
+    )
+    written, deleted, missing, old_page = outcome.results
+    assert (written.mod_revision, deleted.store_revision) == (outcome.store_revision,) * 2
+    assert (deleted.count, missing.count) == (1, 0)
+    assert old_page.store_revision == first
+    kv.put("b", "2", expected=written.mod_revision)
+    with pytest.raises(ConditionFailed):
+        kv.put("b", "3", expected=written.mod_revision)
+
+
+def test_pages_that_share_a_message_have_their_own_revisions(dkv_cluster: MemoryCluster) -> None:
+    async def read(kv: AsyncClient) -> None:
+        async with kv:
+            first = (await kv.put("a", "1")).mod_revision
+            last = (await kv.put("a", "2")).mod_revision
+            pages = await asyncio.gather(kv.page("a", revision=first), kv.page("a"))
+        assert [page.store_revision for page in pages] == [first, last]
+
+    asyncio.run(read(dkv_cluster.async_client()))
+
+
+def test_watch_continues_from_the_store_revision_of_any_last_event(dkv_client: Client) -> None:
+    kv = dkv_client
+    kv.put("w/b", "older")
+    oldest = kv.put("w/z", "1").mod_revision
+    kv.put("w/a", "1")
+    now = kv.put("other", "1").mod_revision
+    with kv.watch(prefix="w/", initial=True, progress=True) as watch:
+        *items, progress = watch.batch()
+        assert (items[-1].mod_revision, items[-1].last) == (oldest, True)
+        assert {event.store_revision for event in (*items, progress)} == {now}
+        assert (progress.kind, progress.mod_revision) == ("progress", 0)
+        written = kv.put("w/c", "1")
+        change = next(event for event in watch if event.kind == "put")
+    assert change.mod_revision == change.store_revision == written.mod_revision
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda kv, key: kv.get(key),
+        lambda kv, key: kv.delete(key),
+        lambda kv, key: kv.delete_prefix(key),
+        lambda kv, key: kv.page(key),
+        lambda kv, key: kv.page(key, count_only=True),
+        lambda kv, key: kv.count(key),
+        lambda kv, key: kv.space(key),
+        lambda kv, key: kv.copy(key, "copy"),
+        lambda kv, key: kv.update(key, lambda _value: None),
+        lambda kv, key: kv.txn([If.exists(key)]),
+        lambda kv, key: kv.txn(then=[Do.delete(key)]).results[0],
+        lambda kv, key: kv.txn(then=[Do.list(key)]).results[0],
+    ],
+)
+def test_result_is_false_if_the_call_found_or_did_nothing(
+    dkv_client: Client, call: Callable[[Client, str], object]
+) -> None:
+    assert dkv_client.put("present", "")
+    assert not call(dkv_client, "missing")
+    assert call(dkv_client, "present")
+
+
+@pytest.mark.parametrize("name", ["list", "history", "diff", "leases"])
+def test_iterators_have_no_truth_value(dkv_cluster: MemoryCluster, name: str) -> None:
+    arguments = {"diff": ("k", 1), "leases": ()}.get(name, ("k",))
+    for kv, advice in ((dkv_cluster.client(), "list"), (dkv_cluster.async_client(), "async for")):
+        with pytest.raises(TypeError, match=advice):
+            bool(getattr(kv, name)(*arguments))
+
+
+def test_pending_result_has_no_truth_value(dkv_client: Client) -> None:
+    with dkv_client.pipeline() as pipeline, pytest.raises(TypeError, match=r"result\(\)"):
+        bool(pipeline.delete("missing"))
+
+
+@pytest.mark.parametrize(
+    ("guess", "advice"),
+    [
+        (lambda kv: kv.put("k", "v").revision, "mod_revision"),
+        (lambda kv: kv.get("k").revision, "mod_revision"),
+        (lambda kv: kv.delete("k").revision, "expected=0"),
+        (lambda kv: kv.page("k").revision, "store_revision"),
+        (lambda kv: kv.txn().revision, "store_revision"),
+        (lambda kv: kv.txn().mod_revision, r"results\[0\]"),
+        (lambda kv: next(kv.history("k")).revision, "watch.cursor"),
+        (lambda kv: next(kv.history("k")).cursor, "watch.cursor"),
+    ],
+)
+def test_guessed_attribute_says_what_to_use(
+    dkv_client: Client, guess: Callable[[Client], Any], advice: str
+) -> None:
+    dkv_client.put("k", "v")
+    with pytest.raises(AttributeError, match=advice):
+        guess(dkv_client)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda kv, result: kv.put("k", "v", expected=result),
+        lambda kv, result: kv.put("k", "v", expected=result, ttl=60),
+        lambda kv, result: kv.put("k", "v", expected=result, ignore_lease=True),
+        lambda kv, result: kv.delete("k", expected=result),
+    ],
+)
+def test_result_instead_of_its_revision_says_what_to_pass(
+    dkv_client: Client, call: Callable[[Client, object], object]
+) -> None:
+    with pytest.raises(TypeError, match="mod_revision") as error:
+        call(dkv_client, dkv_client.put("k", "secret") and dkv_client.get("k"))
+    assert "secret" not in str(error.value)
+
+
+def test_access_list_ignores_what_a_newer_node_adds(dkv_client: Client) -> None:
+    dkv_client.access.grant("web", write="web/")
+    dkv_client.access.revoke("old", serial=1, until=2**40, public_key=b"k" * 32)
+    rules = dkv_client.access.rules()
+    wire = rules.to_wire()
+    newer = wire | {
+        "users": [[*row, "new"] for row in wire["users"]],
+        "revoked": [[*row, "new"] for row in wire["revoked"]],
+        "roles": [[name, [[*row, "new"] for row in rows], "new"] for name, rows in wire["roles"]],
+        "new": 1,
+    }
+    assert AccessList.from_wire(newer) == rules
+    assert rules.roles["@web"][0].start == b"web/"
