@@ -19,8 +19,8 @@ from dkv.etcd.certificates import monitor_certificates
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.health import send_heartbeats
 from dkv.etcd.logging_config import configure_logging, throttled_logger
-from dkv.etcd.node_client import NodeClient
 from dkv.etcd.node_view import NodeView
+from dkv.etcd.port_client import PortClient
 from dkv.etcd.scheduler import FairLoop
 from dkv.etcd.settings import PortSettings
 from dkv.etcd.transport.port import Port
@@ -66,9 +66,9 @@ async def _serve(settings: PortSettings) -> int:
         return 1
     if settings.keys is None:
         # The node runs without CurveZMQ keys. `pin` keeps the client from using other members.
-        kv = NodeClient(settings.endpoint, insecure=True, pin=True)
+        kv = PortClient(settings.endpoint, insecure=True, pin=True)
     else:
-        kv = NodeClient.with_keys(settings.endpoint, *(key.encode() for key in settings.keys))
+        kv = PortClient.with_keys(settings.endpoint, *(key.encode() for key in settings.keys))
     # The view caches what polling learns about the node, and holds process-wide singletons.
     node = NodeView(kv, settings)
     dispatcher = Dispatcher(node)

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from hashlib import blake2b
 from typing import TypeVar, cast
 
-from dkv.client import AsyncClient, ClusterInfo, RequestError
+from dkv.client import ClusterInfo, RequestError
 from dkv.etcd.call_stats import CallStats, MethodStats
+from dkv.etcd.port_client import PortClient
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.settings import PortSettings
@@ -39,7 +40,7 @@ class NodeView:
         awaits_first_leader: Whether polling has not yet seen any leader.
     """
 
-    def __init__(self, kv: AsyncClient, settings: PortSettings) -> None:
+    def __init__(self, kv: PortClient, settings: PortSettings) -> None:
         self.kv = kv
         self.settings = settings
         self.call_stats = CallStats(

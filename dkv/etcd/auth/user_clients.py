@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from dkv.client import AsyncClient
 from dkv.etcd.auth.caller import Identity
 from dkv.etcd.errors import too_many_requests
+from dkv.etcd.port_client import PortClient
 from dkv.limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
 
 
@@ -38,7 +39,7 @@ class UserClients:
         kv: This process's own admin client, from which the per-user clients are derived.
     """
 
-    def __init__(self, kv: AsyncClient) -> None:
+    def __init__(self, kv: PortClient) -> None:
         self._kv = kv
         self._entries: OrderedDict[Identity, PoolEntry] = OrderedDict()  # In LRU order.
         self._close_tasks: set[asyncio.Task[None]] = set()

@@ -6,7 +6,7 @@ calls share.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import pytest
 from google.protobuf.message import Message
@@ -16,6 +16,7 @@ from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.call import Call
 from dkv.etcd.errors import NOT_FOUND, PERMISSION_DENIED, EtcdError, to_etcd_error
 from dkv.etcd.node_view import NodeView
+from dkv.etcd.port_client import PortClient
 from dkv.etcd.scheduler import FairLoop
 from dkv.etcd.settings import PortSettings
 from dkv.etcd.transport.connection import Connections
@@ -47,13 +48,18 @@ class PortFixture:
     def __init__(self, cluster: MemoryCluster) -> None:
         self.cluster = cluster
         self.clients = list[AsyncClient]()
-        self.node = NodeView(self.client(), PortSettings("memory", "", Address("", 2379)))
+        self.node = NodeView(self.port_client(), PortSettings("memory", "", Address("", 2379)))
         self.call = Call(self.node, self.node.kv, timeout=_TIMEOUT_S)
         self.kv = self.client()
 
     def client(self, **options: Any) -> AsyncClient:
         self.clients.append(self.cluster.async_client(**{"timeout": _TIMEOUT_S, **options}))
         return self.clients[-1]
+
+    def port_client(self) -> PortClient:
+        client = self.client()
+        client.__class__ = PortClient  # `MemoryCluster` creates only the public classes.
+        return cast(PortClient, client)
 
     def new_call(self, **options: Any) -> Call:
         """Return a call with its own client. `options` go to `MemoryCluster.async_client`."""

@@ -12,6 +12,7 @@ from dkv.client import AsyncClient
 from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.dispatcher import CallMetadata, Dispatcher
 from dkv.etcd.node_view import NodeView
+from dkv.etcd.port_client import PortClient
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.settings import CurveKeys
 from dkv.etcd.transport.connection import Connection
@@ -109,12 +110,12 @@ async def secured_port(port: PortFixture, **settings: Any) -> AsyncIterator[Secu
     certificates = port.cluster._node.certificates
     certificates.owners["port"] = ETCD_PORT_PRINCIPAL
     with patch.object(certificates, "issue", return_value="port"):
-        kv = port.client()
+        kv = port.port_client()
     node = NodeView(kv, port.node.settings._replace(keys=CurveKeys("", "", ""), **settings))
     await node.initialize()
 
     def act_for(*credential: Any) -> AsyncClient:
-        port.clients.append(AsyncClient.acting_for(kv, *credential))  # The fixture closes them.
+        port.clients.append(PortClient.acting_for(kv, *credential))  # The fixture closes them.
         return port.clients[-1]
 
     with (

@@ -23,6 +23,7 @@ from dkv.etcd.auth.passwords import _THREADS, Login, PasswordChecker, hash_passw
 from dkv.etcd.auth.tokens import Tokens
 from dkv.etcd.auth.user_clients import UserClients
 from dkv.etcd.errors import UNAUTHENTICATED, EtcdError
+from dkv.etcd.port_client import PortClient
 from dkv.kv.access import Access, apply_change
 from dkv.limits import (
     ETCD_MAX_LOGINS,
@@ -158,7 +159,7 @@ def test_signing_key_requires_correct_password() -> None:
 
 def test_clients_are_shared_limited_and_closed_when_idle() -> None:
     async def use_clients() -> None:
-        clients = UserClients(AsyncClient("127.0.0.1:1", insecure=True))
+        clients = UserClients(PortClient("127.0.0.1:1", insecure=True))
         with ExitStack() as calls:
             serials = range(ETCD_MAX_USER_CLIENTS - 1)
             busy = [
@@ -208,7 +209,7 @@ def test_other_hosts_names_and_connections_overtake_a_flood_of_logins() -> None:
 
 
 def test_a_user_with_many_certificates_leaves_clients_for_others_and_admins() -> None:
-    clients = UserClients(AsyncClient("127.0.0.1:1", insecure=True))
+    clients = UserClients(PortClient("127.0.0.1:1", insecure=True))
     with ExitStack() as calls:
         for serial in range(ETCD_MAX_USER_CLIENTS):
             calls.enter_context(clients.acquire(Identity("web", serial)))

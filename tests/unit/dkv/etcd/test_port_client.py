@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from dkv.client.engine.calls import CallSpec
-from dkv.etcd.node_client import MAX_BATCH_DELAY_S, NodeClient
+from dkv.etcd.port_client import MAX_BATCH_DELAY_S, PortClient
 from dkv.protocol import ops
 from dkv.testing import MemoryCluster
 
@@ -16,7 +16,7 @@ async def first_batch_size(cluster: MemoryCluster, arrivals: list[int], iteratio
     loop = asyncio.get_running_loop()
     request = CallSpec(ops.Get(key=b"k").to_wire(), lambda result: result)
     started = []
-    async with NodeClient._from_engine(cluster.async_client()._engine) as kv:
+    async with PortClient._from_engine(cluster.async_client()._engine) as kv:
         kv.timeout = 60
         with patch.object(loop, "time", return_value=loop.time()) as clock:
             for count in arrivals:

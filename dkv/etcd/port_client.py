@@ -1,0 +1,71 @@
+"""The client through which the etcd port sends requests to its node."""
+
+import asyncio
+import copy
+from typing import Self
+
+from dkv.client import AsyncClient
+from dkv.client.config.credentials import CurveKeys
+
+MAX_BATCH_DELAY_S = 0.015
+
+
+class PortClient(AsyncClient):
+    """The port's client, which can act for users, and makes larger batches than `AsyncClient`.
+
+    It keeps a batch open for as long as each loop iteration adds to it. Every batch costs the
+    cluster a round of messages and disk writes. While the port translates some calls, more arrive
+    on its sockets, and these can share that round. A single call is sent at once, and an idle loop
+    never waits.
+    """
+
+    @classmethod
+    def with_keys(cls, endpoint: str, public: bytes, secret: bytes, server: bytes) -> Self:
+        """Create a client with the keys that the node gives to its port, instead of a certificate.
+
+        Args:
+            endpoint: The node's client address.
+            public: The client's public CurveZMQ key, encoded as Z85.
+            secret: The client's secret key, encoded as Z85.
+            server: The node's public key, encoded as Z85.
+
+        Returns:
+            A client that connects only to this node.
+        """
+        client = cls(endpoint, insecure=True, pin=True)
+        client._engine.use_keys(CurveKeys(public, secret, (server,)))
+        return client
+
+    def acting_for(self, name: str, serial: int, password_id: bytes = b"") -> Self:
+        """Create a client that acts on behalf of one of the cluster's users.
+
+        Nodes allow this only for clients from `with_keys`. Otherwise every call raises `Denied`.
+
+        Args:
+            name: The user name.
+            serial: When the user's password or certificate was created, in Unix milliseconds.
+            password_id: Identifies the password that the user logged in with. If set, the node
+                rejects calls once the password has changed.
+
+        Returns:
+            A new client that has the user's roles, and writes under the user's name.
+        """
+        engine = copy.copy(self._engine)
+        engine.act_for(name, serial, password_id)
+        client = self._from_engine(engine)
+        client.timeout = self.timeout
+        client.consistency = self.consistency
+        return client
+
+    def _flush(self) -> None:
+        deadline_s = asyncio.get_running_loop().time() + MAX_BATCH_DELAY_S
+        self._flush_unless_growing(1, deadline_s)
+
+    def _flush_unless_growing(self, previous_count: int, deadline_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        count = sum(group.pending_count for group in self._engine.retries.ready)
+        if count > previous_count and loop.time() < deadline_s:
+            # Unlike `call_soon`, a timer runs after the work that this iteration's input schedules.
+            loop.call_later(0, self._flush_unless_growing, count, deadline_s)
+        else:
+            super()._flush()
