@@ -393,7 +393,8 @@ class Compacted(Rejected):
     """The requested revision has been compacted.
 
     Attributes:
-        oldest_revision: For a watch, the oldest revision that can still be watched.
+        oldest_revision: For a watch, the oldest revision that can still be watched. It is 0 if the
+            cluster's data was rolled back.
     """
 
     oldest_revision = 0

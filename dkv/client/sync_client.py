@@ -158,7 +158,8 @@ class Client(SyncMethods):
             An iterator of events. Close it, or use it in a `with` block.
 
         Raises:
-            Compacted: `revision` or `cursor` is too old, and `initial` is not set.
+            Compacted: `revision` or `cursor` is too old, or the cursor is from before a restore or
+                a rollback, and `initial` is not set.
             Invalid: The arguments contradict each other.
             Unavailable: No node responded. Once started, a watch waits through outages.
         """

@@ -6,7 +6,8 @@ changes. The node may push a limited amount of further events in response to the
 consumer causes no unbounded buffering.
 
 A cursor holds the cluster id and a version id. A version id identifies one change: it is the
-revision times MAX_SUB_REVISIONS, plus the index of the change within that revision.
+revision times MAX_SUB_REVISIONS, plus the index of the change within that revision. It also names a
+term and a log index, by which a node detects that the cluster's data was rolled back.
 
 With the option `initial`, a watch first delivers the existing keys, called the initial keys. If it
 then misses changes because of a compaction, it delivers a "reset" event and all keys again. The
@@ -178,10 +179,22 @@ class _SharedPoll(_Fetch):
 
     def _deliver(self, response: CallResult) -> None:
         result = _parse_poll(response.result)
+        if result.cursor.term_id != self.cursor.term_id:
+            self._detach_watches_ahead()
         self.cursor = result.cursor
         for watch in self.watches:
             watch._receive(result)
         self._wake_waiters()
+
+    def _detach_watches_ahead(self) -> None:
+        """Make the watches that are ahead of this poll present their own cursors to a node.
+
+        The new term may follow a rollback that has spared this poll's position, but not theirs.
+        """
+        for watch in [*self.watches]:
+            assert watch._position is not None
+            if watch._position.version_id > self.cursor.version_id:
+                watch._detach(self)
 
     def _finish(self, error: BaseException | None) -> None:
         # The stream refers back to this poll, and that cycle would delay freeing the client.
@@ -200,9 +213,14 @@ class SharedPolls:
 
     def find(self, spec: WatchSpec, position: Cursor) -> _SharedPoll | None:
         """Return a running poll that continues at this position or shortly before it."""
-        oldest_start = Cursor(position.cluster, position.version_id - _MAX_SHARED_POLL_LAG)
         for poll in self._polls.get(spec, ()):
-            if oldest_start <= poll.cursor <= position and poll.loop is asyncio.get_running_loop():
+            start = poll.cursor
+            if (
+                # Only within one term do version ids certainly refer to the same history.
+                (start.cluster, start.term_id) == (position.cluster, position.term_id)
+                and 0 <= position.version_id - start.version_id <= _MAX_SHARED_POLL_LAG
+                and poll.loop is asyncio.get_running_loop()
+            ):
                 return poll
         return None
 
@@ -297,7 +315,7 @@ class AsyncWatch:
             resume_id = self._events[0].resume_id
         if not resume_id:
             return RESET_CURSOR if self._has_delivered else b""
-        return Cursor(position.cluster, resume_id).pack()
+        return position._replace(version_id=resume_id).pack()
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
@@ -423,10 +441,13 @@ class AsyncWatch:
         fetch.watches[self] = None
         return fetch
 
-    def _leave(self, fetch: _Fetch) -> None:
-        """Detach from a fetch, and cancel it if no other watch needs it."""
+    def _detach(self, fetch: _Fetch) -> None:
         self._fetch = None
         fetch.watches.pop(self, None)
+
+    def _leave(self, fetch: _Fetch) -> None:
+        """Detach from a fetch, and cancel it if no other watch needs it."""
+        self._detach(fetch)
         if not fetch.watches and not fetch.is_done:
             fetch.cancel()
 

@@ -74,7 +74,9 @@ class Records:
 
     def get(self, record_id: RecordId) -> bytes:
         """Return a serialized record, or empty bytes if it does not exist."""
-        self._pack_dirty()
+        # Watches read a record for each response, which must not serialize every active session.
+        if record_id in self._dirty:
+            self._pack_dirty()
         return self._packed_by_kind[record_id.kind].get(record_id.number, b"")
 
     def checksum(self) -> int:

@@ -2,7 +2,8 @@
 
 A copy of the data directories has the original's cluster id, and reuses its revisions, log indexes
 and term numbers. But it has to elect a leader before it can do anything, and the checksum of that
-leader's first entry is unique. Continuous backup relies on this (`dkv.backup.lineage`).
+leader's first entry is unique. Continuous backup relies on this (`dkv.backup.lineage`), and so do
+watch cursors (`dkv.kv.reads.watch_poll`).
 """
 
 from struct import Struct
@@ -22,7 +23,7 @@ class Term(NamedTuple):
 
 
 class RecentTerms(NamedTuple):
-    """The last `MAX_TERMS` terms. They stay serialized, because a node only appends to them."""
+    """The last `MAX_TERMS` terms. They stay serialized, because a node rarely reads many."""
 
     packed: bytes
 
@@ -30,6 +31,14 @@ class RecentTerms(NamedTuple):
         """Return these terms and the one that starts with `entry`."""
         packed = self.packed + _TERM.pack(entry.index, entry.checksum)
         return RecentTerms(packed[-MAX_TERMS * _TERM.size :])
+
+    def id_at(self, index: int) -> bytes:
+        """Return the binary id of an applied entry's term, or b"" if it precedes these terms."""
+        for offset in range(len(self.packed) - _TERM.size, -1, -_TERM.size):
+            first_index, term_id = _TERM.unpack_from(self.packed, offset)
+            if first_index <= index:
+                return bytes(term_id)
+        return b""
 
     def pack(self) -> bytes:
         """Return the serialized terms."""

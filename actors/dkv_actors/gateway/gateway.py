@@ -550,7 +550,7 @@ def _needs_local_permissions(request: PendingRequest) -> bool:
 
 
 def _needs_barrier(request: PendingRequest, has_leader: bool) -> bool:
-    """Return whether the access rules must be brought up to date before a request is authorized."""
+    """Return whether this node must catch up with the leader before it judges a request."""
     if request.has_passed_barrier:
         return False
     # A barrier needs a leader. Without one, `tail` is judged like a serializable read, because
@@ -558,7 +558,8 @@ def _needs_barrier(request: PendingRequest, has_leader: bool) -> bool:
     if not has_leader and (request.kind.route == "local" or request.is_serializable):
         return False
     # The request may have been denied only because this node had not yet applied a new permission.
-    if request.was_denied:
+    # Likewise, a watch's cursor may be ahead only because this node lags.
+    if request.was_denied or request.was_ahead:
         return True
     # Without security, every client is ANONYMOUS_ADMIN, whose access cannot be taken away.
     is_sensitive = request.kind.is_mutation or request.kind.name == "tail"

@@ -54,7 +54,7 @@ class Rejection(NamedTuple):
 
 _NO_LEADER = Rejection(Code.NO_LEADER)
 _BARRIER_TIMED_OUT = Rejection(
-    Code.NOT_READY, "this node timed out while fetching the current permissions from the leader"
+    Code.NOT_READY, "this node timed out while catching up with the leader"
 )
 
 
@@ -133,6 +133,7 @@ class PendingRequest:
         is_deferred: Whether some of its writes did not fit into an earlier log entry.
         was_denied: Whether it has been denied once already, based on this node's copy of the
             permissions, which may have been stale.
+        was_ahead: Whether this is a watch whose cursor this node had not reached.
         has_pushed: Whether this is a watch that has been sent events and is still pending.
     """
 
@@ -207,6 +208,7 @@ class PendingRequest:
         self.blocked_request: PendingRequest | None = None
         self.has_passed_barrier = False
         self.was_denied = False
+        self.was_ahead = False
         self.is_deferred = False
         self.has_pushed = False
 
@@ -243,8 +245,8 @@ class PendingRequest:
         """Create a linearizable read that must complete before this request is executed.
 
         The result of the read is irrelevant. Once it arrives, this node has applied all earlier
-        permission changes. If the read fails or takes longer than `timeout_us`, its error becomes
-        the reply to this request, and the client tries another node.
+        entries, such as permission changes. If the read fails or takes longer than `timeout_us`,
+        its error becomes the reply to this request, and the client tries another node.
         """
         op = ops.Hash()  # A cheap read that involves no key.
         message = RequestMessage(

@@ -70,7 +70,7 @@ class ClientReads:
     """Batches reads, obtains their read index, and has the state machine execute them.
 
     The callback `dispatch` resumes a request whose read barrier has completed. A barrier is a
-    linearizable read that only serves to bring this node's access rules up to date.
+    linearizable read that only serves to bring this node's state up to date.
 
     `watches` and `probe` (the check behind /readyz) send reads of their own, so responses to
     unknown batches are passed on to them. `tracker` holds the open (unanswered) requests.

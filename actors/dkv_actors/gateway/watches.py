@@ -9,11 +9,16 @@ A poll is not linearizable, so this node may not yet know a permission that the 
 granted. A denied poll is therefore retried once, after a read barrier: a linearizable read that
 brings this node's permissions up to date. After a push, a retry would repeat events, so it is left
 to the client, which has the current cursor.
+
+A poll whose cursor is ahead of this node is also retried after a barrier. Usually the node merely
+lags. But the barrier began after the cursor was issued, so if the cursor is still ahead afterwards,
+the cluster has lost committed entries: its data was rolled back.
 """
 
 from collections.abc import Callable
 
 from dkv.errors import Code
+from dkv.kv.reads.watch_poll import ROLLED_BACK_MESSAGE
 from dkv.kv.response import has_errors, pack_response, unpack_response
 from dkv.limits import (
     KIB,
@@ -57,8 +62,8 @@ def is_watch_poll(request: PendingRequest) -> bool:
 class ClientWatches:
     """The watch polls that wait at this node.
 
-    The callback `dispatch` runs a read barrier for a denied poll, and then rejects the poll or
-    passes it to `add` again.
+    The callback `dispatch` runs a read barrier for a poll that was denied or is ahead of this node,
+    and then rejects the poll or passes it to `add` again.
 
     Attributes:
         polls: The waiting polls, by batch number: the id under which the state machine receives
@@ -159,13 +164,18 @@ class ClientWatches:
             return
         request = self._remove(msg.batch)
         response = msg.responses[0]
-        is_denied = has_errors(response) and unpack_response(response).errors[0].code == Code.DENIED
+        code = unpack_response(response).errors[0].code if has_errors(response) else Code.OK
         if self._unsent.is_full(request.client):
             # A slow client loses no events, because it can poll again with the same cursor.
             self._replies.reject(request, Code.BUSY, SLOW_CLIENT_MESSAGE)
-        elif is_denied and not request.was_denied and not request.has_pushed:
+        elif code == Code.DENIED and not request.was_denied and not request.has_pushed:
             request.was_denied = True
             self._dispatch(request)
+        elif code == Code.FUTURE_REVISION and not request.has_passed_barrier:
+            request.was_ahead = True
+            self._dispatch(request)
+        elif code == Code.FUTURE_REVISION:
+            self._replies.reject(request, Code.COMPACTED, ROLLED_BACK_MESSAGE)
         else:
             self._replies.reply(request, response)
 

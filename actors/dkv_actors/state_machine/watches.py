@@ -376,17 +376,19 @@ class Watches:
         """Push events to a poll, and to as many of the equal polls behind it as fit into a step."""
         self._mark_synced(poll, group)
         state.budget.charge(_RESPONSE_US)
-        batches = [poll.batch]
+        others: list[_Poll] = []
         cost_us = _SHARED_PUSH_US + sum(map(len, events)) // _BYTES_PER_US
-        while group.unsynced and len(batches) * cost_us < STEP_US:
+        while group.unsynced and (1 + len(others)) * cost_us < STEP_US:
             other = next(iter(group.unsynced.values()))
             if not (other.can_share_push(poll, self._runner.now_us) and other.spend_credit(events)):
                 break
-            other.mark_reported(poll.position)
             self._mark_synced(other, group)
             state.budget.charge(cost_us)
-            batches.append(other.batch)
-        push = WatchPush(tuple(batches), poll.pack_response(state, events, has_more=True))
+            others.append(other)
+        response = poll.pack_response(state, events, has_more=True)
+        for other in others:
+            other.mark_reported(poll)
+        push = WatchPush((poll.batch, *[other.batch for other in others]), response)
         self._runner.outbox.append((Local.GATEWAY, push))
 
     def _find_changes(self, state: State, poll: _Poll) -> tuple[list[int], int]:

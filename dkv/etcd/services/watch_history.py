@@ -115,7 +115,7 @@ class PushedPolls:
         Raises:
             RequestError: The request failed.
         """
-        if op != self._expected:
+        if _without_term(op) != self._expected:
             self.close()
         if not op.cursor:
             return await self._node.kv.execute(op)
@@ -132,7 +132,7 @@ class PushedPolls:
             outcome = await self._outcomes.get()
             if isinstance(outcome, CallResult):
                 cursor = WatchResult.from_wire(outcome.result).cursor
-                self._expected = replace(op, cursor=cursor)
+                self._expected = _without_term(replace(op, cursor=cursor))
                 return Response(outcome.result, outcome.revision)
             self._stream = None
             if outcome is not None:
@@ -143,6 +143,17 @@ class PushedPolls:
         if self._stream is not None:
             self._stream.cancel()
             self._stream = None
+
+
+def _without_term(op: ops.Watch) -> ops.Watch:
+    """Reduce a poll's cursor to what a `WatchPosition` keeps of it.
+
+    The rest serves to detect a rollback of the node's data, which this process does not outlive.
+    """
+    if not op.cursor:
+        return op
+    cursor = read_cursor(op.cursor)
+    return replace(op, cursor=Cursor(cursor.cluster, cursor.version_id).pack())
 
 
 async def read_current_position(send: SendRequest, keys: KeyRange = _ALL_KEYS) -> WatchPosition:

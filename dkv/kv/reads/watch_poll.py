@@ -9,6 +9,10 @@ up some of the credit, so a client that stops reading is sent only a bounded amo
 
 A cursor holds the cluster id and a position in the history. Every change to a key is stored as a
 version, whose id combines its revision and sub-revision. The position is such a version id.
+
+A cluster whose data directories were all replaced by older copies keeps its id, and issues the same
+version ids for other changes. A cursor therefore also names the log entry at which it was issued. A
+node serves it only if it has applied that entry, as in Raft's consistency check (thesis, §3.5).
 """
 
 from itertools import islice
@@ -37,6 +41,10 @@ _EVENT_US = 1
 _EVENT_FILTERS = ("", "puts", "deletes")
 # What a push costs in addition to its events. This covers its cursors and other fields.
 _PUSH_OVERHEAD_BYTES = 128
+ROLLED_BACK_MESSAGE = (
+    "the cluster's data was rolled back to an older copy, so changes that this watch has covered "
+    "may be gone; read the keys again, and start a new watch"
+)
 
 
 class WatchPoll:
@@ -52,7 +60,8 @@ class WatchPoll:
         """Validate a request and determine its start position.
 
         Raises:
-            InvalidRequestError: The request's arguments are invalid.
+            InvalidRequestError: The request's arguments are invalid, or this node has not applied
+                the log entry that the cursor names.
             OperationRejectedError: The start position is compacted or belongs to another cluster.
         """
         check_range(op.start, op.end)
@@ -70,17 +79,25 @@ class WatchPoll:
                     Code.BAD_REQUEST,
                     "the watch argument `cursor` cannot be combined with `revision`",
                 )
-            cluster, self.position = read_cursor(op.cursor)
+            cursor = read_cursor(op.cursor)
+            self.position = cursor.version_id
             # A cluster that is restored or recreated is a new incarnation, with a new cluster id.
-            if cluster != state.incarnation.cluster_id:
+            if cursor.cluster != state.incarnation.cluster_id:
                 raise self.compacted_error(state)
+            _check_not_rolled_back(state, cursor)
         elif op.revision:
             self.position = min(last_id_in(op.revision - 1), INT_MAX)
             if self.is_compacted(state, self.position + 1):
                 raise self.compacted_error(state)
             self._check_not_lost(state, op.revision)
         self._credit = op.credit
-        self._reported_position = self.position  # Where the next response begins.
+        # Where the next response begins.
+        self._reported_cursor = op.cursor or self._cursor(state).pack()
+
+    def _cursor(self, state: State) -> Cursor:
+        index = state.applied_index
+        term_id = state.recent_terms.id_at(index)
+        return Cursor(state.incarnation.cluster_id, self.position, term_id, index)
 
     def _check_not_lost(self, state: State, start: int) -> None:
         """Reject a client that has seen writes which were lost in a restore.
@@ -193,13 +210,13 @@ class WatchPoll:
 
     def expects_same_response(self, other: "WatchPoll") -> bool:
         """Return whether the next response of another poll is also valid for this one."""
-        has_same_start = self._reported_position == other._reported_position
+        has_same_start = self._reported_cursor == other._reported_cursor
         return has_same_start and _query(self.op) == _query(other.op)
 
-    def mark_reported(self, position: int) -> None:
-        """Record that the client gets another poll's response, which ends at this version id."""
-        self.position = position
-        self._reported_position = position
+    def mark_reported(self, other: "WatchPoll") -> None:
+        """Record that the client gets the response that another poll has just packed."""
+        self.position = other.position
+        self._reported_cursor = other._reported_cursor
 
     def spend_credit(self, events: list[Raw]) -> bool:
         """Charge a push of these events to the credit, and return whether it was sufficient."""
@@ -208,20 +225,29 @@ class WatchPoll:
 
     def pack_response(self, state: State, events: list[Raw], has_more: bool = False) -> bytes:
         """Serialize the next response, with a cursor at `position`. `has_more` marks a push."""
-        cluster_id = state.incarnation.cluster_id
-        cursor = Cursor(cluster_id, self.position)
+        cursor = self._cursor(state)
         result = WatchResult(
             events=events,
             cursor=cursor.pack(),
             complete_revision=cursor.complete_revision,
             is_at_revision_end=cursor.is_at_revision_end,
             access_version=state.access.version if self.op.access else 0,
-            start_cursor=Cursor(cluster_id, self._reported_position).pack(),
+            start_cursor=self._reported_cursor,
             more=has_more,
             lock_holder=_find_lock_holder(state, self.op.lock),
         )
-        self._reported_position = self.position
+        self._reported_cursor = result.cursor
         return pack_response(state.revision, [result])
+
+
+def _check_not_rolled_back(state: State, cursor: Cursor) -> None:
+    """Raise `InvalidRequestError` unless the state includes the entry that a cursor names."""
+    if cursor.log_index > state.applied_index:
+        # This node may merely lag. The gateway finds out, and clients never see this code.
+        raise InvalidRequestError(Code.FUTURE_REVISION, "this node has not reached the cursor")
+    term_id = state.recent_terms.id_at(cursor.log_index)
+    if term_id and term_id != cursor.term_id:
+        raise InvalidRequestError(Code.COMPACTED, ROLLED_BACK_MESSAGE)
 
 
 def _find_lock_holder(state: State, name: bytes) -> LockHolder:

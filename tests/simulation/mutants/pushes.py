@@ -46,7 +46,7 @@ PUSHES = (
             Edit(
                 WatchPoll,
                 "expects_same_response",
-                "self._reported_position == other._reported_position",
+                "self._reported_cursor == other._reported_cursor",
                 "True",
             ),
         ),

@@ -25,7 +25,7 @@ from tests.support.model.interpreter import Item
 from tests.support.pipes import Pipe
 from tests.support.replica import create_bootstrapped_replica
 from tests.support.requests import event_keys, execute_writes, pick_follower, poll, txn
-from tests.support.results import WatchPage, parse_watch
+from tests.support.results import parse_watch
 from tests.support.simulator.backups import restore_node, take_backup
 from tests.support.simulator.world import World
 
@@ -132,8 +132,7 @@ def test_lagging_node_does_not_repeat_events() -> None:
     world.partition(lagging)
     world.put(leader, b"seen", b"")
     cursor = parse_watch(world.call(leader, "watch")).cursor
-    page = parse_watch(world.call(lagging, "watch", cursor=cursor))
-    assert page == WatchPage(events=[], cursor=cursor, complete_revision=2, is_at_revision_end=True)
+    assert world.call(lagging, "watch", cursor=cursor).error["retry"] == "other"
     request_id = poll(world, lagging, cursor=cursor)
     world.put(leader, b"new", b"")
     world.heal()

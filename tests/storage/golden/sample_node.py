@@ -15,7 +15,9 @@ from msgspec.structs import asdict
 
 from dkv.client import Client
 from dkv.protocol import ops
+from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.ops import operation
+from dkv.protocol.results import WatchResult
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from tests.storage.golden.peer_messages import from_json, to_json
@@ -144,6 +146,13 @@ def read_access(cluster: Cluster) -> dict[str, Any]:
 def exchange(connection: RawConnection, op: Any, session: int) -> dict[str, Any]:
     """Send an operation and return it together with its result as JSON."""
     result = expect_ok(connection.send(op, session=session, first_sequence=min(session, 1)))
+    if op[0] == "watch":
+        result = [*result]
+        for field in ("cursor", "start_cursor"):
+            # The rest of a cursor names the node's term, which is new after every start.
+            index = WatchResult.__struct_fields__.index(field)
+            cursor = read_cursor(result[index])
+            result[index] = Cursor(cursor.cluster, cursor.version_id).pack()
     return {"op": to_json(op), "session": session, "result": to_json(result)}
 
 

@@ -16,7 +16,7 @@ from itertools import islice
 import pytest
 
 from dkv.client import Client, Compacted, Do, Rejected
-from dkv.protocol.cursor import Cursor, read_cursor
+from dkv.protocol.cursor import read_cursor
 from dkv.testing import MemoryCluster
 from tests.support.waiting import WAIT_TIMEOUT_S
 
@@ -38,10 +38,9 @@ def test_another_client_resumes_from_a_cursor_within_a_revision(
 def test_progress_is_never_behind_a_delivered_event(kv: Client) -> None:
     """The watch resumes in the middle of a revision that the node has not applied yet."""
     kv.put("a", "")
-    cluster_id, position = read_cursor(kv.watch(prefix="").cursor)
-    with kv.watch(
-        prefix="", cursor=Cursor(cluster_id, position + 1).pack(), progress=True
-    ) as watch:
+    position = read_cursor(kv.watch(prefix="").cursor)
+    cursor = position._replace(version_id=position.version_id + 1)
+    with kv.watch(prefix="", cursor=cursor.pack(), progress=True) as watch:
         kv.txn(then=[Do.put("delivered", ""), Do.put("next", "")])
         event = next(watch)
         assert (event.kind, event.key) == ("put", b"next")

@@ -103,12 +103,15 @@ def watch(
                 _print_events(global_options.output_format, events, watch_options["prev_kv"])
             )
     except Compacted as error:
-        hint = (
-            "use --initial to start from the current keys, or --revision "
-            f"{error.oldest_revision} to start "
-            "from the oldest available revision"
-        )
-        message = "the watched revision was compacted, or the cluster was restored or recreated"
+        hint = "use --initial to start from the current keys"
+        if error.oldest_revision:
+            message = "the watched revision was compacted, or the cluster was restored or recreated"
+            hint += (
+                f", or --revision {error.oldest_revision} to start from the oldest available "
+                "revision"
+            )
+        else:
+            message = "the cluster's data was rolled back, so earlier events may have been undone"
         raise CommandError(f"{message}; {hint}", Exit.FAILED) from None
 
 
