@@ -6,6 +6,10 @@ therefore works in rounds. Each round notes the time, and asks for the store's r
 linearizable read. Once the cache has reached that revision, it contains every write that was
 acknowledged before that time. This is the idea of ReadIndex (Raft thesis, section 6.4).
 
+The cluster may also lose writes that the cache has applied, in a restore or a rollback of its data.
+The evidence is that a node rejects the cache's cursor, or that a round's revision is below the one
+that the cache had before the round. The cache is then stale until it has loaded all keys again.
+
 A forked child inherits the contents and the cursor, but not the task. Its first use of the cache
 starts a new task, which resumes from that cursor.
 """
@@ -30,7 +34,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Self
 
-from dkv.client import AsyncClient, AsyncWatch, Client, Code, Event, Invalid, Rejected
+from dkv.client import AsyncClient, AsyncWatch, Client, Code, Compacted, Event, Invalid, Rejected
 from dkv.host.process_identity import ProcessIdentity, current_process
 from dkv.recipes.base import (
     CURABLE_ERRORS,
@@ -193,7 +197,9 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         self._state: State[T] | None = None
         self._change_count = 0
         self._watch: AsyncWatch | None = None
-        self._cursor = b""
+        self._cursor = b""  # Empty if the keys must be loaded.
+        # Whether the contents may include writes that the cluster has lost.
+        self._has_lost_writes = False
         self._round_count = 0
         # The last round whose revision the cache has reached.
         self._confirmed = _Round(number=0, started_at=-math.inf, revision=0)
@@ -214,7 +220,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
 
     @property
     def stale(self) -> bool:
-        """Whether the cache has stopped, or may lack a write that is older than `stale_after`."""
+        """Whether the cache has stopped, must reload, or may lag by more than `stale_after`."""
         return not self.running or self._age(self._confirmed) >= self._stale_after
 
     @property
@@ -285,7 +291,9 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         Raises:
             Rejected: The cache has stopped.
         """
-        return await self._wait_until(lambda: self._loaded_state().revision >= revision, timeout)
+        return await self._wait_until(
+            lambda: self._loaded_state().revision >= revision and not self._has_lost_writes, timeout
+        )
 
     async def snapshots(self) -> AsyncIterator[CacheSnapshot[T]]:
         """Follow the contents until the cache is closed.
@@ -358,7 +366,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
                     await self._run_round()
         except Exception:
             if self._is_ready:
-                self._confirmed = replace(self._confirmed, started_at=-math.inf)
+                self._withdraw_confirmation()
                 await self._report_staleness()
             raise
         finally:
@@ -372,6 +380,11 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             # long pauses. If it falls silent short of the round's revision, start another.
             while self._confirmed is not round_ and self._time_left(round_) > 0:
                 await self._follow(round_)
+        except Compacted as error:
+            # An ordinary compaction removes only history, so the contents are merely behind.
+            if error.oldest_revision <= self._loaded_state().revision + 1:
+                self._distrust_contents("the cluster no longer has the history that it followed")
+            self._cursor = b""
         except CURABLE_ERRORS as error:
             if not self._is_ready:
                 raise
@@ -384,17 +397,38 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         # Finding a new watch's position is a linearizable read that touches no keys.
         async with self._kv.watch(prefix=self._prefix, progress=True) as watch:
             progress = await anext(watch)
+        # Only this task advances the cache, so it had reached its revision before the read began.
+        if self._state is not None and progress.store_revision < self._state.revision:
+            self._distrust_contents(f"the cluster is back at revision {progress.store_revision}")
         return _Round(self._round_count, started_at, progress.store_revision)
+
+    def _distrust_contents(self, evidence: str) -> None:
+        """Become stale until all keys have been loaded again."""
+        if not self._has_lost_writes:
+            logger.warning(
+                "%s is at revision %d, but %s, as after a restore or a rollback; loading it again",
+                self._description,
+                self._loaded_state().revision,
+                evidence,
+            )
+        self._has_lost_writes = True
+        self._cursor = b""
+        self._withdraw_confirmation()
+
+    def _withdraw_confirmation(self) -> None:
+        self._confirmed = replace(self._confirmed, started_at=-math.inf)
+        self._notify()
 
     def _time_left(self, round_: _Round) -> float:
         return self._stale_after / _ROUNDS_PER_PERIOD - self._age(round_)
 
     async def _follow(self, round_: _Round) -> None:
         """Catch up with the round's revision, and then apply changes until the round ends."""
+        is_load = not self._cursor
         async with self._kv.watch(
-            prefix=self._prefix, cursor=self._cursor, initial=True, progress=True
+            prefix=self._prefix, cursor=self._cursor, initial=is_load, progress=True
         ) as watch:
-            # The first batch also reveals whether the cluster was restored or recreated.
+            # The first batch also reveals whether the cluster still has the cursor's history.
             await self._apply_next_batch(watch, timeout=None)
             while self._loaded_state().revision < round_.revision:
                 if not await self._apply_next_batch(watch, RETRY_DELAY_S):
@@ -403,6 +437,9 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             self._pause.record_success()
             self._is_catching_up = False
             self._set_ready()
+            if is_load:
+                # This watch would reload by itself, and hide the reason until it has finished.
+                return
             # From here on, `sync` may close the watch to end the round early.
             self._watch = watch
             while not self._is_sync_requested and (timeout := self._time_left(round_)) > 0:
@@ -416,11 +453,14 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             return False
         cursor = watch.cursor
         builder = StateBuilder(self._state or State(), self._prefix, self._decode)
+        if not self._cursor:
+            builder.add([Event("reset")])
         await self._decode_events(builder, events)
         state, change = builder.finish(events[-1].store_revision)
         has_changed = self._state is None or bool(change.updated or change.deleted)
         self._state = state
         self._cursor = cursor
+        self._has_lost_writes = False
         self._change_count += has_changed
         self._notify()
         for failure in builder.failures:
@@ -498,8 +538,9 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         with Cache(kv, "config/", decode=json.loads) as config:
             print(config["web"]["workers"])  # From the key "config/web".
 
-    The cache applies whole revisions, in order. After a compaction or a restore it loads the keys
-    again, and replaces its contents in one step. Use `snapshot` to read several keys consistently.
+    The cache applies whole revisions, in order. After a compaction, a restore or a rollback of the
+    cluster's data, it loads the keys again, and replaces its contents in one step. Use `snapshot`
+    to read several keys consistently.
 
     `decode` and the callbacks run on separate threads. The cache applies no further changes until
     `on_change` and `on_error` have returned, so they must not wait for it, as `sync` does. An
@@ -574,7 +615,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
 
     @property
     def stale(self) -> bool:
-        """Whether the cache has stopped, or may lack a write that is older than `stale_after`."""
+        """Whether the cache has stopped, must reload, or may lag by more than `stale_after`."""
         self._resume_after_fork()
         return self._inner.stale
 
