@@ -57,6 +57,16 @@ class Compare:
         )
 
 
+class AllOf(Compare):
+    """Several conditions as one, for a recipe whose `held` needs more than one comparison."""
+
+    def __init__(self, *conditions: Compare) -> None:
+        self._conditions = conditions
+
+    def _parts(self) -> tuple[ProtocolCompare, ...]:
+        return tuple(part for condition in self._conditions for part in condition._parts())
+
+
 class _Target:
     """A property of a key or key range. `==`, `!=`, `<` and `>` turn it into a `Compare`."""
 

@@ -47,7 +47,7 @@ _OWN_KEY_WATCH_DELAY_S = 0.25
 _OUT_OF_QUEUE = "the lock's key was deleted or detached from the lease"
 _NOT_FIRST = (
     "an earlier holder or waiter has regained the lock, probably because the cluster was restored "
-    "from a backup"
+    "from a backup or rolled back"
 )
 
 
@@ -250,17 +250,21 @@ class LockPermit(AsyncPermit):
         """
         reason = _OUT_OF_QUEUE
         self._retry_log = self._kv._create_retry_log(f"watch the key of {self._description}")
+        must_verify = False
         with suppress(LeaseLost):
             while True:
                 try:
+                    if must_verify:
+                        async with self._version_lock:
+                            predecessor = await self._find_predecessor()
+                        if predecessor is not None:
+                            reason = _NOT_FIRST
+                            break
+                    # If the watch fails, events may have been compacted, or the cluster may have
+                    # been rolled back below the position's revision. Only a read can tell.
+                    must_verify = True
                     with suppress(Compacted):
                         await self._wait_until_dequeued(self._position)
-                        break
-                    # Compaction has removed some events, so verify the position directly.
-                    async with self._version_lock:
-                        predecessor = await self._find_predecessor()
-                    if predecessor is not None:
-                        reason = _NOT_FIRST
                         break
                 except RequestError as error:
                     if error.code is Code.DENIED:

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from dkv.client import AsyncClient, Code, Compare, Do, If, LeaseLost, Rejected, RequestError
+from dkv.client.txn import AllOf
 from dkv.host.process_identity import current_process
 from dkv.recipes.base import TRANSIENT_ERRORS, RetryPause, logger
 from dkv.recipes.work_queue.keys import JobKeys
@@ -81,7 +82,9 @@ class Claim:
         """A condition that is true until the claim ends. Raises `LeaseLost` in a forked child."""
         if self.is_inherited:
             self.lease.check()
-        return If.mod_revision(self.keys.claim) == self.revision
+        # After a rollback of the cluster, another claim can have this revision, but not this lease.
+        key = self.keys.claim
+        return AllOf(If.mod_revision(key) == self.revision, If.lease(key) == self.lease.id)
 
     def observe_loss(self, callback: Callable[[], object]) -> None:
         """Call a function in the event loop when the lease is lost."""
