@@ -9,6 +9,7 @@ leases exist. Both would crowd out the writes.
 
 import asyncio
 
+from dkv.admin.monitoring.log_tail import was_rolled_back
 from dkv.client import AsyncClient, Denied, RequestError
 from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.dashboard.recent_log import CommandView, EntryTiming, EntryView
@@ -101,6 +102,11 @@ class LogPoller:
         self._node.update_from_tail(page)
         self._model.mark_up(self._node, now_ms())
         if self._detect_cluster_change(page.cluster_id):
+            self._cursor = 0
+            return 0.0
+        if await was_rolled_back(kv, page, self._cursor):
+            if is_source:
+                self._model.recent_log.clear()
             self._cursor = 0
             return 0.0
         # The first response (cursor 0) is not stored. The next request goes back by

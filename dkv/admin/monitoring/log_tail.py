@@ -12,7 +12,7 @@ from dkv.admin.monitoring.node_set import NodeSet, query_nodes, select_nodes
 from dkv.client import AsyncClient, Denied, RequestError, Unavailable
 from dkv.errors import Code
 from dkv.protocol import ops
-from dkv.protocol.results import CommandSummary, EntrySummary, TailResult
+from dkv.protocol.results import CommandSummary, EntrySummary, HashResult, TailResult
 
 _TIMEOUT_S = 2.5
 # A pause between polls makes a busy node send fewer, larger responses.
@@ -61,6 +61,27 @@ def apply_latency_us(entry: EntrySummary) -> int | None:
     return max(entry.received_at_ms - entry.timestamp_ms, 0) * 1_000 + entry.applied_us
 
 
+async def was_rolled_back(client: AsyncClient, page: TailResult, applied_index: int) -> bool:
+    """Return whether the cluster has lost an entry, because its data was replaced by older copies.
+
+    Args:
+        client: A client for the node that has just sent `page`.
+        page: The node's latest response.
+        applied_index: The index of an entry that some node has applied.
+
+    Raises:
+        Denied: The client is no longer an admin.
+    """
+    if page.applied_index >= applied_index or not page.leader:
+        return False
+    # The node may merely lag, which only a linearizable read rules out.
+    try:
+        response = await client.execute(ops.Hash())
+    except Unavailable:
+        return False
+    return HashResult.from_wire(response.result).index < applied_index
+
+
 class LogMerger:
     """Merges the pages of several nodes into one stream without duplicates.
 
@@ -70,6 +91,8 @@ class LogMerger:
 
     Attributes:
         last_index: The last entry that was reported or skipped.
+        applied_index: The last entry that any node is known to have applied.
+        reset_count: How often the log has been replaced by another.
         cluster_id: The cluster that `last_index` refers to. Empty until a node reports it.
         available_ranges: The entries that each responding node can provide, by node name.
         members: The names of the nodes that are being followed.
@@ -77,6 +100,8 @@ class LogMerger:
 
     def __init__(self, listener: TailListener, *, include_internal: bool) -> None:
         self.last_index = 0
+        self.applied_index = 0
+        self.reset_count = 0
         self.cluster_id = b""
         self.available_ranges: dict[str, IndexRange] = {}
         self.members: set[str] = set()
@@ -104,15 +129,19 @@ class LogMerger:
             self.cluster_id = cluster_id
         elif previous_id == self.cluster_id:
             self.cluster_id = cluster_id
-            self._term = 0
-            self._leader = ""
-            self.available_ranges = {}
-            self.last_index = max(page.first_index - 1, _GENESIS_INDEX)
-            self._listener.on_event(
-                "reset", f"{name} now belongs to a new cluster; switching to its log", node=name
-            )
+            self.reset(name, page, "now belongs to a new cluster")
         else:
             raise Unavailable(Code.NOT_READY, "the node belongs to a different cluster")
+
+    def reset(self, name: str, page: TailResult, reason: str) -> None:
+        """Start over with the log of the named node. `reason` continues a sentence about it."""
+        self.reset_count += 1
+        self._term = 0
+        self._leader = ""
+        self.available_ranges = {}
+        self.applied_index = 0
+        self.last_index = max(page.first_index - 1, _GENESIS_INDEX)
+        self._listener.on_event("reset", f"{name} {reason}; switching to its log", node=name)
 
     def add_page(self, name: str, page: TailResult) -> None:
         """Report whatever is new in a page from the named node."""
@@ -125,6 +154,7 @@ class LogMerger:
             message = f"{self._leader} is the leader (term {self._term})"
             self._listener.on_event("leader", message, leader=self._leader, term=self._term)
         self.available_ranges[name] = IndexRange(page.first_index, page.applied_index)
+        self.applied_index = max(self.applied_index, page.applied_index)
         if page.first_index - 1 > self.last_index:
             if any(
                 other.first < page.first_index and other.last > self.last_index
@@ -225,10 +255,12 @@ async def _poll_node(
     """Poll one node indefinitely, with exponential backoff after errors."""
     backoff_s = _INITIAL_BACKOFF_S
     while True:
-        cluster_id = merger.cluster_id
+        reset_count = merger.reset_count
+        applied_index = merger.applied_index
         try:
             page = await _fetch_page(client, **filters, after=merger.last_index, wait_ms=1_000)
             merger.check_cluster_id(name, page)
+            has_lost_entries = await was_rolled_back(client, page, applied_index)
         except Denied:
             raise
         except RequestError as error:
@@ -237,9 +269,12 @@ async def _poll_node(
             backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
             continue
         backoff_s = _INITIAL_BACKOFF_S
-        # If the cluster changed during the request, `after` was an index into the old log.
-        if cluster_id in (b"", merger.cluster_id):
-            merger.add_page(name, page)
+        # If the log was replaced during the request, `after` was an index into the old one.
+        if reset_count == merger.reset_count:
+            if has_lost_entries:
+                merger.reset(name, page, "was rolled back with its cluster")
+            else:
+                merger.add_page(name, page)
         # Poll again at once only if the node has more entries and the merger has used this page.
         if page.after >= page.applied_index or merger.last_index < page.after:
             await asyncio.sleep(_POLL_INTERVAL_S)

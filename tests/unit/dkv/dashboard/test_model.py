@@ -26,7 +26,7 @@ from dkv.dashboard.recent_log import (
     EntryView,
     RecentLog,
 )
-from dkv.protocol.ops import Tail
+from dkv.protocol.ops import Hash, Tail
 from dkv.protocol.results import CommandSummary
 
 NO_FILTER = EntryFilter()
@@ -275,7 +275,9 @@ class FakeLog:
     def apply(self, through: int) -> None:
         self.applied = through
 
-    async def execute(self, op: Tail) -> Response:
+    async def execute(self, op: Tail | Hash) -> Response:
+        if isinstance(op, Hash):
+            return Response((len(self.entries), ""), revision=0)
         page = await self.tail(after=op.after, wait_ms=op.wait_ms, brief=op.brief)
         return Response(page, store_revision=0)
 
@@ -345,13 +347,14 @@ def test_entry_is_counted_but_not_listed_until_applied(log: FakeLog) -> None:
     assert log.requests[-1]["after"] == 3
 
 
-def test_log_of_new_cluster_replaces_longer_old_log(log: FakeLog) -> None:
+@pytest.mark.parametrize("cluster", [b"second", b"first"], ids=["recreated", "rolled back"])
+def test_new_log_replaces_longer_old_log(log: FakeLog, cluster: bytes) -> None:
     model = build_model("n1")
     receive_status(model, "n1", role="leader", term=1, leader="n1")
     poller = LogPoller(model, model.nodes["n1"])
     feed = Feed(model, NO_FILTER, "")
     new_log = FakeLog()
-    new_log.cluster = b"second"
+    new_log.cluster = cluster
     for current_log, count in ((log, 9), (new_log, 3)):
         for _ in range(count):
             current_log.write()
