@@ -52,6 +52,7 @@ from tests.simulation.mutants.read_cache import READ_CACHE
 from tests.simulation.mutants.recipes import RECIPES
 from tests.simulation.mutants.recreated_cluster import RECREATED_CLUSTER
 from tests.simulation.mutants.restore import RESTORE
+from tests.simulation.mutants.rollback import ROLLBACK
 from tests.simulation.mutants.silent_leader import SILENT_LEADER
 from tests.simulation.mutants.space import SPACE
 from tests.simulation.mutants.watch_hints import WATCH_HINTS
@@ -971,6 +972,7 @@ CATALOGUE = (
     *PUSHES,
     *LOST_REVISIONS,
     *RESTORE,
+    *ROLLBACK,
     *SILENT_LEADER,
     *PERMISSIONS,
     *JOINING,
