@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
 from msgspec import Struct
 
-from dkv.protocol.results import Item, MissingAttribute
+from dkv.missing_attribute import MissingAttribute
+from dkv.protocol.results import Item
 
 T = TypeVar("T")
 

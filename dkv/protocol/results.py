@@ -7,26 +7,11 @@ protocol (docs/protocol.md). Readers ignore fields that a newer node adds. In a 
 
 import json
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from msgspec import Struct, convert, defstruct, structs
 
-
-class MissingAttribute:
-    """A descriptor for an attribute that users would guess, which tells them what to use instead.
-
-    Define it under `if not TYPE_CHECKING`, or type checkers would accept the attribute. A class's
-    `__getattr__` could give the same advice, but would slow down access to all its fields.
-    """
-
-    def __init__(self, advice: str) -> None:
-        self._advice = advice
-
-    def __set_name__(self, _owner: type, name: str) -> None:
-        self._name = name
-
-    def __get__(self, _instance: object, owner: type) -> NoReturn:
-        raise AttributeError(f"{owner.__name__} has no attribute `{self._name}`; {self._advice}")
+from dkv.missing_attribute import MissingAttribute
 
 
 class ArrayResult(Struct, array_like=True, gc=False, frozen=True):

@@ -36,6 +36,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from dkv.client import AsyncClient, AsyncWatch, Client, Code, Compacted, Event, Invalid, Rejected
 from dkv.host.process_identity import ProcessIdentity, current_process
+from dkv.missing_attribute import MissingAttribute
 from dkv.recipes.base import (
     CURABLE_ERRORS,
     RETRY_DELAY_S,
@@ -49,14 +50,21 @@ from dkv.recipes.base import (
     to_text,
 )
 from dkv.recipes.blocking import BackgroundRecipe, get_background, in_thread, require_plain_function
-from dkv.recipes.snapshot import CacheChange, CacheSnapshot, DecodeFailure, State, StateBuilder
+from dkv.recipes.snapshot import (
+    REVISION_ADVICE,
+    CacheChange,
+    CacheSnapshot,
+    DecodeFailure,
+    State,
+    StateBuilder,
+)
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
     T = TypeVar("T", default=bytes)
 else:
-    from typing import TypeVar
+    from typing import TYPE_CHECKING, TypeVar
 
     # Python supports `default` at run time only since 3.13.
     T = TypeVar("T")
@@ -120,9 +128,12 @@ class _LiveMapping(Mapping[str, T]):
         """Return the current contents."""
 
     @property
-    def revision(self) -> int:
+    def store_revision(self) -> int:
         """The store's revision, up to which the cache has applied all changes."""
-        return self.snapshot().revision
+        return self.snapshot().store_revision
+
+    if not TYPE_CHECKING:
+        revision = MissingAttribute(REVISION_ADVICE)
 
     def __getitem__(self, key: str) -> T:
         return self.snapshot()[key]

@@ -7,12 +7,14 @@ lock, and can neither see half of an update nor delay the thread that renews lea
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from math import isqrt
-from typing import Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 from dkv.client import Event
+from dkv.missing_attribute import MissingAttribute
 from dkv.recipes.base import to_text
 
 T = TypeVar("T")
+REVISION_ADVICE = "use `store_revision`. For `expected`, read the key with `get`"
 
 
 class Entry(NamedTuple, Generic[T]):
@@ -66,12 +68,15 @@ class CacheSnapshot(Mapping[str, T]):
     """The contents of a cache at one revision: a mapping that never changes, sorted by key.
 
     Attributes:
-        revision: The store's revision.
+        store_revision: The store's revision.
     """
 
     def __init__(self, table: Table[T], revision: int) -> None:
-        self.revision = revision
+        self.store_revision = revision
         self._table = table
+
+    if not TYPE_CHECKING:
+        revision = MissingAttribute(REVISION_ADVICE)
 
     def __getitem__(self, key: str) -> T:
         if entry := self._table.get(key):
@@ -86,7 +91,7 @@ class CacheSnapshot(Mapping[str, T]):
 
     def __repr__(self) -> str:
         # The values may be secrets.
-        return f"<CacheSnapshot of {len(self)} keys at revision {self.revision}>"
+        return f"<CacheSnapshot of {len(self)} keys at revision {self.store_revision}>"
 
 
 @dataclass(frozen=True)
@@ -104,9 +109,12 @@ class CacheChange(Generic[T]):
     deleted: tuple[str, ...]
 
     @property
-    def revision(self) -> int:
+    def store_revision(self) -> int:
         """The revision of the snapshot."""
-        return self.snapshot.revision
+        return self.snapshot.store_revision
+
+    if not TYPE_CHECKING:
+        revision = MissingAttribute(REVISION_ADVICE)
 
 
 @dataclass(frozen=True)

@@ -53,7 +53,7 @@ class CacheWorkload(Workload):
         async with self._create_cache(client) as cache:
             await self._write(client, 2)
             await cache.sync()
-            assert cache.revision == self.revision
+            assert cache.store_revision == self.revision
 
     def _create_cache(self, client: ClientProcess) -> AsyncCache[int]:
         reported: dict[str, int] = {}
@@ -93,9 +93,9 @@ class CacheWorkload(Workload):
         if 2 * len(self.world.running()) > len(self.world.names):
             self._last_quorum_us = self.world.now_us
         for cache in self._caches:
-            if cache.revision != (previous := self._checked_revisions[id(cache)]):
-                assert cache.revision > previous, "the cache went back in time"
-                self._checked_revisions[id(cache)] = cache.revision
+            if cache.store_revision != (previous := self._checked_revisions[id(cache)]):
+                assert cache.store_revision > previous, "the cache went back in time"
+                self._checked_revisions[id(cache)] = cache.store_revision
                 self._check_contents(cache.snapshot(), cache.errors)
             if not cache.stale:
                 self._check_freshness(cache)
@@ -104,11 +104,11 @@ class CacheWorkload(Workload):
         """Check that a snapshot is exactly one revision of the store, apart from invalid values."""
         stored = {
             key.key.decode().removeprefix(_PREFIX): key.value
-            for key in self.stored(_PREFIX, snapshot.revision)
+            for key in self.stored(_PREFIX, snapshot.store_revision)
         }
         cached = {key: b"%d" % value for key, value in snapshot.items()}
         cached |= dict.fromkeys(errors, _INVALID)
-        assert cached == stored, f"revision {snapshot.revision} is {stored}, not {cached}"
+        assert cached == stored, f"revision {snapshot.store_revision} is {stored}, not {cached}"
 
     def _check_change(self, reported: dict[str, int], change: CacheChange[int]) -> None:
         assert "fixed" not in change.deleted, "an invalid value has removed the last valid one"
@@ -120,7 +120,9 @@ class CacheWorkload(Workload):
     def _check_freshness(self, cache: AsyncCache[int]) -> None:
         horizon_us = self.world.now_us - _STALE_AFTER_US
         required = self._samples[bisect_left(self._samples, (horizon_us,)) - 1].revision
-        assert cache.revision >= required, f"the cache lacks revision {required}, but is not stale"
+        assert cache.store_revision >= required, (
+            f"the cache lacks revision {required}, but is not stale"
+        )
         assert self._last_quorum_us > horizon_us - SECOND, "the cache is not stale in an outage"
 
     def check_liveness(self) -> None:
@@ -128,6 +130,6 @@ class CacheWorkload(Workload):
         self.expect(lambda: len(self.stored(f"{_PREFIX}clients/")) == count, "dead keys expire")
         revision = self.revision
         self.expect(
-            lambda: sum(not c.stale and c.revision > revision for c in self._caches) == count,
+            lambda: sum(not c.stale and c.store_revision > revision for c in self._caches) == count,
             "every cache has caught up",
         )

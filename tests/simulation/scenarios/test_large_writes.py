@@ -85,7 +85,7 @@ def test_slow_cache_publishes_while_writers_are_ahead() -> None:
         for _ in range(60):
             app.run(app.kv.put("k/a", bytes(400_000)))
             world.run(50 * MS)
-            revisions.add(cache.revision)
+            revisions.add(cache.store_revision)
     assert len(revisions) > 4
     app.kill()
 

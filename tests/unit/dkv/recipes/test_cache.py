@@ -42,7 +42,7 @@ async def test_sync_reaches_a_revision_outside_the_prefix(app: Application) -> N
         pipeline.put("app/a", "1")
         last = pipeline.put("other", "1")
     await invoke(cache.sync)
-    assert cache.revision == last.result().mod_revision
+    assert cache.store_revision == last.result().mod_revision
 
 
 @with_either_client
