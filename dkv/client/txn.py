@@ -28,8 +28,8 @@ from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, MS, take_within_s
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.results import BranchResult, Item, TxnResult
+from dkv.protocol.txn import TARGETS, TxnBody, WriteFlags, classify_txn, pack_txn
 from dkv.protocol.txn import Compare as ProtocolCompare
-from dkv.protocol.txn import TxnBody, WriteFlags, classify_txn, pack_txn
 
 T = TypeVar("T")
 
@@ -76,8 +76,9 @@ class _Target:
         self._end = end
 
     def _compare(self, relation: str, operand: Any) -> Compare:
+        takes_bytes = TARGETS[self._name].operand_type is bytes
         # A lease object stands for its id.
-        operand = as_bytes(operand) if self._name == "value" else getattr(operand, "id", operand)
+        operand = as_bytes(operand) if takes_bytes else getattr(operand, "id", operand)
         return Compare(ProtocolCompare(self._name, relation, operand, self._key, self._end))
 
     def __eq__(self, operand: object) -> Compare:  # type: ignore[override]

@@ -18,7 +18,7 @@ class InvalidRequestError(Exception):
 
 
 class FeatureLevelError(InvalidRequestError):
-    """This release knows an operation or argument, but the cluster has not enabled it yet.
+    """This release knows a feature, but the cluster has not enabled it yet.
 
     Features are enabled by the cluster's feature level (see `dkv.release`).
     """

@@ -14,8 +14,10 @@ value or length of an argument. `dkv.protocol.schema` defines their fields, in p
     allows_nodes  whether a node's certificate may request it
     returns       the type of the result
     level         the feature level that enables it, once all members support that level
+    txn_level     the feature level from which a transaction may contain it
 
-A new operation or argument needs a new feature level (see `dkv.release`). Add arguments at the end.
+A new operation, argument or choice needs a new feature level (see `dkv.release`). Add arguments at
+the end. CONTRIBUTING.md has a worked example.
 """
 
 from typing import Annotated, Any, TypeVar
@@ -40,8 +42,8 @@ from dkv.limits import (
 )
 from dkv.protocol import results, status
 from dkv.protocol.access import AccessList
-from dkv.protocol.schema import Operation as Operation
 from dkv.protocol.schema import (
+    Choice,
     OperationKind,
     RawOp,
     Role,
@@ -50,6 +52,7 @@ from dkv.protocol.schema import (
     describe_arguments,
     to_snake_case,
 )
+from dkv.protocol.schema import Operation as Operation
 from dkv.release import BOOTSTRAP_LEVEL
 
 # The description and the class of every operation, by wire name.
@@ -78,23 +81,32 @@ _RangeStart = Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.RANGE)]
 _RangeEnd = Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.NOTHING)]
 _LeaseId = Annotated[int, Rules(1, MAX_LEASE_ID, scope=Scope.LEASE)]
 _EncodedTxn = Annotated[bytes, Rules(0, "request_bytes_max", scope=Scope.BODY)]
-_PageToken = Annotated[bytes, Rules(0, 2 * 4096, scope=Scope.NOTHING)]
+_MAX_TOKEN_BYTES = 2 * 4096
+_PageToken = Annotated[bytes, Rules(0, _MAX_TOKEN_BYTES, scope=Scope.NOTHING)]
 _Bytes32 = Annotated[bytes, Rules(32, 32, scope=Scope.NOTHING)]
 # The range of a single key ends one byte after it.
 _PermissionBound = Annotated[bytes, Rules(0, 4096 + 1, scope=Scope.NOTHING)]
 _Name = Annotated[str, Rules(1, MAX_NAME_BYTES)]
 _RoleName = Annotated[str, Rules(1, MAX_NAME_BYTES + 1)]  # A personal role is "@" and a name.
 _Address = Annotated[str, Rules(0, 300)]
-_PositiveInt = Annotated[int, Rules(minimum=1)]
+_PositiveInt = Annotated[int, Rules(minimum=1, scope=Scope.NOTHING)]
+# These are for arguments that give access to no further key or lease.
+_Flag = Annotated[bool, Rules(scope=Scope.NOTHING)]
+_Number = Annotated[int, Rules(scope=Scope.NOTHING)]
+_OptionalNumber = Annotated[int | None, Rules(scope=Scope.NOTHING)]
+_DeleteLimit = Annotated[int, Rules(1, MAX_RANGE_DELETE_KEYS, scope=Scope.NOTHING, txn_level=None)]
+_EVENT_FILTERS = (Choice(""), Choice("puts"), Choice("deletes"))
 
 # The weight of operations that occupy the leader or have a large response.
 _HEAVY_WEIGHT = 255
 
 _WRITE = OperationKind("write", Role.WRITER, returns=int, is_sequenced=True)
+_TXN_WRITE = replace(_WRITE, txn_level=BOOTSTRAP_LEVEL)
 _SESSION = OperationKind("write", Role.WRITER, returns=None, scope=Scope.NOTHING)
 _ADMIN_WRITE = replace(_WRITE, role=Role.ADMIN, scope=Scope.NOTHING)
 _ACCESS = replace(_ADMIN_WRITE, returns=bool)
 _READ = OperationKind("read", Role.READER, returns=None)
+_TXN_READ = replace(_READ, txn_level=BOOTSTRAP_LEVEL)
 _LOCAL = OperationKind("local", Role.READER, returns=None, scope=Scope.NOTHING)
 _LEADER = OperationKind(
     "leader", Role.ADMIN, status.MemberList, weight=_HEAVY_WEIGHT, scope=Scope.NOTHING
@@ -118,15 +130,15 @@ class Put(Operation, frozen=True):
         suffix: What a sequential put appends after its number.
     """
 
-    kind = replace(_WRITE, needs_space=True)
+    kind = replace(_TXN_WRITE, needs_space=True)
 
     key: _Key
     value: Annotated[bytes, Rules(0, "value_bytes_max", scope=Scope.NOTHING)]
-    expected: int | None = None
+    expected: _OptionalNumber = None
     lease: Annotated[int, Rules(0, MAX_LEASE_ID, scope=Scope.LEASE)] = 0
-    ignore_lease: bool = False
-    ignore_value: bool = False
-    sequential: bool = False
+    ignore_lease: _Flag = False
+    ignore_value: _Flag = False
+    sequential: _Flag = False
     suffix: Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.NOTHING)] = b""
 
 
@@ -134,21 +146,21 @@ class Put(Operation, frozen=True):
 class Delete(Operation, frozen=True):
     """Delete a key, optionally only if it was last modified at the `expected` revision."""
 
-    kind = _WRITE
+    kind = _TXN_WRITE
 
     key: _Key
-    expected: int | None = None
+    expected: _OptionalNumber = None
 
 
 @register
 class DeleteRange(Operation, frozen=True):
     """Delete up to `limit` keys in a range."""
 
-    kind = replace(_WRITE, returns=results.DeleteRangeResult, weight=3)
+    kind = replace(_TXN_WRITE, returns=results.DeleteRangeResult, weight=3)
 
     start: _RangeStart = b""
     end: _RangeEnd = b""
-    limit: Annotated[int, Rules(1, MAX_RANGE_DELETE_KEYS)] = MAX_RANGE_DELETE_KEYS
+    limit: _DeleteLimit = MAX_RANGE_DELETE_KEYS
 
 
 @register
@@ -165,7 +177,7 @@ class Compact(Operation, frozen=True):
 class Txn(Operation, frozen=True):
     """Execute a transaction. `dkv.protocol.txn` encodes and parses the body."""
 
-    kind = replace(_WRITE, returns=results.TxnResult)
+    kind = replace(_TXN_WRITE, returns=results.TxnResult)
 
     body: _EncodedTxn
 
@@ -174,17 +186,17 @@ class Txn(Operation, frozen=True):
 class Add(Operation, frozen=True):
     """Add `by` to the decimal integer that a key holds."""
 
-    kind = replace(_WRITE, needs_space=True)
+    kind = replace(_TXN_WRITE, needs_space=True)
 
     key: _Key
-    by: Annotated[int, Rules(minimum=-INT_MAX - 1)] = 1
+    by: Annotated[int, Rules(minimum=-INT_MAX - 1, scope=Scope.NOTHING)] = 1
 
 
 @register
 class Copy(Operation, frozen=True):
     """Copy or move all keys under `prefix` to the prefix `to`."""
 
-    kind = replace(_WRITE, needs_space=True)
+    kind = replace(_TXN_WRITE, needs_space=True)
 
     prefix: Annotated[bytes, Rules(1, _KEY_LIMIT, scope=Scope.SOURCE)]
     to: Annotated[bytes, Rules(1, _KEY_LIMIT, scope=Scope.PREFIX)]
@@ -195,17 +207,17 @@ class Copy(Operation, frozen=True):
 class LeaseGrant(Operation, frozen=True):
     """Create a lease with an id that the client chooses."""
 
-    kind = _WRITE
+    kind = _TXN_WRITE
 
     lease: _LeaseId
-    ttl_ms: Annotated[int, Rules(0, MAX_LEASE_TTL_MS)]
+    ttl_ms: Annotated[int, Rules(0, MAX_LEASE_TTL_MS, scope=Scope.NOTHING)]
 
 
 @register
 class LeaseRevoke(Operation, frozen=True):
     """Revoke a lease and delete its keys."""
 
-    kind = replace(_WRITE, weight=15)
+    kind = replace(_TXN_WRITE, weight=15)
 
     lease: _LeaseId
 
@@ -409,18 +421,18 @@ class Access(Operation, frozen=True):
 
     kind = replace(_READ, returns=AccessList, scope=Scope.NOTHING)
 
-    serializable: bool = False
+    serializable: _Flag = False
 
 
 @register
 class Get(Operation, frozen=True):
     """Read one key, as of `revision` unless that is 0."""
 
-    kind = replace(_READ, returns=results.GetResult)
+    kind = replace(_TXN_READ, returns=results.GetResult)
 
     key: _Key
-    serializable: bool = False
-    revision: int = 0
+    serializable: _Flag = False
+    revision: _Number = 0
 
 
 @register
@@ -431,18 +443,18 @@ class List(Operation, frozen=True):
     lease. `total` also counts the keys beyond this page.
     """
 
-    kind = replace(_READ, returns=results.ListResult)
+    kind = replace(_TXN_READ, returns=results.ListResult)
 
     start: _RangeStart = b""
     end: _RangeEnd = b""
-    limit: Annotated[int, Rules(1, MAX_LIST_LIMIT)] = DEFAULT_LIST_LIMIT
-    token: _PageToken = b""
-    revision: int = 0
-    keys_only: bool = False
-    count_only: bool = False
-    serializable: bool = False
-    full: bool = False
-    total: bool = False
+    limit: Annotated[int, Rules(1, MAX_LIST_LIMIT, scope=Scope.NOTHING)] = DEFAULT_LIST_LIMIT
+    token: Annotated[bytes, Rules(0, _MAX_TOKEN_BYTES, scope=Scope.NOTHING, txn_level=None)] = b""
+    revision: _Number = 0
+    keys_only: _Flag = False
+    count_only: _Flag = False
+    serializable: _Flag = False
+    full: _Flag = False
+    total: _Flag = False
 
 
 @register
@@ -452,7 +464,7 @@ class ReadTxn(Operation, frozen=True):
     kind = replace(_READ, returns=results.TxnResult)
 
     body: _EncodedTxn
-    serializable: bool = False
+    serializable: _Flag = False
 
 
 @register
@@ -481,15 +493,15 @@ class Watch(Operation, frozen=True):
 
     start: _RangeStart = b""
     end: Annotated[bytes, Rules(0, 4096 + 1, scope=Scope.NOTHING)] = b""
-    revision: int = 0
+    revision: _Number = 0
     cursor: Annotated[bytes, Rules(0, 64, scope=Scope.NOTHING)] = b""
-    wait_ms: Annotated[int, Rules(0, MAX_WATCH_WAIT_MS)] = 0
-    limit: Annotated[int, Rules(1, MAX_WATCH_EVENTS)] = 1_000
-    only: Annotated[str, Rules(0, 16)] = ""
-    prev_kv: bool = False
-    access: int = 0
-    lazy: bool = False
-    credit: Annotated[int, Rules(0, MAX_WATCH_CREDIT_BYTES)] = 0
+    wait_ms: Annotated[int, Rules(0, MAX_WATCH_WAIT_MS, scope=Scope.NOTHING)] = 0
+    limit: Annotated[int, Rules(1, MAX_WATCH_EVENTS, scope=Scope.NOTHING)] = 1_000
+    only: Annotated[str, Rules(scope=Scope.NOTHING, choices=_EVENT_FILTERS)] = ""
+    prev_kv: _Flag = False
+    access: _Number = 0
+    lazy: _Flag = False
+    credit: Annotated[int, Rules(0, MAX_WATCH_CREDIT_BYTES, scope=Scope.NOTHING)] = 0
     lock: Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.LOCK)] = b""
 
 
@@ -499,7 +511,7 @@ class WatchCancel(Operation, frozen=True):
 
     kind = replace(_LOCAL, returns=bool)
 
-    id: int
+    id: _Number
 
 
 @register
@@ -509,9 +521,9 @@ class History(Operation, frozen=True):
     kind = replace(_READ, returns=results.HistoryResult)
 
     key: _Key
-    limit: Annotated[int, Rules(1, MAX_HISTORY_LIMIT)] = 100
+    limit: Annotated[int, Rules(1, MAX_HISTORY_LIMIT, scope=Scope.NOTHING)] = 100
     token: _PageToken = b""
-    serializable: bool = False
+    serializable: _Flag = False
 
 
 @register
@@ -522,7 +534,7 @@ class Leases(Operation, frozen=True):
 
     lease: Annotated[int, Rules(0, MAX_LEASE_ID, scope=Scope.NOTHING)] = 0
     token: _PageToken = b""
-    serializable: bool = False
+    serializable: _Flag = False
 
 
 @register
@@ -532,11 +544,11 @@ class LockQueue(Operation, frozen=True):
     Both are identified by their lease ids. If `before` is 0, the latter is the last contender.
     """
 
-    kind = replace(_READ, returns=results.LockQueueResult)
+    kind = replace(_TXN_READ, returns=results.LockQueueResult)
 
     name: Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.LOCK)]
-    before: int = 0
-    serializable: bool = False
+    before: _Number = 0
+    serializable: _Flag = False
 
 
 @register
@@ -549,8 +561,8 @@ class Hash(Operation, frozen=True):
 
     kind = replace(_READ, returns=results.HashResult, scope=Scope.ALL)
 
-    index: int = 0
-    serializable: bool = False
+    index: _Number = 0
+    serializable: _Flag = False
 
 
 @register
@@ -589,9 +601,9 @@ class Space(Operation, frozen=True):
     kind = replace(_READ, returns=results.SpaceResult)
 
     prefix: Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.PREFIX)] = b""
-    depth: Annotated[int, Rules(0, MAX_SPACE_DEPTH)] = 1
+    depth: Annotated[int, Rules(0, MAX_SPACE_DEPTH, scope=Scope.NOTHING)] = 1
     token: Annotated[bytes, Rules(0, 64, scope=Scope.NOTHING)] = b""
-    serializable: bool = False
+    serializable: _Flag = False
 
 
 # -- Node status, membership and authentication ----------------------------------------------------

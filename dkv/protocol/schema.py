@@ -3,8 +3,9 @@
 `dkv.protocol.ops` declares the operations with these types. Validation, access control and routing
 are all driven by the metadata, so that they cannot overlook a new operation.
 
-The metadata also states the feature level that an operation or argument requires. The default
-requirement is BOOTSTRAP_LEVEL, the lowest level, which every cluster meets.
+The metadata also states the feature level that an operation, an argument or a choice requires, and
+the level from which a transaction may contain it. The default requirement is BOOTSTRAP_LEVEL, the
+lowest level, which every cluster meets.
 """
 
 import re
@@ -58,6 +59,13 @@ class Scope(Enum):
     ALL = "all keys"
 
 
+class Choice(NamedTuple):
+    """One of the values of an enumerated argument, and the feature level that enables it."""
+
+    value: str
+    level: int = BOOTSTRAP_LEVEL
+
+
 class Rules(NamedTuple):
     """`Annotated` metadata for a field of an operation. See `Argument` for the attributes."""
 
@@ -65,6 +73,8 @@ class Rules(NamedTuple):
     maximum: int | str = INT_MAX
     level: int = BOOTSTRAP_LEVEL
     scope: Scope | None = None
+    txn_level: int | None = BOOTSTRAP_LEVEL
+    choices: tuple[Choice, ...] = ()
 
 
 class Argument(NamedTuple):
@@ -81,6 +91,9 @@ class Argument(NamedTuple):
         level: The cluster feature level that enables the argument (see `dkv.release`).
         scope: The data that the argument refers to. To be safe, access control treats a bytes
             argument without a scope as accessing all keys.
+        txn_level: The feature level from which it may be set inside a transaction, or None if it
+            may not. The argument and its operation must be enabled as well.
+        choices: If not empty, the only values that the argument may have.
     """
 
     name: str
@@ -91,6 +104,8 @@ class Argument(NamedTuple):
     required: bool = False
     level: int = BOOTSTRAP_LEVEL
     scope: Scope | None = None
+    txn_level: int | None = BOOTSTRAP_LEVEL
+    choices: tuple[Choice, ...] = ()
 
 
 class OperationKind(Struct, frozen=True):
@@ -108,6 +123,8 @@ class OperationKind(Struct, frozen=True):
         allows_backup: Whether the backup role may use it, although `role` is ADMIN.
         is_long_poll: Whether it may wait for changes, so that a long duration is normal.
         level: The cluster feature level that enables the operation (see `dkv.release`).
+        txn_level: The feature level from which a transaction may contain the operation, or None if
+            it may not. The operation must be enabled as well.
         weight: Extra cost for fair scheduling, where a small `put` or `get` operation costs 1.
         scope: NOTHING or ALL, if no argument has a scope. Otherwise None.
         name: The name on the wire. `ops.register` derives it from the class.
@@ -123,6 +140,7 @@ class OperationKind(Struct, frozen=True):
     allows_backup: bool = False
     is_long_poll: bool = False
     level: int = BOOTSTRAP_LEVEL
+    txn_level: int | None = None
     weight: int = 0
     scope: Scope | None = None
     name: str = ""

@@ -6,10 +6,16 @@
 The branches hold operations in their usual wire format, so a nested transaction is a body within a
 body. A body travels as an opaque byte string. This keeps messages flat, and only transactions pay
 for the checks that nested data needs.
+
+Every part of a transaction is declared with its feature level: targets and relations here, and the
+operations and their arguments in `dkv.protocol.ops` (`txn_level`). Each replica parses a body when
+it applies it, at the level of that log position. A part that is not enabled yet must get the same
+error code, at the same step of parsing, as from an older release that does not know it.
 """
 
-from collections.abc import Iterator
-from typing import Annotated, Any
+from collections.abc import Callable, Iterator
+from operator import eq, gt, lt, ne
+from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta, Struct, ValidationError, convert
 
@@ -26,35 +32,52 @@ from dkv.limits import (
 )
 from dkv.packing import UNPACK_ERRORS, Unpacker, UnpackError, pack, unpack
 from dkv.protocol import ops
-from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
 from dkv.protocol.frames import ArrayLimit, reject_type
 from dkv.protocol.ranges import check_range
 from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.validation import Validator
+from dkv.release import BOOTSTRAP_LEVEL
 
-# The properties that a compare can test, with the type of the operand. "count" is the number of
-# keys that exist in the range.
-TARGETS: dict[str, Any] = {
-    "value": bytes,
-    "version": int,
-    "create_revision": int,
-    "mod_revision": int,
-    "lease": int,
-    "count": int,
+
+class Target(NamedTuple):
+    """A property that a compare can test.
+
+    Attributes:
+        operand_type: bytes or int.
+        level: The cluster feature level that enables the target (see `dkv.release`).
+    """
+
+    operand_type: type
+    level: int = BOOTSTRAP_LEVEL
+
+
+class Relation(NamedTuple):
+    """A way to compare a property with an operand.
+
+    Attributes:
+        operator: The Python operator, which takes the property and the operand.
+        level: The cluster feature level that enables the relation (see `dkv.release`).
+    """
+
+    operator: Callable[[Any, Any], Any]
+    level: int = BOOTSTRAP_LEVEL
+
+
+TARGETS = {
+    "value": Target(bytes),
+    "version": Target(int),
+    "create_revision": Target(int),
+    "mod_revision": Target(int),
+    "lease": Target(int),
+    "count": Target(int),  # The number of keys that exist in the range.
 }
-RELATIONS = ("=", "!=", "<", ">")
+RELATIONS = {"=": Relation(eq), "!=": Relation(ne), "<": Relation(lt), ">": Relation(gt)}
 
-READS = frozenset(("get", "list", "lock_queue"))
-# The operations that a transaction may contain.
-_ALLOWED = READS | {
-    "put",
-    "add",
-    "copy",
-    "delete",
-    "delete_range",
-    "lease_grant",
-    "lease_revoke",
-    "txn",
+# For each operation, the arguments that a transaction may not set at every level.
+_RESTRICTED_ARGUMENTS = {
+    name: [argument for argument in kind.arguments if argument.txn_level != BOOTSTRAP_LEVEL]
+    for name, kind in ops.OPERATIONS.items()
 }
 # One body may contain this many msgpack arrays for each operation that a branch may have.
 _ARRAYS_PER_OPERATION = 8
@@ -164,7 +187,7 @@ def classify_txn(txn: TxnBody) -> WriteFlags:
     for part in parts:
         if isinstance(part, Compare):
             is_heavy |= part.end is not None
-        elif part.kind.name in READS:
+        elif part.kind.route == "read":
             # The result of `lock_queue` is small, and is computed when the transaction is applied.
             reads |= type(part) is not ops.LockQueue
         else:
@@ -211,7 +234,7 @@ def decode_txn(body: bytes, validator: Validator, max_length: int | None = None)
 
     Args:
         body: The encoded body, which is untrusted.
-        validator: Validates the operations in the branches.
+        validator: Supplies the limits and the feature level.
         max_length: Replaces the validator's `txn_ops_max`.
 
     Raises:
@@ -225,6 +248,7 @@ class _Parser:
 
     def __init__(self, validator: Validator, max_length: int) -> None:
         self._validator = validator
+        self._level = validator.level
         self._compare_count = 0
         self._op_count = 0
         self._max_length = max_length
@@ -243,28 +267,32 @@ class _Parser:
             message = f"transaction is nested more than {MAX_TXN_DEPTH} levels deep"
             raise InvalidRequestError(Code.TXN_TOO_LARGE, message)
         return TxnBody(
-            compares=tuple(map(_parse_compare, compares)),
+            compares=tuple([_parse_compare(raw, self._level) for raw in compares]),
             then=tuple([self._parse_operation(raw, depth) for raw in then]),
             otherwise=tuple([self._parse_operation(raw, depth) for raw in otherwise]),
         )
 
     def _parse_operation(self, raw: RawOp, depth: int) -> Operation | TxnBody:
         op = self._validator.parse(raw)
-        if type(op) is ops.Txn:
-            return self.parse(op.body, depth + 1)
-        if op.kind.name not in _ALLOWED:
-            message = f"operation {op.kind.name} is not allowed in a transaction"
-            raise InvalidRequestError(Code.BAD_REQUEST, message)
+        kind = op.kind
+        if kind.txn_level is None or kind.txn_level > self._level:
+            raise _not_allowed_error(f"operation {kind.name}", kind.txn_level)
         if type(op) is ops.List or type(op) is ops.DeleteRange:
             check_range(op.start, op.end)
-            paging_argument = "token" if type(op) is ops.List else "limit"
-            if ops.explicit_arguments(raw).get(paging_argument):
-                message = (
-                    f"operation {op.kind.name} does not support the `{paging_argument}` argument "
-                    "in a transaction"
-                )
-                raise InvalidRequestError(Code.BAD_REQUEST, message)
-        return op
+        for argument in _RESTRICTED_ARGUMENTS[kind.name]:
+            is_allowed = argument.txn_level is not None and argument.txn_level <= self._level
+            if not is_allowed and ops.explicit_arguments(raw).get(argument.name):
+                feature = f"argument `{argument.name}` of {kind.name}"
+                raise _not_allowed_error(feature, argument.txn_level)
+        return self.parse(op.body, depth + 1) if type(op) is ops.Txn else op
+
+
+def _not_allowed_error(feature: str, txn_level: int | None) -> InvalidRequestError:
+    if txn_level is None:
+        # A later release may allow it, and must then give the same code below that level.
+        message = f"{feature} is not allowed in a transaction; use it in a separate request"
+        return InvalidRequestError(Code.UNSUPPORTED, message)
+    return FeatureLevelError(f"{feature} in a transaction")
 
 
 def _unpack_body(body: bytes, max_length: int) -> tuple[tuple[Any, ...], ...]:
@@ -326,27 +354,40 @@ def _has_oversized_array(body: bytes, max_length: int) -> bool:
     return False
 
 
-def _parse_compare(raw: Any) -> Compare:
-    # This comes first, because a target from a newer release may have another type of operand.
-    match raw:
-        case (str(target), relation, _, _) | (str(target), relation, _, _, _):
-            if target not in TARGETS or relation not in RELATIONS:
-                message = (
-                    "unsupported transaction condition; the target must be one of "
-                    f"{', '.join(TARGETS)}, and the relation one of {' '.join(RELATIONS)}"
-                )
-                raise InvalidRequestError(Code.UNSUPPORTED, message)
+def _find_operand_type(target: str, relation: object, level: int) -> type:
+    """Return a compare's type of operand, or raise if `level` lacks its target or relation."""
+    declared_target = TARGETS.get(target)
+    declared_relation = RELATIONS.get(relation) if type(relation) is str else None
+    if declared_target is None or declared_relation is None:
+        message = (
+            "unsupported transaction condition; the target must be one of "
+            f"{', '.join(TARGETS)}, and the relation one of {' '.join(RELATIONS)}"
+        )
+        raise InvalidRequestError(Code.UNSUPPORTED, message)
+    if declared_target.level > level:
+        raise FeatureLevelError(f"target `{target}` of a transaction condition")
+    if declared_relation.level > level:
+        raise FeatureLevelError(f"relation `{relation}` of a transaction condition")
+    return declared_target.operand_type
+
+
+def _parse_compare(raw: Any, level: int) -> Compare:
     try:
         compare = convert(raw, Compare, builtin_types=(bytes,))
     except ValidationError as error:
+        # A target from a newer release may have another type of operand, and is not malformed.
+        match raw:
+            case (str(target), relation, _, _) | (str(target), relation, _, _, _):
+                _find_operand_type(target, relation, level)
         message = (
             "malformed transaction condition: expected [target, relation, operand, key] or "
             "[target, relation, operand, start, end], where the operand is a byte string or a "
             f"non-negative integer, and keys have at most {_MAX_COMPARE_KEY_BYTES} bytes"
         )
         raise InvalidRequestError(Code.BAD_REQUEST, message) from error
-    if type(compare.operand) is not TARGETS[compare.target]:
-        expected = "a byte string" if compare.target == "value" else "a non-negative integer"
+    operand_type = _find_operand_type(compare.target, compare.relation, level)
+    if type(compare.operand) is not operand_type:
+        expected = "a byte string" if operand_type is bytes else "a non-negative integer"
         message = f"in a transaction condition, `{compare.target}` must be compared with {expected}"
         raise InvalidRequestError(Code.BAD_REQUEST, message)
     if compare.end is not None:

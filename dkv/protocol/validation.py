@@ -9,7 +9,7 @@ are part of the replicated state, so they must not depend on the wording of msgs
 
 from functools import lru_cache
 from itertools import zip_longest
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 from msgspec import Meta, Struct, ValidationError, convert, defstruct
 
@@ -44,7 +44,7 @@ class Validator:
     """Validates operations against size limits and a feature level.
 
     Attributes:
-        level: The feature level. Operations and arguments of higher levels are rejected.
+        level: The feature level. Whatever is declared with a higher level is rejected.
     """
 
     def __init__(self, limits: RequestLimits, level: int) -> None:
@@ -112,6 +112,9 @@ def _build_schema(kind: OperationKind, limits: RequestLimits, level: int) -> _Sc
         else:
             bounds = Meta(min_length=argument.minimum, max_length=maximum)
         field_type: Any = Annotated[argument.type, bounds]
+        if argument.choices:
+            enabled = tuple(choice.value for choice in argument.choices if choice.level <= level)
+            field_type = Literal[enabled]
         if argument.required:
             fields.append((argument.name, field_type))
         else:
@@ -156,6 +159,13 @@ def _explain_argument(argument: Argument, maximum: int, value: Any) -> InvalidRe
     code = Code.BAD_REQUEST
     if type(value) is not argument.type:
         problem = "is required" if value is None else f"must be {_TYPE_DESCRIPTIONS[argument.type]}"
+    elif argument.choices:
+        known = [choice.value for choice in argument.choices]
+        if value in known:
+            return FeatureLevelError(f'`{argument.name}` "{value}"')
+        code = Code.UNSUPPORTED
+        names = " or ".join(f'"{choice}"' for choice in known if choice)
+        problem = f"has an unknown value; use {names}"
     elif argument.type is int:
         problem = f"must be between {argument.minimum} and {maximum}"
     elif len(value) > maximum:

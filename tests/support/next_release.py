@@ -1,8 +1,12 @@
 """A made-up next release of dkv, for upgrade tests.
 
-It is the current source plus two features that require the next feature level: the operation
-`put_new`, which sets a key only if it is absent, and the argument `before` of `delete`, which
-deletes a key only if its revision is lower.
+It is the current source plus one feature of each kind, all of which require the next feature level:
+
+- the operation `put_new`, which sets a key only if it is absent
+- the argument `before` of `delete`, which deletes a key only if its revision is lower
+- the compare target `size`, which is the length of a key's value
+- the relation `>=`
+- the existing operation `lease_renew` inside a transaction
 
 `write` and `copy_source` are for real nodes. `assemble` builds a node's components for the
 simulator, where both releases run in one process.
@@ -32,14 +36,33 @@ _FEATURE_PATCHES = {
 
 @register
 class Delete(Delete):
-    before: Annotated[int | None, Rules(level={NEXT.level})] = None
+    before: Annotated[int | None, Rules(level={NEXT.level}, txn_level=None)] = None
 
 @register
 class PutNew(Operation):
-    kind = replace(Put.kind, level={NEXT.level})
+    kind = replace(Put.kind, level={NEXT.level}, txn_level=None)
 
     key: _Key
     value: Put.__annotations__["value"]
+
+@register
+class LeaseRenew(LeaseRenew):
+    kind = replace(LeaseRenew.kind, txn_level={NEXT.level})
+""",
+    "dkv.protocol.txn": f"""
+
+TARGETS["size"] = Target(int, level={NEXT.level})
+RELATIONS[">="] = Relation(lambda left, right: left >= right, level={NEXT.level})
+""",
+    "dkv.kv.txn": """
+
+def _renew(evaluator, op):
+    if record := evaluator._state.leases.by_id.get(op.lease):
+        evaluator.granted_leases[op.lease] = record.ttl_ms
+    return record.ttl_ms if record else 0
+
+_TARGET_READERS["size"] = lambda evaluator, key: len(evaluator._read_value(key))
+_HANDLERS[ops.LeaseRenew] = _renew
 """,
     "dkv.kv.apply": """
 

@@ -82,8 +82,8 @@ class RandomOperations:
         keys = sorted(rng.sample(KEYS, rng.randint(1, 2)))
         return (
             target,
-            rng.choice(RELATIONS),
-            b"7" if target == "value" else rng.randrange(3),
+            rng.choice([*RELATIONS]),
+            b"7" if TARGETS[target].operand_type is bytes else rng.randrange(3),
             *keys,
         )
 

@@ -44,7 +44,7 @@ from dkv.protocol.frames import (
 )
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Operation, OperationKind, RawOp, Role
-from dkv.protocol.txn import WriteFlags, copies_values
+from dkv.protocol.txn import WriteFlags, copies_values, decode_txn
 from dkv.protocol.validation import Validator
 from dkv.protocol.writes import classify_writes
 from dkv.release import BOOTSTRAP_LEVEL
@@ -70,6 +70,10 @@ _RAW_OPEN_SESSION = ops.OpenSession().to_wire()
 # message could evict a large number of them.
 _MAX_NEW_SESSIONS_PER_MESSAGE = 16
 _CREDENTIALS_BY_ID_LENGTH = {0: Credential.X509, REVOCATIONS_ID_BYTES: Credential.SHARED}
+STALE_LEVEL_MESSAGE = (
+    "cannot check whether this request is supported, because this node has not received the "
+    "cluster's current feature level yet"
+)
 _SCALAR_TYPES = frozenset((bytes, int, str, bool, type(None)))
 
 
@@ -164,6 +168,18 @@ class Admission:
         self._is_level_stale = is_stale
         if level != self.validator.level:
             self.validator = Validator(self._limits, level)
+
+    def may_be_supported(self, op: ops.ReadTxn) -> bool:
+        """Return whether the cluster may support a transaction that this node found unsupported.
+
+        The state machine parses the body at the level that it has applied, which lags behind the
+        committed level, and that in turn may be stale.
+        """
+        try:
+            decode_txn(op.body, self.validator)
+        except InvalidRequestError as error:
+            return self._is_level_stale and isinstance(error, FeatureLevelError)
+        return True
 
     def revocation_reason(self, principal: Principal) -> str:
         """Return the error message if the principal's credentials are revoked, otherwise ""."""
@@ -398,11 +414,7 @@ class Admission:
         error.__traceback__ = None
         if self._is_level_stale and isinstance(error, FeatureLevelError):
             # The cluster may already support the feature, so the error must be retryable.
-            reason = (
-                "cannot check whether this request is supported, because this node has not "
-                "received the cluster's current feature level yet"
-            )
-            error = InvalidRequestError(Code.NOT_READY, reason)
+            error = InvalidRequestError(Code.NOT_READY, STALE_LEVEL_MESSAGE)
         self._counters.add(f"rejected_{error.code.name.lower()}")
         sender_name = sender.name if sender else ""
         return RejectedRequest(reply_to, error.code, error.message, sender_name, raw_op)

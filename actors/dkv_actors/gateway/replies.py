@@ -15,6 +15,7 @@ from dkv.kv.response import OperationFailure, has_errors, unpack_response
 from dkv.limits import KIB, MAX_DETAILED_ERRORS, MS, take_within_size
 from dkv.messages.address import ClientConnection
 from dkv.packing import new_packer
+from dkv.protocol import ops
 from dkv.protocol.frames import (
     ErrorMap,
     append_lag,
@@ -22,7 +23,7 @@ from dkv.protocol.frames import (
     pack_reply,
     pack_reply_frame,
 )
-from dkv_actors.gateway.admission import Admission, RejectedRequest
+from dkv_actors.gateway.admission import STALE_LEVEL_MESSAGE, Admission, RejectedRequest
 from dkv_actors.gateway.audit import AuditLog
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.error_messages import explain_write_error
@@ -172,6 +173,13 @@ class ReplySender:
             message = (
                 self._admission.revocation_reason(request.principal) or _FOREIGN_SESSION_MESSAGE
             )
+        elif (
+            code is Code.UNSUPPORTED
+            and isinstance(request.op, ops.ReadTxn)
+            and self._admission.may_be_supported(request.op)
+        ):
+            code = Code.NOT_READY
+            message = STALE_LEVEL_MESSAGE
         applied = _was_applied(request, code)
         self.reject(request, code, message, applied, revision, **_error_details(failure))
 

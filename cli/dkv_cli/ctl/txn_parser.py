@@ -7,16 +7,15 @@ The results are arguments for `Client.txn`, built with the client's `If` (compar
 (operations).
 """
 
-import operator
 import re
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import click
 
 from dkv.client import Compare, Do, If
 from dkv.formatting.text import escape
 from dkv.limits import MAX_LIST_LIMIT
+from dkv.protocol.txn import RELATIONS, TARGETS
 from dkv_cli.parameter_types import INTEGER, LEASE
 
 _QUOTED = rb""""(?:[^"\\]|\\.)*"|'[^']*'"""
@@ -29,14 +28,6 @@ _ESCAPE = re.compile(
 )
 _SIMPLE_ESCAPES = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b'"': b'"', b"\\": b"\\"}
 
-_COMPARE_TARGETS = "value", "version", "create_revision", "mod_revision", "lease", "count"
-_RELATIONS = {
-    b"=": operator.eq,
-    b"==": operator.eq,
-    b"!=": operator.ne,
-    b"<": operator.lt,
-    b">": operator.gt,
-}
 _ETCDCTL_ALIASES = {
     "val": "value",
     "ver": "version",
@@ -82,24 +73,26 @@ def parse_compare(text: bytes) -> Compare:
         )
     target = _parse_keyword(match[1])
     key = _unquote(match[2])
-    relation = match[3]
+    relation = "=" if match[3] == b"==" else match[3].decode()
     operands = [_unquote(token) for token in _tokenize(match[4])]
     if target in ("exists", "absent"):
         if relation or operands:
             raise click.UsageError(f"{target}(KEY) does not take an operator or a value")
         return If.exists(key) if target == "exists" else If.absent(key)
-    if target not in _COMPARE_TARGETS:
+    if target not in TARGETS:
         raise click.UsageError(
-            f"unknown comparison; expected {', '.join(_COMPARE_TARGETS)}, exists or absent"
+            f"unknown comparison; expected {', '.join(TARGETS)}, exists or absent"
         )
-    if relation not in _RELATIONS or len(operands) != 1:
+    if relation not in RELATIONS or len(operands) != 1:
+        *others, last = RELATIONS
         raise click.UsageError(
-            "expected =, !=, < or > followed by one value; quote values that contain spaces"
+            f"expected {', '.join(others)} or {last} followed by one value; quote values that "
+            "contain spaces"
         )
-    operand_parsers: dict[str, Callable[[bytes], Any]] = {"value": bytes, "lease": _parse_lease_id}
-    compare: Compare = _RELATIONS[relation](
-        getattr(If, target)(key), operand_parsers.get(target, _parse_integer)(operands[0])
-    )
+    operand: bytes | int = operands[0]
+    if TARGETS[target].operand_type is int:
+        operand = (_parse_lease_id if target == "lease" else _parse_integer)(operands[0])
+    compare: Compare = RELATIONS[relation].operator(getattr(If, target)(key), operand)
     return compare
 
 

@@ -45,6 +45,7 @@ from dkv.protocol.results import (
 from dkv.protocol.schema import RawOp
 from dkv.protocol.status import ClusterInfo, NodeStatus
 from dkv.redaction import redact
+from dkv.release import BOOTSTRAP_LEVEL
 
 Key = str | bytes
 Prefixes = Key | Iterable[Key]
@@ -125,11 +126,14 @@ class CallSpec(Struct, Generic[T], frozen=True):
 def encode(op: ops.Operation, last_field: str | None = None) -> RawOp:
     """Return an operation in wire format, omitting any arguments after `last_field`.
 
-    Unlike `Operation.to_wire`, this does not compare each argument with its default.
+    Unlike `Operation.to_wire`, this does not compare each argument with its default, unless the
+    operation has gained arguments, which a cluster at a lower feature level would reject.
     """
     arguments = astuple(op)
     if last_field is not None:
         arguments = arguments[: op.__struct_fields__.index(last_field) + 1]
+    elif arguments and op.kind.arguments[-1].level > BOOTSTRAP_LEVEL:
+        return op.to_wire()
     return (op.kind.name, *arguments)
 
 

@@ -9,7 +9,6 @@ revision before the transaction.
 """
 
 from collections.abc import Iterable, Iterator
-from operator import eq, gt, lt, ne
 from typing import Any
 
 from dkv.client import Response
@@ -39,7 +38,7 @@ from dkv.limits import (
 )
 from dkv.protocol import ops
 from dkv.protocol.results import BranchResult, ListResult, TxnResult
-from dkv.protocol.txn import Compare, TxnBody, classify_txn, pack_txn
+from dkv.protocol.txn import RELATIONS, Compare, TxnBody, classify_txn, pack_txn
 
 _TARGETS = {
     pb.Compare.VERSION: "version",
@@ -54,7 +53,6 @@ _RELATIONS = {
     pb.Compare.LESS: "<",
     pb.Compare.NOT_EQUAL: "!=",
 }
-_OPERATORS = {"=": eq, ">": gt, "<": lt, "!=": ne}
 
 
 class TxnTooLargeError(EtcdError):
@@ -167,6 +165,7 @@ def _translate_txn(request: pb.TxnRequest, max_key_bytes: int) -> TxnBody:
 
 def _translate_compare(compare: pb.Compare, max_key_bytes: int) -> Compare:
     relation = _RELATIONS[compare.result]
+    holds = RELATIONS[relation].operator
     operand = _get_operand(compare)
     # Fit the bounds to dkv's maximum key length. None means that no key can be in the range.
     keys = clamp_range(compare.key, compare.range_end, max_key_bytes)
@@ -176,10 +175,10 @@ def _translate_compare(compare: pb.Compare, max_key_bytes: int) -> Compare:
             return Compare(_TARGETS[compare.target], relation, operand, keys.start, end)
         # The node accepts no negative operand, and every key compares to one alike. Substitute a
         # constant compare on the same keys, so that the node still checks permissions.
-        bound = INT_MAX if _OPERATORS[relation](0, operand) else 0
+        bound = INT_MAX if holds(0, operand) else 0
         return Compare("version", "<", bound, keys.start, end)
     # An empty range compares like a missing key. The node checks the permission for its start.
-    is_true = isinstance(operand, int) and _OPERATORS[relation](0, operand)
+    is_true = isinstance(operand, int) and holds(0, operand)
     # The count of a single key is 0 or 1, so "< 2" is always true and "< 0" is always false.
     return Compare("count", "<", 2 if is_true else 0, compare.key[:max_key_bytes])
 

@@ -26,7 +26,7 @@ from dkv.protocol.ops import UNKNOWN_OPERATION, operation_name
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.results import CommandSummary, EntrySummary
 from dkv.protocol.schema import Operation, RawOp
-from dkv.protocol.txn import READS, decode_txn
+from dkv.protocol.txn import decode_txn
 from dkv.protocol.validation import Validator
 
 # Estimates of the memory that Python objects take in addition to payloads and responses.
@@ -173,7 +173,7 @@ class AppliedEntries:
         parts = [
             _inspect_raw(part.to_wire()) for part in txn.parts() if isinstance(part, Operation)
         ]
-        keys = [part.key for part in parts if part.key and part.name not in READS]
+        keys = [part.key for part in parts if part.key and ops.OPERATIONS[part.name].is_mutation]
         keys.sort(key=lambda key: not key.startswith(prefix))
         value_bytes = sum(part.value_bytes for part in parts)
         return _OperationInfo(name, keys[0] if keys else b"", value_bytes)

@@ -38,7 +38,6 @@ from dkv.protocol.results import NO_LOCK_HOLDER, LockHolder, WatchEvent, WatchRe
 # Searching up to this many keys or changes in memory is cheaper than scanning the store.
 MAX_DIRECT_LOOKUPS = 256
 _EVENT_US = 1
-_EVENT_FILTERS = ("", "puts", "deletes")
 # What a push costs in addition to its events. This covers its cursors and other fields.
 _PUSH_OVERHEAD_BYTES = 128
 ROLLED_BACK_MESSAGE = (
@@ -65,10 +64,6 @@ class WatchPoll:
             OperationRejectedError: The start position is compacted or belongs to another cluster.
         """
         check_range(op.start, op.end)
-        if op.only not in _EVENT_FILTERS:
-            raise InvalidRequestError(
-                Code.BAD_REQUEST, 'the watch filter `only` must be "puts" or "deletes"'
-            )
         self.op = op
         self.range: KeyRange = (op.start, op.end)
         self.position = state.last_id

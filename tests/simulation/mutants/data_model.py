@@ -101,6 +101,19 @@ DATA_MODEL = (
         ),
     ),
     Mutant(
+        "level_not_checked_in_transaction",
+        "A replica evaluates a compare that the cluster's feature level does not allow yet.",
+        test_feature_levels.target_waits_for_its_level,
+        (
+            Edit(
+                Applier,
+                "_parse_txn",
+                "self._state.validator",
+                "type(self._state.validator)(self._state.limits.requests, 2**62)",
+            ),
+        ),
+    ),
+    Mutant(
         "level_not_checked_at_apply",
         "A replica executes an operation that the cluster's feature level does not allow yet.",
         test_feature_levels.operation_waits_for_its_level,

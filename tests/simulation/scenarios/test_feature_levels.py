@@ -18,11 +18,13 @@ from msgspec.structs import replace
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import SECOND
 from dkv.protocol.ops import OPERATIONS
+from dkv.protocol.txn import TARGETS
 from dkv.release import CURRENT_RELEASE, Release
 from dkv_actors.raft.configuration import pack_configuration, unpack_configuration
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from tests.support.next_release import NEXT
 from tests.support.replica import create_bootstrapped_replica
+from tests.support.requests import txn
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 
@@ -191,3 +193,17 @@ def operation_waits_for_its_level(_seed: int) -> None:
 
 def test_replica_rejects_operation_of_a_higher_level() -> None:
     operation_waits_for_its_level(1)
+
+
+def target_waits_for_its_level(_seed: int) -> None:
+    """Like `operation_waits_for_its_level`, for the target of a compare."""
+    replica = create_bootstrapped_replica()
+    _name, body = txn(("put", b"k", b"v"), when=[("lease", "=", 0, b"k")])
+    with patch.dict(TARGETS, lease=TARGETS["lease"]._replace(level=NEXT.level)):
+        assert replica.execute("txn", body=body).code is Code.UNSUPPORTED
+        replica.state.set_feature_level(NEXT.level)
+        assert replica.execute("txn", body=body).code is Code.OK
+
+
+def test_replica_rejects_target_of_a_higher_level() -> None:
+    target_waits_for_its_level(1)

@@ -7,9 +7,13 @@ The feature level determines which operations are available. If such a node resp
 its `peer_filter` returns False.
 """
 
+import pytest
+
 from dkv.limits import SECOND
 from dkv.messages.messages import AppendEntries
+from dkv.protocol.schema import RawOp
 from tests.support.next_release import NEXT
+from tests.support.requests import txn
 from tests.support.simulator.world import World
 
 
@@ -26,10 +30,15 @@ def test_joining_node_sends_watches_elsewhere() -> None:
     assert get_read_codes(world, "n4") == {"bootstrapping"}
 
 
-def test_node_that_missed_upgrade_responds_not_ready_to_new_operations() -> None:
+# Only NEXT, a made-up future release, has the operation "put_new" and the target "size".
+@pytest.mark.parametrize(
+    "op",
+    [("put_new", b"k", b"v"), (*txn(when=[("size", "=", 0, b"k")], name="read_txn"), True)],
+    ids=["operation", "serializable transaction"],
+)
+def test_node_that_missed_upgrade_responds_not_ready_to_new_operations(op: RawOp) -> None:
     def try_new_operation(node: str) -> str:
-        # Only NEXT, a made-up future release, has the operation "put_new".
-        return world.call_many(node, ("put_new", b"k", b"v"))[0].code
+        return world.call_many(node, op)[0].code
 
     world = World(1)
     for name in ("n1", "n2"):

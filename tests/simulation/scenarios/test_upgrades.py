@@ -1,6 +1,6 @@
 """Tests that during a rolling upgrade, no member applies an operation that another lacks.
 
-The new release is `tests.support.next_release`, which adds an operation and an argument. `World`
+The new release is `tests.support.next_release`, which adds a feature of each kind. `World`
 compares the states of all nodes after every entry.
 
 `world` is a simulated cluster that runs in virtual time.
@@ -17,14 +17,29 @@ import pytest
 from dkv.errors import ExitCode
 from dkv.limits import MS, RETENTION, SECOND, LogRetention, StateLimits
 from dkv.release import CURRENT_RELEASE
-from tests.simulation.scenarios.helpers import PUT_NEW, SHORT_LOG, wait_for_upgrade
+from tests.simulation.scenarios.helpers import (
+    PUT_NEW,
+    SHORT_LOG,
+    check_convergence,
+    wait_for_upgrade,
+)
 from tests.support.next_release import NEXT
 from tests.support.outcome import Outcome
+from tests.support.requests import execute_op, session_header, txn
 from tests.support.seeds import seeds
 from tests.support.simulator.load_clients import LoadClient, stop_and_verify
 from tests.support.simulator.world import World
 
 DELETE_BEFORE = ("delete", b"old", None, 1)  # Only the next release has the last argument.
+_PUT = ("put", b"compared", b"v")
+_IF_EMPTY = ("size", "=", 0, b"absent")
+NEW_TXNS = {
+    "target": txn(_PUT, when=[_IF_EMPTY]),
+    "relation": txn(_PUT, when=[("version", ">=", 0, b"absent")]),
+    "operation": txn(_PUT, ("lease_renew", 1)),
+    "nested": txn(txn(_PUT, when=[_IF_EMPTY])),
+    "branch not taken": txn(_PUT, otherwise=[txn(when=[_IF_EMPTY])]),
+}
 
 
 class NewFeatureClient:
@@ -32,7 +47,8 @@ class NewFeatureClient:
 
     Sent alone, an unsupported operation is rejected by the gateway. A request in a session is
     proposed as a unit, so the client also sends the new operations there, between supported
-    operations, which is the only way for them to reach the log.
+    operations, which is the only way for them to reach the log. A transaction with a new part
+    reaches the log through any upgraded node.
     """
 
     def __init__(self, world: World) -> None:
@@ -54,7 +70,7 @@ class NewFeatureClient:
         if not self._session:
             world.on_outcomes(world.submit(node, "open_session"), 1, self._on_session_opened)
         elif self._rng.random() < 0.5:
-            op = self._rng.choice((PUT_NEW, DELETE_BEFORE))
+            op = self._rng.choice((PUT_NEW, DELETE_BEFORE, NEW_TXNS["target"]))
             world.on_outcomes(world.send(node, op), 1, self._on_single_response)
         else:
             self._sequence += 4
@@ -140,6 +156,27 @@ def test_new_features_are_rejected_until_last_node_is_upgraded(seed: int) -> Non
         ].result
     stop_and_verify(world, clients)
     assert world.exits == []
+
+
+@pytest.mark.parametrize("part", NEW_TXNS)
+def test_new_part_of_transaction_waits_for_last_node(part: str) -> None:
+    """Old and new replicas must even agree on the error, which the session stores."""
+    world = World(1)
+    world.install("n1", NEXT)
+    world.serve()
+    header = session_header(world.open_session("n1"))
+    outcome = execute_op(world, "n1", NEW_TXNS[part], **header)
+    check_convergence(world)
+    assert outcome.code == "unsupported"
+    assert "upgrade all members" in outcome.error_message
+    assert execute_op(world, "n2", NEW_TXNS[part]).code == "unsupported"
+    for name in ("n2", "n3"):
+        world.reinstall(name)
+        world.run_until(world.is_serving)
+    wait_for_upgrade(world)
+    succeeded, *_rest = execute_op(world, "n2", NEW_TXNS[part]).result
+    assert succeeded
+    check_convergence(world)
 
 
 def test_upgraded_cluster_keeps_feature_level_after_restart() -> None:

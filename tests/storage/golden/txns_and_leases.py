@@ -23,8 +23,8 @@ def _put(key: bytes, value: bytes = b"", **options: Any) -> RawOp:
 def _compares(*keys: bytes) -> list[RawOp]:
     """Return a transaction for each compare target (such as "value") and operator."""
     return [
-        txn(when=[(target, relation, b"1" if kind is bytes else 1, *keys)])
-        for target, kind in TARGETS.items()
+        txn(when=[(target, relation, b"1" if declared.operand_type is bytes else 1, *keys)])
+        for target, declared in TARGETS.items()
         for relation in RELATIONS
     ]
 

@@ -11,6 +11,7 @@ import msgpack
 from dkv.protocol.ops import operation
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import RawOp
+from dkv.protocol.txn import RELATIONS, TARGETS
 from tests.support.model.interpreter import Item
 from tests.support.model.store import ModelStore
 
@@ -18,7 +19,6 @@ ROOT = b"app/txn/"
 PREFIXES = [ROOT + name for name in (b"a/", b"b/", b"c/")]
 KEYS = [prefix + name for prefix in PREFIXES for name in (b"1", b"2", b"3", b"4")]
 _VALUES = (b"", b"text", b"1", b"2", b"7", b"-3", b"40", b"500", b"%d" % (2**63 - 1))
-_TARGETS = ("value", "version", "create_revision", "mod_revision", "lease", "count")
 _READS = ("get", "get", "list")
 # Repetition adds weight. "add" increments a number, and "copy" copies or moves a prefix.
 _STANDALONE_WRITES = (
@@ -64,10 +64,10 @@ class TxnGenerator:
     def _compare(self) -> RawOp:
         rng = self._rng
         item = self._item()
-        target = rng.choice(_TARGETS)
+        target = rng.choice([*TARGETS])
         operand = rng.randint(0, 3) if target == "count" else getattr(item, target)
         keys = self._range() if rng.random() < 0.4 else (item.key,)
-        relation = rng.choice(("=", "=", "=", "!=", "<", ">"))
+        relation = rng.choice(("=", "=", *RELATIONS))
         return target, relation, b"1" if operand is None else operand, *keys
 
     def _operation(self, name: str) -> RawOp:

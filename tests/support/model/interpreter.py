@@ -3,6 +3,8 @@
 Each operation sees the effects of the earlier ones. Compares see the store as it was before the
 transaction. So does a write's `expected` argument, the mod revision that its key must have.
 Size limits are not modelled.
+
+Each operation's method names all of its arguments, so that a new one is never silently ignored.
 """
 
 import re
@@ -15,6 +17,13 @@ from dkv.protocol.ops import named_arguments
 # Two operations of a transaction conflict. This matches any error code, because dkv may detect a
 # different error first.
 CONFLICT = "conflict"
+# The arguments that the model ignores. They select a node, or concern further pages.
+UNMODELLED_ARGUMENTS = {
+    "delete_range": {"limit"},
+    "get": {"serializable"},
+    "list": {"serializable", "token", "total"},
+    "lock_queue": {"serializable"},
+}
 
 
 class Item(NamedTuple):
@@ -102,7 +111,10 @@ class Interpreter:
 
     def execute(self, op: tuple[Any, ...]) -> Any:
         """Return the result of an operation, or raise `RejectedError`."""
-        return getattr(self, f"_{op[0]}")(**named_arguments(op))
+        arguments = named_arguments(op)
+        for name in UNMODELLED_ARGUMENTS.get(op[0], ()):
+            del arguments[name]
+        return getattr(self, f"_{op[0]}")(**arguments)
 
     def _txn(self, body: bytes) -> tuple[bool, tuple[Any, ...]]:
         compares, then, otherwise = msgpack.unpackb(body, use_list=False)
@@ -141,14 +153,14 @@ class Interpreter:
         value: bytes,
         expected: int | None,
         lease: int,
+        ignore_lease: bool,
+        ignore_value: bool,
+        sequential: bool,
         suffix: bytes,
-        **flags: bool,
     ) -> int:
-        ignore_lease = flags["ignore_lease"]
-        ignore_value = flags["ignore_value"]
         reject_if((ignore_lease and lease) or (ignore_value and value), "invalid")
-        reject_if(suffix and not flags["sequential"], "invalid")
-        if flags["sequential"]:
+        reject_if(suffix and not sequential, "invalid")
+        if sequential:
             key += f"{self._revision:016x}-{len(self.changes):03x}".encode() + suffix
             self._check_revision(key, 0)
         old = self._get_for_write(key)
@@ -173,7 +185,7 @@ class Interpreter:
         self._check_revision(key, expected)
         return self._delete_range(key, key + b"\0")
 
-    def _delete_range(self, start: bytes, end: bytes, **_limit: int) -> int:
+    def _delete_range(self, start: bytes, end: bytes) -> int:
         return self._remove(self._claim(start, end))
 
     def _copy(self, prefix: bytes, to: bytes, move: bool) -> int:
@@ -251,24 +263,33 @@ class Interpreter:
         reject_if(0 < revision < self._compacted, "compacted")
         return self._snapshots[revision] if revision else self.keys
 
-    def _get(self, key: bytes, revision: int, **_consistency: bool) -> "Read":
+    def _get(self, key: bytes, revision: int) -> "Read":
         item = self._as_of(revision).get(key)
         return Read(item and item[1:], len(self.changes))  # A get omits the key.
 
-    def _lock_queue(self, name: bytes, before: int, **_consistency: bool) -> tuple[int, int, int]:
+    def _lock_queue(self, name: bytes, before: int) -> tuple[int, int, int]:
         """Like a compare, this read sees the store as it was before the transaction."""
         items = sorted(self._before.values(), key=lambda item: (item.create_revision, item.key))
         queue = [item for item in items if item.lease and item.key == b"%b/%x" % (name, item.lease)]
         ahead = [item for item in queue if not before or item.create_revision < before]
         return len(queue), queue[0].lease if queue else 0, ahead[-1].lease if ahead else 0
 
-    def _list(self, start: bytes, end: bytes, limit: int, revision: int, **flags: Any) -> "Read":
+    def _list(
+        self,
+        start: bytes,
+        end: bytes,
+        limit: int,
+        revision: int,
+        keys_only: bool,
+        count_only: bool,
+        full: bool,
+    ) -> "Read":
         items = items_within(self._as_of(revision), start, end)
-        if flags["count_only"]:
+        if count_only:
             return ReadPage(((), len(items), False), len(self.changes))
-        page = [item._replace(value=None) if flags["keys_only"] else item for item in items[:limit]]
+        page = [item._replace(value=None) if keys_only else item for item in items[:limit]]
         # The short form of an item omits author, time and lease.
-        rows = tuple(item if flags["full"] or item.lease else item[:5] for item in page)
+        rows = tuple(item if full or item.lease else item[:5] for item in page)
         return ReadPage((rows, len(rows), len(items) > limit), len(self.changes))
 
 

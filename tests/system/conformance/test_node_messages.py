@@ -200,9 +200,10 @@ def test_invalid_or_oversized_transaction_is_rejected(connection: RawConnection)
         expect_ok(connection.send(valid))
     for large in (txn(deepest), txn(*[get] * (MAX_TXN_LIST_LENGTH + 1))):
         expect_rejected(connection.send(large), "txn_too_large")
-    for bad in (("txn", b"\xc1"), txn(otherwise=[("members",)]), txn(txn(put), name="read_txn")):
+    for bad in (("txn", b"\xc1"), txn(txn(put), name="read_txn")):
         expect_rejected(connection.send(bad), "bad_request")
-    expect_rejected(connection.send(txn(when=[("novel", "=", 0, b"any")])), "unsupported")
+    for unknown in (txn(when=[("novel", "=", 0, b"any")]), txn(otherwise=[("members",)])):
+        expect_rejected(connection.send(unknown), "unsupported")
 
 
 def test_transaction_with_reads_is_deduplicated_but_cannot_be_batched(

@@ -27,6 +27,7 @@ from tests.support.processes.releases import (
     use_source,
 )
 from tests.support.raw_client import RawClient
+from tests.support.requests import txn
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 OPTIONS = ("--log-keep-entries=32",)
@@ -157,16 +158,18 @@ class Scenario:
         kv.compact(self.load.revision - 1)
 
 
-def supports_put_new(cluster: Cluster) -> bool:
-    """Return whether n2, which runs the next release, accepts that release's new operation."""
+def supports_new_features(cluster: Cluster) -> bool:
+    """Return whether n2, which runs the next release, accepts its new operation or target."""
     files = cluster.client_options("writer")
     identity = load_identity(files["cert"], files["key"], files["cacert"], int(time.time()))
+    ops = ("put_new", b"new", b"v"), txn(("put", b"new", b"w"), when=[("size", "<", 9, b"new")])
     with closing(RawClient(cluster.endpoints("n2")[0], identity, WAIT_TIMEOUT_S)) as client:
         client.find_server_key()
         with client.connect() as connection:
-            error = connection.send(("put_new", b"new", b"v")).message_error
-    assert not error or error["code"] == "unsupported"
-    return not error
+            responses = [connection.send(op) for op in ops]
+    errors = [response.message_error or response.errors.get(0) for response in responses]
+    assert {error["code"] for error in errors if error} <= {"unsupported"}
+    return not all(errors)
 
 
 def upgrade_and_downgrade(scenario: Scenario) -> None:
@@ -179,7 +182,7 @@ def upgrade_and_downgrade(scenario: Scenario) -> None:
         scenario.restart(name, old=False)
         scenario.make_leader(name)
     scenario.use_leases_and_locks("upgraded")
-    assert not supports_put_new(cluster)
+    assert not supports_new_features(cluster)
     scenario.restart_from_snapshot("n2", old=False)
     # All files of n4 are created by the next release.
     cluster.prepare_join("n4")
@@ -237,7 +240,7 @@ def test_downgrade_works_while_feature_level_is_capped(tmp_path: Path) -> None:
                 lambda: fetch_member_list(kv).feature_level == NEXT.level,
                 "the level rises",
             )
-            wait_until(lambda: supports_put_new(cluster), "the new operation is available")
+            wait_until(lambda: supports_new_features(cluster), "the new features are available")
             scenario.compare_hashes()
 
 

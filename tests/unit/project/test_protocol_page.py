@@ -11,6 +11,7 @@ from dkv import limits
 from dkv.limits import INT_MAX, MIB, RequestLimits
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Argument, OperationKind, Role
+from dkv.protocol.txn import RELATIONS, TARGETS
 from tests.support.results import result_fields, wire_type
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -66,6 +67,17 @@ def test_operation_arguments_and_result_are_documented(name: str) -> None:
     )
     parts = [part for part, _kind in result_fields(OPERATIONS[name].returns)]
     assert [part for part in parts if part and f"`{part}`" not in PAGE] == []
+
+
+def test_every_part_of_a_transaction_is_documented() -> None:
+    operations = [name for name, kind in OPERATIONS.items() if kind.txn_level]
+    for heading, names in (
+        ("Comparisons", [*TARGETS, *RELATIONS]),
+        ("Operations in a transaction", operations),
+    ):
+        section = PAGE.partition(f"\n### {heading}\n")[2].partition("\n#")[0]
+        missing = [name for name in names if f"`{name}`" not in section]
+        assert not missing, f'describe these under "{heading}" in docs/protocol.md'
 
 
 # -- limits and rules ----------------------------------------------------------------------------

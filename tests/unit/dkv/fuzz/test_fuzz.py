@@ -82,7 +82,7 @@ def operations(draw: st.DrawFn) -> list[Any]:
 
 COMPARES = st.tuples(
     st.sampled_from([*TARGETS]),
-    st.sampled_from(RELATIONS),
+    st.sampled_from([*RELATIONS]),
     NUMBERS | SCALARS,
     VALUES_BY_TYPE[bytes],
 )

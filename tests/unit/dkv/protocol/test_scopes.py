@@ -1,7 +1,7 @@
 """Every operation and argument declares its scope: the keys or leases that it accesses.
 
-Permission checks rely on these declarations. An argument without a scope must be listed here, so
-that a new argument cannot bypass the checks unnoticed.
+Permission checks rely on these declarations. A byte string may be a key, so one that claims to need
+no permission must also be listed here.
 """
 
 import pytest
@@ -12,51 +12,47 @@ from dkv.kv.access.permissions import _argument_scopes
 from dkv.messages.entries import Caller
 from dkv.protocol.ops import OPERATIONS, from_wire
 from dkv.protocol.schema import Argument, OperationKind, Role, Scope
-from dkv.protocol.txn import _ALLOWED, TARGETS, Compare, TxnBody
+from dkv.protocol.txn import TARGETS, Compare, TxnBody
 
-_UNSCOPED_ARGUMENTS = {
-    # These refer to no key. `by` is the increment of `add`.
-    *("value", "by", "ttl_ms", "session", "id", "certificate"),
-    # These apply to the operation's key, which has a scope.
-    *("expected", "ignore_lease", "ignore_value", "sequential", "suffix"),
-    # These only affect when responses arrive.
-    *("lazy", "credit"),
-    # These select within the operation's range, which has a scope.
-    *("token", "cursor", "limit", "depth", "before"),
-    *("revision", "index", "serializable", "wait_ms"),
-    # These only select which details or kinds of events the response includes.
-    *("keys_only", "count_only", "full", "total", "only", "prev_kv", "access"),
+_BYTES_THAT_ARE_NO_KEYS = {
+    *("value", "certificate"),
+    "suffix",  # It extends the operation's key, which has a scope.
+    *("token", "cursor"),  # These select within the operation's range, which has a scope.
 }
 # These scopes also cover a second argument. RANGE is declared on a range's start and covers its
 # `end`. SOURCE is declared on the prefix to copy, and covers the `move` flag, which deletes it.
 _COMPANION_ARGUMENTS = {Scope.RANGE: "end", Scope.SOURCE: "move"}
-# For these (operation, argument) pairs, the response is filtered by the caller's permissions.
-_FILTERED_ARGUMENTS = {("leases", "lease")}
 
 
 def find_undeclared(kind: OperationKind) -> list[str]:
     """Return the names of the arguments, and of the operation itself, that lack a needed scope."""
     scopes = {argument.scope for argument in kind.arguments} - {None, Scope.NOTHING}
-    exempt_names = _UNSCOPED_ARGUMENTS | {
-        name for scope, name in _COMPANION_ARGUMENTS.items() if scope in scopes
-    }
+    companions = {name for scope, name in _COMPANION_ARGUMENTS.items() if scope in scopes}
     # `allows_nodes` marks an operation that is meant for cluster members and admins.
     is_for_admins = kind.role is Role.ADMIN or kind.allows_nodes
     names = [] if kind.scope or scopes else [kind.name]
     for argument in kind.arguments:
-        is_exempt = (
-            argument.name in exempt_names or (kind.name, argument.name) in _FILTERED_ARGUMENTS
-        )
-        is_unscoped_bytes = argument.type is bytes and argument.scope is None
-        if is_unscoped_bytes or not (argument.scope in scopes or is_exempt or is_for_admins):
+        is_exempt = is_for_admins or argument.name in companions
+        if argument.type is not bytes:
+            is_declared = is_exempt or argument.scope is not None
+        elif argument.scope is Scope.NOTHING:
+            is_declared = is_exempt or argument.name in _BYTES_THAT_ARE_NO_KEYS
+        else:
+            is_declared = argument.scope is not None
+        if not is_declared:
             names.append(argument.name)
     return names
 
 
 def test_every_operation_and_argument_declares_its_scope() -> None:
-    assert [
+    undeclared = [
         (name, culprit) for name, kind in OPERATIONS.items() for culprit in find_undeclared(kind)
-    ] == []
+    ]
+    assert not undeclared, (
+        "say in dkv/protocol/ops.py which keys or leases these give access to, with "
+        "`Rules(scope=...)`. If none, use `Scope.NOTHING`, and add a byte string to "
+        "_BYTES_THAT_ARE_NO_KEYS as well"
+    )
 
 
 @pytest.mark.parametrize(
@@ -84,16 +80,17 @@ def build_minimal_txns() -> list[TxnBody]:
     """Return one transaction for each kind of compare, and for each operation in each branch."""
     empty = TxnBody((), (), ())
     txns = []
-    for target, operand_type in TARGETS.items():
+    for target, declared in TARGETS.items():
         for keys in ((b"k",), (b"k", b"l")):
-            compare = Compare(target, "=", operand_type(), *keys)
+            compare = Compare(target, "=", declared.operand_type(), *keys)
             txns.append(replace(empty, compares=(compare,)))
     branches = [field for field in TxnBody.__struct_fields__ if field != "compares"]
-    # `_ALLOWED` names the operations that a transaction may contain.
-    for name in sorted(_ALLOWED - {"txn"}):
+    for name, kind in OPERATIONS.items():
+        if kind.txn_level is None or name == "txn":
+            continue
         values = [
             b"k" if argument.type is bytes else 1
-            for argument in OPERATIONS[name].arguments
+            for argument in kind.arguments
             if argument.required
         ]
         op = from_wire((name, *values))

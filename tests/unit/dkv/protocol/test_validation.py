@@ -1,19 +1,20 @@
 """Validation of operations: argument types, limits, defaults and feature levels."""
 
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from dkv.client.engine.calls import encode
 from dkv.errors import Code
 from dkv.limits import INT_MAX, MAX_LIST_LIMIT, MAX_RANGE_DELETE_KEYS, RequestLimits
 from dkv.protocol import ops
-from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
 from dkv.protocol.ops import OPERATIONS, named_arguments, operation
 from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.schema import Argument
+from dkv.protocol.schema import Argument, Choice, Rules, describe_arguments
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 
@@ -75,9 +76,13 @@ def test_unknown_operation_or_argument_is_unsupported() -> None:
 def test_type_error_names_the_argument(op: str) -> None:
     sample_by_type = {bytes: b"x", int: 1, str: "x", bool: True}
     arguments = OPERATIONS[op].arguments
-    valid_values = [
-        b"x" * arg.minimum if arg.minimum > 1 else sample_by_type[arg.type] for arg in arguments
-    ]
+
+    def build_valid(argument: Argument) -> Any:
+        if argument.choices:
+            return argument.choices[-1].value
+        return b"x" * argument.minimum if argument.minimum > 1 else sample_by_type[argument.type]
+
+    valid_values = [build_valid(argument) for argument in arguments]
     assert error_code(op, *valid_values) is None
     for index, argument in enumerate(arguments):
         for value in (*sample_by_type.values(), 1.0, (), {}):
@@ -117,6 +122,33 @@ def test_features_above_current_level_are_unsupported(monkeypatch: pytest.Monkey
         assert raised.value.code is Code.UNSUPPORTED
         assert new_validator.parse(op).kind.name == op[0]
         assert "upgrade all members" in raised.value.message
+
+
+def test_choice_above_current_level_is_unsupported(monkeypatch: pytest.MonkeyPatch) -> None:
+    level = CURRENT_RELEASE.level + 1
+    op = operation("watch", only="creations")
+    assert error_code(*op) is Code.UNSUPPORTED
+    arguments = tuple(
+        argument._replace(choices=(*argument.choices, Choice("creations", level)))
+        if argument.name == "only"
+        else argument
+        for argument in OPERATIONS["watch"].arguments
+    )
+    monkeypatch.setitem(OPERATIONS, "watch", replace(OPERATIONS["watch"], arguments=arguments))
+    with pytest.raises(FeatureLevelError, match='`only` "creations" is not available'):
+        Validator(LIMITS, CURRENT_RELEASE.level).parse(op)
+    Validator(LIMITS, level).parse(op)
+
+
+def test_client_omits_unused_argument_of_a_later_level() -> None:
+    """Otherwise a new client could not use the operation until the cluster is upgraded."""
+
+    class Delete(ops.Delete, frozen=True):
+        before: Annotated[int, Rules(level=CURRENT_RELEASE.level + 1)] = 0
+
+    Delete.kind = replace(ops.Delete.kind, arguments=describe_arguments(Delete))
+    assert VALIDATOR.parse(encode(Delete(b"k"))) == ops.Delete(b"k")
+    assert encode(Delete(b"k", before=7)) == ("delete", b"k", None, 7)
 
 
 def test_arguments_of_a_later_level_come_last() -> None:
@@ -183,7 +215,9 @@ def test_every_argument_may_reach_its_limit_and_no_more(op: str) -> None:
     def build_value(argument: Argument, size: int) -> Any:
         return {int: 1, bytes: b"x", str: "x"}[argument.type] * size
 
-    arguments = [argument for argument in OPERATIONS[op].arguments if argument.type is not bool]
+    arguments = [
+        arg for arg in OPERATIONS[op].arguments if arg.type is not bool and not arg.choices
+    ]
     required = {
         argument.name: build_value(argument, max(argument.minimum, 1))
         for argument in arguments
