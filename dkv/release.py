@@ -6,13 +6,15 @@ Feature levels make rolling upgrades safe. The cluster's level is part of the Ra
 The leader raises it once every member supports the next level and none caps it with
 --feature-level-max. Anything that an older node could not read, or would apply differently, may
 only be used from the new level on. That includes a node's own files, because the operator may
-still downgrade. Appending fields to a message does not require a new level.
+still downgrade. Appending fields to a message does not require a new level, unless the message is
+part of a log entry.
 
     1        Every log before BOOTSTRAPPED, the entry that completes the cluster's bootstrap.
     2 to 5   Releases up to 1.0.0rc1, whose data directories and peers are refused.
     6        dkv 1.0.
 
-A released level never changes. `tests/storage/golden` contains files written at each such level.
+A released level never changes. `tests/storage/golden` lists what each level contains, and has files
+that were written at it.
 """
 
 from typing import NamedTuple

@@ -1,4 +1,4 @@
-"""Regenerate the documentation tables that are derived from the source (`make docs-tables`).
+"""Regenerate the documentation tables that are derived from the source (`make regenerate`).
 
 Each table is between `<!-- table NAME -->` and `<!-- end -->`. To change a description, edit the
 source rather than the table.

@@ -3,51 +3,59 @@
 The output is committed, so installing dkv needs no protobuf compiler. This script needs the
 `proto` dependency group. Generated code only runs on a protobuf at least as new as its compiler,
 so that group pins the grpcio-tools release that matches dkv's minimum protobuf version.
+
+The output ends with a hash of the .proto file. `--check` compares it without the compiler, so that
+`make regenerate` installs that only if the file has changed.
 """
 
 import argparse
+import hashlib
 import subprocess
 import sys
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 ROOT = Path(__file__).resolve().parent.parent
 PROTO_FILE = Path("dkv/etcd/proto/etcd.proto")
 GENERATED_FILES = (PROTO_FILE.with_name("etcd_pb2.py"), PROTO_FILE.with_name("etcd_pb2.pyi"))
 
 
-def generate(output_root: Path) -> None:
-    """Write the generated files below `output_root`."""
+def _source_stamp() -> str:
+    digest = hashlib.sha256((ROOT / PROTO_FILE).read_text("utf-8").encode()).hexdigest()
+    return f"# SHA-256 of {PROTO_FILE.name}: {digest}\n"
+
+
+def generate() -> None:
+    """Write the generated files."""
     # Unlike protoc's own stubs, mypy-protobuf's also check the names passed to `HasField`.
     stub_plugin = Path(sys.executable).with_name("protoc-gen-mypy")
     arguments = [
         "--proto_path=.",
         f"--plugin={stub_plugin}",
-        f"--python_out={output_root}",
-        f"--mypy_out=quiet:{output_root}",
+        "--python_out=.",
+        "--mypy_out=quiet:.",
         str(PROTO_FILE),
     ]
     subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *arguments], cwd=ROOT, check=True)
+    for path in GENERATED_FILES:
+        with (ROOT / path).open("a") as file:
+            file.write(_source_stamp())
 
 
-def check() -> None:
-    """Exit with an error if a generated file is missing or out of date."""
-    with TemporaryDirectory() as directory:
-        generate(Path(directory))
-        for path in GENERATED_FILES:
-            expected = (directory / path).read_bytes()
-            if not (ROOT / path).exists() or (ROOT / path).read_bytes() != expected:
-                sys.exit(f"{path} is out of date: run `make proto`")
+def is_up_to_date() -> bool:
+    """Return whether the files were generated from the current .proto file."""
+    files = [ROOT / path for path in GENERATED_FILES]
+    return all(f.exists() and f.read_text("utf-8").endswith(_source_stamp()) for f in files)
 
 
 def main() -> None:
     """Generate or check the files, depending on the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="only check that files are up to date")
+    parser.add_argument(
+        "--check", action="store_true", help="only exit with 1 if they are out of date"
+    )
     if parser.parse_args().check:
-        check()
-    else:
-        generate(ROOT)
+        sys.exit(0 if is_up_to_date() else 1)
+    generate()
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Generate `dkv/client/blocking/methods.py`: `async_methods.py` without `async` and `await`.
 
-`make format` runs this script and formats the result. The methods are generated as source code,
+`make regenerate` runs this script and formats the result. The methods are generated as source code,
 rather than at run time, so that editors and type checkers can see them.
 """
 
@@ -10,7 +10,7 @@ from pathlib import Path
 SOURCE = Path(__file__).resolve().parents[1] / "dkv/client/async_methods.py"
 TARGET = SOURCE.parent / "blocking/methods.py"
 _HEADER = '''\
-"""Methods of `Client`. Do not edit: `make format` generates them from `async_methods.py`."""
+"""Methods of `Client`. Do not edit: `make regenerate` generates them from `async_methods.py`."""
 
 # ruff: noqa: I001, UP028
 '''

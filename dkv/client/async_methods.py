@@ -1,6 +1,6 @@
 """The request methods that `AsyncClient` and `Client` share.
 
-`make format` generates `blocking/methods.py` from this module by removing the coroutine keywords,
+`make regenerate` derives `blocking/methods.py` from this module by removing the coroutine keywords,
 so nothing here may use asyncio. The docstring of `Client` lists the errors that any call can raise.
 """
 
@@ -22,11 +22,11 @@ from dkv.client.engine.calls import (
     HasId,
     Key,
     ListOptions,
-    PageOptions,
     Prefixes,
     RowPage,
     as_bytes,
 )
+from dkv.client.engine.page_options import PageOptions
 from dkv.client.results import (
     AsyncLazyResults,
     Deleted,

@@ -799,7 +799,7 @@ class StallChanged(LocalMessage, frozen=True):
     part: str
 
 
-# The `reason` field of a log line. `make docs-tables` copies these comments to the documentation.
+# The `reason` field of a log line. `make regenerate` copies these comments to the documentation.
 Reason = Literal[
     "admin",  # an admin requested an access or membership change, a compaction or a snapshot
     "archived",  # data from an earlier membership was moved to the directory `former`

@@ -7,8 +7,8 @@ file has an input and the `expected` output. Bytes are stored as hex, long ones 
     log.jsonl             log entries with state hashes and responses, and reads between them
     validation.jsonl      an operation, and whether it is valid
 
-`python -m tests.golden.behaviour` records the outputs again. Use it only after adding inputs,
-rewording an error message, or changing an unreleased format on purpose.
+`make regenerate` records the outputs again. They may change only if you have added inputs, reworded
+an error message, or changed an unreleased format on purpose.
 
 A "poll" record is one long-poll request of a watch.
 """
@@ -143,7 +143,3 @@ def record_outputs() -> None:
             for record, output in zip(records, run(records), strict=True)
         ]
         (DIRECTORY / name).write_text("".join(lines))
-
-
-if __name__ == "__main__":
-    record_outputs()

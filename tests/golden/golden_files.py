@@ -17,10 +17,9 @@ def read_golden(name: str) -> set[str]:
     return set((DIRECTORY / f"{name}.txt").read_text().splitlines())
 
 
-def extend_golden(name: str, lines: Iterable[str]) -> int:
-    """Add lines to a golden file without removing any, and return how many were new."""
+def extend_golden(name: str, lines: Iterable[str]) -> None:
+    """Add lines to a golden file without removing any."""
     file = DIRECTORY / f"{name}.txt"
     before = read_golden(name) if file.exists() else set()
     after = before | filter_stable(lines)
     file.write_text("".join(f"{line}\n" for line in sorted(after)))
-    return len(after - before)

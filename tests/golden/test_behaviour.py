@@ -9,6 +9,8 @@ from dkv.messages.messages import PEER_MESSAGE_TYPES
 from dkv.protocol.ops import OPERATIONS
 from tests.golden.behaviour import RUNNERS, load, unpack_input
 
+_ADVICE = "add a line with such an input, and run `make regenerate` to record its output"
+
 
 @pytest.mark.parametrize("name", RUNNERS)
 def test_recorded_inputs_give_the_recorded_outputs(name: str) -> None:
@@ -21,7 +23,8 @@ def test_recorded_inputs_give_the_recorded_outputs(name: str) -> None:
         if output != record["expected"]
     ]
     if differences:
-        pytest.fail("\n".join([f"{len(differences)} differ:", *differences[:10]]), pytrace=False)
+        heading = f"{len(differences)} differ; if that is intended, run `make regenerate`:"
+        pytest.fail("\n".join([heading, *differences[:10]]), pytrace=False)
 
 
 def test_every_peer_message_is_recorded() -> None:
@@ -31,11 +34,11 @@ def test_every_peer_message_is_recorded() -> None:
 
 def test_every_operation_has_a_recorded_valid_example() -> None:
     valid = [record for record in load("validation.jsonl") if record["expected"] == ["ok"]]
-    assert {unpack_input(record["op"])[0] for record in valid} == set(OPERATIONS)
+    assert {unpack_input(record["op"])[0] for record in valid} == set(OPERATIONS), _ADVICE
 
 
 def test_every_read_has_a_recorded_response() -> None:
     reads = [record["read"] for record in load("log.jsonl") if "read" in record]
     recorded = {unpack_input(read)[0] for read in reads}
     # An operation's `route` is how a node executes it.
-    assert recorded >= {name for name, kind in OPERATIONS.items() if kind.route == "read"}
+    assert recorded >= {name for name, kind in OPERATIONS.items() if kind.route == "read"}, _ADVICE

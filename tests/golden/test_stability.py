@@ -15,9 +15,7 @@ from tests.golden.public_api import GENERATORS
 from tests.support.cli_commands import COMMANDS
 
 REMOVAL_MESSAGE = "these parts of the stable API (docs/stability.md) were removed or changed"
-ADDITION_MESSAGE = (
-    "these additions will become stable API. Review them, then run `python -m tests.golden`"
-)
+ADDITION_MESSAGE = "these additions will become stable API. Review them, then run `make regenerate`"
 
 
 def assert_matches_golden(name: str, actual: set[str]) -> None:

@@ -1,4 +1,4 @@
-"""Methods of `Client`. Do not edit: `make format` generates them from `async_methods.py`."""
+"""Methods of `Client`. Do not edit: `make regenerate` generates them from `async_methods.py`."""
 
 # ruff: noqa: I001, UP028
 
@@ -20,11 +20,11 @@ from dkv.client.engine.calls import (
     HasId,
     Key,
     ListOptions,
-    PageOptions,
     Prefixes,
     RowPage,
     as_bytes,
 )
+from dkv.client.engine.page_options import PageOptions
 from dkv.client.results import (
     LazyResults,
     Deleted,

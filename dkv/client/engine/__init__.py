@@ -2,6 +2,7 @@
 
 core                        connects the retry logic to sockets and a clock
 calls, grouping             build operations, and batch them into messages
+page_options                the keyword arguments of a listing (generated)
 retries                     retries, failover and deadlines, without I/O
 node_selector               chooses a node for each message
 leader_probe, health_check  notice a new leader, and whether the cluster is available

@@ -9,12 +9,13 @@ import inspect
 from collections.abc import Callable, Iterable
 from functools import partial
 from numbers import Real
-from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import astuple, replace
 
 from dkv.client.engine.grouping import ACCESS, UNBATCHED, CallResult
+from dkv.client.engine.page_options import PageOptions
 from dkv.client.results import (
     Deleted,
     Event,
@@ -63,20 +64,6 @@ class HasId(Protocol):
     @property
     def id(self) -> int:
         """The lease id."""
-
-
-class PageOptions(TypedDict, total=False):
-    """The options of `Client.page`."""
-
-    start: Key | None
-    end: Key | None
-    limit: int | None
-    token: bytes | None
-    revision: int | None
-    keys_only: bool
-    count_only: bool
-    full: bool  # Include all metadata of each key.
-    total: bool  # Also count the keys of all later pages.
 
 
 class ListOptions(PageOptions, total=False):

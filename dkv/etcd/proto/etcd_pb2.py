@@ -268,3 +268,4 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EMPTY']._serialized_start=9697
   _globals['_EMPTY']._serialized_end=9704
 # @@protoc_insertion_point(module_scope)
+# SHA-256 of etcd.proto: 43780ed8d5b11b54b14115974778c67f292cf4f41186ec7137bdf7b9f60a873b

@@ -8,7 +8,7 @@ The package name deliberately differs from etcd's. It does not appear in encoded
 protobuf refuses to load two definitions of one name, so reusing etcd's package would break
 programs that import both dkv and an etcd client.
 
-After changing this file, run `make proto`.
+After changing this file, run `make regenerate`.
 """
 
 import builtins
@@ -2450,3 +2450,4 @@ class Empty(google.protobuf.message.Message):
     ) -> None: ...
 
 global___Empty = Empty
+# SHA-256 of etcd.proto: 43780ed8d5b11b54b14115974778c67f292cf4f41186ec7137bdf7b9f60a873b

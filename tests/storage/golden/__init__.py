@@ -3,6 +3,7 @@
 There is one directory per release. Recorded files never change, so their names and JSON keys are
 those of the release that introduced them.
 
+    levels.json        The feature level of everything that replicas must agree on (see levels.py).
     log.jsonl          Log entries with their state hashes and responses (see log.py).
     messages.json      An encoded example of each peer message (see peer_messages.py).
     directory.tar.gz   A node's data directory (see sample_node.py).
@@ -16,10 +17,7 @@ those of the release that introduced them.
 The data directories of the `OBSOLETE_RELEASES` are kept to test that they are refused. Their
 backups must stay readable; those of 0.5 are in `tests.support.backup.version_0_5`.
 
-`python -m tests.storage.golden` records the current release.
+`make regenerate` records the current release, until that has been released.
 """
 
-from pathlib import Path
-
-RELEASES = Path(__file__).parent
 OBSOLETE_RELEASES = ("0.5", "1.0.0rc1")

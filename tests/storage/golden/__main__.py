@@ -1,13 +1,14 @@
-"""`python -m tests.storage.golden`: record the golden files of the current release.
+"""Records the golden files of the current release, as part of `make regenerate`.
 
 A pre-release replaces its files. The files of a final release are never overwritten.
 
-Golden files are samples of the disk and wire formats, which every later release must be able to
-read.
+The files that a real node writes contain random ids, keys and times, so they differ in every run.
+A pre-release keeps them for as long as it can read them, and the final release records its own.
 """
 
 import json
 import shutil
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -16,30 +17,49 @@ from typing import Any
 from packaging.version import Version
 
 from dkv import __version__
-from tests.storage.golden import RELEASES, log, peer_messages, sample_node, sample_repository
+from tests.storage.golden import levels, log, peer_messages, sample_node, sample_repository
+from tests.support.releases import CURRENT, RELEASES, is_released
 
 
 def main() -> None:
-    major, minor, *_ = __version__.split(".")
-    release = f"{major}.{minor}"
-    directory = RELEASES / release
-    if (directory / "released").exists():
-        sys.exit(f"{release} has been released, and its golden files are never changed")
+    if is_released(CURRENT):
+        return
+    is_final = not Version(__version__).is_prerelease
     with tempfile.TemporaryDirectory() as scratch:
-        staging = Path(scratch, release)
-        staging.mkdir()
-        _write_json(staging / "expected.json", sample_node.record_node(Path(scratch), staging))
+        staging = Path(scratch)
+        _write_json(staging / "levels.json", levels.generate_record())
         _write_json(staging / "messages.json", peer_messages.generate_records())
-        with tempfile.TemporaryDirectory() as node_directory:
-            contents = sample_repository.record_repository(Path(node_directory), staging)
-        _write_json(staging / "repository.json", contents)
-        if not Version(__version__).is_prerelease:
-            (staging / "released").touch()
         lines = (json.dumps(record, ensure_ascii=False) + "\n" for record in log.generate_records())
         (staging / "log.jsonl").write_text("".join(lines))
+        if is_final or not _can_read_node_files():
+            _record_node_files(staging)
+        if is_final:
+            (staging / "released").touch()
         # Copy last, so that a failure leaves nothing behind.
-        shutil.copytree(staging, directory, dirs_exist_ok=True)
-    print(f"recorded {directory}")
+        CURRENT.mkdir(exist_ok=True)
+        for file in staging.iterdir():
+            shutil.copyfile(file, CURRENT / file.name)
+
+
+def _can_read_node_files() -> bool:
+    """Return whether the files that a real node wrote exist, and pass their tests."""
+    tests = (
+        f"test_node_serves_recorded_data_directory[{CURRENT.name}]",
+        f"test_backup_and_export_restore_the_same_keys[{CURRENT.name}]",
+        f"test_backup_repository_restores_recorded_state[{CURRENT.name}-newest]",
+    )
+    test_ids = [f"{RELEASES / 'test_golden.py'}::{test}" for test in tests]
+    result = subprocess.run([sys.executable, "-m", "pytest", *test_ids], capture_output=True)
+    return result.returncode == 0
+
+
+def _record_node_files(directory: Path) -> None:
+    print(f"recording a new data directory and backups in {CURRENT}")
+    with tempfile.TemporaryDirectory() as scratch:
+        _write_json(directory / "expected.json", sample_node.record_node(Path(scratch), directory))
+    with tempfile.TemporaryDirectory() as scratch:
+        contents = sample_repository.record_repository(Path(scratch), directory)
+    _write_json(directory / "repository.json", contents)
 
 
 def _write_json(file: Path, content: Any) -> None:

@@ -31,7 +31,6 @@ from dkv.protocol import validation
 from dkv.protocol.ops import OPERATIONS
 from tests.storage.golden import (
     OBSOLETE_RELEASES,
-    RELEASES,
     log,
     peer_messages,
     sample_node,
@@ -39,6 +38,7 @@ from tests.storage.golden import (
 )
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
+from tests.support.releases import RELEASES, is_released
 
 # These formats are refused.
 OBSOLETE = [RELEASES / release / "directory.tar.gz" for release in OBSOLETE_RELEASES]
@@ -70,6 +70,9 @@ def contains(actual: Any, expected: Any) -> bool:
 @for_each_release_with("log.jsonl")
 def test_replayed_log_gives_recorded_hashes_and_responses(release: Path, restarts: bool) -> None:
     records = read_log(release)
+    advice = (
+        "this breaks compatibility" if is_released(release) else "if intended, `make regenerate`"
+    )
     for record, (state_hash, responses) in zip(
         records, log.replay(records, restarts=restarts), strict=True
     ):
@@ -77,7 +80,7 @@ def test_replayed_log_gives_recorded_hashes_and_responses(release: Path, restart
             record["description"],
             record["hash"],
             record["responses"],
-        )
+        ), advice
 
 
 def test_golden_log_covers_all_entry_kinds_writes_and_errors() -> None:
@@ -238,6 +241,7 @@ def test_the_golden_files_exist() -> None:
     for name in (
         "1.0/backup.dkv",
         "1.0/repository.json",
+        "1.0/levels.json",
         "1.0/log.jsonl",
         "1.0/messages.json",
         "1.0/directory.tar.gz",

@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import ExitCode
-from tests.storage.golden import OBSOLETE_RELEASES, RELEASES, sample_node
+from tests.storage.golden import OBSOLETE_RELEASES, sample_node
 from tests.support.processes.cluster import NODE_COMMAND, Cluster
+from tests.support.releases import RELEASES
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 

@@ -55,4 +55,4 @@ def test_each_vector_has_the_shortest_encoding(name: str) -> None:
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_each_operation_has_its_vectors(name: str) -> None:
     missing = {f"message: {name}", f"reply: {name}"} - VECTORS.keys()
-    assert not missing, "generate them with: python -m tests.system.conformance.vectors NAME"
+    assert not missing, "run `make regenerate`"

@@ -1,17 +1,12 @@
 """Golden vectors: an example of each message and reply of the protocol, as bytes and as JSON.
 
-Released vectors in docs/vectors never change, and the vectors' names identify them. After adding an
-operation, write the missing vectors to a new file, NAME.json:
-
-    python -m tests.system.conformance.vectors NAME
-
-While a file is unreleased, delete it and run this command to record it again.
+Released vectors in docs/vectors never change, and the vectors' names identify them. Until the
+current version is released, `make regenerate` writes those that no earlier release has to its file.
 
 A vector stores its decoded frame under "means".
 """
 
 import json
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -21,6 +16,7 @@ import msgpack
 from dkv.errors import Code
 from dkv.protocol.frames import PROTOCOL_VERSION, build_error
 from dkv.protocol.ops import OPERATIONS
+from tests.support.releases import CURRENT, is_released
 from tests.support.results import result_fields, wire_type
 
 DIRECTORY = Path(__file__).parents[3] / "docs" / "vectors"
@@ -192,8 +188,13 @@ def load_vectors() -> dict[str, list[dict[str, Any]]]:
     return {path.stem: json.loads(path.read_text()) for path in sorted(DIRECTORY.glob("*.json"))}
 
 
-def main(name: str) -> None:
-    existing = {vector["name"] for vectors in load_vectors().values() for vector in vectors}
+def main() -> None:
+    if is_released(CURRENT):
+        return
+    suffix = "" if CURRENT.name == "1.0" else f"-{CURRENT.name}"
+    file = DIRECTORY / f"v{PROTOCOL_VERSION}{suffix}.json"
+    earlier = [vectors for stem, vectors in load_vectors().items() if stem != file.stem]
+    existing = {vector["name"] for vectors in earlier for vector in vectors}
     examples = [(f"message: {name}", value) for name, value in sample_messages()]
     examples += [(f"reply: {name}", value) for name, value in sample_replies()]
     lines = [
@@ -201,9 +202,9 @@ def main(name: str) -> None:
         for name, value in examples
         if name not in existing
     ]
-    with (DIRECTORY / f"{name}.json").open("x") as file:
-        file.write("[\n" + ",\n".join(lines) + "\n]\n")
+    if lines:
+        file.write_text("[\n" + ",\n".join(lines) + "\n]\n")
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

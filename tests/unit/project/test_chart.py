@@ -112,12 +112,12 @@ def test_chart_version_matches_package() -> None:
 def test_chart_alerts_match_compose_alerts() -> None:
     chart_alerts = (CHART / "alerts.yml").read_text()
     compose_alerts = (ROOT / "compose/alerts.yml").read_text()
-    assert chart_alerts == compose_alerts, "run `make kubernetes-yaml`"
+    assert chart_alerts == compose_alerts, "run `make regenerate`"
 
 
 def test_static_manifest_is_up_to_date() -> None:
     static_manifest = _parse((ROOT / "kubernetes/dkv.yaml").read_text())
-    assert static_manifest == _render(options=("--no-hooks",)), "run `make kubernetes-yaml`"
+    assert static_manifest == _render(options=("--no-hooks",)), "run `make regenerate`"
 
 
 def test_static_manifest_has_no_hooks_and_fits_any_namespace() -> None:

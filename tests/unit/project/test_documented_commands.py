@@ -18,7 +18,8 @@ COMMAND = re.compile(
     r"(?:(?:^|[$|&;(]|bin/) *(?=dkv )|\b(?=dkvctl ))(dkv(?:ctl)? [^\n|&;#)`]*)", re.MULTILINE
 )
 NOT_COMMANDS = (
-    "dkvctl exists",  # CONTRIBUTING.md shows how to add this command.
+    "dkvctl exists",  # CONTRIBUTING.md shows how to add these two.
+    "dkvctl list --truncate",
     "dkv certificate 2",  # These two are string constants in the protocol.
     "dkv authority 1",
 )

@@ -15,9 +15,8 @@ import pytest
 import dkv.client
 import dkv.testing
 from dkv.client import AsyncClient, Client
-from dkv.client.engine.calls import PageOptions
-from dkv.protocol.ops import OPERATIONS
-from tools import sync_methods
+from dkv.client.engine.page_options import PageOptions
+from tools import page_options, sync_methods
 
 EXPORTS = {
     name: getattr(package, name)
@@ -86,7 +85,9 @@ def test_generated_sync_methods_are_up_to_date() -> None:
     # tools/sync_methods.py generates the methods of `Client` from those of `AsyncClient`.
     actual = sync_methods.TARGET.read_text("utf-8")
     expected = sync_methods.generate()
-    assert ast.unparse(ast.parse(actual)) == ast.unparse(ast.parse(expected)), "run `make format`"
+    assert ast.unparse(ast.parse(actual)) == ast.unparse(ast.parse(expected)), (
+        "run `make regenerate`"
+    )
 
 
 def test_both_clients_have_the_same_methods_and_parameters() -> None:
@@ -125,8 +126,12 @@ def test_top_level_package_exports_the_names_of_the_client() -> None:
 
 
 def test_page_options_match_arguments_of_list_operation() -> None:
-    arguments = {argument.name for argument in OPERATIONS["list"].arguments}
-    assert set(PageOptions.__annotations__) == arguments - {"serializable"}
+    assert page_options.TARGET.read_text("utf-8") == page_options.generate(), (
+        "run `make regenerate`"
+    )
+    docstring = inspect.getdoc(dkv.AsyncClient.page) or ""
+    undocumented = [name for name in PageOptions.__annotations__ if f" {name}: " not in docstring]
+    assert not undocumented, "describe these in `page` in dkv/client/async_methods.py"
 
 
 @pytest.mark.ci

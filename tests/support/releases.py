@@ -1,0 +1,13 @@
+"""Where each release keeps its golden files, and whether they may still be recorded again."""
+
+from pathlib import Path
+
+from dkv import __version__
+
+RELEASES = Path(__file__).parents[1] / "storage" / "golden"
+# The directory of the version in this source tree. Patch releases share it.
+CURRENT = RELEASES / ".".join(__version__.split(".")[:2])
+
+
+def is_released(directory: Path) -> bool:
+    return (directory / "released").exists()
