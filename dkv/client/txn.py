@@ -22,8 +22,8 @@ from msgspec.structs import replace
 from dkv.client.engine import calls
 from dkv.client.engine.calls import CallSpec, HasId, Key, as_bytes, encode, lease_id
 from dkv.client.engine.grouping import PUTS, UNBATCHED, WRITES, CallResult
-from dkv.client.results import Deleted, Difference, Outcome, Page, Response, Written
 from dkv.client.engine.page_options import PageOptions
+from dkv.client.results import Deleted, Difference, Outcome, Page, Response, Written
 from dkv.errors import Code, Invalid
 from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, MS, take_within_size
 from dkv.protocol import ops

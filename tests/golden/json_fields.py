@@ -38,7 +38,7 @@ COMMANDS = {
     "add": "n",
     "copy": "a/ b/",
     "move": "b/ c/",
-    "txn": "--then 'add n' --then 'get a/b' --then 'list a/' --then 'revoke 2'",
+    "txn": "--then 'add n' --then 'get a/b' --then 'list a/' --then 'revoke 2' --then 'put p v'",
     "history": "old/leased",
     "watch": "old/leased --revision 4 --prev-kv --limit 1",
     "diff": "old/ 3",

@@ -23,6 +23,7 @@ from dkv.backup.agent.metrics import BACKUP_METRICS
 from dkv.errors import RULES, Code, DkvError, ExitCode
 from dkv.etcd.metrics import ETCD_METRICS
 from dkv.messages.messages import Reason
+from dkv.missing_attribute import MissingAttribute
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import OperationKind, Role
 from dkv.protocol.status import NodeStatus
@@ -132,7 +133,8 @@ def describe_python_client() -> Iterator[str]:
             if name in ("Client", "AsyncClient") or _is_recipe(cls):
                 yield from _describe_signature(name, cls)
             for method, value in inspect.getmembers(cls):
-                is_internal = ":meta private:" in (value.__doc__ or "")
+                is_advice = isinstance(value, MissingAttribute)
+                is_internal = is_advice or ":meta private:" in (value.__doc__ or "")
                 if not method.startswith("_") and not is_internal:
                     yield f"{name}.{method}"
                     if callable(value):

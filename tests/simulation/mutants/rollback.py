@@ -45,7 +45,14 @@ ROLLBACK = (
         "cache_ignores_a_lower_revision",
         "A cache keeps its contents although a linearizable read has reported a lower revision.",
         rollback.check_cache_reloads_without_its_watch,
-        (Edit(AsyncCache, "_begin_round", "progress.store_revision < self._state.revision", "False"),),
+        (
+            Edit(
+                AsyncCache,
+                "_begin_round",
+                "progress.store_revision < self._state.revision",
+                "False",
+            ),
+        ),
     ),
     Mutant(
         "cache_believes_a_lagging_node",
@@ -58,7 +65,8 @@ ROLLBACK = (
                 "self._round_count += 1",
                 "self._round_count += 1; "
                 "page = await self._kv.page(self._prefix, consistency='serializable'); "
-                "self._state and page.store_revision < self.store_revision and self._distrust_contents('')",
+                "self._state and page.store_revision < self.store_revision "
+                "and self._distrust_contents('')",
             ),
         ),
     ),

@@ -16,6 +16,7 @@ import dkv.client
 import dkv.testing
 from dkv.client import AsyncClient, Client
 from dkv.client.engine.page_options import PageOptions
+from dkv.missing_attribute import MissingAttribute
 from tools import page_options, sync_methods
 
 EXPORTS = {
@@ -77,7 +78,7 @@ def public_members() -> Iterator[tuple[str, Any]]:
         dkv_bases = [base for base in cls.__mro__ if base.__module__.startswith("dkv.")]
         for member in sorted({member for base in dkv_bases for member in vars(base)}):
             value = inspect.getattr_static(cls, member)
-            if not member.startswith("_"):
+            if not member.startswith("_") and not isinstance(value, MissingAttribute):
                 yield f"{name}.{member}", value
 
 
