@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import zmq
 
 from dkv.client.async_methods import AsyncMethods
+from dkv.client.concurrency.forks import notice_fork
 from dkv.client.concurrency.loop_readers import LoopReaders
 from dkv.client.connection_state import ClientRetryLog
 from dkv.client.engine import calls
@@ -102,6 +103,7 @@ class LoopClient(AsyncMethods):
         future.add_done_callback(end)
 
     def _cancel_call(self, call: Call) -> None:
+        notice_fork()
         self._engine.cancel(call)
         # Cancelling a watch's long poll queues a request to withdraw it from the node.
         self._flush_soon()
@@ -154,6 +156,7 @@ class LoopClient(AsyncMethods):
         self, request: CallSpec[Any], done: DoneCallback, on_push: PushCallback | None = None
     ) -> Call:
         """Queue a call for the next flush. See `Call` for the callbacks."""
+        notice_fork()
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._bind_loop(loop)
@@ -234,6 +237,7 @@ class LoopClient(AsyncMethods):
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
+        notice_fork()
         self._is_flush_scheduled = False
         if self._engine.sockets_changed:
             self._register()
@@ -273,6 +277,7 @@ class LoopClient(AsyncMethods):
 
 def _call_weakly(method: "weakref.WeakMethod[Callable[..., None]]", *args: int) -> None:
     """Call a weakly referenced method, unless its object has been garbage collected."""
+    notice_fork()  # A child may run the loop that it has inherited.
     bound_method = method()
     if bound_method is not None:
         bound_method(*args)

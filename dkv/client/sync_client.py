@@ -18,6 +18,7 @@ from dkv.client.blocking.methods import SyncMethods
 from dkv.client.blocking.shared_engine import SharedEngine
 from dkv.client.blocking.wrappers import Lease, Watch
 from dkv.client.concurrency.callbacks import CallbackQueue
+from dkv.client.concurrency.forks import notice_fork
 from dkv.client.config.credentials import FilePath
 from dkv.client.connection_state import ConnectionState
 from dkv.client.engine import calls
@@ -263,6 +264,7 @@ class Client(SyncMethods):
 
         A client without recent calls, a waiting watch, a lease or a listener reports `IDLE`.
         """
+        notice_fork()
         return self._engine.monitor.state
 
     def add_connection_listener(self, listener: Callable[[ConnectionState], object]) -> None:
@@ -307,6 +309,7 @@ class Client(SyncMethods):
         Calls that are pending in other threads fail, as do later calls. Leases and locks that are
         still held are lost, and expire after their TTL. Closing again does nothing.
         """
+        notice_fork()
         try:
             self._engine.monitor.close()
             self._driver.close()

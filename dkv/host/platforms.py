@@ -1,8 +1,10 @@
 """Refuse the features that Windows cannot support, and adapt to its conventions."""
 
 import os
+import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from dkv.errors import Misconfigured
@@ -29,6 +31,21 @@ def call_after_fork(function: Callable[[], object]) -> None:
     """Call a function in every forked child. Windows cannot fork."""
     if sys.platform != "win32":
         os.register_at_fork(after_in_child=function)
+
+
+@contextmanager
+def defer_signals() -> Iterator[None]:
+    """Keep signals from this thread until the block ends. Other threads can still receive them."""
+    if sys.platform == "win32":
+        yield
+    else:
+        # Changing the mask runs pending handlers, which may raise, so read the old one beforehand.
+        previous = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+        try:
+            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+            yield
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous)
 
 
 def user_config_directory() -> Path:

@@ -11,8 +11,8 @@ class ProcessIdentity(NamedTuple):
 
     Attributes:
         pid: The process id. It also changes if C code forks without running Python's fork handlers.
-        fork_depth: The number of forks that led to this process. A process can have the pid of an
-            ancestor that has exited, or that is in another pid namespace.
+        fork_depth: The number of known forks that led to this process. A process can have the pid
+            of an ancestor that has exited, or that is in another pid namespace.
     """
 
     pid: int
@@ -24,8 +24,13 @@ _identity = ProcessIdentity(os.getpid(), fork_depth=0)
 
 def current_process() -> ProcessIdentity:
     """Return the identity of this process."""
-    pid = os.getpid()
-    return _identity if _identity.pid == pid else _identity._replace(pid=pid)
+    global _identity
+    identity = _identity
+    if identity.pid != (pid := os.getpid()):
+        # Threads that race here all compute the same value.
+        identity = ProcessIdentity(pid, identity.fork_depth + 1)
+        _identity = identity
+    return identity
 
 
 def _record_fork() -> None:

@@ -3,7 +3,7 @@
 import asyncio
 import os
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from itertools import chain
 from typing import Any, Self, TypedDict, TypeVar, Unpack
@@ -14,6 +14,7 @@ from dkv.client import AsyncClient, AsyncLease, Client
 from dkv.client.concurrency.gevent_compat import SharedEvent, start_thread, unpatched
 from dkv.client.engine.calls import as_seconds
 from dkv.errors import Code, Misconfigured, Rejected
+from dkv.host.process_identity import current_process
 from dkv.ids import INSECURE_PRINCIPAL
 from dkv.limits import MS
 from dkv.messages.messages import FromClient
@@ -64,7 +65,8 @@ class MemoryCluster:
     """An in-memory cluster for tests. It starts in milliseconds and writes no files.
 
     Use it in a `with` block, or call `close`. Its clock moves only in `advance`, so a slow test
-    never makes a lease expire.
+    never makes a lease expire. A forked child can use the clients that it inherits, but only the
+    parent controls the cluster.
 
     Attributes:
         endpoint: A loopback address at which other processes can connect, without security.
@@ -74,7 +76,8 @@ class MemoryCluster:
         self._node = MemoryNode(os.urandom(8).hex())
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         # The server is a real OS thread, so the lock must bypass gevent's monkey patching.
-        self._mutex = unpatched("_thread", "allocate_lock")()
+        self._server_mutex: AbstractContextManager[object] = unpatched("_thread", "allocate_lock")()
+        self._owner_process = current_process()
         # Each client has its own listening socket, so that it can be disconnected individually.
         # Once a socket is in this list, only the server thread uses it.
         self._listeners: list[zmq.Socket[bytes]] = []
@@ -279,11 +282,23 @@ class MemoryCluster:
             admin.access.auth(False)
 
     def close(self) -> None:
-        """Stop the cluster, and close its synchronous clients."""
+        """Stop the cluster, and close its synchronous clients. A forked child does neither."""
+        if self._owner_process != current_process():
+            return
         self._close_clients()
         self._is_closed = True
         self._stopped.wait()
         self._context.destroy(linger=0)
+
+    @property
+    def _mutex(self) -> AbstractContextManager[object]:
+        """The mutex that guards the node. A forked child has only a dead copy of both."""
+        if self._owner_process != current_process():
+            raise Misconfigured(
+                "this MemoryCluster runs in the parent of this forked process; control it there, "
+                "and use an inherited client or `Client(cluster.endpoint, insecure=True)` here"
+            )
+        return self._server_mutex
 
     def _close_clients(self) -> None:
         for client in self._clients:

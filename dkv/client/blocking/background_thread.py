@@ -17,7 +17,7 @@ from functools import partial
 from typing import Generic, TypeVar, TypeVarTuple
 
 from dkv.client.async_client import AsyncClient
-from dkv.client.concurrency.forks import keep_for_parent, register_fork_handler
+from dkv.client.concurrency.forks import keep_for_parent, notice_fork, register_fork_handler
 from dkv.client.concurrency.gevent_compat import (
     LossEvent,
     SharedEvent,
@@ -27,12 +27,14 @@ from dkv.client.concurrency.gevent_compat import (
     thread_id,
     unpatched,
 )
+from dkv.client.concurrency.uwsgi_options import check_uwsgi_options
 from dkv.client.engine.connections import open_pipe
 from dkv.client.engine.core import closed_error
 from dkv.client.tracing import TRACING_API
 from dkv.client.watch import start_task
-from dkv.errors import Code, Rejected
+from dkv.errors import Code, Misconfigured, Rejected
 from dkv.host.polling import MAX_SLEEP_S, POLL_FUNCTION, WakePipe, create_selector
+from dkv.host.process_identity import current_process
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -68,7 +70,6 @@ class BackgroundRunner:
         :meta private:
         """
         if self._thread is not None:
-            self._thread.finalizer.detach()
             # Greenlets survive the fork, and some may be waiting for the thread.
             self._thread.finished.set()
             # Keep the object alive, because closing its event loop would disturb the parent.
@@ -90,7 +91,9 @@ class BackgroundRunner:
 
         Raises:
             Rejected: The client is closed, or the caller is a finalizer on the background thread.
+            Misconfigured: uWSGI lacks an option that the thread needs.
         """
+        notice_fork()
         with self._mutex:
             # During interpreter shutdown, the background thread no longer runs.
             if self._is_closed or sys.is_finalizing():
@@ -123,13 +126,14 @@ class BackgroundRunner:
             work: The coroutine function. If it raises `Rejected`, the error is ignored.
         """
         try:
+            notice_fork()
             if (thread := self._thread) and thread.id == thread_id():
                 # Garbage collection can exit a `with` block on the background thread, which cannot
                 # wait for itself.
                 thread.call_soon(_Job(thread, work).begin)
             else:
                 self.run(work)
-        except Rejected:
+        except (Rejected, Misconfigured):  # Without a thread, nothing can have been acquired.
             pass
         except BaseException:
             # The interruption may have come before the job was submitted.
@@ -181,6 +185,7 @@ class BackgroundRunner:
 
         :meta private:
         """
+        notice_fork()
         with self._mutex:
             self._is_closed = True
             thread = self._thread
@@ -195,7 +200,9 @@ class _LoopThread:
     """Runs an event loop until `stopping` is set or the owner is garbage collected."""
 
     def __init__(self, owner: BackgroundRunner) -> None:
+        check_uwsgi_options()
         self._kv = owner.kv
+        self._owner_process = current_process()
         self.stopping = asyncio.Event()
         self.finished = SharedEvent()
         self.id = 0
@@ -222,13 +229,13 @@ class _LoopThread:
             self.finished.set()
 
     def call_soon(self, function: Callable[[], None]) -> None:
-        """Schedule a function on the loop from any thread. Do nothing if the loop is closed.
+        """Schedule a function on the loop from any thread, unless it is closed or the parent's.
 
         This avoids asyncio's `call_soon_threadsafe`, which ignores any `OSError` while it wakes the
         loop. An application's SIGALRM handler may raise `TimeoutError` at just that moment. That is
         a subclass of `OSError`, so the application would never see it.
         """
-        if pipe := self._pipe():
+        if self._owner_process == current_process() and (pipe := self._pipe()):
             self._callbacks.append(function)
             pipe.wake()
 
@@ -258,7 +265,7 @@ class _Job(Generic[T]):
 
     def wait(self) -> None:
         while not self._thread.finished.is_set() and not self.finished.wait(MAX_SLEEP_S):
-            pass
+            notice_fork()  # A signal handler or another greenlet may have forked meanwhile.
 
     def result(self) -> T:
         if not self._results:

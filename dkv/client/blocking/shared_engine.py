@@ -20,7 +20,7 @@ from typing import Any
 
 import zmq
 
-from dkv.client.concurrency.forks import register_fork_handler
+from dkv.client.concurrency.forks import keep_for_parent, notice_fork, register_fork_handler
 from dkv.client.concurrency.gevent_compat import (
     Wakeup,
     current_thread_or_greenlet,
@@ -51,12 +51,12 @@ class SharedEngine:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        # The threads that have called `close`. Only the first of them does the work.
-        self._closers: list[object] = []
         self._reset_state()
         register_fork_handler(self)
 
     def _reset_state(self) -> None:
+        # The threads that have called `close`. Only the first of them does the work.
+        self._closers: list[object] = []
         self._queue: list[_Waiter] = []
         self._actions: deque[Callable[[], object]] = deque()
         self._wake_pipe: WakePipe | None = None
@@ -67,6 +67,8 @@ class SharedEngine:
 
     def after_fork(self) -> None:
         """Discard the parent's sockets and waiting threads in a forked child."""
+        # The child may have closed the pipe's descriptors by now, and reused their numbers.
+        keep_for_parent(self._wake_pipe)
         self._engine.after_fork()
         self._reset_state()
 
@@ -77,6 +79,7 @@ class SharedEngine:
         Raises:
             RequestError: The call failed or timed out.
         """
+        notice_fork()
         if self._is_nested():
             return self._call_nested(request, timeout_s)
         outcomes: list[CallResult | RequestError | None] = []
@@ -111,6 +114,7 @@ class SharedEngine:
 
     def begin(self, request: CallSpec[Any], timeout_s: float, done: DoneCallback) -> int:
         """Queue a call without sending it (see `runner`), and return its encoded size in bytes."""
+        notice_fork()
         call = self._engine.call(request, timeout_s, done)
         self._actions.append(partial(self._engine.begin, call))
         return len(call.packed)
@@ -120,9 +124,11 @@ class SharedEngine:
 
         The function raises `Uncertain` in a forked child, because the parent gets the results.
         """
+        notice_fork()
         return partial(self._run, self._queue)
 
     def _run(self, queue: "list[_Waiter]", is_done: Callable[[], object]) -> None:
+        notice_fork()
         if self._is_nested():
             raise Uncertain(Code.CONNECTION_LOST, _NESTED_CALL_MESSAGE, "unknown")
         self._wait(queue, is_done)
@@ -133,6 +139,7 @@ class SharedEngine:
         This returns immediately if another thread is already closing them. A thread that was
         interrupted while closing may call it again.
         """
+        notice_fork()
         engine = self._engine
         if self._is_nested():
             self._actions.append(engine.shut_down)
@@ -179,6 +186,7 @@ class SharedEngine:
                     ready = self._poll_sockets()
                 else:
                     waiter.wakeup.sleep()
+                notice_fork()  # A signal handler or another greenlet may have forked meanwhile.
         finally:
             queue.remove(waiter)
             # Slicing is safe even if another thread empties the queue concurrently.

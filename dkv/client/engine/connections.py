@@ -20,6 +20,7 @@ from dkv.client.concurrency.gevent_compat import start_thread
 from dkv.client.config.credentials import CredentialFiles, CurveKeys
 from dkv.client.engine.node_socket import NodeSocket
 from dkv.client.engine.socket_factory import SocketFactory
+from dkv.host.process_identity import current_process
 from dkv.host.resolver import Resolver
 from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
@@ -57,6 +58,7 @@ class NodeSockets(dict[int, NodeSocket]):
         self._max_reply_bytes = max_reply_bytes
         self._resolver = Resolver(start=start_thread)
         self._factory = SocketFactory()
+        self._owner_process = current_process()
         self._finalizer: weakref.finalize[[], object] | None = None
 
     def open(self, client: object, count: int) -> None:
@@ -133,6 +135,9 @@ class NodeSockets(dict[int, NodeSocket]):
         The finalizer keeps the context and the sockets alive until now. If they were collected
         together, the context would wait for its sockets forever and hang the program.
         """
+        if self._owner_process != current_process():
+            keep_for_parent(self)  # C code has forked, and the client is gone before its reset.
+            return
         self._close(linger_ms=0)
         warnings.warn("unclosed dkv client; use a `with` block or call close()", ResourceWarning, 3)
 

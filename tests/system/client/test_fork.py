@@ -8,16 +8,15 @@ A session is the server-side state that deduplicates a client's retries. A resul
 name of the node that responded.
 """
 
-from tests.support.processes.programs import Programs
-from tests.system.client.forking import FORK_HELPER
+from tests.system.client.forking import FORK_HELPER, Run
 
 
-def test_child_can_use_the_client_that_it_inherits(programs: Programs) -> None:
+def test_child_can_use_the_client_that_it_inherits(run_forking: Run) -> None:
     """The child has its own session, and the parent is not disturbed.
 
     This holds even if the child only closes the client.
     """
-    output = programs.run(
+    output = run_forking(
         FORK_HELPER
         + """
 kv = client()
@@ -39,8 +38,8 @@ kv.close()
     assert output == ["child", "Rejected", "n1 parent"]
 
 
-def test_fork_is_safe_while_other_threads_use_the_client(programs: Programs) -> None:
-    output = programs.run(
+def test_fork_is_safe_while_other_threads_use_the_client(run_forking: Run) -> None:
+    output = run_forking(
         FORK_HELPER
         + """
 kv = client()
@@ -68,8 +67,8 @@ kv.close()
     assert output == ["10"]
 
 
-def test_only_the_parent_gets_the_result_of_a_pending_call(programs: Programs) -> None:
-    output = programs.run(
+def test_only_the_parent_gets_the_result_of_a_pending_call(run_forking: Run) -> None:
+    output = run_forking(
         FORK_HELPER
         + """
 kv = client()
@@ -87,8 +86,8 @@ kv.close()
     assert output == ["n1", "Uncertain", "n1"]
 
 
-def test_worker_pool_can_share_a_global_client(programs: Programs) -> None:
-    output = programs.run("""
+def test_worker_pool_can_share_a_global_client(run_forking: Run) -> None:
+    output = run_forking("""
 from multiprocessing import get_context
 
 kv = client()
@@ -105,12 +104,12 @@ kv.close()
     assert output == ["n1 n1 n1 n1 n1 n1", "6"]
 
 
-def test_child_can_use_an_async_client_in_its_own_event_loop(programs: Programs) -> None:
+def test_child_can_use_an_async_client_in_its_own_event_loop(run_forking: Run) -> None:
     """Parent and child share the descriptors of the parent's event loop.
 
     The child must not touch them.
     """
-    output = programs.run(
+    output = run_forking(
         FORK_HELPER
         + """
 kv = async_client()
@@ -133,3 +132,23 @@ asyncio.run(main())
 """
     )
     assert output == ["child"]
+
+
+def test_child_can_use_but_not_control_a_memory_cluster(run_forking: Run) -> None:
+    output = run_forking(
+        FORK_HELPER
+        + """
+from dkv.testing import MemoryCluster
+
+def child():
+    kv.put("k", "child")
+    print(outcome(cluster.advance, 1), outcome(cluster.client), outcome(cluster.close))
+
+with MemoryCluster() as cluster:
+    kv = cluster.client(timeout=30)
+    kv.put("k", "parent")
+    in_child(child)
+    print(kv.get("k").text)
+"""
+    )
+    assert output == ["Misconfigured Misconfigured done", "child"]

@@ -7,6 +7,7 @@ Each test runs a script in a new process, where `client()` connects to a running
 import pytest
 
 from tests.support.processes.programs import Programs
+from tests.system.client.forking import WITHOUT_HANDLERS
 
 PATCH = "import gevent.monkey; gevent.monkey.patch_all()\n"
 SCENARIO = """
@@ -137,7 +138,10 @@ print(gevent.wait())
     assert output == ["True", "True"]
 
 
-def test_close_releases_resources_and_a_forked_child_holds_no_lease(programs: Programs) -> None:
+@pytest.mark.parametrize("prelude", ["", WITHOUT_HANDLERS], ids=["python-fork", "c-fork"])
+def test_close_releases_resources_and_a_forked_child_holds_no_lease(
+    programs: Programs, prelude: str
+) -> None:
     output = programs.run(
         """
 import gevent
@@ -155,6 +159,6 @@ with client() as kv, kv.lease() as lease:
         os._exit(0)
     print(os.waitpid(child, 0)[1], lease.remaining > 0)
 """,
-        before_imports=PATCH,
+        before_imports=prelude + PATCH,
     )
     assert output == ["True", "True 0.0", "0 True"]

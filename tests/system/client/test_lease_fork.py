@@ -8,13 +8,12 @@ Acquiring a lock returns a permit, or None on timeout. `permit.held` is a
 transaction condition, and `remaining` is the time left on a lease.
 """
 
-from tests.support.processes.programs import Programs
-from tests.system.client.forking import FORK_HELPER
+from tests.system.client.forking import FORK_HELPER, Run
 
 
-def test_forked_child_does_not_inherit_locks_or_leases(programs: Programs) -> None:
+def test_forked_child_does_not_inherit_locks_or_leases(run_forking: Run) -> None:
     """The child leaves the parent's `with` blocks and exits normally."""
-    output = programs.run("""
+    output = run_forking("""
 with client() as kv, kv.lease(60) as lease, kv.watch("forked") as watch:
     lock = kv.lock("parent", ttl=60, on_lost=print)
     with lock as permit:
@@ -37,8 +36,8 @@ with client() as kv, kv.lease(60) as lease, kv.watch("forked") as watch:
     assert output[4:] == ["0 True 60.0", "b'v'", "0"]
 
 
-def test_forked_child_does_not_inherit_async_locks_or_leases(programs: Programs) -> None:
-    output = programs.run(
+def test_forked_child_does_not_inherit_async_locks_or_leases(run_forking: Run) -> None:
+    output = run_forking(
         FORK_HELPER
         + """
 kv = async_client()
@@ -68,8 +67,8 @@ asyncio.run(main())
     assert output == ["0.0 0.0 None", "b'v'", "True 60.0", "b'v'"]
 
 
-def test_child_does_not_renew_the_lock_of_its_dead_parent(programs: Programs) -> None:
-    output = programs.run("""
+def test_child_does_not_renew_the_lock_of_its_dead_parent(run_forking: Run) -> None:
+    output = run_forking("""
 kv = client()
 lock = kv.lock("orphan", ttl=2)
 token = lock.acquire().token
@@ -80,8 +79,8 @@ print(lock.acquire(timeout=50).token > token)
     assert output == ["True"]
 
 
-def test_fork_is_safe_while_other_threads_take_locks(programs: Programs) -> None:
-    output = programs.run(
+def test_fork_is_safe_while_other_threads_take_locks(run_forking: Run) -> None:
+    output = run_forking(
         FORK_HELPER
         + """
 kv = client()

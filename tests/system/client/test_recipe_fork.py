@@ -3,16 +3,13 @@
 `tests.support.processes.programs` describes the names that the scripts can use.
 """
 
-from collections.abc import Callable
-
 import pytest
 
 from tests.support.processes.programs import Programs
-from tests.system.client.forking import FORK_HELPER
+from tests.system.client.forking import FORK_HELPER, Run
 
 pytestmark = [pytest.mark.ci, pytest.mark.posix("needs fork")]
 
-Run = Callable[[str], list[str]]
 SETUP = """
 import logging, queue
 from dkv.recipes import *
@@ -26,8 +23,8 @@ kv.put("flags/a", "old")
 
 
 @pytest.fixture
-def run(programs: Programs) -> Run:
-    return lambda source: programs.run(FORK_HELPER + SETUP + source)
+def run(run_forking: Run) -> Run:
+    return lambda source: run_forking(FORK_HELPER + SETUP + source)
 
 
 def test_any_first_use_resumes_a_cache(run: Run) -> None:
@@ -46,9 +43,18 @@ def child():
 for use in "cache['a']", "cache.running", "cache.stale", "cache.sync()", "cache.start()":
     cache.sync()
     in_child(child)
-print(len(logs), "in a forked child" in logs[0])
 """)
-    assert output == [*["True"] * 5, "1 True"]
+    assert output == ["True"] * 5
+
+
+def test_cache_with_a_callback_warns_at_the_first_fork(programs: Programs) -> None:
+    source = """
+cache = Cache(kv, "flags/", on_change=id, stale_after=600).start()
+for _ in range(2):
+    in_child(cache.sync)
+print(len(logs), "in a forked child" in logs[0])
+"""
+    assert programs.run(FORK_HELPER + SETUP + source) == ["1 True"]
 
 
 def test_late_first_reads_are_current_in_all_threads_and_in_a_grandchild(run: Run) -> None:
@@ -227,9 +233,12 @@ asyncio.run(main())
     assert output == ["b'old' True True", "b'new' False"]
 
 
-def test_child_with_the_pid_of_an_ancestor_detects_the_fork(run: Run) -> None:
+def test_child_with_the_pid_of_an_ancestor_detects_the_fork(programs: Programs) -> None:
     """A pid can be reused after its process has exited, or in another pid namespace."""
-    output = run("""
+    output = programs.run(
+        FORK_HELPER
+        + SETUP
+        + """
 def child():
     print(permit.lost.is_set(), permit.remaining, outcome(lambda: permit.held))
     kv.put("flags/a", "new")
@@ -242,7 +251,8 @@ os.getpid = lambda: pid
 semaphore = Semaphore(kv, "semaphore", limit=2, ttl=600)
 with Cache(kv, "flags/", stale_after=600) as cache, semaphore as permit:
     in_child(child)
-""")
+"""
+    )
     assert output == ["True 0.0 LeaseLost", "b'new'"]
 
 
