@@ -150,6 +150,7 @@ class AsyncLease:
         The revocation continues if the caller is cancelled. If the cluster is unreachable, nothing
         is raised, and the lease expires after its TTL.
         """
+        self._kv.claim_loop()
         self._start_revoke()
         await self._wait_for_revoke()
 

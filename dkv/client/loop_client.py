@@ -14,6 +14,7 @@ closes its sockets.
 import asyncio
 import sys
 import weakref
+from _thread import RLock
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -22,6 +23,7 @@ import zmq
 
 from dkv.client.async_methods import AsyncMethods
 from dkv.client.concurrency.forks import notice_fork
+from dkv.client.concurrency.loop_owner import LoopOwner
 from dkv.client.concurrency.loop_readers import LoopReaders
 from dkv.client.connection_state import ClientRetryLog
 from dkv.client.engine import calls
@@ -30,7 +32,7 @@ from dkv.client.engine.core import Engine
 from dkv.client.engine.grouping import Call, CallResult, DoneCallback, PushCallback
 from dkv.client.engine.node_socket import NodeSocket
 from dkv.client.tracing import TRACING_API, active_spans
-from dkv.errors import Code, Rejected, RequestError
+from dkv.errors import RequestError
 from dkv.host.clock import lease_clock
 
 if TYPE_CHECKING:
@@ -47,6 +49,8 @@ class LoopClient(AsyncMethods):
 
     def _attach_engine(self, engine: Engine) -> None:
         self._engine = engine
+        # Serializes the changes of `_loop`.
+        self._loop_mutex = RLock()
         self._reset_state()
 
     def _reset_state(self) -> None:
@@ -54,7 +58,7 @@ class LoopClient(AsyncMethods):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_us = 0
-        self._is_flush_scheduled = False
+        self._scheduled_flush: asyncio.Handle | None = None
         # An ordered set of the in-flight calls from `_start_cleanup`.
         self._cleanups: dict[asyncio.Future[CallResult], None] = {}
 
@@ -87,7 +91,9 @@ class LoopClient(AsyncMethods):
         try:
             return request.parse(await future)
         except asyncio.CancelledError:
-            self._cancel_call(call)
+            # If another loop has taken over, the call has failed, and the engine is off limits.
+            if future.get_loop() is self._loop:
+                self._cancel_call(call)
             raise
 
     def _trace(self, spans: "Spans", call: Call, future: asyncio.Future[CallResult]) -> None:
@@ -156,41 +162,51 @@ class LoopClient(AsyncMethods):
         self, request: CallSpec[Any], done: DoneCallback, on_push: PushCallback | None = None
     ) -> Call:
         """Queue a call for the next flush. See `Call` for the callbacks."""
-        notice_fork()
-        loop = asyncio.get_running_loop()
-        if loop is not self._loop:
-            self._bind_loop(loop)
+        self.claim_loop()
         engine = self._engine
         call = engine.call(request, self.timeout, done)
         call.on_push = on_push
         engine.begin(call)
-        if not self._is_flush_scheduled:
+        if self._scheduled_flush is None:
             self._flush_soon()
         return call
 
+    def claim_loop(self) -> None:
+        """Reserve the client for the running event loop, as every request does.
+
+        Watches, leases and recipes call this before they change any state. No other thread can then
+        use them or the client until this loop is closed.
+
+        Raises:
+            Rejected: Another event loop is using the client.
+
+        :meta private:
+        """
+        notice_fork()
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:
+            with self._loop_mutex:
+                if self._loop is not None:
+                    self._loop_owner.check_finished()
+                    self._unbind_loop()
+                self._bind_loop(loop)
+
     def _bind_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Let this loop drive the engine from now on."""
-        if self._loop is loop:
-            return
-        if self._loop is not None:
-            self._unbind_loop(self._loop)
-        self._loop = loop
-        self._engine.monitor.loop_engine_id = id(self._engine)
+        self._loop_owner: LoopOwner = LoopOwner(loop)
         self._readers = LoopReaders(loop)
+        self._engine.monitor.loop_engine_id = id(self._engine)
+        self._loop = loop
 
-    def _unbind_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _unbind_loop(self) -> None:
         """Detach from the previous event loop, and fail the calls that were started in it."""
-        if loop.is_running():
-            message = "this AsyncClient is in use by another event loop"
-            # LOST is the code for failures that the client detects itself.
-            raise Rejected(Code.CONNECTION_LOST, f"{message}; create one client per loop")
         engine = self._engine
         engine.retries.fail_all("the event loop that started this request has stopped")
         for connection in engine.connections.values():
             connection.stop_listening()
         engine.sockets_changed = True
-        if self._timer is not None:
-            self._timer.cancel()
+        for handle in filter(None, (self._timer, self._scheduled_flush)):
+            handle.cancel()
         self._reset_state()
 
     def _register(self) -> None:
@@ -232,13 +248,12 @@ class LoopClient(AsyncMethods):
 
     def _flush_soon(self) -> None:
         """Schedule a flush for after the runnable tasks have started their calls."""
-        if not self._is_flush_scheduled and self._loop is not None:
-            self._is_flush_scheduled = True
-            self._loop.call_soon(self._flush)
+        if self._scheduled_flush is None and self._loop is not None:
+            self._scheduled_flush = self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
         notice_fork()
-        self._is_flush_scheduled = False
+        self._scheduled_flush = None
         if self._engine.sockets_changed:
             self._register()
         self._engine.flush()

@@ -33,6 +33,7 @@ from dkv.client.results import Event, to_event
 from dkv.client.tracing import background_work
 from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES, WatchStream
 from dkv.errors import Code, Compacted, Invalid, Rejected, Unavailable
+from dkv.host.process_identity import current_process
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol import ops
 from dkv.protocol.cursor import Cursor, read_cursor
@@ -117,6 +118,12 @@ class _Fetch(ABC):
         self.waiters: dict[asyncio.Future[bool], AsyncWatch] = {}
         self.is_done = False
         self.error: BaseException | None = None
+        self._owner_process = current_process()
+
+    @property
+    def runs_here(self) -> bool:
+        """Whether the work belongs to the running event loop, and to this process."""
+        return self.loop is asyncio.get_running_loop() and self._owner_process == current_process()
 
     @abstractmethod
     def cancel(self) -> None:
@@ -219,7 +226,7 @@ class SharedPolls:
                 # Only within one term do version ids certainly refer to the same history.
                 (start.cluster, start.term_id) == (position.cluster, position.term_id)
                 and 0 <= position.version_id - start.version_id <= _MAX_SHARED_POLL_LAG
-                and poll.loop is asyncio.get_running_loop()
+                and poll.runs_here
             ):
                 return poll
         return None
@@ -350,6 +357,7 @@ class AsyncWatch:
             Compacted: Undelivered changes were compacted, and the watch lacks the option `initial`.
             Denied: The client may not read the watched keys.
         """
+        self._kv.claim_loop()
         if not self._events:
             await self._wait(timeout)
         return self._pop()
@@ -368,15 +376,17 @@ class AsyncWatch:
             Compacted: Undelivered changes were compacted, and the watch lacks the option `initial`.
             Denied: The client may not read the watched keys.
         """
+        self._kv.claim_loop()
         if not self._events:
             await self._wait(timeout)
         return self._pop_all()
 
     async def close(self) -> None:
         """Stop the iteration, even in another task, and cancel the poll on the node."""
+        self._kv.claim_loop()
         self._is_closed = True
         fetch = self._fetch
-        if fetch is not None and fetch.loop is asyncio.get_running_loop():
+        if fetch is not None and fetch.runs_here:
             self._leave(fetch)
             for wakeup, watch in fetch.waiters.items():
                 if watch is self:
@@ -401,7 +411,7 @@ class AsyncWatch:
         deadline = None if timeout is None else loop.time() + as_seconds("timeout", timeout)
         while not self._events and not self._is_closed:
             fetch = self._fetch
-            if fetch is None or fetch.loop is not loop:
+            if fetch is None or not fetch.runs_here:
                 fetch = self._join(self._next_fetch())
             if fetch.is_done:
                 self._leave(fetch)

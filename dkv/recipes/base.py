@@ -166,6 +166,7 @@ class AsyncBackgroundRecipe(ABC):
             Invalid: The recipe is already running.
             RequestError: The first requests failed, or the client is closed.
         """
+        self._kv.claim_loop()
         if self.running:
             raise Invalid(
                 Code.BAD_REQUEST, f"{self._description} is already running; start it only once"
@@ -193,6 +194,7 @@ class AsyncBackgroundRecipe(ABC):
             self._is_closed = True
         if self._task is None or not self.running:
             return
+        self._kv.claim_loop()
         # A second cancellation would interrupt the cleanup.
         if not self._is_closed:
             self._is_closed = True
@@ -261,6 +263,7 @@ class AsyncBackgroundRecipe(ABC):
         self, condition: Callable[[], object], timeout: float | None = None
     ) -> bool:
         """Return whether a condition came true in time. Raise if the recipe stops first."""
+        self._kv.claim_loop()
         try:
             async with asyncio.timeout(timeout):
                 while not condition() and self.running:

@@ -252,6 +252,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             Invalid: This process has already started the cache.
             RequestError: The first requests failed, or the client is closed.
         """
+        self._kv.claim_loop()
         if self._is_inherited or self._is_resumed:
             self._is_resumed = False
             await self.close()
@@ -282,6 +283,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         Raises:
             Rejected: The cache has stopped.
         """
+        self._kv.claim_loop()
         earlier_rounds = self._round_count
         self._is_sync_requested = True
         if self._watch is not None:
@@ -349,6 +351,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
 
     # -- resuming after a fork -------------------------------------------------------------------
     def _resume(self) -> None:
+        self._kv.claim_loop()
         self._is_resumed = True
         self._is_catching_up = True
         try:

@@ -92,6 +92,7 @@ class SharedPermit(AsyncPermit):
             await self.release()
 
     async def _revoke(self) -> None:
+        self._kv.claim_loop()
         self._stop_watching()
         await self._lease.revoke()
 

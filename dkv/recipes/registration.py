@@ -91,6 +91,7 @@ class AsyncRegistration(AsyncBackgroundRecipe):
             Invalid: The value is too large. The previous value stays published.
             Rejected: The registration has stopped.
         """
+        self._kv.claim_loop()
         self._check_running()
         update = _Update(to_bytes(value))
         self._updates.append(update)

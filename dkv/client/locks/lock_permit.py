@@ -312,6 +312,7 @@ class AsyncLeaderPermit(LockPermit):
         put = Do.put(position.key, as_bytes(value), lease=lease)
         # Check before locking, because a forked child may have inherited a locked `_version_lock`.
         lease.check()
+        self._kv.claim_loop()
         while True:
             async with self._version_lock:
                 lease.check()

@@ -16,7 +16,7 @@ from dkv.client.engine import calls
 from dkv.client.engine.calls import as_seconds
 from dkv.client.lease import AsyncLossEvent
 from dkv.client.txn import Compare
-from dkv.errors import Code, Invalid, LeaseLost, LockTimeout
+from dkv.errors import Code, Invalid, LeaseLost, LockTimeout, Rejected
 from dkv.host.process_identity import current_process
 
 
@@ -85,7 +85,11 @@ class AsyncPermit(ABC):
         if self._has_finished_release or self._owner_process != current_process():
             return
         self._is_released = True
-        await self._revoke()
+        try:
+            await self._revoke()
+        except Rejected:  # Another event loop is using the client, so the permit is still held.
+            self._is_released = False
+            raise
         self._has_finished_release = True
 
     async def __aenter__(self) -> Self:

@@ -161,6 +161,7 @@ class Claim:
         """End the claim as if it had not been made. In an outage, continue in the background."""
         if self.has_ended or self.is_inherited:
             return
+        self._kv.claim_loop()
         timeout = self._kv.timeout if self.remaining else _LOST_RELEASE_TIMEOUT_S
         self.has_ended = True
         try:

@@ -126,6 +126,7 @@ class AsyncJob(BaseJob):
                 '`ack` takes operations as separate arguments, as in ack(Do.put("a", "1")); '
                 "to pass a list, write ack(*operations)"
             )
+        self._kv.claim_loop()
         try:
             async with self._ack_lock:
                 if self._is_acknowledged:
@@ -159,6 +160,7 @@ class AsyncJob(BaseJob):
         if delay is None:
             delay = self._claim.policy.delay_after(self.attempt)
         check_delay(self._kv, "delay", delay)
+        self._kv.claim_loop()
         if self._claim.is_cancelled or not self.remaining:
             await self.release()
             return

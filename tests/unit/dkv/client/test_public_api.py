@@ -28,7 +28,7 @@ EXPORTS = {
 # These members may use `Any`: their types depend on the operation, or contain raw protocol data.
 UNTYPED = {"Client.execute", "AsyncClient.execute"}
 UNTYPED |= {"Outcome.results", "Pipeline.results", "Response.result", "Item.json", "Event.json"}
-METHODS_OF_ONE_CLIENT = {"pipeline", "after_fork", "create_task", "time"}
+METHODS_OF_ONE_CLIENT = {"pipeline", "after_fork", "claim_loop", "create_task", "time"}
 
 PROGRAM = """\
 from collections.abc import AsyncIterator, Iterator
