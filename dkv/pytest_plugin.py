@@ -108,7 +108,7 @@ def _close(client: AsyncClient) -> None:
     """Close a client in the event loop that has its tasks, if that loop still exists."""
     import asyncio
 
-    loop = client._loop
+    loop = client._driver.loop
     if loop is None or loop.is_closed():
         # Unlike `asyncio.run`, this leaves the thread's current event loop unchanged.
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:

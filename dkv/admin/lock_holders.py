@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from dkv.client import AsyncClient, Client, Denied, LeaseInfo, Unavailable
 from dkv.client.locks.contenders import parse_lock_name
+from dkv.lowlevel import background_runner
 
 # This many leases are looked up concurrently, so that their reads share messages.
 _BATCH_SIZE = 128
@@ -37,7 +38,8 @@ def with_contenders(
     remaining = iter(leases)
     while batch := list(islice(remaining, _BATCH_SIZE)):
         try:
-            contenders = kv.background.run(_read_batch, kv.background.kv, batch)
+            background = background_runner(kv)
+            contenders = background.run(_read_batch, background.kv, batch)
         except Unavailable:
             yield from ((lease, []) for lease in (*batch, *remaining))
         else:

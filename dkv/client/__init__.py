@@ -9,7 +9,9 @@
 `AsyncClient` has the same methods as coroutines. A call that fails raises `Rejected` if it had no
 effect, and `Uncertain` if it may have had one. Both are subclasses of `DkvError`.
 
-Only the names that this module exports are public. The implementation, from top to bottom:
+Only the names that this module exports are public, and provisionally those of `dkv.lowlevel`.
+
+The implementation, from top to bottom:
 
     sync_client, async_client    the two clients
     blocking/                    what the synchronous client needs to share the asynchronous code
@@ -18,7 +20,7 @@ Only the names that this module exports are public. The implementation, from top
     watch, lease                 watches and leases, as coroutines
     txn, results                 transactions, and the types that methods return
     tracing, spans               OpenTelemetry
-    loop_client                  drives the engine from an event loop
+    loop_driver                  drives the engine from an event loop
     engine/                      the non-blocking core: batching, retries, failover and sockets
     connection_state             the connection state and the log
     config/                      finding the cluster and loading credentials
@@ -39,7 +41,6 @@ from dkv.client.results import (
     LeaseInfo,
     Outcome,
     Page,
-    Response,
     Written,
 )
 from dkv.client.sync_client import Client
@@ -68,7 +69,6 @@ from dkv.security.errors import CertificateError
 if TYPE_CHECKING:
     from dkv.client.async_client import AsyncClient
     from dkv.client.async_methods import AsyncAccessControl
-    from dkv.client.blocking.background_thread import BackgroundRunner
     from dkv.client.lease import AsyncLease
     from dkv.client.locks.lock import AsyncElection, AsyncLock
     from dkv.client.locks.lock_permit import AsyncLeaderPermit
@@ -87,7 +87,6 @@ __all__ = [
     "AsyncLock",
     "AsyncPermit",
     "AsyncWatch",
-    "BackgroundRunner",
     "BaseLock",
     "CertificateError",
     "Client",
@@ -124,7 +123,6 @@ __all__ = [
     "RangePermission",
     "Rejected",
     "RequestError",
-    "Response",
     "Revocation",
     "SpaceRow",  # The storage used under one key prefix.
     "Unavailable",
@@ -143,13 +141,11 @@ if not TYPE_CHECKING:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from dkv.client import async_client, async_methods
-        from dkv.client.blocking import background_thread
         from dkv.client.locks import permit
 
         modules = {
             "AsyncAccessControl": async_methods,
             "AsyncBaseLock": permit,
-            "BackgroundRunner": background_thread,
         }
         return getattr(modules.get(name, async_client), name)
 

@@ -4,7 +4,6 @@
 so nothing here may use asyncio. The docstring of `Client` lists the errors that any call can raise.
 """
 
-import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import suppress
@@ -63,17 +62,6 @@ class AsyncMethods(ABC):
     # Generates lease ids. `SystemRandom` has no state, so a forked child does not repeat its
     # parent's ids.
     _rng: Random = SystemRandom()
-
-    def default_lock_value(self) -> str:
-        """Describe this process for people who want to know who holds a lock.
-
-        Returns:
-            The host name and process id, such as "web-1 (pid 42)". The format may change.
-        """
-        # Import lazily, because this module would slow down the start of `dkvctl` by 2 %.
-        import socket
-
-        return f"{socket.gethostname()} (pid {os.getpid()})"
 
     # -- keys ------------------------------------------------------------------------------------
     async def put(
@@ -731,8 +719,10 @@ class AsyncMethods(ABC):
     ) -> Response:
         """Execute any protocol operation, as in `execute(ops.MemberAdd("n4", learner=True))`.
 
+        This method is provisional, like `dkv.lowlevel`, which exports its types.
+
         Args:
-            op: An operation from `dkv.protocol.ops`, or the body of a read-write transaction.
+            op: An operation from `dkv.lowlevel.ops`, or the body of a read-write transaction.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:

@@ -10,9 +10,10 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from typing import Any, Literal, Self
 
+from dkv.client.async_methods import AsyncMethods
 from dkv.client.concurrency.callbacks import INFO, WARNING
 from dkv.client.engine import calls
-from dkv.client.loop_client import LoopClient
+from dkv.client.loop_driver import LoopDriver
 from dkv.client.results import Outcome
 from dkv.client.tracing import background_work
 from dkv.client.txn import Do, generate_lease_id
@@ -29,9 +30,6 @@ _LOST_REVOKE_TIMEOUT_S = 0.5
 # in short steps lets the client notice an expired lease soon after the machine resumes.
 _MAX_SLEEP_S = 1.0
 _INHERITED = "after a fork, it belongs to the parent process"
-
-# An ordered set of the leases that a client renews. Closing the client marks them as lost.
-HeldLeases = dict["AsyncLease", None]
 
 
 class AsyncLossEvent(asyncio.Event):
@@ -64,8 +62,8 @@ class AsyncLease:
 
     def __init__(
         self,
-        kv: LoopClient,
-        held_leases: HeldLeases,
+        kv: AsyncMethods,
+        driver: LoopDriver,
         ttl: float,
         on_lost: Callable[["AsyncLease"], object] | None,
         lease: int = 0,
@@ -73,11 +71,11 @@ class AsyncLease:
     ) -> None:
         calls.ttl_ms(ttl)  # Raises if the TTL is invalid.
         calls.check_on_lost(on_lost)
-        self.id = lease or generate_lease_id(kv._rng)
+        self.id = lease or generate_lease_id(driver.rng)
         self.ttl = ttl
         self.lost: asyncio.Event = AsyncLossEvent()
         self._kv = kv
-        self._held_leases = held_leases
+        self._driver = driver
         self._on_lost = on_lost
         self._grant_timeout = timeout
         # A nonzero `lease` is the id of an existing lease, which is renewed instead of granted.
@@ -91,10 +89,6 @@ class AsyncLease:
         # The timers that start further tasks.
         self._timers: list[asyncio.TimerHandle] = []
         self._not_held_reason = "it has not been granted yet; use `await` or `async with`"
-        # The key of the lock that this lease backs, if any. Revoking the lease normally deletes the
-        # key, but someone may have overwritten it with a `put` that has no lease. The lock would
-        # then never be released, so the key is also deleted explicitly.
-        self._lock_key = b""
         # What the log should name as lost with the lease, such as its lock.
         self._purpose = ""
         # The calls that `_start_revoke` has started.
@@ -110,7 +104,7 @@ class AsyncLease:
         """Seconds for which the lease is guaranteed not to expire, or 0 if it is not held."""
         if not self._tasks or self._is_inherited:
             return 0.0
-        return max(self._renewed_at + _SAFE_TTL_FRACTION * self.ttl - self._kv._clock(), 0.0)
+        return max(self._renewed_at + _SAFE_TTL_FRACTION * self.ttl - self._driver.clock(), 0.0)
 
     def check(self) -> None:
         """Check that the lease is held, without contacting the cluster.
@@ -134,7 +128,7 @@ class AsyncLease:
             except asyncio.CancelledError:
                 self._start_revoke()
                 # A later grant must not reuse the id that is being revoked.
-                self.id = generate_lease_id(self._kv._rng)
+                self.id = generate_lease_id(self._driver.rng)
                 raise
         elif not self._tasks and not self.lost.is_set():
             await self._start_renewing(float("-inf"))
@@ -150,7 +144,7 @@ class AsyncLease:
         The revocation continues if the caller is cancelled. If the cluster is unreachable, nothing
         is raised, and the lease expires after its TTL.
         """
-        self._kv.claim_loop()
+        self._driver.claim_loop()
         self._start_revoke()
         await self._wait_for_revoke()
 
@@ -169,24 +163,14 @@ class AsyncLease:
         self._stop("this client has already released or revoked it")
         if not self._pending_cleanups():
             with suppress(RequestError):
-                self._cleanups = [self._kv._start_cleanup(calls.lease_revoke(self.id))]
-                if self._lock_key and was_held:
-                    self._cleanups[0].add_done_callback(self._delete_detached_lock_key)
-                elif self._lock_key:
-                    self._start_deleting_lock_key()
+                self._send_revocation(was_held)
 
-    def _delete_detached_lock_key(self, _revocation: object) -> None:
-        # The revocation nearly always deletes the key, so a release is a single request.
-        if self._revoked_nothing():
-            with suppress(RequestError):
-                self._start_deleting_lock_key()
-
-    def _start_deleting_lock_key(self) -> None:
-        self._cleanups.append(self._kv._start_cleanup(calls.delete(self._lock_key, None)))
+    def _send_revocation(self, was_held: bool) -> None:
+        self._cleanups = [self._driver.start_cleanup(calls.lease_revoke(self.id))]
 
     def _pending_cleanups(self) -> list[asyncio.Future[Any]]:
         loop = asyncio.get_running_loop()
-        in_flight = self._kv._cleanups
+        in_flight = self._driver.cleanups
         return [
             future for future in self._cleanups if future in in_flight and future.get_loop() is loop
         ]
@@ -200,18 +184,9 @@ class AsyncLease:
             if timed_out:
                 return
 
-    def _revoked_nothing(self) -> bool:
-        """Return whether the revocation found the lease, or all its keys, already gone."""
-        if not self._cleanups or not (revocation := self._cleanups[0]).done():
-            return False
-        if isinstance(error := revocation.exception(), RequestError):
-            return error.code is Code.LEASE_NOT_FOUND
-        deleted_keys: int = revocation.result().result
-        return deleted_keys == 0
-
     async def _grant(self, *then: Do) -> Outcome:
         """Grant the lease in one transaction with other operations, and begin to renew it."""
-        sent_at = self._kv._clock()
+        sent_at = self._driver.clock()
         # `Do` builds the operations of a transaction.
         outcome = await self._kv.txn(
             then=[Do.lease_grant(self.id, self.ttl), *then], timeout=self._grant_timeout
@@ -223,18 +198,18 @@ class AsyncLease:
 
     async def _start_renewing(self, sent_at: float) -> None:
         """Start the background tasks. First renew the lease if over half of its TTL has passed."""
-        if self._kv._clock() - sent_at > self.ttl / 2:
+        if self._driver.clock() - sent_at > self.ttl / 2:
             sent_at = await self._renew_until_timely()
         self._renewed_at = sent_at
         self._not_held_reason = "it was not renewed in time"
-        self._held_leases[self] = None
+        self._driver.leases[self] = self._mark_lost
         self._run_while_held(self._renew())
         self._run_later(RETRY_DELAY_S, self._wait_for_expiry)
 
     async def _renew_until_timely(self) -> float:
         """Renew until that takes at most half of the TTL. Return the time of the last request."""
-        clock = self._kv._clock
-        retry_log = self._kv._create_retry_log(f"hold {self._purpose or f'lease {self.id:x}'}")
+        clock = self._driver.clock
+        retry_log = self._driver.create_retry_log(f"hold {self._purpose or f'lease {self.id:x}'}")
         while True:
             sent_at = clock()
             ttl = await self._kv.lease_renew(self.id, timeout=self._grant_timeout)
@@ -264,7 +239,7 @@ class AsyncLease:
         self._mark_lost(self._not_held_reason, INFO if task.cancelled() else WARNING)
 
     async def _renew(self) -> None:
-        clock = self._kv._clock
+        clock = self._driver.clock
         while True:
             # Renew when the clock reaches a multiple of the period. A client's leases with the same
             # TTL are then due together, so their renewals can share a message.
@@ -298,15 +273,21 @@ class AsyncLease:
             subject = (
                 f"{self._purpose} (lease {self.id:x})" if self._purpose else f"lease {self.id:x}"
             )
-            self._kv._engine.monitor.log.write(log_level, "lost %s: %s", subject, reason)
+            self._driver.log(log_level, "lost %s: %s", subject, reason)
             if self._on_lost is not None:
                 with background_work(traced=True):
                     asyncio.get_running_loop().call_soon(self._on_lost, self)
 
+    def _expire(self) -> None:
+        """Act as if the TTL had passed, as in `MemoryCluster.advance`. Any thread may call it."""
+        self._renewed_at = float("-inf")
+        if tasks := self._tasks:
+            tasks[0].get_loop().call_soon_threadsafe(self._mark_lost, "it has expired")
+
     def _stop(self, reason: str) -> None:
         tasks = self._tasks
         self._tasks = []
-        self._held_leases.pop(self, None)
+        self._driver.leases.pop(self, None)
         while self._timers:
             self._timers.pop().cancel()
         for task in tasks:

@@ -164,7 +164,7 @@ class Client(SyncMethods):
             Invalid: The arguments contradict each other.
             Unavailable: No node responded. Once started, a watch waits through outages.
         """
-        background = self.background
+        background = self._background
         inner = background.kv.watch(
             key,
             prefix=prefix,
@@ -201,9 +201,9 @@ class Client(SyncMethods):
             Invalid: `ttl` is out of range.
             LeaseLost: The lease `existing` no longer exists.
         """
-        kv = self.background.kv
+        kv = self._background.kv
         return Lease(
-            self.background,
+            self._background,
             lambda callback: kv.lease(ttl, on_lost=callback, existing=existing, timeout=timeout),
             on_lost,
         )._begin()
@@ -233,8 +233,8 @@ class Client(SyncMethods):
         Raises:
             Invalid: `name` is empty, or `ttl` or `timeout` is out of range.
         """
-        inner = self.background.kv.lock(name, ttl=ttl, timeout=timeout, value=value)
-        return Lock(self.background, inner, on_lost)
+        inner = self._background.kv.lock(name, ttl=ttl, timeout=timeout, value=value)
+        return Lock(self._background, inner, on_lost)
 
     def election(
         self,
@@ -256,7 +256,7 @@ class Client(SyncMethods):
         Raises:
             Invalid: `name` is empty, or `ttl` is out of range.
         """
-        return Election(self.background, self.background.kv.election(name, ttl=ttl), on_lost)
+        return Election(self._background, self._background.kv.election(name, ttl=ttl), on_lost)
 
     @property
     def connection_state(self) -> ConnectionState:
@@ -284,14 +284,14 @@ class Client(SyncMethods):
         """
         if not callable(listener) or inspect.iscoroutinefunction(listener):
             raise TypeError(f"`listener` must be a plain function, not {listener!r}")
-        background = self.background
+        background = self._background
         queue = CallbackQueue()
         self._engine.monitor.listeners.setdefault(
             listener, lambda state: queue.submit(partial(listener, state))
         )
 
         async def connect() -> None:
-            background.kv._connect()
+            background.kv._driver.connect()
 
         background.run(connect)
 
@@ -318,18 +318,15 @@ class Client(SyncMethods):
                 background.close()
 
     @property
-    def background(self) -> "BackgroundRunner":
-        """The runner for coroutines on the client's background thread, for writing recipes.
-
-        Raises:
-            Rejected: The client is closed.
-        """
+    def _background(self) -> "BackgroundRunner":
+        """The runner of the background thread. Raises `Rejected` if the client is closed."""
         if not self._backgrounds:
             # Import lazily, because asyncio takes longer to load than the rest of the client.
             from dkv.client.async_client import AsyncClient
             from dkv.client.blocking.background_thread import BackgroundRunner
 
-            self._backgrounds.append(BackgroundRunner(AsyncClient._from_engine(copy(self._engine))))
+            kv = AsyncClient._from_engine(copy(self._engine), self.timeout, self.consistency)
+            self._backgrounds.append(BackgroundRunner(kv))
         if self._engine.is_closed:
             raise closed_error()
         background = self._backgrounds[0]

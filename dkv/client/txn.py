@@ -497,7 +497,7 @@ def execute(op: ops.Operation | TxnBody) -> CallSpec[Response]:
         kind = _choose_kind(classify_txn(op))
         return CallSpec(encode(ops.Txn(pack_txn(op))), _parse_response, kind=kind)
     if not isinstance(op, ops.Operation):
-        raise TypeError(f"`op` must be an operation from dkv.protocol.ops, not {type(op).__name__}")
+        raise TypeError(f"`op` must be an operation from dkv.lowlevel.ops, not {type(op).__name__}")
     # With `ignore_value`, the node copies the key's current value, which may
     # be large. Nodes therefore accept such a put only in a message of its own.
     if isinstance(op, ops.Put) and op.ignore_value:

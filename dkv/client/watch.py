@@ -19,16 +19,18 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, Self
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dkv.client.concurrency.forks import keep_for_parent
+from dkv.client.async_methods import AsyncMethods
+from dkv.client.concurrency.forks import keep_for_parent, register_fork_handler
 from dkv.client.engine.calls import LINEARIZABLE, Key, as_bytes, as_seconds
 from dkv.client.engine.grouping import CallResult
-from dkv.client.loop_client import LoopClient
+from dkv.client.loop_driver import LoopDriver
 from dkv.client.results import Event, to_event
 from dkv.client.tracing import background_work
 from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES, WatchStream
@@ -165,15 +167,17 @@ class _SharedPoll(_Fetch):
         unshare: A callback that removes the poll from `SharedPolls`.
     """
 
-    def __init__(self, kv: LoopClient, spec: WatchSpec, cursor: Cursor, credit_bytes: int) -> None:
+    def __init__(
+        self, driver: LoopDriver, spec: WatchSpec, cursor: Cursor, credit_bytes: int
+    ) -> None:
         super().__init__()
         self.cursor = cursor
         self.unshare: Callable[[_SharedPoll], None] | None = None
         # Watches that began together must not all poll again at the same moment.
-        wait_ms = int(spec.wait_ms * kv._rng.uniform(0.6, 1))
+        wait_ms = int(spec.wait_ms * driver.rng.uniform(0.6, 1))
         arguments = spec._replace(wait_ms=wait_ms)._asdict()
         self._stream: WatchStream | None = WatchStream(
-            kv,
+            driver,
             ops.Watch(**arguments, cursor=cursor.pack(), credit=credit_bytes),
             self._deliver,
             self._finish,
@@ -213,10 +217,16 @@ class _SharedPoll(_Fetch):
 
 
 class SharedPolls:
-    """A client's in-flight polls, which watches of the same keys can share."""
+    """A client's in-flight polls, which watches of the same keys can share.
 
-    def __init__(self) -> None:
+    Attributes:
+        driver: Executes the polls.
+    """
+
+    def __init__(self, driver: LoopDriver) -> None:
+        self.driver = driver
         self._polls: dict[WatchSpec, list[_SharedPoll]] = {}
+        register_fork_handler(self)
 
     def find(self, spec: WatchSpec, position: Cursor) -> _SharedPoll | None:
         """Return a running poll that continues at this position or shortly before it."""
@@ -258,7 +268,7 @@ class AsyncWatch:
 
     def __init__(
         self,
-        kv: LoopClient,
+        kv: AsyncMethods,
         polls: SharedPolls,
         key: Key | None = None,
         *,
@@ -287,6 +297,7 @@ class AsyncWatch:
             start, end, only, prev_kv, _PROGRESS_WAIT_MS if progress else _WAIT_MS
         )
         self._kv = kv
+        self._driver = polls.driver
         self._polls = polls
         self._revision = revision
         self._initial = initial
@@ -303,7 +314,7 @@ class AsyncWatch:
         self._events: deque[_BufferedEvent] = deque()
         self._fetch: _Fetch | None = None
         # The log does not name the keys, which often include user ids or tokens.
-        self._retry_log = kv._create_retry_log("continue a watch")
+        self._retry_log = self._driver.create_retry_log("continue a watch")
         self._is_closed = False
 
     @property
@@ -357,7 +368,7 @@ class AsyncWatch:
             Compacted: Undelivered changes were compacted, and the watch lacks the option `initial`.
             Denied: The client may not read the watched keys.
         """
-        self._kv.claim_loop()
+        self._driver.claim_loop()
         if not self._events:
             await self._wait(timeout)
         return self._pop()
@@ -376,14 +387,14 @@ class AsyncWatch:
             Compacted: Undelivered changes were compacted, and the watch lacks the option `initial`.
             Denied: The client may not read the watched keys.
         """
-        self._kv.claim_loop()
+        self._driver.claim_loop()
         if not self._events:
             await self._wait(timeout)
         return self._pop_all()
 
     async def close(self) -> None:
         """Stop the iteration, even in another task, and cancel the poll on the node."""
-        self._kv.claim_loop()
+        self._driver.claim_loop()
         self._is_closed = True
         fetch = self._fetch
         if fetch is not None and fetch.runs_here:
@@ -396,17 +407,24 @@ class AsyncWatch:
         if not self._events or self._is_closed:
             return None
         self._has_delivered = True
-        return self._events.popleft().event
+        try:
+            return self._events.popleft().event
+        except IndexError:  # Another thread has taken the event.
+            return None
 
     def _pop_all(self) -> list[Event]:
         """Pop all buffered events. A concurrent `close` cannot truncate the last revision."""
         events = [first] if (first := self._pop()) else []
-        while events and self._events:
-            events.append(self._events.popleft().event)
+        with suppress(IndexError):  # The buffer is empty.
+            while events:
+                events.append(self._events.popleft().event)
         return events
 
-    async def _wait(self, timeout: float | None) -> None:
-        """Wait for events. The poll outlives a timeout, so even short timeouts make progress."""
+    async def _wait(self, timeout: float | None) -> bool:
+        """Return whether events have arrived before the timeout, and before `close`.
+
+        The poll outlives a timeout, so even short timeouts make progress.
+        """
         loop = asyncio.get_running_loop()
         deadline = None if timeout is None else loop.time() + as_seconds("timeout", timeout)
         while not self._events and not self._is_closed:
@@ -423,11 +441,12 @@ class AsyncWatch:
             timer = None if deadline is None else loop.call_at(deadline, _time_out, wakeup)
             try:
                 if not await wakeup:
-                    return
+                    return False
             finally:
                 del fetch.waiters[wakeup]
                 if timer is not None:
                     timer.cancel()
+        return not self._is_closed
 
     # -- polls -----------------------------------------------------------------------------------
     def _next_fetch(self) -> _Fetch:
@@ -442,7 +461,7 @@ class AsyncWatch:
         # Many watches wait for just one event. Their poll should end with that event, because
         # withdrawing it would take another request.
         credit_bytes = DEFAULT_CREDIT_BYTES if self._has_delivered else 0
-        poll = _SharedPoll(self._kv, self._spec, position, credit_bytes)
+        poll = _SharedPoll(self._driver, self._spec, position, credit_bytes)
         self._polls.add(self._spec, poll)
         return poll
 
@@ -598,10 +617,3 @@ def _wake(wakeup: asyncio.Future[bool]) -> None:
 def _time_out(wakeup: asyncio.Future[bool]) -> None:
     if not wakeup.done():
         wakeup.set_result(False)
-
-
-def start_task(coroutine: Any) -> asyncio.Task[Any]:
-    """Start a task whose exception asyncio does not log, even if the task is never awaited."""
-    task = asyncio.create_task(coroutine)
-    task.add_done_callback(lambda task: task.cancelled() or task.exception())
-    return task

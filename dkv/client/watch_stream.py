@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from dkv.client import txn
 from dkv.client.engine.grouping import CallResult
-from dkv.client.loop_client import LoopClient
+from dkv.client.loop_driver import LoopDriver
 from dkv.errors import RequestError
 from dkv.limits import KIB
 from dkv.protocol import ops
@@ -28,7 +28,7 @@ class WatchStream:
     The callbacks run while the client reads its sockets, so they must not start other calls.
 
     Args:
-        kv: The client.
+        driver: The client's driver.
         op: The operation, which must have a cursor. Without a credit, it is a plain long poll.
         on_response: Receives each response.
         on_end: Is called last, with the error if the request failed before its first response. If
@@ -37,23 +37,23 @@ class WatchStream:
 
     def __init__(
         self,
-        kv: LoopClient,
+        driver: LoopDriver,
         op: ops.Watch,
         on_response: Callable[[CallResult], None],
         on_end: Callable[[RequestError | None], None],
     ) -> None:
-        self._kv = kv
+        self._driver = driver
         self._on_response = on_response
         self._on_end = on_end
         self._cursor = op.cursor
         self._has_response = False
         self._has_credit = op.credit > 0
         on_push = self._handle_push if self._has_credit else None
-        self._call = kv._start_call(txn.execute(op), self._handle_outcome, on_push)
+        self._call = driver.start_call(txn.execute(op), self._handle_outcome, on_push)
 
     def cancel(self) -> None:
         """Withdraw the request if it is still pending. No callback runs afterwards."""
-        self._kv._cancel_call(self._call)
+        self._driver.cancel_call(self._call)
 
     def _handle_push(self, response: CallResult) -> bool:
         result = WatchResult.from_wire(response.result)

@@ -8,7 +8,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from dkv.client import AsyncClient, Code, RequestError, Response
+from dkv.client import AsyncClient, Code, RequestError
+from dkv.client.results import Response
 from dkv.etcd.auth.caller_client import CallerClient
 from dkv.etcd.budgets import FLAT_MESSAGE_BYTES, Budgets, RequestKind, ResourceAccount
 from dkv.etcd.errors import no_leader

@@ -6,18 +6,43 @@ from typing import Self
 
 from dkv.client import AsyncClient
 from dkv.client.config.credentials import CurveKeys
+from dkv.client.loop_driver import LoopDriver
 
 MAX_BATCH_DELAY_S = 0.015
 
 
-class PortClient(AsyncClient):
-    """The port's client, which can act for users, and makes larger batches than `AsyncClient`.
+class _BatchingDriver(LoopDriver):
+    """Makes larger batches than a `LoopDriver`.
 
     It keeps a batch open for as long as each loop iteration adds to it. Every batch costs the
     cluster a round of messages and disk writes. While the port translates some calls, more arrive
     on its sockets, and these can share that round. A single call is sent at once, and an idle loop
     never waits.
     """
+
+    def _flush(self) -> None:
+        deadline_s = asyncio.get_running_loop().time() + MAX_BATCH_DELAY_S
+        self._flush_unless_growing(1, deadline_s)
+
+    def _flush_unless_growing(self, previous_count: int, deadline_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        count = sum(group.pending_count for group in self._engine.retries.ready)
+        if count > previous_count and loop.time() < deadline_s:
+            # Unlike `call_soon`, a timer runs after the work that this iteration's input schedules.
+            loop.call_later(0, self._flush_unless_growing, count, deadline_s)
+        else:
+            super()._flush()
+
+
+class PortClient(AsyncClient):
+    """The port's client, which can act for users, and makes larger batches than `AsyncClient`."""
+
+    _driver_class = _BatchingDriver
+
+    @property
+    def driver(self) -> LoopDriver:
+        """The driver, with which the port streams the events of its watches."""
+        return self._driver
 
     @classmethod
     def with_keys(cls, endpoint: str, public: bytes, secret: bytes, server: bytes) -> Self:
@@ -52,20 +77,4 @@ class PortClient(AsyncClient):
         """
         engine = copy.copy(self._engine)
         engine.act_for(name, serial, password_id)
-        client = self._from_engine(engine)
-        client.timeout = self.timeout
-        client.consistency = self.consistency
-        return client
-
-    def _flush(self) -> None:
-        deadline_s = asyncio.get_running_loop().time() + MAX_BATCH_DELAY_S
-        self._flush_unless_growing(1, deadline_s)
-
-    def _flush_unless_growing(self, previous_count: int, deadline_s: float) -> None:
-        loop = asyncio.get_running_loop()
-        count = sum(group.pending_count for group in self._engine.retries.ready)
-        if count > previous_count and loop.time() < deadline_s:
-            # Unlike `call_soon`, a timer runs after the work that this iteration's input schedules.
-            loop.call_later(0, self._flush_unless_growing, count, deadline_s)
-        else:
-            super()._flush()
+        return self._from_engine(engine, self.timeout, self.consistency)

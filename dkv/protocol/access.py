@@ -99,15 +99,16 @@ class AccessList(MapResult, frozen=True):
         return "admin" in self.caller_roles
 
     @classmethod
-    def from_wire(cls, result: Any) -> Self:
+    def from_wire(cls, result: object) -> Self:
         """Convert a decoded map, in which `roles` is an array of names with their permissions.
 
         :meta private:
         """
-        roles = {name: permissions for name, permissions, *_newer in result["roles"]}
-        return convert({**result, "roles": roles}, cls)
+        fields = convert(result, dict[str, Any])
+        roles = {name: permissions for name, permissions, *_newer in fields["roles"]}
+        return convert(fields | {"roles": roles}, cls)
 
-    def to_wire(self) -> dict[str, Any]:
+    def to_wire(self) -> dict[str, object]:
         """Return the map that `from_wire` accepts.
 
         :meta private:

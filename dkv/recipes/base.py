@@ -7,11 +7,12 @@ import traceback
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any, Self
 
+from dkv import lowlevel
 from dkv.client import (
     AsyncClient,
-    BackgroundRunner,
     Code,
     Denied,
     DkvError,
@@ -23,6 +24,7 @@ from dkv.client import (
     background_work,
 )
 from dkv.host.process_identity import current_process
+from dkv.lowlevel import BackgroundRunner
 from dkv.retry_log import RetryLog
 
 logger = logging.getLogger("dkv.recipes")
@@ -49,7 +51,7 @@ class RetryPause(RetryLog):
     """
 
     def __init__(self, kv: AsyncClient, action: str) -> None:
-        super().__init__(action, kv.time, logger.warning)
+        super().__init__(action, partial(lowlevel.current_time, kv), logger.warning)
 
     async def after(self, error: DkvError) -> None:
         """Wait before the next attempt, after one that has failed with `error`."""
@@ -122,7 +124,6 @@ class AsyncBackgroundRecipe(ABC):
         self._description = description
         self._task: asyncio.Task[None] | None = None
         self._owner_process = current_process()
-        # The runner of a blocking recipe, whose thread would stop if it were garbage collected.
         self._runner: BackgroundRunner | None = None
         self._is_ready = False
         self._is_closed = False
@@ -132,6 +133,10 @@ class AsyncBackgroundRecipe(ABC):
     @abstractmethod
     async def _run(self) -> None:
         """Work until cancelled. Call `_set_ready` to let `start` return."""
+
+    def _keep_alive(self, runner: BackgroundRunner) -> None:
+        """Refer to a blocking recipe's runner, whose thread stops if it is garbage collected."""
+        self._runner = runner
 
     @property
     def running(self) -> bool:
@@ -166,7 +171,7 @@ class AsyncBackgroundRecipe(ABC):
             Invalid: The recipe is already running.
             RequestError: The first requests failed, or the client is closed.
         """
-        self._kv.claim_loop()
+        lowlevel.claim_loop(self._kv)
         if self.running:
             raise Invalid(
                 Code.BAD_REQUEST, f"{self._description} is already running; start it only once"
@@ -184,7 +189,7 @@ class AsyncBackgroundRecipe(ABC):
         self._is_closed = False
         self._error = None
         self._changed = asyncio.Event()
-        self._task = self._kv.create_task(self._run_and_record_error())
+        self._task = lowlevel.create_task(self._kv, self._run_and_record_error())
         self._task.add_done_callback(lambda _task: self._notify())
         self._owner_process = current_process()
 
@@ -194,7 +199,7 @@ class AsyncBackgroundRecipe(ABC):
             self._is_closed = True
         if self._task is None or not self.running:
             return
-        self._kv.claim_loop()
+        lowlevel.claim_loop(self._kv)
         # A second cancellation would interrupt the cleanup.
         if not self._is_closed:
             self._is_closed = True
@@ -263,7 +268,7 @@ class AsyncBackgroundRecipe(ABC):
         self, condition: Callable[[], object], timeout: float | None = None
     ) -> bool:
         """Return whether a condition came true in time. Raise if the recipe stops first."""
-        self._kv.claim_loop()
+        lowlevel.claim_loop(self._kv)
         try:
             async with asyncio.timeout(timeout):
                 while not condition() and self.running:

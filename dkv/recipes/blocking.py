@@ -1,4 +1,4 @@
-"""What the blocking recipes share. Each runs an asynchronous recipe on `Client.background`."""
+"""What the blocking recipes share. Each runs an asynchronous recipe on the background thread."""
 
 import asyncio
 import inspect
@@ -7,7 +7,9 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Generic, Self, TypeVar
 
-from dkv.client import BackgroundRunner, Client, DkvError, Rejected
+from dkv import lowlevel
+from dkv.client import Client, DkvError, Rejected
+from dkv.lowlevel import BackgroundRunner
 from dkv.recipes.base import AsyncBackgroundRecipe
 
 T = TypeVar("T")
@@ -15,14 +17,14 @@ InnerT = TypeVar("InnerT", bound=AsyncBackgroundRecipe)
 
 
 def get_background(kv: object, recipe: object) -> BackgroundRunner:
-    """Return `kv.background`. Raise `TypeError` unless `kv` is a `Client`."""
+    """Return the client's runner. Raise `TypeError` unless `kv` is a `Client`."""
     if not isinstance(kv, Client):
         name = type(recipe).__name__
         raise TypeError(
             f"{name} requires a Client, not {type(kv).__name__}; "
             f"with an AsyncClient, use Async{name}"
         )
-    return kv.background
+    return lowlevel.background_runner(kv)
 
 
 @contextmanager
@@ -107,7 +109,7 @@ class BackgroundRecipe(Generic[InnerT]):
     def __init__(self, background: BackgroundRunner, inner: InnerT) -> None:
         self._background = background
         self._inner = inner
-        self._inner._runner = background
+        self._inner._keep_alive(background)
 
     @property
     def running(self) -> bool:

@@ -34,6 +34,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Self
 
+from dkv import lowlevel
 from dkv.client import AsyncClient, AsyncWatch, Client, Code, Compacted, Event, Invalid, Rejected
 from dkv.host.process_identity import ProcessIdentity, current_process
 from dkv.missing_attribute import MissingAttribute
@@ -252,7 +253,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             Invalid: This process has already started the cache.
             RequestError: The first requests failed, or the client is closed.
         """
-        self._kv.claim_loop()
+        lowlevel.claim_loop(self._kv)
         if self._is_inherited or self._is_resumed:
             self._is_resumed = False
             await self.close()
@@ -283,7 +284,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         Raises:
             Rejected: The cache has stopped.
         """
-        self._kv.claim_loop()
+        lowlevel.claim_loop(self._kv)
         earlier_rounds = self._round_count
         self._is_sync_requested = True
         if self._watch is not None:
@@ -347,11 +348,11 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         return self._state
 
     def _age(self, round_: _Round) -> float:
-        return self._kv.time() - round_.started_at
+        return lowlevel.current_time(self._kv) - round_.started_at
 
     # -- resuming after a fork -------------------------------------------------------------------
     def _resume(self) -> None:
-        self._kv.claim_loop()
+        lowlevel.claim_loop(self._kv)
         self._is_resumed = True
         self._is_catching_up = True
         try:
@@ -407,7 +408,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
     async def _begin_round(self) -> _Round:
         self._round_count += 1
         self._is_sync_requested = False
-        started_at = self._kv.time()
+        started_at = lowlevel.current_time(self._kv)
         # Finding a new watch's position is a linearizable read that touches no keys.
         async with self._kv.watch(prefix=self._prefix, progress=True) as watch:
             progress = await anext(watch)

@@ -17,10 +17,10 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable
 
+from dkv import lowlevel
 from dkv.client import (
     AsyncClient,
     AsyncLeaderPermit,
-    BackgroundRunner,
     Client,
     Code,
     Compare,
@@ -28,6 +28,7 @@ from dkv.client import (
     RequestError,
     background_work,
 )
+from dkv.lowlevel import BackgroundRunner
 from dkv.recipes.base import AsyncBackgroundRecipe, Key, RetryPause, logger, to_bytes, to_text
 from dkv.recipes.blocking import BackgroundRecipe, get_background, in_thread
 
@@ -179,7 +180,7 @@ class AsyncLeaderTask(AsyncBackgroundRecipe):
             await asyncio.sleep(delay)
 
     async def _campaign(self) -> AsyncLeaderPermit:
-        value = self._kv.default_lock_value() if self._value is None else self._value
+        value = lowlevel.default_lock_value(self._kv) if self._value is None else self._value
         pause = RetryPause(self._kv, f"campaign for {self._description}")
         while True:
             try:
@@ -305,7 +306,7 @@ class LeaderTask(BackgroundRecipe[AsyncLeaderTask]):
             super().close()
 
     async def _start_closing(self) -> None:
-        self._background.kv.create_task(self._inner.close())
+        lowlevel.create_task(self._background.kv, self._inner.close())
 
     def _call_function(self, leadership: Leadership) -> None:
         self._function_thread = threading.current_thread()

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 
+from dkv import lowlevel
 from dkv.client import (
     AsyncClient,
     AsyncPermit,
@@ -66,7 +67,7 @@ class SharedPermit(AsyncPermit):
         unknown: either its key is deleted, or it arrives later and fails for lack of its lease.
         """
         await self._lease
-        put = Do.put(self._key, self._kv.default_lock_value(), lease=self._lease)
+        put = Do.put(self._key, lowlevel.default_lock_value(self._kv), lease=self._lease)
         try:
             outcome = await self._kv.txn(when, [put])
         except Rejected as error:
@@ -75,7 +76,7 @@ class SharedPermit(AsyncPermit):
             raise
         if outcome:
             self.token = outcome.store_revision
-            self._watcher = self._kv.create_task(self._watch_key())
+            self._watcher = lowlevel.create_task(self._kv, self._watch_key())
         return outcome.succeeded
 
     async def _release_and_verify(self) -> bool:
@@ -92,7 +93,7 @@ class SharedPermit(AsyncPermit):
             await self.release()
 
     async def _revoke(self) -> None:
-        self._kv.claim_loop()
+        lowlevel.claim_loop(self._kv)
         self._stop_watching()
         await self._lease.revoke()
 

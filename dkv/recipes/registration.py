@@ -11,6 +11,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 
+from dkv import lowlevel
 from dkv.client import (
     AsyncClient,
     AsyncLease,
@@ -91,7 +92,7 @@ class AsyncRegistration(AsyncBackgroundRecipe):
             Invalid: The value is too large. The previous value stays published.
             Rejected: The registration has stopped.
         """
-        self._kv.claim_loop()
+        lowlevel.claim_loop(self._kv)
         self._check_running()
         update = _Update(to_bytes(value))
         self._updates.append(update)

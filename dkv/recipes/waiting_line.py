@@ -20,6 +20,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
+from dkv import lowlevel
 from dkv.client import (
     AsyncBaseLock,
     AsyncClient,
@@ -284,7 +285,7 @@ def _release_on_close(kv: AsyncClient, place: AsyncPermit) -> Iterator[None]:
         await place.release()
 
     # A closing client lets its own tasks clean up, but rejects the later requests of others.
-    task = kv.create_task(release_when_cancelled())
+    task = lowlevel.create_task(kv, release_when_cancelled())
     try:
         yield
     finally:

@@ -198,14 +198,12 @@ class MemoryCluster:
         for client, index in self._clients.items():
             if index in self._disconnected:
                 for kv in _list_async_clients(client):
-                    kv._skipped_s += seconds
+                    kv._driver.skip_time(seconds)
 
     def _notify_holders(self, expired_leases: list[AsyncLease]) -> None:
         """Mark leases as lost, as their holders' timers would if the time had really passed."""
         for lease in expired_leases:
-            lease._renewed_at = float("-inf")
-            if tasks := lease._tasks:
-                tasks[0].get_loop().call_soon_threadsafe(lease._mark_lost, "it has expired")
+            lease._expire()
         for client in list(self._clients):
             if isinstance(client, Client):
                 # These are the background threads whose event loops renew the client's leases.
@@ -420,7 +418,7 @@ def _replace_with_errors(frame: bytes, message_ids: set[int]) -> bytes:
 
 def _list_leases(client: Client | AsyncClient) -> list[AsyncLease]:
     """Return the leases that a client is renewing."""
-    return [lease for kv in _list_async_clients(client) for lease in kv._leases.copy()]
+    return [lease for kv in _list_async_clients(client) for lease in kv._driver.leases.copy()]
 
 
 def _list_async_clients(client: Client | AsyncClient) -> list[AsyncClient]:

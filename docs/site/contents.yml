@@ -72,6 +72,7 @@ subtrees:
           - file: docs/reference/recipes
           - file: docs/reference/errors
           - file: docs/reference/testing
+          - file: docs/reference/lowlevel
       - file: docs/operations/reference
       - file: docs/limits
       - file: docs/protocol

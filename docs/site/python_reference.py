@@ -8,12 +8,13 @@ from sphinx.environment import BuildEnvironment
 from sphinx.util import logging
 
 import dkv.client
+import dkv.lowlevel
 import dkv.recipes
 import dkv.testing
 
 EXPORTS = {
     f"{module.__name__}.{name}": getattr(module, name)
-    for module in (dkv.client, dkv.recipes, dkv.testing)
+    for module in (dkv.client, dkv.lowlevel, dkv.recipes, dkv.testing)
     for name in module.__all__
 }
 

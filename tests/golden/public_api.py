@@ -33,6 +33,8 @@ from dkv_cli.exit_codes import Exit
 from tests.support.cli_commands import COMMANDS
 from tests.support.results import result_fields, wire_type
 
+_PROVISIONAL = "execute"
+
 
 def describe_exit_codes() -> Iterator[str]:
     yield from (f"dkv {int(code)} {code.name.lower()}" for code in ExitCode)
@@ -135,7 +137,7 @@ def describe_python_client() -> Iterator[str]:
             for method, value in inspect.getmembers(cls):
                 is_advice = isinstance(value, MissingAttribute)
                 is_internal = is_advice or ":meta private:" in (value.__doc__ or "")
-                if not method.startswith("_") and not is_internal:
+                if not method.startswith("_") and not is_internal and method != _PROVISIONAL:
                     yield f"{name}.{method}"
                     if callable(value):
                         yield from _describe_signature(f"{name}.{method}", value)

@@ -23,7 +23,7 @@ from dkv.admin.membership.preview import Step
 from dkv.admin.monitoring import health_rules
 from dkv.admin.monitoring.member_list import find_member, get_voters
 from dkv.admin.monitoring.member_probe import poll_member_list
-from dkv.client import Response
+from dkv.client.results import Response
 from dkv.errors import Denied, Invalid, RequestError, after_change
 from dkv.health import MemberHealth, quorum_problem
 from dkv.limits import MAX_MEMBERS

@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
+from dkv import lowlevel
 from dkv.admin.supervisor.guard_control import GuardedCommand
 from dkv.client import AsyncClient, AsyncElection, AsyncPermit, LeaseLost, RequestError
 from dkv.formatting.text import escape, shorten
@@ -101,7 +102,7 @@ class LockRunner:
             )
             value = self._request.value
             if value is None:
-                value = client.default_lock_value().encode()
+                value = lowlevel.default_lock_value(client).encode()
             self._task = asyncio.create_task(self._hold(lock, value))
             try:
                 return await self._task

@@ -27,11 +27,11 @@ from dkv.client.concurrency.gevent_compat import (
     thread_id,
     unpatched,
 )
+from dkv.client.concurrency.tasks import start_task
 from dkv.client.concurrency.uwsgi_options import check_uwsgi_options
 from dkv.client.engine.connections import open_pipe
 from dkv.client.engine.core import closed_error
 from dkv.client.tracing import TRACING_API
-from dkv.client.watch import start_task
 from dkv.errors import Code, Misconfigured, Rejected
 from dkv.host.polling import MAX_SLEEP_S, POLL_FUNCTION, WakePipe, create_selector
 from dkv.host.process_identity import current_process
@@ -47,7 +47,7 @@ _IN_FINALISER = (
 
 
 class BackgroundRunner:
-    """Runs coroutines on a blocking client's background thread. See `Client.background`.
+    """Runs coroutines on a blocking client's background thread. See `background_runner`.
 
     The same thread renews the client's leases, so a coroutine must never block it.
 
@@ -178,7 +178,7 @@ class BackgroundRunner:
         :meta private:
         """
         if thread := self._thread:
-            thread.call_soon(self.kv._refresh_members)
+            thread.call_soon(self.kv._driver.refresh_members)
 
     def close(self) -> None:
         """Close the background client, and wait for the thread to exit.

@@ -2,7 +2,6 @@
 
 # ruff: noqa: I001, UP028
 
-import os
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Callable, Iterable, Sequence
 from contextlib import suppress
@@ -61,17 +60,6 @@ class SyncMethods(ABC):
     # Generates lease ids. `SystemRandom` has no state, so a forked child does not repeat its
     # parent's ids.
     _rng: Random = SystemRandom()
-
-    def default_lock_value(self) -> str:
-        """Describe this process for people who want to know who holds a lock.
-
-        Returns:
-            The host name and process id, such as "web-1 (pid 42)". The format may change.
-        """
-        # Import lazily, because this module would slow down the start of `dkvctl` by 2 %.
-        import socket
-
-        return f"{socket.gethostname()} (pid {os.getpid()})"
 
     # -- keys ------------------------------------------------------------------------------------
     def put(
@@ -717,8 +705,10 @@ class SyncMethods(ABC):
     def execute(self, op: ops.Operation | TxnBody, *, timeout: float | None = None) -> Response:
         """Execute any protocol operation, as in `execute(ops.MemberAdd("n4", learner=True))`.
 
+        This method is provisional, like `dkv.lowlevel`, which exports its types.
+
         Args:
-            op: An operation from `dkv.protocol.ops`, or the body of a read-write transaction.
+            op: An operation from `dkv.lowlevel.ops`, or the body of a read-write transaction.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:

@@ -6,7 +6,7 @@ Each class delegates to its asynchronous counterpart on the client's background 
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from dkv.client.concurrency.gevent_compat import LossEvent, callback_starter
 from dkv.client.engine.calls import check_on_lost
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from dkv.client.blocking.background_thread import BackgroundRunner
     from dkv.client.lease import AsyncLease
     from dkv.client.watch import AsyncWatch
+
+T = TypeVar("T")
 
 
 class Watch:
@@ -62,9 +64,7 @@ class Watch:
             Compacted: Undelivered changes were compacted, and the watch lacks the option `initial`.
             Denied: The client may not read the watched keys.
         """
-        if not self._inner._events:
-            self._run(self._inner._wait, timeout)
-        return self._inner._pop()
+        return self._take(self._inner._pop, timeout)
 
     def batch(self, timeout: float | None = None) -> list[Event]:
         """Wait for events, and return all that have arrived.
@@ -80,9 +80,15 @@ class Watch:
             Compacted: Undelivered changes were compacted, and the watch lacks the option `initial`.
             Denied: The client may not read the watched keys.
         """
-        if not self._inner._events:
-            self._run(self._inner._wait, timeout)
-        return self._inner._pop_all()
+        return self._take(self._inner._pop_all, timeout)
+
+    def _take(self, pop: Callable[[], T], timeout: float | None) -> T:
+        # Events are taken on this thread, so that an interruption cannot lose them. Another thread
+        # may take them first, which must not look like the end of the watch.
+        while not (events := pop()):
+            if not self._run(self._inner._wait, timeout):
+                return pop()
+        return events
 
     def close(self) -> None:
         """Stop the iteration, even in another thread, and cancel the long poll on the node."""

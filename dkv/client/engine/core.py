@@ -1,7 +1,7 @@
 """Connect the client's retry logic to real sockets and a real clock.
 
 The `Engine` is the core of a client, and never blocks. A driver waits for its sockets and timers:
-`shared_engine.py` for `Client`, and `loop_client.py` for `AsyncClient`.
+`shared_engine.py` for `Client`, and `loop_driver.py` for `AsyncClient`.
 
 The first call opens the sockets. Writes also use a session, with which the cluster deduplicates
 their retries. The engine discards both, so that the next call starts from scratch:

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Protocol, Self, TypeVar
 
 from dkv.client.concurrency.block_slot import Block, BlockSlot
 from dkv.client.concurrency.gevent_compat import LossEvent, callback_starter
@@ -16,12 +16,20 @@ from dkv.client.txn import Compare
 from dkv.protocol.results import Item
 
 if TYPE_CHECKING:
-    from dkv.client.blocking.background_thread import BackgroundRunner
     from dkv.client.locks.lock import AsyncElection, AsyncLock
     from dkv.client.locks.lock_permit import AsyncLeaderPermit
     from dkv.client.locks.permit import AsyncBaseLock, AsyncPermit
 
+T = TypeVar("T")
 PermitT = TypeVar("PermitT", bound="Permit")
+
+
+class _Runner(Protocol):
+    """The part of a `BackgroundRunner` that locks use. That class depends on this package."""
+
+    def run(self, work: Callable[[], Awaitable[T]]) -> T: ...
+
+    def run_cleanup(self, work: Callable[[], Awaitable[None]]) -> None: ...
 
 
 class Permit:
@@ -41,7 +49,7 @@ class Permit:
         lost: A `threading.Event` that is set when the permit is lost.
     """
 
-    def __init__(self, background: "BackgroundRunner", inner: "AsyncPermit") -> None:
+    def __init__(self, background: _Runner, inner: "AsyncPermit") -> None:
         self.token = inner.token
         self.lost: threading.Event = LossEvent()
         self._background = background
@@ -109,7 +117,7 @@ class LeaderPermit(Permit):
 
 
 def _acquire(
-    background: "BackgroundRunner",
+    background: _Runner,
     kind: type[PermitT],
     acquire_inner: Callable[[], Awaitable["AsyncPermit | None"]],
     on_lost: Callable[[PermitT], object] | None,
@@ -130,7 +138,7 @@ def _acquire(
         nonlocal permit
         if inner := await acquire_inner():
             permit = kind(background, inner)
-            inner._on_lost = report_loss
+            inner._hand_out(report_loss)
 
     try:
         background.run(acquire)
@@ -155,7 +163,7 @@ class BaseLock:
 
     def __init__(
         self,
-        background: "BackgroundRunner",
+        background: _Runner,
         inner: "AsyncBaseLock",
         on_lost: Callable[[Permit], object] | None,
     ) -> None:
@@ -253,7 +261,7 @@ class Election:
 
     def __init__(
         self,
-        background: "BackgroundRunner",
+        background: _Runner,
         inner: "AsyncElection",
         on_lost: Callable[[LeaderPermit], object] | None,
     ) -> None:

@@ -12,7 +12,8 @@ from typing import TypeVar
 from dkv.client.engine import calls
 from dkv.client.engine.calls import Key, as_bytes
 from dkv.client.locks.contenders import sort_contenders
-from dkv.client.locks.lock_permit import AsyncLeaderPermit, LockPermit, LockSpec
+from dkv.client.locks.lease import LockSpec
+from dkv.client.locks.lock_permit import AsyncLeaderPermit, LockPermit
 from dkv.client.locks.permit import AsyncBaseLock, AsyncPermit, wait_seconds
 from dkv.client.locks.queue import LockQueue
 from dkv.client.tracing import trace_acquisition
@@ -37,12 +38,12 @@ class _Acquirer:
             raise Invalid(Code.BAD_REQUEST, "the name of a lock or election must not be empty")
         self._spec = spec
         self._has_reached_cluster = False
-        self._retry_log = spec.kv._create_retry_log(f"acquire {spec.description}")
+        self._retry_log = spec.driver.create_retry_log(f"acquire {spec.description}")
 
     async def acquire(self, kind: type[PermitT], value: Key, seconds: float) -> PermitT | None:
         """Return a new permit whose key has this value, or None after `seconds`."""
         spec = self._spec
-        clock = spec.kv._clock
+        clock = spec.driver.clock
         value = as_bytes(value)
         deadline = clock() + seconds
         # A single try has no time limit of its own, and leaves it to the client's timeout.
@@ -84,7 +85,7 @@ class AsyncLock(AsyncBaseLock):
 
     async def _acquire(self, seconds: float) -> AsyncPermit | None:
         # The default is computed now, because the process may have forked since `__init__`.
-        value = self._spec.kv.default_lock_value() if self._value is None else self._value
+        value = self._spec.driver.describe_holder() if self._value is None else self._value
         acquisition = self._acquirer.acquire(LockPermit, value, seconds)
         return await trace_acquisition("lock", self._spec.name, acquisition)
 
@@ -141,7 +142,7 @@ class AsyncElection:
         acquisition = self._acquirer.acquire(AsyncLeaderPermit, value, wait_seconds(timeout))
         permit = await trace_acquisition("campaign", self._spec.name, acquisition)
         if permit is not None:
-            permit._on_lost = self._on_lost
+            permit._hand_out(self._on_lost)
         return permit
 
     @asynccontextmanager

@@ -15,17 +15,17 @@ import asyncio
 import math
 from collections.abc import Awaitable
 from contextlib import suppress
-from typing import NamedTuple
 
+from dkv.client.concurrency.tasks import start_task
 from dkv.client.engine.calls import Key, as_bytes
-from dkv.client.lease import AsyncLease, HeldLeases
+from dkv.client.lease import AsyncLease
 from dkv.client.locks.contenders import QueuePosition
+from dkv.client.locks.lease import ContenderLease, LockSpec
 from dkv.client.locks.permit import AsyncPermit
 from dkv.client.locks.queue import LockQueue
-from dkv.client.loop_client import LoopClient
 from dkv.client.results import Outcome
 from dkv.client.txn import Compare, Do
-from dkv.client.watch import RETRY_DELAY_S, AsyncWatch, SharedPolls, start_task
+from dkv.client.watch import RETRY_DELAY_S, AsyncWatch
 from dkv.errors import Code, Compacted, LeaseLost, RequestError, Unavailable
 from dkv.protocol import ops
 from dkv.protocol.results import WatchResult
@@ -51,26 +51,6 @@ _NOT_FIRST = (
 )
 
 
-class LockSpec(NamedTuple):
-    """What all acquisitions of one lock or election object have in common.
-
-    Attributes:
-        kv: The client.
-        leases: The leases that it renews.
-        polls: The long polls that its watches share.
-        name: The name of the lock or election.
-        ttl: The time to live of each lease, in seconds.
-        description: Names what a holder has in log and error messages, such as 'lock "job"'.
-    """
-
-    kv: LoopClient
-    leases: HeldLeases
-    polls: SharedPolls
-    name: bytes
-    ttl: float
-    description: str
-
-
 class LockPermit(AsyncPermit):
     """A key and lease in a lock's queue. The application gets it only once the key is first.
 
@@ -83,20 +63,17 @@ class LockPermit(AsyncPermit):
     def __init__(self, spec: LockSpec, request_deadline: float, retry_log: RetryLog) -> None:
         super().__init__(spec.description)
         self._kv = spec.kv
+        self._driver = spec.driver
         self._name = spec.name
         self._polls = spec.polls
         self._queue = LockQueue(spec.kv, spec.name)
         self._request_deadline = request_deadline
         self._retry_log = retry_log
-        self._created_at = spec.kv._clock()
+        self._created_at = spec.driver.clock()
         self._was_acquired = False
         grant_timeout = min(spec.kv.timeout, self._request_timeout() or math.inf)
-        self._lease = AsyncLease(
-            spec.kv, spec.leases, spec.ttl, self._on_lease_lost, timeout=grant_timeout
-        )
+        self._lease = ContenderLease(spec, self._on_lease_lost, grant_timeout)
         self._position = QueuePosition(spec.name, self._lease.id, token=0, revision=0)
-        self._lease._lock_key = self._position.key
-        self._lease._purpose = f"place in the queue for {spec.description}"
         # Serializes `proclaim` and reads of this contender's key. Two puts are enough to leave the
         # queue and return, so the `QueuePosition` condition allows only one put after the confirmed
         # version. Concurrent `proclaim` calls could exceed that, and make a held lock look lost.
@@ -169,24 +146,23 @@ class LockPermit(AsyncPermit):
         try:
             put = Do.put(self._position.key, value, lease=lease)
             # Grant the lease, put the key and read the queue in one transaction.
-            joined = await lease._grant(put, self._queue.summary())
+            joined = await lease.grant(put, self._queue.summary())
             self.token = self._position.token = joined.store_revision
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._request_timeout()):
                     self._was_acquired = await self._wait_for_turn(joined, deadline)
         finally:
             if not self._was_acquired:
-                lease._start_revoke()
-                await lease._wait_for_revoke(_REVOKE_TIMEOUT_S)
+                lease.start_revoke()
+                await lease.wait_for_revoke(_REVOKE_TIMEOUT_S)
         if self._was_acquired:
             self._retry_log.record_success()
-            lease._purpose = self._description
-            lease._run_later(_OWN_KEY_WATCH_DELAY_S, self._watch_own_key)
+            lease.hold_lock(self._watch_own_key, _OWN_KEY_WATCH_DELAY_S)
         return self._was_acquired
 
     def _request_timeout(self) -> float | None:
         """Convert the requests' deadline to a positive timeout, or to None if it is infinite."""
-        seconds = self._request_deadline - self._kv._clock()
+        seconds = self._request_deadline - self._driver.clock()
         return None if seconds == math.inf else max(seconds, RETRY_DELAY_S)
 
     async def _wait_for_turn(self, joined: Outcome, deadline: float) -> bool:
@@ -195,7 +171,7 @@ class LockPermit(AsyncPermit):
         Raises:
             LeaseLost: The lease or the position was lost while waiting.
         """
-        clock = self._kv._clock
+        clock = self._driver.clock
         predecessor = await self._find_predecessor(joined)
         is_first = predecessor is None or await self._poll_for_handover(predecessor, deadline)
         while True:
@@ -212,7 +188,7 @@ class LockPermit(AsyncPermit):
 
     async def _poll_for_handover(self, predecessor: QueuePosition, deadline: float) -> bool:
         """Poll the predecessor's key once, and return whether the response grants the lock."""
-        clock = self._kv._clock
+        clock = self._driver.clock
         max_delay = _MAX_HANDOVER_DELAY_S + min(clock() - self._created_at, _MAX_ROUND_TRIP_S)
         poll = ops.Watch(
             start=predecessor.key,
@@ -249,7 +225,7 @@ class LockPermit(AsyncPermit):
         client may no longer read the key, because it could not detect such a change.
         """
         reason = _OUT_OF_QUEUE
-        self._retry_log = self._kv._create_retry_log(f"watch the key of {self._description}")
+        self._retry_log = self._driver.create_retry_log(f"watch the key of {self._description}")
         must_verify = False
         with suppress(LeaseLost):
             while True:
@@ -272,26 +248,26 @@ class LockPermit(AsyncPermit):
                         break
                     self._retry_log.record_failure(error)
                     await asyncio.sleep(_OWN_KEY_WATCH_DELAY_S)
-        self._lease._mark_lost(reason)
+        self._lease.mark_lost(reason)
         # Without the lease, no later put can bring the key back into the queue.
-        self._lease._start_revoke()
+        self._lease.start_revoke()
 
-    def _on_lease_lost(self, lease: AsyncLease) -> None:
+    def _on_lease_lost(self, _lease: AsyncLease) -> None:
         if self._was_acquired:
             self._report_loss()
         else:
             # Revoke it right away, so that the key leaves the queue even if the client is closing.
-            lease._start_revoke()
+            self._lease.start_revoke()
 
     async def _revoke(self) -> None:
         await self._lease.revoke()
 
     async def _release_and_verify(self) -> bool:
-        safe_until = self._kv._clock() + self.remaining
+        safe_until = self._driver.clock() + self.remaining
         await self.release()
         # If an outage has delayed the release, the lease may have expired after the block had
         # finished, which is harmless.
-        return self._kv._clock() >= safe_until or not self._lease._revoked_nothing()
+        return self._driver.clock() >= safe_until or not self._lease.revoked_nothing()
 
 
 class AsyncLeaderPermit(LockPermit):
@@ -312,7 +288,7 @@ class AsyncLeaderPermit(LockPermit):
         put = Do.put(position.key, as_bytes(value), lease=lease)
         # Check before locking, because a forked child may have inherited a locked `_version_lock`.
         lease.check()
-        self._kv.claim_loop()
+        self._driver.claim_loop()
         while True:
             async with self._version_lock:
                 lease.check()

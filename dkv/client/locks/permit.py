@@ -33,7 +33,6 @@ class AsyncPermit(ABC):
         self.lost: asyncio.Event = AsyncLossEvent()
         self._description = description
         self._owner_process = current_process()
-        # This is set when the permit is handed out, so failed attempts report no loss.
         self._on_lost: Callable[[Any], object] | None = None
         self._is_released = False
         self._has_finished_release = False
@@ -101,6 +100,10 @@ class AsyncPermit(ABC):
     async def __aexit__(self, _type: object, error: BaseException | None, _trace: object) -> None:
         await self._leave_block()
         self._raise_loss(error)
+
+    def _hand_out(self, on_lost: Callable[[Any], object] | None) -> None:
+        """Report a loss to this callback from now on. Failed attempts are never handed out."""
+        self._on_lost = on_lost
 
     def _report_loss(self) -> None:
         """Set `lost` and call `on_lost`, once."""
@@ -195,7 +198,7 @@ class AsyncBaseLock(ABC):
         """
         permit = await self._acquire(self._wait_seconds(timeout))
         if permit is not None:
-            permit._on_lost = self._on_lost
+            permit._hand_out(self._on_lost)
         return permit
 
     @asynccontextmanager

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from dkv.client.async_methods import AsyncMethods
 from dkv.client.engine.calls import LINEARIZABLE
 from dkv.client.locks.contenders import contender_key
-from dkv.client.loop_client import LoopClient
 from dkv.client.results import Outcome
 from dkv.client.txn import Compare, Do
 from dkv.errors import Compacted
@@ -20,7 +20,7 @@ class LockQueue(NamedTuple):
     `timeout` applies to each read, in seconds. None selects the client's timeout.
     """
 
-    kv: LoopClient
+    kv: AsyncMethods
     name: bytes
     timeout: float | None = None
 

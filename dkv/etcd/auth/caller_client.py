@@ -5,7 +5,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Self
 
-from dkv.client import AsyncWatch, Denied, Response
+from dkv.client import AsyncWatch, Denied
+from dkv.client.results import Response
 from dkv.etcd.auth.authenticator import LONG_LIVED_METHODS, Authenticator
 from dkv.etcd.auth.caller import Caller
 from dkv.etcd.auth.user_clients import PoolEntry

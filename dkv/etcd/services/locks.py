@@ -17,7 +17,8 @@ from contextlib import aclosing, suppress
 from copy import copy
 from typing import Any, NamedTuple
 
-from dkv.client import Compacted, Denied, Item, RequestError, Response, Unavailable
+from dkv.client import Compacted, Denied, Item, RequestError, Unavailable
+from dkv.client.results import Response
 from dkv.etcd.budgets import RequestKind
 from dkv.etcd.call import Call
 from dkv.etcd.errors import UNAVAILABLE, UNKNOWN, EtcdError

@@ -11,7 +11,7 @@ revision before the transaction.
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from dkv.client import Response
+from dkv.client.results import Response
 from dkv.errors import Code, Rejected, RequestError
 from dkv.etcd.call import Call, estimate_result_bytes
 from dkv.etcd.errors import (

@@ -20,7 +20,8 @@ from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple
 
-from dkv.client import Compacted, Denied, Invalid, RequestError, Response
+from dkv.client import Compacted, Denied, Invalid, RequestError
+from dkv.client.results import Response
 from dkv.etcd.budgets import RequestKind
 from dkv.etcd.call import Call, estimate_result_bytes
 from dkv.etcd.errors import UNAVAILABLE, EtcdError, to_etcd_error, too_many_requests

@@ -6,8 +6,9 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.client import RequestError, Response
+from dkv.client import RequestError
 from dkv.client.engine.grouping import CallResult
+from dkv.client.results import Response
 from dkv.client.watch_stream import WatchStream
 from dkv.etcd.key_values import fill_key_value
 from dkv.etcd.node_view import NodeView
@@ -127,7 +128,7 @@ class PushedPolls:
                 self._outcomes = asyncio.Queue()
                 put = self._outcomes.put_nowait
                 self._stream = WatchStream(
-                    self._node.kv, replace(op, credit=MAX_WATCH_CREDIT_BYTES), put, put
+                    self._node.kv.driver, replace(op, credit=MAX_WATCH_CREDIT_BYTES), put, put
                 )
             outcome = await self._outcomes.get()
             if isinstance(outcome, CallResult):

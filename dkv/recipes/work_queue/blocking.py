@@ -7,7 +7,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Self, overload
 
-from dkv.client import BackgroundRunner, Client, Do
+from dkv.client import Client, Do
+from dkv.lowlevel import BackgroundRunner
 from dkv.recipes.base import Key
 from dkv.recipes.blocking import BackgroundRecipe, get_background, in_thread, undo_on_interrupt
 from dkv.recipes.work_queue.claim import Claim

@@ -4,9 +4,10 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
+from dkv import lowlevel
 from dkv.client import AsyncClient, Code, Compare, Do, If, LeaseLost, Rejected, RequestError
-from dkv.client.txn import AllOf
 from dkv.host.process_identity import current_process
+from dkv.lowlevel import AllOf
 from dkv.recipes.base import TRANSIENT_ERRORS, RetryPause, logger
 from dkv.recipes.work_queue.keys import JobKeys
 from dkv.recipes.work_queue.retry_policy import RetryPolicy
@@ -143,7 +144,7 @@ class Claim:
             self.has_ended = True
             # If the client closes, now or during the delay, the claim expires instead.
             with suppress(Rejected):
-                self._kv.create_task(self._move_later(target, delay))
+                lowlevel.create_task(self._kv, self._move_later(target, delay))
 
     async def move_to_dead_letters(self, failures: int) -> None:
         """Move the job to the dead-letter queue, or to the back if that is rejected."""
@@ -161,11 +162,11 @@ class Claim:
         """End the claim as if it had not been made. In an outage, continue in the background."""
         if self.has_ended or self.is_inherited:
             return
-        self._kv.claim_loop()
+        lowlevel.claim_loop(self._kv)
         timeout = self._kv.timeout if self.remaining else _LOST_RELEASE_TIMEOUT_S
         self.has_ended = True
         try:
-            task = self._kv.create_task(self._undo())
+            task = lowlevel.create_task(self._kv, self._undo())
         except Rejected:
             # A client that is closing accepts no new tasks, but still sends requests.
             task = asyncio.create_task(self._undo())
@@ -186,7 +187,7 @@ class Claim:
                 # The job is read last, because a large one uses up the transaction's read limit.
                 Do.get(keys.attempts),
                 Do.get(keys.job),
-                Do.put(keys.claim, self._kv.default_lock_value(), lease=self.lease),
+                Do.put(keys.claim, lowlevel.default_lock_value(self._kv), lease=self.lease),
                 Do.txn([If.absent(keys.attempts)], [self._put_crashes(0)]),
             ],
         )

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import wraps
 from typing import Any, Self
 
+from dkv import lowlevel
 from dkv.client import AsyncClient, Code, Compare, Do, LeaseLost, RequestError, Uncertain
 from dkv.recipes.base import TRANSIENT_ERRORS, RetryPause, logger, to_text
 from dkv.recipes.work_queue.claim import Claim
@@ -126,7 +127,7 @@ class AsyncJob(BaseJob):
                 '`ack` takes operations as separate arguments, as in ack(Do.put("a", "1")); '
                 "to pass a list, write ack(*operations)"
             )
-        self._kv.claim_loop()
+        lowlevel.claim_loop(self._kv)
         try:
             async with self._ack_lock:
                 if self._is_acknowledged:
@@ -160,7 +161,7 @@ class AsyncJob(BaseJob):
         if delay is None:
             delay = self._claim.policy.delay_after(self.attempt)
         check_delay(self._kv, "delay", delay)
-        self._kv.claim_loop()
+        lowlevel.claim_loop(self._kv)
         if self._claim.is_cancelled or not self.remaining:
             await self.release()
             return

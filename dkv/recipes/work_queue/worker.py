@@ -14,6 +14,7 @@ from contextlib import AsyncExitStack
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
+from dkv import lowlevel
 from dkv.client import AsyncClient, Code, Denied, DkvError, Rejected
 from dkv.recipes.base import AsyncBackgroundRecipe, RetryPause, invoke, logger
 from dkv.recipes.work_queue.claim import Claim
@@ -88,9 +89,9 @@ class AsyncWorker(AsyncBackgroundRecipe):
 
     def _start_job(self, claim: Claim) -> asyncio.Task[None]:
         if claim.was_interrupted:
-            task = self._kv.create_task(self._process_alone(claim, list(self._jobs)))
+            task = lowlevel.create_task(self._kv, self._process_alone(claim, list(self._jobs)))
         else:
-            task = self._kv.create_task(self._process(claim))
+            task = lowlevel.create_task(self._kv, self._process(claim))
         self._jobs[task] = claim
         task.add_done_callback(self._jobs.pop)
         return task

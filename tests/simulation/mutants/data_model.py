@@ -301,7 +301,7 @@ DATA_MODEL = (
             Edit(
                 LockPermit,
                 "_watch_own_key",
-                "self._lease._mark_lost(reason)",
+                "self._lease.mark_lost(reason)",
                 "await self._lease.lost.wait()",
             ),
         ),

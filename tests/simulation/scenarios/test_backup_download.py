@@ -16,7 +16,8 @@ from dkv.backup.download import (
     fetch_head,
 )
 from dkv.backup.file_format import BackupReader
-from dkv.client import Client, Response
+from dkv.client import Client
+from dkv.client.results import Response
 from dkv.errors import Compacted, RequestError, parse_error
 from dkv.kv.retention import StorageLimits
 from dkv.kv.version import Version

@@ -55,7 +55,7 @@ def test_waiter_with_lost_lease_does_not_get_lock(scenario: Scenario, lease_fate
         ben.kv.lock("job", ttl=2 if lease_fate == "expired" else 600).acquire()
     )
     world.run(SECOND)
-    (lease,) = ben.kv._leases
+    (lease,) = ben.kv._driver.leases
     ben.loop.block(5 * SECOND)
     anna.run(annas_permit.release())  # Ben is blocked, so he sees the release only later.
     if lease_fate == "revoked":

@@ -12,7 +12,7 @@ import msgpack
 import pytest
 
 from dkv.admin.membership.reconciler import MembershipReconciler
-from dkv.client import Response
+from dkv.client.results import Response
 from dkv.errors import Code, request_error
 from dkv.limits import MAX_MEMBERS, MS, SECOND
 from dkv.messages.messages import DiskPressure

@@ -37,6 +37,12 @@ NO_LEASE = CallError(NOT_FOUND, "etcdserver: requested lease not found")
 _TIMEOUT_S = 30
 
 
+def as_port_client(client: AsyncClient) -> PortClient:
+    """Convert a client of a `MemoryCluster`, which creates only the public classes."""
+    client.__class__ = PortClient
+    return cast(PortClient, client)
+
+
 class PortFixture:
     """The state of an etcd port.
 
@@ -57,9 +63,7 @@ class PortFixture:
         return self.clients[-1]
 
     def port_client(self) -> PortClient:
-        client = self.client()
-        client.__class__ = PortClient  # `MemoryCluster` creates only the public classes.
-        return cast(PortClient, client)
+        return as_port_client(self.client())
 
     def new_call(self, **options: Any) -> Call:
         """Return a call with its own client. `options` go to `MemoryCluster.async_client`."""

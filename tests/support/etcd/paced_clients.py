@@ -15,7 +15,8 @@ from h2 import events
 from h2.connection import H2Connection
 from h2.settings import SettingCodes
 
-from dkv.client import ClusterInfo, Response
+from dkv.client import ClusterInfo
+from dkv.client.results import Response
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto.methods import METHODS

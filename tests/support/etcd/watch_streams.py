@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 from functools import wraps
 from typing import Any
 
-from dkv.client import Response
+from dkv.client.results import Response
 from dkv.etcd.budgets import Budgets
 from dkv.etcd.call import Call
 from dkv.etcd.node_view import NodeView
@@ -22,6 +22,7 @@ from dkv.ids import Address
 from dkv.protocol import ops
 from dkv.protocol.txn import TxnBody
 from dkv.testing import MemoryCluster
+from tests.support.etcd.handlers import as_port_client
 from tests.support.etcd.messages import MessageDict, to_dict
 
 WAIT_TIMEOUT_S = 20  # Only a failing test waits this long.
@@ -105,7 +106,7 @@ class WatchFixture:
         self.cluster = cluster
         self._stack = stack
         self.kv = cluster.async_client(timeout=WAIT_TIMEOUT_S)
-        port_client = cluster.async_client(timeout=WAIT_TIMEOUT_S)
+        port_client = as_port_client(cluster.async_client(timeout=WAIT_TIMEOUT_S))
         stack.push_async_callback(self.kv.close)
         stack.push_async_callback(port_client.close)
         self.node = NodeView(port_client, PortSettings("memory", cluster.endpoint, Address("", 0)))

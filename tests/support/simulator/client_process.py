@@ -21,7 +21,7 @@ from typing import Any, Self, TypeVar
 
 from dkv.client import AsyncClient
 from dkv.client.connection_state import ConnectionMonitor
-from dkv.client.engine.calls import CONSISTENCY_LEVELS, CallSpec
+from dkv.client.engine.calls import LINEARIZABLE, CallSpec
 from dkv.client.engine.core import closed_error
 from dkv.client.engine.grouping import Call, DoneCallback
 from dkv.client.engine.retries import RetryEngine
@@ -261,14 +261,13 @@ class ClientProcess:
         self._world = world
         self.loop = VirtualLoop(world)
         self.engine = SimulatedEngine(world, self.loop, name, certificate, nodes)
-        self.kv: Any = client_class._from_engine(self.engine)  # type: ignore[arg-type]
-        self.kv.timeout = 5.0
-        self.kv.consistency = CONSISTENCY_LEVELS[0]  # Linearizable.
-        self.kv._rng = Random(f"leases {world.seed} {name}")
+        self.kv: Any = client_class._from_engine(self.engine, 5.0, LINEARIZABLE)  # type: ignore[arg-type]
+        driver = self.kv._driver
+        self.kv._rng = driver.rng = Random(f"leases {world.seed} {name}")
         # The real host name and process id would differ between runs of the same seed.
-        self.kv.default_lock_value = lambda: name
-        self.kv._clock = lambda: world.now_us * clock_rate / SECOND
-        self.engine.on_activity = self.kv._flush_soon
+        driver.describe_holder = lambda: name
+        driver.clock = lambda: world.now_us * clock_rate / SECOND
+        self.engine.on_activity = driver._flush_soon
 
     def __enter__(self) -> Self:
         return self

@@ -29,6 +29,7 @@ from signal import (
 import pytest
 
 from dkv.client import Client
+from dkv.host.process_identity import describe_process
 from dkv_cli.exit_codes import Exit
 from tests.support.platforms import linux_only
 from tests.support.processes.shell import Shell
@@ -51,7 +52,7 @@ def test_command_waits_for_the_lock_and_inherits_token_stdin_and_descriptors(
     with kv.lock("job", ttl=600), kv.watch(prefix="job/") as queue:
         error = start(f"{LOCK} --timeout 0", "echo ran").finish(Exit.FAILED)
         assert '"job"' in error
-        assert f'"{kv.default_lock_value()}"' in error
+        assert f'"{describe_process()}"' in error
         waiter = start(LOCK, script, stdin=reader, pass_fds=[reader])
         event = queue.next(WAIT_TIMEOUT_S)
     os.close(reader)

@@ -91,7 +91,7 @@ def jobs():
 cycle = [jobs()]
 cycle += [next(cycle[0]), cycle]
 del cycle
-kv.background._thread.loop.call_soon_threadsafe(gc.collect)
+kv._background._thread.loop.call_soon_threadsafe(gc.collect)
 with kv, kv.lock("collected"):
     print("free")
 """)

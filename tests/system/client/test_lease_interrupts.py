@@ -153,7 +153,7 @@ def run_handler_at(handler, position):
         assert handler is not fail or position > 0, "the exception was swallowed"
     finally:
         sys.setprofile(None)
-    assert not lock._background.kv._leases
+    assert not lock._background.kv._driver.leases
     return position <= 0
 
 gc.disable()  # Python would print and discard an exception raised in a finalizer.

@@ -63,8 +63,7 @@ from concurrent.futures import ThreadPoolExecutor
 cache = Cache(kv, "flags/", decode=bytes.decode, on_stale=print, stale_after=600).start()
 
 def read(value):
-    clock = kv.background.kv.time
-    kv.background.kv.time = lambda: clock() + 3600
+    kv._background.kv._driver.skip_time(3600)
     kv.put("flags/a", value)
     with ThreadPoolExecutor(8) as pool:
         print(*set(pool.map(cache.get, "a" * 8)), logs)
@@ -81,7 +80,7 @@ in_child(child)
 def test_cache_that_resumes_in_an_outage_reports_it_and_recovers(run: Run) -> None:
     output = run("""
 cache = Cache(kv, "flags/", on_stale=lambda is_stale: is_stale and stale.set(), stale_after=1)
-stale = kv.background.create_event()
+stale = kv._background.create_event()
 cache.start()
 
 def child():
@@ -216,8 +215,7 @@ def test_async_cache_reports_old_contents_until_it_has_caught_up(run: Run) -> No
     output = run("""
 async def child():
     kv.put("flags/a", "new")
-    clock = async_kv.time
-    async_kv.time = lambda: clock() + 600
+    async_kv._driver.skip_time(600)
     print(cache["a"], "is stale" in logs[0], cache.stale)
     await cache.sync()
     print(cache["a"], cache.stale)

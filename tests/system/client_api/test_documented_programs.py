@@ -150,6 +150,11 @@ def test_validated_settings(examples: ExampleRunner) -> None:
     assert examples.run("validate.py")[-1] == "4 ['web']"
 
 
+def test_protocol_operation(examples: ExampleRunner) -> None:
+    examples.extract("reference/lowlevel.md")
+    assert examples.run("execute.py") == [examples.kv.members().leader]
+
+
 def test_own_recipe(examples: ExampleRunner) -> None:
     examples.extract("recipes.md")
     assert examples.run("own_recipe.py") == ["ready"]

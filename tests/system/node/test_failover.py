@@ -62,7 +62,7 @@ def test_sync_client_tells_its_background_thread_of_a_new_leader(cluster: Cluste
     """The thread's watches would otherwise wait for a frozen leader's connection to time out."""
     with cluster.client() as kv:
         kv.watch("k").close()
-        nodes = kv.background.kv._engine.retries.nodes
+        nodes = kv._background.kv._engine.retries.nodes
         wait_until(lambda: kv.put("k", "") and nodes.leader == "n1", "the thread knows the leader")
         cluster.kill("n1")
         wait_until(

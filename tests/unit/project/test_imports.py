@@ -9,9 +9,16 @@ from pathlib import Path
 import pytest
 
 import dkv.client
+import dkv.lowlevel
 
 TESTS = Path(__file__).parents[2]
 RECIPES = sorted((TESTS.parent / "dkv" / "recipes").rglob("*.py"))
+_UNRELATED_TO_THE_CLIENT = (
+    "dkv.errors.",
+    "dkv.host.process_identity.",
+    "dkv.missing_attribute.",
+    "dkv.retry_log.",
+)
 
 
 def test_importing_the_client_loads_no_server_or_cli_code() -> None:
@@ -60,15 +67,31 @@ def test_only_mutants_import_test_modules() -> None:
 
 def test_recipes_import_only_the_public_api() -> None:
     public_names = {f"dkv.client.{name}" for name in dkv.client.__all__}
+    public_names |= {"dkv.lowlevel", *(f"dkv.lowlevel.{name}" for name in dkv.lowlevel.__all__)}
     imports = {name for path in RECIPES for name in find_imports(path) if name.startswith("dkv")}
     assert imports & public_names
     assert not [
         name
         for name in imports - public_names
-        # `process_identity` and `retry_log` give no access to the client.
-        if not name.startswith(
-            ("dkv.recipes.", "dkv.errors.", "dkv.host.process_identity.", "dkv.retry_log.")
-        )
+        if not name.startswith(("dkv.recipes.", *_UNRELATED_TO_THE_CLIENT))
+    ]
+
+
+@pytest.mark.ci
+def test_no_module_assigns_private_attributes_of_another() -> None:
+    within_their_module = {("cache", "self._inner._invoke"), ("core", "other._files")}
+    assert not [
+        f"{path}:{node.lineno} assigns {ast.unparse(node)}"
+        for package in ("dkv", "actors", "cli")
+        for path in (TESTS.parent / package).rglob("*.py")
+        if not path.stem.endswith("_pb2")
+        for node in ast.walk(ast.parse(path.read_bytes()))
+        if isinstance(node, ast.Attribute)
+        and not isinstance(node.ctx, ast.Load)
+        and node.attr.startswith("_")
+        and not node.attr.endswith("__")
+        and ast.unparse(node.value) not in ("self", "cls")
+        and (path.stem, ast.unparse(node)) not in within_their_module
     ]
 
 

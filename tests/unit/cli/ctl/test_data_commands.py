@@ -14,8 +14,10 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.client import Client, ConditionFailed, Response, Unavailable, Uncertain
+from dkv.client import Client, ConditionFailed, Unavailable, Uncertain
+from dkv.client.results import Response
 from dkv.errors import Code
+from dkv.host.process_identity import describe_process
 from dkv.limits import DEFAULT_LIST_LIMIT, MAX_KEY_BYTES
 from dkv.protocol.status import NodeStatus, StateMachineStatus
 from dkv.testing import MemoryCluster
@@ -228,7 +230,7 @@ def test_leases_show_who_holds_and_waits_for_a_lock(ctl: Ctl) -> None:
         waiter = ctl.kv.lease_grant(600)
         ctl.kv.put(f"job/{waiter:x}", "\x1b[2J" + "x" * 1_000, lease=waiter)
         table = ctl.run("lease list").stdout
-        assert f'holds job as "{ctl.kv.default_lock_value()}"' in table
+        assert f'holds job as "{describe_process()}"' in table
         waiting = rf'waits for job as "\x1b[2J{"x" * 96}..."'
         assert waiting in table
         assert ctl.lines(f"lease show {waiter:016x}")[0].endswith(waiting)

@@ -17,7 +17,8 @@ from dkv.backup.download import fetch_changes, fetch_head
 from dkv.backup.encryption import Identity
 from dkv.backup.object_store import StorageDeniedError, StorageUnreachableError
 from dkv.backup.repository import IdentityError
-from dkv.client import Do, Response
+from dkv.client import Do
+from dkv.client.results import Response
 from dkv.errors import Code, Denied, Unavailable
 from dkv.limits import (
     DEFAULT_VALUE_BYTES,

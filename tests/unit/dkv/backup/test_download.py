@@ -3,7 +3,7 @@
 from unittest.mock import Mock
 
 from dkv.backup.download import fetch_versions
-from dkv.client import Response
+from dkv.client.results import Response
 from dkv.kv.version import Version
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.results import BackupMetadata, SnapshotResult

@@ -19,7 +19,8 @@ from dkv.backup.object_store import StorageDeniedError, StorageUnreachableError
 from dkv.backup.repository import Repository
 from dkv.backup.restore_point import NotRestorableError, Target, read_point
 from dkv.backup.verification import verify_timeline
-from dkv.client import Client, Response
+from dkv.client import Client
+from dkv.client.results import Response
 from dkv.errors import Code, Compacted, RequestError
 from dkv.kv.apply import EntryResults
 from dkv.kv.incarnation import Incarnation

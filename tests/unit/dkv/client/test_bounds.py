@@ -48,11 +48,13 @@ def test_watch_does_not_join_poll_more_than_1000_revisions_behind() -> None:
     """The watch would receive no events until the lagging poll has caught up."""
 
     async def joins_poll(lag: int) -> bool:
-        polls = SharedPolls()
         spec = WatchSpec(b"", b"", None, prev_kv=False, wait_ms=1)
         async with AsyncClient("127.0.0.1:1", insecure=True) as kv:
+            polls = SharedPolls(kv._driver)
             # A cursor is a position in the history. It advances by MAX_SUB_REVISIONS per revision.
-            poll = _SharedPoll(kv, spec, Cursor(b"cluster", MAX_SUB_REVISIONS), credit_bytes=0)
+            poll = _SharedPoll(
+                kv._driver, spec, Cursor(b"cluster", MAX_SUB_REVISIONS), credit_bytes=0
+            )
             polls.add(spec, poll)
             return polls.find(spec, Cursor(b"cluster", (1 + lag) * MAX_SUB_REVISIONS)) is poll
 

@@ -73,7 +73,7 @@ def test_loops_of_one_thread_can_take_turns(kv: AsyncClient) -> None:
     "misuse",
     [
         "kv.close()",
-        "kv.create_task(asyncio.sleep(0))",
+        "kv._driver.create_task(asyncio.sleep(0))",
         "kv.add_connection_listener(print)",
         "watch.next()",
         "watch.batch()",

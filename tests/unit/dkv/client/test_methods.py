@@ -4,7 +4,8 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.client import Client, Response
+from dkv.client import Client
+from dkv.client.results import Response
 from dkv.protocol import ops
 
 
@@ -17,5 +18,5 @@ def test_delete_range_continues_after_short_and_empty_batches() -> None:
 
 
 def test_execute_rejects_the_name_of_an_operation() -> None:
-    with Client("n1:3000", insecure=True) as kv, pytest.raises(TypeError, match=r"protocol\.ops"):
+    with Client("n1:3000", insecure=True) as kv, pytest.raises(TypeError, match=r"lowlevel\.ops"):
         kv.execute("members")

@@ -6,16 +6,8 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from dkv.client import (
-    AsyncClient,
-    Client,
-    Difference,
-    Item,
-    RequestError,
-    Response,
-    Unavailable,
-    Uncertain,
-)
+from dkv.client import AsyncClient, Client, Difference, Item, RequestError, Unavailable, Uncertain
+from dkv.client.results import Response
 from dkv.errors import Code, ConditionFailed
 from dkv.testing import MemoryCluster
 

@@ -26,9 +26,8 @@ EXPORTS = {
     if inspect.isclass(getattr(package, name))
 }
 # These members may use `Any`: their types depend on the operation, or contain raw protocol data.
-UNTYPED = {"Client.execute", "AsyncClient.execute"}
-UNTYPED |= {"Outcome.results", "Pipeline.results", "Response.result", "Item.json", "Event.json"}
-METHODS_OF_ONE_CLIENT = {"pipeline", "after_fork", "claim_loop", "create_task", "time"}
+UNTYPED = {"Outcome.results", "Pipeline.results", "Item.json", "Event.json"}
+METHODS_OF_ONE_CLIENT = {"pipeline"}
 
 PROGRAM = """\
 from collections.abc import AsyncIterator, Iterator
@@ -54,6 +53,8 @@ def blocking(cluster: MemoryCluster) -> None:
         assert_type(Cache(kv, "c/")["k"], bytes)
         assert_type(Cache(kv, "c/", decode=int).start().get("k"), int | None)
         assert_type(Discovery(kv, "web").instances, list[str])
+        kv.put("k", "v", expected=kv.put("k", "v").revision)  # type: ignore[attr-defined]
+        kv.watch("k", cursor=next(kv.watch("k")).cursor)  # type: ignore[attr-defined]
         kv.put("k", 1)  # type: ignore[arg-type]
         kv.page("k", limit="3")  # type: ignore[arg-type]
         kv.count("k", limti=3)  # type: ignore[call-arg]
@@ -153,8 +154,8 @@ def test_strict_mypy_infers_precise_types_in_user_program(tmp_path: Path) -> Non
         re.sub(r".*Revealed type.*\n", "", process.stdout) + process.stderr
     )
     types = dict(zip(names, re.findall(r'Revealed type is "(.*)"', process.stdout), strict=True))
-    # Ignore the `Any` that mypy prints for every coroutine and for the fields of `Outcome`.
-    ignored_pattern = r"Coroutine\[Any, Any, |tuple\[bool, tuple\[Any, \.\.\.\], int, fallback"
+    # Ignore the `Any` that mypy prints for every coroutine.
+    ignored_pattern = r"Coroutine\[Any, Any, "
     untyped = {
         name
         for name, type_name in types.items()

@@ -3,7 +3,7 @@
 import asyncio
 import inspect
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -16,6 +16,18 @@ from dkv.testing import MemoryCluster
 
 EXPORTS = [getattr(dkv.client, name) for name in dkv.client.__all__]
 RESULT_TYPES = [cls for cls in EXPORTS if inspect.isclass(cls) and issubclass(cls, Struct)]
+
+
+@pytest.fixture
+def cluster() -> Iterator[MemoryCluster]:
+    with MemoryCluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def kv(cluster: MemoryCluster) -> Iterator[Client]:
+    with cluster.client() as client:
+        yield client
 
 
 def test_only_the_true_pair_is_a_tuple() -> None:
@@ -43,8 +55,7 @@ def test_a_field_name_has_one_type_and_none_is_a_plain_revision() -> None:
     }
 
 
-def test_each_write_of_a_shared_message_has_its_own_revision(dkv_client: Client) -> None:
-    kv = dkv_client
+def test_each_write_of_a_shared_message_has_its_own_revision(kv: Client) -> None:
     kv.put("old", "v")
     with kv.watch(prefix="") as watch:
         with kv.pipeline() as pipeline:
@@ -61,8 +72,7 @@ def test_each_write_of_a_shared_message_has_its_own_revision(dkv_client: Client)
     kv.put("a", "2", expected=written.mod_revision)
 
 
-def test_operations_of_a_transaction_have_the_results_of_the_methods(dkv_client: Client) -> None:
-    kv = dkv_client
+def test_operations_of_a_transaction_have_the_results_of_the_methods(kv: Client) -> None:
     first = kv.put("a", "1").mod_revision
     outcome = kv.txn(
         then=[Do.put("b", "1"), Do.delete("a"), Do.delete("x"), Do.list("a", revision=first)]
@@ -76,7 +86,7 @@ def test_operations_of_a_transaction_have_the_results_of_the_methods(dkv_client:
         kv.put("b", "3", expected=written.mod_revision)
 
 
-def test_pages_that_share_a_message_have_their_own_revisions(dkv_cluster: MemoryCluster) -> None:
+def test_pages_that_share_a_message_have_their_own_revisions(cluster: MemoryCluster) -> None:
     async def read(kv: AsyncClient) -> None:
         async with kv:
             first = (await kv.put("a", "1")).mod_revision
@@ -84,11 +94,10 @@ def test_pages_that_share_a_message_have_their_own_revisions(dkv_cluster: Memory
             pages = await asyncio.gather(kv.page("a", revision=first), kv.page("a"))
         assert [page.store_revision for page in pages] == [first, last]
 
-    asyncio.run(read(dkv_cluster.async_client()))
+    asyncio.run(read(cluster.async_client()))
 
 
-def test_watch_continues_from_the_store_revision_of_any_last_event(dkv_client: Client) -> None:
-    kv = dkv_client
+def test_watch_continues_from_the_store_revision_of_any_last_event(kv: Client) -> None:
     kv.put("w/b", "older")
     oldest = kv.put("w/z", "1").mod_revision
     kv.put("w/a", "1")
@@ -121,23 +130,23 @@ def test_watch_continues_from_the_store_revision_of_any_last_event(dkv_client: C
     ],
 )
 def test_result_is_false_if_the_call_found_or_did_nothing(
-    dkv_client: Client, call: Callable[[Client, str], object]
+    kv: Client, call: Callable[[Client, str], object]
 ) -> None:
-    assert dkv_client.put("present", "")
-    assert not call(dkv_client, "missing")
-    assert call(dkv_client, "present")
+    assert kv.put("present", "")
+    assert not call(kv, "missing")
+    assert call(kv, "present")
 
 
 @pytest.mark.parametrize("name", ["list", "history", "diff", "leases"])
-def test_iterators_have_no_truth_value(dkv_cluster: MemoryCluster, name: str) -> None:
+def test_iterators_have_no_truth_value(cluster: MemoryCluster, name: str) -> None:
     arguments = {"diff": ("k", 1), "leases": ()}.get(name, ("k",))
-    for kv, advice in ((dkv_cluster.client(), "list"), (dkv_cluster.async_client(), "async for")):
+    for kv, advice in ((cluster.client(), "list"), (cluster.async_client(), "async for")):
         with pytest.raises(TypeError, match=advice):
             bool(getattr(kv, name)(*arguments))
 
 
-def test_pending_result_has_no_truth_value(dkv_client: Client) -> None:
-    with dkv_client.pipeline() as pipeline, pytest.raises(TypeError, match=r"result\(\)"):
+def test_pending_result_has_no_truth_value(kv: Client) -> None:
+    with kv.pipeline() as pipeline, pytest.raises(TypeError, match=r"result\(\)"):
         bool(pipeline.delete("missing"))
 
 
@@ -155,11 +164,11 @@ def test_pending_result_has_no_truth_value(dkv_client: Client) -> None:
     ],
 )
 def test_guessed_attribute_says_what_to_use(
-    dkv_client: Client, guess: Callable[[Client], Any], advice: str
+    kv: Client, guess: Callable[[Client], Any], advice: str
 ) -> None:
-    dkv_client.put("k", "v")
+    kv.put("k", "v")
     with pytest.raises(AttributeError, match=advice):
-        guess(dkv_client)
+        guess(kv)
 
 
 @pytest.mark.parametrize(
@@ -172,17 +181,17 @@ def test_guessed_attribute_says_what_to_use(
     ],
 )
 def test_result_instead_of_its_revision_says_what_to_pass(
-    dkv_client: Client, call: Callable[[Client, object], object]
+    kv: Client, call: Callable[[Client, object], object]
 ) -> None:
     with pytest.raises(TypeError, match="mod_revision") as error:
-        call(dkv_client, dkv_client.put("k", "secret") and dkv_client.get("k"))
+        call(kv, kv.put("k", "secret") and kv.get("k"))
     assert "secret" not in str(error.value)
 
 
-def test_access_list_ignores_what_a_newer_node_adds(dkv_client: Client) -> None:
-    dkv_client.access.grant("web", write="web/")
-    dkv_client.access.revoke("old", serial=1, until=2**40, public_key=b"k" * 32)
-    rules = dkv_client.access.rules()
+def test_access_list_ignores_what_a_newer_node_adds(kv: Client) -> None:
+    kv.access.grant("web", write="web/")
+    kv.access.revoke("old", serial=1, until=2**40, public_key=b"k" * 32)
+    rules = kv.access.rules()
     wire = rules.to_wire()
     newer = wire | {
         "users": [[*row, "new"] for row in wire["users"]],

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dkv.client import Response
+from dkv.client.results import Response
 from dkv.dashboard.feed import MAX_ROWS_PER_UPDATE, Feed
 from dkv.dashboard.leader_history import LeaderHistory
 from dkv.dashboard.log_poller import LogPoller
@@ -277,7 +277,7 @@ class FakeLog:
 
     async def execute(self, op: Tail | Hash) -> Response:
         if isinstance(op, Hash):
-            return Response((len(self.entries), ""), revision=0)
+            return Response((len(self.entries), ""), store_revision=0)
         page = await self.tail(after=op.after, wait_ms=op.wait_ms, brief=op.brief)
         return Response(page, store_revision=0)
 

@@ -11,7 +11,8 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.client import Code, Do, Response, Uncertain
+from dkv.client import Code, Do, Uncertain
+from dkv.client.results import Response
 from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.call import Call
 from dkv.etcd.errors import INVALID_ARGUMENT, OUT_OF_RANGE, RESOURCE_EXHAUSTED, UNAVAILABLE

@@ -13,7 +13,8 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.client import Do, Response
+from dkv.client import Do
+from dkv.client.results import Response
 from dkv.etcd.budgets import RequestKind
 from dkv.etcd.call import Call
 from dkv.etcd.errors import FAILED_PRECONDITION, INVALID_ARGUMENT, OUT_OF_RANGE, EtcdError

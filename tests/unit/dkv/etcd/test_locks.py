@@ -15,7 +15,8 @@ from unittest.mock import patch
 import pytest
 from google.protobuf.message import Message
 
-from dkv.client import AsyncClient, Do, Response
+from dkv.client import AsyncClient, Do
+from dkv.client.results import Response
 from dkv.etcd.budgets import RequestKind
 from dkv.etcd.call import Call
 from dkv.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, UNKNOWN

@@ -16,11 +16,10 @@ async def first_batch_size(cluster: MemoryCluster, arrivals: list[int], iteratio
     loop = asyncio.get_running_loop()
     request = CallSpec(ops.Get(key=b"k").to_wire(), lambda result: result)
     started = []
-    async with PortClient._from_engine(cluster.async_client()._engine) as kv:
-        kv.timeout = 60
+    async with PortClient._from_engine(cluster.async_client()._engine, 60, "linearizable") as kv:
         with patch.object(loop, "time", return_value=loop.time()) as clock:
             for count in arrivals:
-                started += [kv._begin(request) for _ in range(count)]
+                started += [kv.driver._begin(request) for _ in range(count)]
                 clock.return_value += iteration_s
                 await asyncio.sleep(0)
                 if not kv._engine.retries.ready:

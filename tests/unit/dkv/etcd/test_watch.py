@@ -26,6 +26,7 @@ from dkv.limits import ETCD_MAX_LAG_S, MIB
 from dkv.protocol import ops
 from dkv.protocol.results import WatchResult
 from dkv.testing import MemoryCluster
+from tests.support.etcd.handlers import as_port_client
 from tests.support.etcd.watch_streams import (
     WAIT_TIMEOUT_S,
     WatchFixture,
@@ -286,7 +287,7 @@ async def test_recreated_cluster_cancels_watches(port: WatchFixture) -> None:
         async with other.async_client() as kv:
             for _ in range(4):
                 await kv.put("k", "of another history")
-            port.node.kv = kv
+            port.node.kv = as_port_client(kv)
             stream.call.kv = kv
             cancelled = {"revision": 0, "watch_id": 0, "canceled": True, "compact_revision": 1}
             assert await stream.read() == cancelled

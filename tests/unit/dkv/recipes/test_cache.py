@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from dkv.client import AsyncWatch, Code, Denied, Do, Invalid, Rejected
+from dkv.lowlevel import background_runner, current_time
 from dkv.recipes import AsyncCache, Cache, CacheChange
 from dkv.recipes.base import invoke
 from dkv.testing import MemoryCluster
@@ -178,7 +179,7 @@ def test_reading_while_the_event_loop_is_stopped_warns(caplog: pytest.LogCapture
     with MemoryCluster() as cluster, asyncio.Runner() as runner:
         kv = cluster.async_client(timeout=60)
         cache = runner.run(AsyncCache(kv, "app/", stale_after=HOUR_S).start())
-        with patch.object(kv, "time", return_value=kv.time() + HOUR_S):
+        with patch.object(kv._driver, "current_time", return_value=current_time(kv) + HOUR_S):
             cache.get("a")
         assert "is stale" in caplog.text
         runner.run(kv.close())
@@ -203,7 +204,7 @@ def test_application_code_does_not_run_on_the_thread_that_renews_leases() -> Non
         kv.put("a", "1")
         with Cache(kv, "", decode=record_thread, on_change=record_thread):
             assert len(threads) == 2
-            assert kv.background.run(invoke, threading.get_ident) not in threads
+            assert background_runner(kv).run(invoke, threading.get_ident) not in threads
 
 
 def test_mixing_blocking_and_asynchronous_code_is_explained() -> None:
@@ -212,7 +213,7 @@ def test_mixing_blocking_and_asynchronous_code_is_explained() -> None:
         with pytest.raises(TypeError, match="with a Client, use Cache"):
             AsyncCache(kv, "")
         with pytest.raises(TypeError, match="use AsyncCache"):
-            Cache(kv.background.kv, "")
+            Cache(background_runner(kv).kv, "")
         for argument in ("decode", "on_change"):
             with pytest.raises(TypeError, match="plain function"):
                 Cache(kv, "", **{argument: asyncio.sleep})

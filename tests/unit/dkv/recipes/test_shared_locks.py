@@ -22,6 +22,7 @@ from dkv.client import (
     Rejected,
     Uncertain,
 )
+from dkv.client.loop_driver import LoopDriver
 from dkv.errors import Code
 from dkv.recipes import AsyncReadWriteLock, AsyncSemaphore, ReadWriteLock, Semaphore
 from dkv.testing import MemoryCluster
@@ -285,19 +286,19 @@ def count_traffic() -> Iterator[Counter[str]]:
     """Count the watch events that wake a task, and the requests apart from polls and renewals."""
     counts: Counter[str] = Counter()
     next_event = AsyncWatch._pop
-    start_call = AsyncClient._start_call
+    start_call = LoopDriver.start_call
 
     def count_event(watch: AsyncWatch) -> Any:
         counts["events"] += 1
         return next_event(watch)
 
-    def count_request(kv: AsyncClient, request: Any, *args: Any, **options: Any) -> Any:
+    def count_request(driver: LoopDriver, request: Any, *args: Any, **options: Any) -> Any:
         counts["requests"] += request.op[0] not in ("watch", "lease_renew")
-        return start_call(kv, request, *args, **options)
+        return start_call(driver, request, *args, **options)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(AsyncWatch, "_pop", count_event)
-        patch.setattr(AsyncClient, "_start_call", count_request)
+        patch.setattr(LoopDriver, "start_call", count_request)
         yield counts
 
 

@@ -23,6 +23,7 @@ from dkv.client import (
     Unavailable,
     Uncertain,
 )
+from dkv.host.process_identity import describe_process
 from dkv.recipes import AsyncJob, AsyncWorkQueue, Job, WorkQueue
 from dkv.testing import MemoryCluster
 from tests.support.waiting import WAIT_TIMEOUT_S, async_wait_until, wait_until
@@ -577,7 +578,7 @@ async def test_job_is_released_if_its_task_never_starts(
     async_kv: AsyncClient, async_queue: AsyncWorkQueue, queue: WorkQueue, concurrency: int
 ) -> None:
     def create_and_cancel(coroutine: Any) -> asyncio.Task[None]:
-        del async_kv.create_task
+        del async_kv._driver.create_task
         # Closing the client cancels both the worker's task and the new one.
         asyncio.get_running_loop().call_soon(asyncio.current_task().cancel)
         task = asyncio.create_task(coroutine)
@@ -585,7 +586,7 @@ async def test_job_is_released_if_its_task_never_starts(
         return task
 
     async with async_queue.worker(AsyncJob.ack, concurrency=concurrency) as worker:
-        async_kv.create_task = create_and_cancel
+        async_kv._driver.create_task = create_and_cancel
         queue.put("a")
         await worker.wait_closed()
     assert drain(queue) == ["a"]
@@ -607,7 +608,7 @@ def test_blocking_worker_keeps_a_job_whose_handler_returns_a_coroutine(queue: Wo
 def test_a_claim_names_its_worker(kv: Client, queue: WorkQueue) -> None:
     queue.put("a")
     with queue.claim():
-        assert [item.text for item in kv.list("q/.claims/")] == [kv.default_lock_value()]
+        assert [item.text for item in kv.list("q/.claims/")] == [describe_process()]
 
 
 @pytest.mark.parametrize("crashes", [False, True])

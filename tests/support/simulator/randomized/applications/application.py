@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from dkv.client import AsyncClient
 from dkv.client.engine.calls import CallSpec
 from dkv.client.engine.grouping import Call, CallResult, DoneCallback, PushCallback
+from dkv.client.loop_driver import LoopDriver
 from dkv.errors import RequestError, Unavailable, Uncertain
 from dkv.limits import KIB, MS
 from dkv.protocol.ops import explicit_arguments, operation
@@ -34,22 +35,22 @@ _RESTRICTED_PRINCIPALS = 8
 _PUSH_COPIES = (0, 1, 1, 1, 1, 2)  # How often a push arrives if the client `loses_pushes`.
 
 
-class CheckedClient(AsyncClient):
-    """A client that reports every call and its result to the `Oracle`."""
+class _CheckedDriver(LoopDriver):
+    """A driver that reports every call and its result to the `Oracle`."""
 
     oracle: Oracle
     loses_pushes = False
 
-    def _start_call(
+    def start_call(
         self, request: CallSpec[Any], done: DoneCallback, on_push: PushCallback | None = None
     ) -> Call:
         if request.op[0] != "watch":
-            return super()._start_call(request, done, on_push)
+            return super().start_call(request, done, on_push)
         arguments = explicit_arguments(request.op)
         # Small limits make some watch responses end in the middle of a revision.
-        arguments["limit"] = self._rng.choice((None, None, None, 1, 3))
+        arguments["limit"] = self.rng.choice((None, None, None, 1, 3))
         if "credit" in arguments:
-            arguments["credit"] = self._rng.choice((arguments["credit"], KIB))
+            arguments["credit"] = self.rng.choice((arguments["credit"], KIB))
         request = replace(request, op=operation("watch", **arguments))
         oracle = self.oracle
         report = partial(oracle.world.at, 0, oracle.check_result, oracle.record_call(request.op))
@@ -64,26 +65,26 @@ class CheckedClient(AsyncClient):
             if not WatchResult(*response.result).more:
                 return on_push(response)
             report(response.result)
-            copies = self._rng.choice(_PUSH_COPIES) if self.loses_pushes else 1
+            copies = self.rng.choice(_PUSH_COPIES) if self.loses_pushes else 1
             oracle.counts["pushes" if copies else "pushes_lost"] += 1
             for _ in range(copies):
                 if call.done is not None:
                     on_push(response)
             return True
 
-        call = super()._start_call(request, check_outcome, check_push if on_push else None)
+        call = super().start_call(request, check_outcome, check_push if on_push else None)
         return call
 
-    async def _call(self, request: CallSpec[Any], timeout: float | None = None) -> Any:
+    async def call(self, request: CallSpec[Any], timeout: float | None) -> Any:
         if request.op[0] == "watch":
-            # `_start_call` reports watches, which may have several responses.
-            return await super()._call(request, timeout)
+            # `start_call` reports watches, which may have several responses.
+            return await super().call(request, timeout)
         oracle = self.oracle
         call = self.oracle.record_call(request.op)
         # Run the checks as simulator events, because the library may swallow an exception that is
         # raised in one of its tasks.
         try:
-            response = await super()._call(
+            response = await super().call(
                 replace(request, parse=lambda response: response), timeout
             )
         except RequestError as error:
@@ -91,6 +92,10 @@ class CheckedClient(AsyncClient):
             raise
         oracle.world.at(0, oracle.check_result, call, response.result)
         return request.parse(response)
+
+
+class CheckedClient(AsyncClient):
+    _driver_class = _CheckedDriver
 
 
 class Application:
@@ -161,7 +166,7 @@ class Application:
             clock_rate=rate,
         )
         self.kv = self.process.kv
-        self.kv.oracle = self.oracle
+        self.kv._driver.oracle = self.oracle
         self.kv.timeout = self.rng.choice((2.0, 5.0))
         self.oracle.leases.clients.append(self.kv)
         self._tasks = [self.process.start(self._repeat()) for _ in range(self.tasks)]

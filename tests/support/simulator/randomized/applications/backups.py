@@ -17,7 +17,8 @@ from dkv.backup.download import SnapshotDownload
 from dkv.backup.file_format import BackupError, BackupReader
 from dkv.backup.repository import Repository
 from dkv.backup.restore_point import Target, read_point
-from dkv.client import Client, Response
+from dkv.client import Client
+from dkv.client.results import Response
 from dkv.errors import Compacted
 from dkv.kv.version import Version
 from dkv.limits import MS, SECOND

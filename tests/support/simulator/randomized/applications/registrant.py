@@ -17,9 +17,11 @@ class Registrant(Application):
         with suppress(LeaseLost):
             async with self.kv.lease(rng.choice((2, 3)), on_lost=lost_leases.append) as lease:
                 await self._register(lease.id)
-                deadline = self.kv._clock() + rng.uniform(1, 12)
+                deadline = self.kv._driver.clock() + rng.uniform(1, 12)
                 # `remaining` is the lease's time left in seconds, or 0 once it is lost.
-                while lease.remaining and self.kv._clock() < deadline and not self.is_finishing:
+                while (
+                    lease.remaining and self.kv._driver.clock() < deadline and not self.is_finishing
+                ):
                     await asyncio.sleep(0.3)
                 if lease.remaining:
                     return True

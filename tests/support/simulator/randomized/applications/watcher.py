@@ -73,14 +73,14 @@ class Watcher(Application):
 
     async def _consume(self, watch: Any, check: WatchCheck) -> None:
         """Consume events for a while or, once the faults have stopped, until none are missing."""
-        clock = self.kv._clock
+        clock = self.kv._driver.clock
         pause = self.rng.choice((0.1, 0.5, 1.5))
         deadline = clock() + self.rng.uniform(0.5, 6)
         async with watch:
             while check.position is None or (
                 check.next_change() if self.is_finishing else clock() < deadline
             ):
-                self.kv.loses_pushes = not self.is_finishing
+                self.kv._driver.loses_pushes = not self.is_finishing
                 if event := await watch.next(timeout=0.5):
                     check.check_event(event, watch.cursor)
                     self.counts["events"] += event.kind in ("put", "delete")

@@ -86,7 +86,7 @@ class LeaseCheck:
             (
                 handle.remaining
                 for kv in self.clients
-                for handle in kv._leases
+                for handle in kv._driver.leases
                 if handle.id == lease
             ),
             default=0,

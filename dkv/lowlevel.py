@@ -1,0 +1,103 @@
+"""What authors of recipes and tools need in addition to the client's stable API.
+
+This module is provisional: a minor release may change it, and the changelog then says how. The
+recipes in `dkv.recipes` need nothing else. See docs/reference/lowlevel.md.
+"""
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+from dkv.client import AsyncClient, Client
+from dkv.client.blocking.background_thread import BackgroundRunner
+from dkv.client.results import Response
+from dkv.client.txn import AllOf
+from dkv.protocol import ops
+
+__all__ = [
+    "AllOf",
+    "BackgroundRunner",
+    "Response",
+    "background_runner",
+    "claim_loop",
+    "create_task",
+    "current_time",
+    "default_lock_value",
+    "ops",
+]
+
+_T = TypeVar("_T")
+
+
+def background_runner(kv: Client) -> BackgroundRunner:
+    """Get access to the thread on which a blocking client runs its leases, locks and watches.
+
+    Args:
+        kv: The client.
+
+    Returns:
+        The runner for coroutines on that thread.
+
+    Raises:
+        Rejected: The client is closed.
+    """
+    return kv._background
+
+
+def create_task(kv: AsyncClient, coroutine: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+    """Start a background task that is cancelled when the client is closed.
+
+    The cancelled task can use the client for up to one more second, to clean up. The task's calls
+    are not traced; see `dkv.background_work`.
+
+    Args:
+        kv: The client.
+        coroutine: The work to run in the current event loop.
+
+    Returns:
+        The task. The client keeps it from being garbage collected.
+
+    Raises:
+        Rejected: The client is closed, or another event loop is using it.
+    """
+    return kv._driver.create_task(coroutine)
+
+
+def claim_loop(kv: AsyncClient) -> None:
+    """Reserve a client for the running event loop, as every request does.
+
+    Call this before a recipe changes its own state, so that a call from a second thread is rejected
+    without any effect.
+
+    Args:
+        kv: The client.
+
+    Raises:
+        Rejected: Another event loop is using the client.
+    """
+    kv._driver.claim_loop()
+
+
+def current_time(kv: AsyncClient) -> float:
+    """Read a clock for judging how old a response is.
+
+    Args:
+        kv: The client, whose clock `MemoryCluster.advance` may have moved.
+
+    Returns:
+        Seconds since an arbitrary start. Unlike the event loop's clock, this one keeps running
+        while the machine is suspended.
+    """
+    return kv._driver.current_time()
+
+
+def default_lock_value(kv: AsyncClient) -> str:
+    """Describe a client for people who want to know who holds a lock.
+
+    Args:
+        kv: The client.
+
+    Returns:
+        Its host name and process id, such as "web-1 (pid 42)". The format may change.
+    """
+    return kv._driver.describe_holder()

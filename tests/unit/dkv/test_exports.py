@@ -1,0 +1,52 @@
+"""What the public modules export. A new name here becomes a promise (docs/stability.md)."""
+
+import importlib
+import inspect
+from pathlib import Path
+
+import pytest
+
+from dkv import AsyncClient, Client
+
+REFERENCE = Path(__file__).parents[3] / "docs" / "reference"
+EXPORTS = {
+    "dkv.client": """
+        Client AsyncClient AccessControl AsyncAccessControl Pipeline PendingResult
+        Watch AsyncWatch Lease AsyncLease ConnectionState background_work
+        BaseLock Lock Permit Election LeaderPermit
+        AsyncBaseLock AsyncLock AsyncPermit AsyncElection AsyncLeaderPermit
+        If Do Compare
+        Item Written Deleted Outcome Page Event Difference LeaseInfo SpaceRow
+        AccessList User RangePermission Revocation ClusterInfo MemberInfo NodeStatus
+        Code DkvError RequestError Rejected Uncertain Unavailable Denied Invalid Compacted
+        ConditionFailed LeaseLost LockTimeout Misconfigured CertificateError
+    """,
+    "dkv.recipes": """
+        Cache AsyncCache CacheChange CacheSnapshot
+        Discovery AsyncDiscovery Registration AsyncRegistration
+        LeaderTask AsyncLeaderTask Leadership AsyncLeadership
+        Semaphore AsyncSemaphore ReadWriteLock AsyncReadWriteLock
+        WorkQueue AsyncWorkQueue Worker AsyncWorker Job AsyncJob
+    """,
+    "dkv.testing": "MemoryCluster",
+    "dkv.lowlevel": """
+        BackgroundRunner background_runner create_task claim_loop current_time default_lock_value
+        AllOf ops Response
+    """,
+}
+
+
+@pytest.mark.parametrize("module_name", EXPORTS)
+def test_module_exports_exactly_these_names(module_name: str) -> None:
+    module = importlib.import_module(module_name)
+    assert sorted(module.__all__) == sorted(EXPORTS[module_name].split())
+    assert all(hasattr(module, name) for name in module.__all__)
+
+
+@pytest.mark.parametrize("client_class", [Client, AsyncClient])
+def test_clients_have_no_members_that_the_reference_omits(client_class: type) -> None:
+    """Plumbing for recipes belongs in `dkv.lowlevel`, and that for the etcd port in its client."""
+    reference = "".join(page.read_text("utf-8") for page in REFERENCE.glob("*.md"))
+    names = {name for name, _member in inspect.getmembers(client_class) if name[0] != "_"}
+    documented = {name for name in names if f".{client_class.__name__}.{name}\n" in reference}
+    assert names - documented <= {"timeout"}  # It is described with the constructor.
