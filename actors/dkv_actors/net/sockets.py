@@ -46,7 +46,8 @@ _SKIP_BATCH_FRAMES = 32
 _ZERO_COPY_RECV = 10  # A libzmq context option for which pyzmq has no constant.
 _NO_HANDSHAKE_REASON = (
     "the port is open, but the peer does not respond (check that both nodes use the same CA and "
-    "have each other's current certificate, and that the peer is not hung)"
+    "have each other's current certificate, that the peer is not hung, and that the address is not "
+    "a proxy or published port with no node behind it)"
 )
 _LOOKUP_INTERVAL_US = 1 * SECOND  # The time between DNS lookups while a link is down.
 # For this long after a sign that a member may have moved, every `Link.check` does a DNS lookup.

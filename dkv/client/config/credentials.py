@@ -91,16 +91,21 @@ class CredentialFiles:
         roles: tuple[str, ...] = CLIENT_ROLES,
         bundle: FilePath | bytes | BundleText | None = None,
     ) -> None:
-        if bundle is not None and (insecure or cert or key or cacert):
+        # A string such as "0" would count as true.
+        if insecure not in (True, False, None):
+            raise Misconfigured("`insecure` must be True or False")
+        if bundle and (insecure or cert or key or cacert):
             raise Misconfigured(
                 "`bundle` cannot be combined with `cert`, `key`, `cacert` or `insecure`"
             )
-        if bundle is None and not insecure and (cert is None or key is None or cacert is None):
+        if insecure and (cert or key or cacert):
+            raise Misconfigured("`insecure` cannot be combined with `cert`, `key` or `cacert`")
+        if not (insecure or bundle or (cert and key and cacert)):
             raise Misconfigured(
-                "missing credentials; pass either `bundle`, or all of `cert`, `key` and `cacert`. "
-                "For a cluster that runs with --insecure, pass `insecure=True`"
+                "missing credentials; pass either a `bundle` that is not empty, or all of `cert`, "
+                "`key` and `cacert`. For a cluster that runs with --insecure, pass `insecure=True`"
             )
-        source = None if bundle is None else text_or_path(bundle)
+        source = text_or_path(bundle) if bundle else None
         self._bundle_text = source if isinstance(source, BundleText) else None
         files = (source,) if isinstance(source, str) else (cert, key, cacert)
         self._paths = (

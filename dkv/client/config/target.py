@@ -13,7 +13,8 @@ precedence, they are:
 
 A source is read only if a setting is still missing. So the credentials may come from one source and
 the endpoints from a later one. If those two sources trust different CAs, they describe different
-clusters, and the combination is rejected.
+clusters, and the combination is rejected. The current context can turn encryption off only for its
+own endpoints, and only if no credential variable is set but empty.
 """
 
 import os
@@ -175,8 +176,19 @@ def _iter_sources(options: TargetOptions) -> Iterator[tuple[str, Context]]:
         variables = _read_variables()
         yield "the environment variables", _build_context(variables, VARIABLES)
         context = find_context(variables.context) if variables.context else current_context()
+        if context is not None and context.insecure and not variables.context:
+            endpoints = parse_endpoints(options.endpoint or variables.endpoint, "endpoint")
+            context = context._replace(insecure=_may_inherit_insecure(context, endpoints))
     if context is not None:
         yield f"the context {context.name}", context
+
+
+def _may_inherit_insecure(context: Context, endpoints: tuple[str, ...]) -> bool:
+    """Return whether an insecure context that nobody selected by name is what the caller means."""
+    # An empty variable suggests that a secret was meant to be there.
+    fields = ("bundle", "certs", *_DEFAULT_FILE_NAMES)
+    has_empty_variable = any(os.environ.get(VARIABLES[field]) == "" for field in fields)
+    return set(endpoints) <= set(context.endpoints) and not has_empty_variable
 
 
 def _read_variables() -> TargetOptions:

@@ -30,7 +30,7 @@ from dkv.client.engine.calls import CallSpec
 from dkv.client.engine.certificate_expiry import warn_about_expiry
 from dkv.client.engine.connections import NodeSockets, describe_socket_error
 from dkv.client.engine.grouping import Call, DoneCallback
-from dkv.client.engine.node_socket import KEY_REFUSED, KEY_RENEWED, SERVER_KEY_MISMATCH
+from dkv.client.engine.node_socket import HANDSHAKE_CUT_OFF, KEY_REFUSED, KEY_RENEWED
 from dkv.client.engine.retries import RetryEngine
 from dkv.errors import Code, Misconfigured, Rejected
 from dkv.host.variables import read_variable
@@ -310,7 +310,7 @@ class Engine:
                 self.retries.connected(endpoint_id)
             else:
                 self.retries.disconnected(endpoint_id, event.reason, is_deliberate=is_deliberate)
-                if event.reason in (SERVER_KEY_MISMATCH, KEY_REFUSED):
+                if event.reason in (HANDSHAKE_CUT_OFF, KEY_REFUSED):
                     self.retries.reload_certificate()
 
     def run_timers(self) -> None:

@@ -63,13 +63,18 @@ KEY_RENEWED = "reconnecting with new credentials"
 _AT_CONNECTION_LIMIT = "the node has reached its connection limit (see its log)"
 # The status code that a node's authentication (ZAP) handler returns at its connection limit.
 _ZAP_FULL = 500
-SERVER_KEY_MISMATCH = (
-    "handshake failed: the node's server key is not in this client's trust file (check that the "
-    "bundle or --cacert file is up to date, that the node and the client use the same CA, and that "
-    "this is the client port)"
+HANDSHAKE_CUT_OFF = (
+    "handshake failed: the connection was closed. Either the address is a proxy or published port "
+    "with no node behind it, or the node's server key is not in this client's trust file (check "
+    "that the bundle or --cacert file is up to date, that the node and the client use the same CA, "
+    "and that this is the client port)"
 )
 _HANDSHAKE_TIMEOUT = "handshake timed out (the node may be frozen or overloaded)"
 _CERTIFICATE_REQUIRED = "the node requires a certificate, but this client is in insecure mode"
+_INSECURE_HANDSHAKE_CUT_OFF = (
+    "handshake failed: the connection was closed. Either the address is a proxy or published port "
+    f"with no node behind it, or {_CERTIFICATE_REQUIRED}"
+)
 _INSECURE_NODE = (
     "handshake failed: this client uses a certificate, but the server runs with --insecure or is "
     "not a dkv node"
@@ -305,7 +310,7 @@ class NodeSocket:
                 reason = self._describe_handshake_failure(event, value)
                 if event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
                     self._server_keys.rotate(-1)
-                if reason == SERVER_KEY_MISMATCH and self._try_next_server_key(now_us):
+                if reason == HANDSHAKE_CUT_OFF and self._try_next_server_key(now_us):
                     continue
                 reason = reason or _describe_disconnect(event, previous)
                 if reason:
@@ -324,10 +329,11 @@ class NodeSocket:
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
             return _AT_CONNECTION_LIMIT if value == _ZAP_FULL else KEY_REFUSED
         if event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
-            if value != errno.EPIPE:
+            if value not in (errno.EPIPE, errno.ECONNRESET):
                 return _HANDSHAKE_TIMEOUT
-            # EPIPE means that the node closed the connection during the handshake.
-            return _CERTIFICATE_REQUIRED if self._credentials is None else SERVER_KEY_MISMATCH
+            # The other side closed the connection without a word. A node does that if it cannot
+            # decrypt the handshake, and so does a proxy that cannot reach a node.
+            return _INSECURE_HANDSHAKE_CUT_OFF if self._credentials is None else HANDSHAKE_CUT_OFF
         if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
             return _CERTIFICATE_REQUIRED if self._credentials is None else _INSECURE_NODE
         return ""

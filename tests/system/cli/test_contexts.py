@@ -81,7 +81,9 @@ def test_options_override_variables_and_variables_override_contexts(
     assert shell.ctl("context", "save", "here").returncode == Exit.OK
     shell.options = ()
     bad_env = {"DKVCTL_ENDPOINT": "127.0.0.1:1"}
-    assert shell.ctl("put", "k", "v", "--timeout=0.2s", env=bad_env).returncode == Exit.UNAVAILABLE
+    assert b"use --insecure" in shell.ctl("put", "k", "v", env=bad_env).stderr
+    result = shell.ctl("put", "k", "v", "--insecure", "--timeout=0.2s", env=bad_env)
+    assert result.returncode == Exit.UNAVAILABLE
     assert shell.ctl("put", "k", "v", "--context=here", env=bad_env).returncode == Exit.OK
     assert shell.ctl("put", "k", "v", f"--endpoint={endpoint}", env=bad_env).returncode == Exit.OK
     certificates = {"DKVCTL_CERT": "a", "DKVCTL_KEY": "b", "DKVCTL_CACERT": "c"}

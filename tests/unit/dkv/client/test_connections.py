@@ -6,11 +6,14 @@ the configured endpoints, and `release` closes its sockets.
 
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from socket import MSG_PEEK, create_server
 
 import pytest
 import zmq
 
+from dkv.client.config.credentials import CurveKeys
 from dkv.client.engine.core import Engine
 from dkv.client.engine.node_socket import ConnectionEvent, NodeSocket
 from dkv.host.resolver import Resolver
@@ -75,6 +78,30 @@ def has_connected(events: list[ConnectionEvent]) -> bool:
 
 
 # -- A single endpoint -----------------------------------------------------------------------------
+@pytest.mark.parametrize("is_secure", [False, True])
+# Closing a connection without reading its data resets it.
+@pytest.mark.parametrize("flags", [0, MSG_PEEK], ids=["closed", "reset"])
+def test_handshake_that_was_cut_off_names_both_causes(
+    nodes: FakeNodes, is_secure: bool, flags: int
+) -> None:
+    public, secret = zmq.curve_keypair()
+    keys = CurveKeys(public, secret, server_keys=(public,)) if is_secure else None
+    with create_server(("127.0.0.1", 0)) as proxy, ThreadPoolExecutor() as pool:
+        proxy.settimeout(WAIT_TIMEOUT_S)
+
+        def close_after_greeting() -> None:
+            with proxy.accept()[0] as accepted:
+                accepted.recv(1_024, flags)
+
+        pool.submit(close_after_greeting)
+        address = f"127.0.0.1:{proxy.getsockname()[1]}"
+        connection = NodeSocket(nodes.context.socket, Resolver(), address, keys, max_reply_bytes=-1)
+        reason = poll_until(connection, bool)[0].reason
+        connection.close()
+    assert "proxy or published port with no node behind it" in reason
+    assert ("not in this client's trust file" if is_secure else "requires a certificate") in reason
+
+
 @linux_only("the loopback address 127.0.0.2")
 def test_reconnects_after_host_changes_ip_address(nodes: FakeNodes) -> None:
     """A recreated container has the same host name but a new IP address."""

@@ -124,11 +124,41 @@ def test_explicit_arguments_ignore_environment_and_context(
         ({"insecure": True}, "no endpoint"),
         ({"cert": "a/reader.cert", "key": "a/reader.key"}, "no endpoint"),
         ({"bundle": "a/bare"}, "a.bare contains no endpoints"),
-        ({"bundle": ""}, "cannot read"),
+        ({"bundle": ""}, "a `bundle` that is not empty"),
+        ({"endpoints": "x:1", "cert": "", "key": "", "cacert": ""}, "missing credentials"),
+        ({"endpoints": "x:1", "insecure": "0"}, "`insecure` must be True or False"),
+        ({"endpoints": "x:1", "insecure": True, "cacert": "a/trust"}, "cannot be combined"),
         ({"bundle": "a/full", "insecure": True}, "`bundle` cannot be combined"),
     ):
         with pytest.raises(Misconfigured, match=message):
             Client(**arguments)
+
+
+@pytest.mark.parametrize(
+    ("variables", "is_insecure"),
+    [
+        ("", True),
+        ("ENDPOINT=test:2", True),
+        ("CONTEXT=test ENDPOINT=x:1", True),
+        ("ENDPOINT=x:1", False),
+        ("ENDPOINT=test:2,x:1", False),
+        ("BUNDLE=", False),
+        ("KEY=", False),
+    ],
+)
+def test_current_context_turns_encryption_off_only_if_nothing_else_was_meant(
+    monkeypatch: pytest.MonkeyPatch, variables: str, is_insecure: bool
+) -> None:
+    save_context(Context("test", ("test:1", "test:2"), insecure=True))
+    use_context("test")
+    set_variables(monkeypatch, variables)
+    if is_insecure:
+        assert describe_client().endswith(" nobody")
+    else:
+        with pytest.raises(Misconfigured, match="missing credentials"):
+            Client()
+        assert "missing client credentials" in CliRunner().invoke(cli, "get k").stderr
+    assert find_target(TargetOptions(("x:1",))).insecure == ("CONTEXT" in variables)
 
 
 def test_passphrase_is_read_from_environment(monkeypatch: pytest.MonkeyPatch) -> None:
