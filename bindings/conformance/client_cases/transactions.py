@@ -20,7 +20,7 @@ def transaction_reply_is_lost(harness: Harness) -> None:
         (request.message.session, request.sequence) for request in harness.received("txn")
     }
     expect(len(dedup_keys) == 1, "the client retried with a different session or sequence number")
-    actual = outcome.get("succeeded"), outcome.get("revision")
+    actual = outcome.get("succeeded"), outcome.get("store_revision")
     expect(
         actual == (True, before + 1),
         f"the transaction succeeded at revision {before + 1}, but the client reported {outcome}",

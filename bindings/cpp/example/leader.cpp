@@ -8,7 +8,7 @@ int main(int, char** argv) {
   if (auto leader = kv.holder("scheduler"))
     std::cout << leader->value << " is the leader" << std::endl;
   for (;;) {
-    auto lock = kv.lock("scheduler", {.ttl = 10s, .value = argv[2]});
+    auto lock = kv.acquire("scheduler", {.ttl = 10s, .value = argv[2]});
     std::cout << "leading with token " << lock.token() << std::endl;
     while (lock.lost().wait_for(1s) == std::future_status::timeout) {
       // Do one unit of the leader's work here.

@@ -5,9 +5,9 @@ int main(int, char** argv) {
   dkv::Client kv({.bundle = argv[1]});
   auto changes = kv.watch(dkv::prefix("reports/"));  // starts now and survives failover
   {
-    auto lock = kv.lock("reporter");  // blocks until acquired; released at the end of the scope
+    auto lock = kv.acquire("reporter");  // blocks until acquired; released at the end of the scope
     auto done = kv.txn({.when = {lock.fence()}, .then = {dkv::Do::put("reports/today", "done")}});
-    if (!done.succeeded) return 1;  // the lock was lost, and nothing was written
+    if (!done) return 1;  // the lock was lost, and nothing was written
   }
   for (const auto& event : changes) {  // each change once, and in order
     std::cout << event.key << " = " << event.value << std::endl;

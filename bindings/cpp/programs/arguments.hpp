@@ -33,7 +33,8 @@ inline Arguments read_arguments(int argc, char** argv, std::map<std::string, int
   Arguments parsed{{.endpoints = read_endpoints(environment("DKV_ENDPOINTS")),
                     .trust = environment("DKV_TRUST"),
                     .certificate = environment("DKV_CERTIFICATE"),
-                    .key = environment("DKV_KEY")},
+                    .key = environment("DKV_KEY"),
+                    .insecure = environment("DKV_INSECURE") == "1"},
                    std::move(numbers)};
   for (int index = 1; index < argc; index += 2) {
     const std::string name = argv[index];

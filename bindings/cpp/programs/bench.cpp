@@ -18,7 +18,7 @@ int main(int argc, char** argv) {
     dkv::Client kv(arguments.client);
     kv.put("bench/warm", value);
     struct Put {
-      std::future<std::int64_t> revision;
+      std::future<dkv::Written> written;
       Clock::time_point started_at;
     };
     std::deque<Put> outstanding;
@@ -33,7 +33,7 @@ int main(int argc, char** argv) {
       if (outstanding.empty()) break;
       auto& oldest = outstanding.front();
       try {
-        oldest.revision.get();
+        oldest.written.get();
         const std::chrono::duration<double, std::milli> elapsed = Clock::now() - oldest.started_at;
         latencies_ms.push_back(elapsed.count());
       } catch (const dkv::Error&) {

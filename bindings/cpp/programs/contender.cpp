@@ -29,19 +29,19 @@ std::int64_t now_ns() {
   return std::chrono::nanoseconds(std::chrono::steady_clock::now().time_since_epoch()).count();
 }
 
-void run_critical_section(dkv::Client& kv, const dkv::Lock& lock, const std::string& name,
+void run_critical_section(dkv::Client& kv, const dkv::LockGuard& lock, const std::string& name,
                           const std::string& key) {
   const auto write = [&](const std::string& step) {
     const auto value = step + ':' + name + ':' + std::to_string(lock.token());
     const auto result = kv.txn({.when = {lock.fence()}, .then = {dkv::Do::put(key, value)}});
-    if (result.succeeded) print_line("wrote", result.revision, value);
+    if (result.succeeded) print_line("wrote", result.store_revision, value);
   };
   const auto start_ns = now_ns();
   write("enter");
   std::this_thread::sleep_for(20ms);
   write("leave");
   const auto end_ns = now_ns();
-  lock.held() ? print_line("held", lock.token(), start_ns, end_ns)
+  lock.is_held() ? print_line("held", lock.token(), start_ns, end_ns)
               : print_line("lost", lock.token());
 }
 
@@ -60,7 +60,7 @@ void contend(char** argv) {
   });
   while (watcher.wait_for(0s) == std::future_status::timeout) {
     try {
-      if (const auto lock = kv.try_lock_for(lock_name, 1s, {.ttl = ttl}))
+      if (const auto lock = kv.try_acquire_for(lock_name, 1s, {.ttl = ttl}))
         run_critical_section(kv, *lock, name, prefix + "turn");
     } catch (const dkv::Uncertain&) {
     } catch (const dkv::Rejected& error) {

@@ -54,7 +54,8 @@ class Counter {
   void increment() {
     try {
       const auto next = std::to_string(state_.count + 1);
-      set_state({state_.count + 1, kv_.put(key_, next, {.expected = state_.revision})});
+      const auto written = kv_.put(key_, next, {.expected = state_.revision});
+      set_state({state_.count + 1, written.mod_revision});
       ++stats.acknowledged;
     } catch (const dkv::ConditionFailed& error) {
       verify();

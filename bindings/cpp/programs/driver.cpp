@@ -77,7 +77,7 @@ class Command {
 // time.
 struct HeldResources {
   std::optional<dkv::Lease> lease;
-  std::optional<dkv::Lock> lock;
+  std::optional<dkv::LockGuard> lock;
 };
 
 std::string run_txn(dkv::Client& kv, const HeldResources& held, const Command& command) {
@@ -89,8 +89,8 @@ std::string run_txn(dkv::Client& kv, const HeldResources& held, const Command& c
   if (command.text("guard") == "true") txn.when.push_back(held.lock.value().fence());
   const auto result = kv.txn(txn);
   std::ostringstream out;
-  out << R"({"succeeded":)" << std::boolalpha << result.succeeded << R"(,"revision":)"
-      << result.revision;
+  out << R"({"succeeded":)" << std::boolalpha << result.succeeded << R"(,"store_revision":)"
+      << result.store_revision;
   if (!result.succeeded && result.results[0].item())
     out << R"(,"value":)" << to_hex(result.results[0].item()->value);
   return out.str() + '}';
@@ -121,21 +121,21 @@ std::string execute(dkv::Client& kv, HeldResources& held, const Command& command
     out << '{';
   } else if (op == "lock") {
     held = {.lock =
-                kv.try_lock_for(key, command.duration("wait_ms"), {command.duration("ttl_ms")})};
+                kv.try_acquire_for(key, command.duration("wait_ms"), {command.duration("ttl_ms")})};
     out << R"({"token":)" << (held.lock ? held.lock->token() : 0);
   } else if (op == "held") {
     out << R"({"held":)" << std::boolalpha
-        << (held.lock ? held.lock->held() : held.lease && held.lease->held());
+        << (held.lock ? held.lock->is_held() : held.lease && held.lease->is_held());
   } else if (op == "release") {
     held = {};
     out << '{';
   } else if (op == "put") {
-    out << R"({"mod_revision":)"
-        << kv.put(key, command.bytes("value"),
-                  {.expected = expected, .session = session, .timeout = command.timeout()});
+    const auto written =
+        kv.put(key, command.bytes("value"),
+               {.expected = expected, .session = session, .timeout = command.timeout()});
+    out << R"({"mod_revision":)" << written.mod_revision;
   } else if (op == "delete") {
-    const auto revision = kv.erase(key, {expected, session, command.timeout()});
-    out << R"({"deleted":)" << (revision > 0) << R"(,"mod_revision":)" << revision;
+    out << R"({"deleted":)" << kv.erase(key, {expected, session, command.timeout()}).count;
   } else if (op == "get") {
     const auto item = kv.get(key, {.timeout = command.timeout()});
     if (!item) return R"({"found":false})";
@@ -150,7 +150,8 @@ std::string execute(dkv::Client& kv, HeldResources& held, const Command& command
     const auto page = static_cast<int>(command.integer("limit").value_or(1000));
     const char* comma = "";
     out << R"({"items":[)";
-    for (const auto& item : kv.list(range, {.page = page, .timeout = command.timeout()}).items) {
+    const auto listing = kv.list(range, {.page_size = page, .timeout = command.timeout()});
+    for (const auto& item : listing.items) {
       out << comma << '[' << to_hex(item.key) << ',' << to_hex(item.value) << ','
           << item.mod_revision << ',' << item.create_revision << ',' << item.version << ']';
       comma = ",";

@@ -35,12 +35,21 @@ std::vector<std::string> endpoints_of(const Options& options,
 std::optional<CredentialSource> credentials_of(const Options& options) {
   const int file_count =
       !options.trust.empty() + !options.certificate.empty() + !options.key.empty();
+  const bool has_credentials = file_count > 0 || !options.bundle.empty();
+  if (options.insecure) {
+    if (has_credentials)
+      bad_request("`insecure` cannot be combined with `bundle`, `trust`, `certificate` or `key`");
+    return std::nullopt;
+  }
+  if (!has_credentials)
+    bad_request(
+        "missing or empty credentials; pass either `bundle`, or all of `trust`, `certificate` and "
+        "`key`. For a cluster that runs with --insecure, set `insecure`");
   if (!options.bundle.empty()) {
     if (file_count > 0)
       bad_request("`bundle` cannot be combined with `trust`, `certificate` or `key`");
     return CredentialSource(options);
   }
-  if (file_count == 0) return std::nullopt;
   if (file_count < 3)
     bad_request("incomplete credentials; pass all of `trust`, `certificate` and `key`");
   return CredentialSource(options);
@@ -83,7 +92,12 @@ Argument if_set(Value value) {
   return value ? Argument(value) : nullptr;
 }
 
-std::int64_t read_revision(const Response& response) { return response.result.as<std::int64_t>(); }
+Written read_written(const Response& response) { return {response.result.as<std::int64_t>()}; }
+
+Deleted read_deleted(const Response& response) {
+  const auto revision = response.result.as<std::int64_t>();
+  return revision ? Deleted{1, revision} : Deleted{0, response.store_revision};
+}
 
 }  // namespace
 
@@ -143,17 +157,16 @@ std::future<Response> Client::call_async(std::string name, Arguments arguments,
                          [](const Response& response) { return response; });
 }
 
-std::future<std::int64_t> Client::put_async(std::string key, std::string value,
-                                            PutOptions options) {
+std::future<Written> Client::put_async(std::string key, std::string value, PutOptions options) {
   auto arguments = with_optional({std::move(key), std::move(value), or_default(options.expected)},
                                  {if_set(options.lease), if_set(options.ignore_lease)});
-  return start<std::int64_t>("put", std::move(arguments),
-                             {options.timeout, kind_of_write(options.session)}, read_revision);
+  return start<Written>("put", std::move(arguments),
+                        {options.timeout, kind_of_write(options.session)}, read_written);
 }
 
-std::future<std::int64_t> Client::erase_async(std::string key, EraseOptions options) {
-  return start<std::int64_t>("delete", {std::move(key), or_default(options.expected)},
-                             {options.timeout, kind_of_write(options.session)}, read_revision);
+std::future<Deleted> Client::erase_async(std::string key, EraseOptions options) {
+  return start<Deleted>("delete", {std::move(key), or_default(options.expected)},
+                        {options.timeout, kind_of_write(options.session)}, read_deleted);
 }
 
 std::future<std::optional<Item>> Client::get_async(std::string key, ReadOptions options) {
@@ -174,20 +187,19 @@ std::future<TxnResult> Client::txn_async(Txn txn, std::optional<Milliseconds> ti
 }
 
 Listing Client::list(const Range& range, ListOptions options) {
-  const auto deadline = deadline_after(options.timeout.value_or(timeout_));
   const auto decode = [](const Response& response) {
-    return read_page(response.result, response.revision);
+    return read_page(response.result, response.store_revision);
   };
   Listing listing{.token = options.token};
   do {
-    const auto remaining = std::chrono::duration_cast<Milliseconds>(deadline - Clock::now());
     auto arguments =
-        with_optional({range.start, range.end, options.page, listing.token,
+        with_optional({range.start, range.end, options.page_size, listing.token,
                        if_set(options.revision), options.keys_only, nullptr, options.serializable},
                       {if_set(options.full)});
-    auto page = start<Listing>("list", std::move(arguments), {remaining, Kind::read}, decode).get();
+    auto page =
+        start<Listing>("list", std::move(arguments), {options.timeout, Kind::read}, decode).get();
     std::ranges::move(page.items, std::back_inserter(listing.items));
-    listing.revision = page.revision;
+    listing.store_revision = page.store_revision;
     listing.token = std::move(page.token);
   } while (!listing.token.empty());
   return listing;
@@ -197,7 +209,7 @@ Response Client::call(std::string name, Arguments arguments, CallOptions options
   return call_async(std::move(name), std::move(arguments), options).get();
 }
 
-std::int64_t Client::put(std::string key, std::string value, PutOptions options) {
+Written Client::put(std::string key, std::string value, PutOptions options) {
   return put_async(std::move(key), std::move(value), options).get();
 }
 
@@ -205,7 +217,7 @@ std::optional<Item> Client::get(std::string key, ReadOptions options) {
   return get_async(std::move(key), options).get();
 }
 
-std::int64_t Client::erase(std::string key, EraseOptions options) {
+Deleted Client::erase(std::string key, EraseOptions options) {
   return erase_async(std::move(key), options).get();
 }
 

@@ -171,11 +171,13 @@ std::string Connection::describe_failure() const {
            ": cannot connect (check that the node is running and the address is correct)";
   if (!credentials_)
     return address +
-           ": handshake failed (this client has no credentials, so it can only connect to a "
-           "node that runs with --insecure)";
+           ": handshake failed (the address may be a proxy or published port with no node behind "
+           "it, or the node requires a certificate, but this client is in insecure mode)";
   return address +
-         ": handshake failed (check that the bundle or trust file is up to date, that the node "
-         "and the client use the same CA, and that this is the client port)";
+         ": handshake failed (the address may be a proxy or published port with no node behind "
+         "it, or the node's server key is not in this client's trust file: check that the bundle "
+         "or trust file is up to date, that the node and the client use the same CA, and that this "
+         "is the client port)";
 }
 
 }  // namespace dkv

@@ -32,7 +32,7 @@ std::int64_t Lease::id() const { return keeper().id; }
 Milliseconds Lease::left() const noexcept { return keeper_ ? keeper_->left() : Milliseconds(0); }
 
 void Lease::check() const {
-  if (held()) return;
+  if (is_held()) return;
   std::ostringstream message;
   message << "lease " << std::hex << id() << " is not held: " << keeper().loss_reason();
   throw LeaseLost(message.str());

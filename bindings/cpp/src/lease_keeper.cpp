@@ -1,6 +1,7 @@
 #include "lease_keeper.hpp"
 
 #include <ctime>
+#include <sstream>
 
 namespace dkv {
 namespace {
@@ -25,6 +26,12 @@ std::int64_t random_id() {
   return std::uniform_int_distribution<std::int64_t>(1, id_max)(random);
 }
 
+std::string renewal_action(std::int64_t id) {
+  std::ostringstream action;
+  action << "renew lease " << std::hex << id;
+  return action.str();
+}
+
 }  // namespace
 
 nanoseconds uptime() {
@@ -34,7 +41,10 @@ nanoseconds uptime() {
 }
 
 LeaseKeeper::LeaseKeeper(std::shared_ptr<Engine> engine, Milliseconds timeout)
-    : id(random_id()), engine_(std::move(engine)), timeout_(timeout) {}
+    : id(random_id()),
+      engine_(std::move(engine)),
+      timeout_(timeout),
+      retry_log_(renewal_action(id)) {}
 
 // No locking is needed here, because no other thread sees this object before the first tick.
 void LeaseKeeper::begin(Client& kv, const std::function<std::int64_t()>& grant) {
@@ -102,6 +112,13 @@ void LeaseKeeper::handle_renewal(nanoseconds sent_at, const Message::Outcome& ou
     return mark_lost("cannot renew the lease: " + failure->message);
   const auto ttl = failure ? msgpack::object() : std::get<Response>(outcome).result;
   if (ttl == msgpack::object(0)) return mark_lost("the lease has expired or been revoked");
+  if (left().count() > 0) {
+    // A lease may not outlast a second attempt, so the time of the first one counts.
+    if (failure)
+      retry_log_.record_failure(*failure, Clock::now(), uptime() - sent_at);
+    else
+      retry_log_.record_success();
+  }
   const std::lock_guard lock(mutex_);
   is_renewing_ = false;
   // A late response must not revive a lease that has already been reported as lost.

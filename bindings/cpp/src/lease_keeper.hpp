@@ -8,6 +8,7 @@
 #include <condition_variable>
 
 #include "engine.hpp"
+#include "retry_log.hpp"
 
 namespace dkv {
 
@@ -50,6 +51,7 @@ class LeaseKeeper : public std::enable_shared_from_this<LeaseKeeper> {
   std::promise<std::string> lost_promise_;
   const std::shared_future<std::string> lost_ = lost_promise_.get_future().share();
   std::stop_source stop_;
+  RetryLog retry_log_;  // Used only on the engine thread.
 
   mutable std::mutex mutex_;  // Guards all members below.
   std::condition_variable cleanup_done_;

@@ -36,7 +36,7 @@ class Client::Contender {
   }
 
   // Returns std::nullopt on timeout or cancellation. Throws LeaseLost if the key left the queue.
-  std::optional<Lock> contend(const LockOptions& options, RetryLog& retry_log) {
+  std::optional<LockGuard> contend(const LockOptions& options, RetryLog& retry_log) {
     std::optional read = enqueue(options);
     for (;; read.reset()) {
       try {
@@ -45,12 +45,13 @@ class Client::Contender {
         lease_.check();
         retry_log.record_success();
         if (!predecessor) {
-          entry_->start_monitoring(read->revision);
-          return Lock(std::move(lease_), entry_);
+          entry_->start_monitoring(read->store_revision);
+          return LockGuard(std::move(lease_), entry_);
         }
         // Reread the queue afterwards: the predecessor may be a waiter that gave up, not the
         // holder.
-        if (!should_give_up()) wait_until_gone(contender_key(name_, predecessor), read->revision);
+        if (!should_give_up())
+          wait_until_gone(contender_key(name_, predecessor), read->store_revision);
       } catch (const Rejected& error) {
         if (!error.is_outage() && error.code() != "compacted") throw;
         retry_log.record_failure(error.failure());
@@ -75,7 +76,8 @@ class Client::Contender {
       result = kv_.txn(join);
       return result.results.at(0).number();
     });
-    entry_ = std::make_shared<QueueEntry>(kv_.engine_, lease_.keeper_, name_, result.revision);
+    entry_ =
+        std::make_shared<QueueEntry>(kv_.engine_, lease_.keeper_, name_, result.store_revision);
     return result;
   }
 
@@ -107,8 +109,8 @@ class Client::Contender {
   std::shared_ptr<QueueEntry> entry_;
 };
 
-std::optional<Lock> Client::try_lock_for(const std::string& name, Milliseconds timeout,
-                                         const LockOptions& options, std::stop_token stop) {
+std::optional<LockGuard> Client::try_acquire_for(const std::string& name, Milliseconds timeout,
+                                                 const LockOptions& options, std::stop_token stop) {
   check_name(name);
   const auto deadline = deadline_after(timeout);
   // Checking first avoids a write when the lock is already held.
@@ -131,17 +133,17 @@ std::optional<Lock> Client::try_lock_for(const std::string& name, Milliseconds t
   }
 }
 
-Lock Client::lock(const std::string& name, const LockOptions& options) {
-  return lock(name, options, {}).value();
+LockGuard Client::acquire(const std::string& name, const LockOptions& options) {
+  return acquire(name, options, {}).value();
 }
 
-std::optional<Lock> Client::lock(const std::string& name, const LockOptions& options,
-                                 std::stop_token stop) {
-  return try_lock_for(name, Milliseconds::max(), options, std::move(stop));
+std::optional<LockGuard> Client::acquire(const std::string& name, const LockOptions& options,
+                                         std::stop_token stop) {
+  return try_acquire_for(name, Milliseconds::max(), options, std::move(stop));
 }
 
-std::optional<Lock> Client::try_lock(const std::string& name, const LockOptions& options) {
-  return try_lock_for(name, Milliseconds(0), options);
+std::optional<LockGuard> Client::try_acquire(const std::string& name, const LockOptions& options) {
+  return try_acquire_for(name, Milliseconds(0), options);
 }
 
 std::optional<Item> Client::holder(const std::string& name) {
@@ -150,20 +152,21 @@ std::optional<Item> Client::holder(const std::string& name) {
     try {
       const auto read = txn({.then = {Do::lock_queue(name, std::nullopt)}});
       const auto lease = read.results.back().number();
-      return lease ? get(contender_key(name, lease), {.revision = read.revision}) : std::nullopt;
+      if (!lease) return std::nullopt;
+      return get(contender_key(name, lease), {.revision = read.store_revision});
     } catch (const Compacted&) {
       // The revision was compacted between two reads, so start over.
     }
   }
 }
 
-const QueueEntry& Lock::entry() const {
-  if (!entry_) throw LeaseLost("cannot use a moved-from Lock");
+const QueueEntry& LockGuard::entry() const {
+  if (!entry_) throw LeaseLost("cannot use a moved-from LockGuard");
   return *entry_;
 }
 
-std::int64_t Lock::token() const { return entry().token; }
+std::int64_t LockGuard::token() const { return entry().token; }
 
-Compare Lock::fence() const { return entry().fence(); }
+Compare LockGuard::fence() const { return entry().fence(); }
 
 }  // namespace dkv

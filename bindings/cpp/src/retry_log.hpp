@@ -17,8 +17,10 @@ class RetryLog {
 
   bool is_failing() const { return failing_since_.has_value(); }
 
-  void record_failure(const Failure& failure, TimePoint now = Clock::now()) {
-    if (!failing_since_) failing_since_ = now;
+  // `attempt_time` is how long the failed attempt took, if that counts as part of the outage.
+  void record_failure(const Failure& failure, TimePoint now = Clock::now(),
+                      Clock::duration attempt_time = {}) {
+    if (!failing_since_) failing_since_ = now - attempt_time;
     if (now - *failing_since_ < persistent_after) return;
     auto& due = next_warning_.try_emplace(failure.code, now).first->second;
     if (now < due) return;

@@ -18,8 +18,8 @@ using namespace std::chrono_literals;
 using dkv::Compare, dkv::Do;
 
 static_assert(std::ranges::input_range<dkv::Watch>);
-static_assert(std::is_nothrow_move_assignable_v<dkv::Lock> &&
-              !std::is_copy_constructible_v<dkv::Lock>);
+static_assert(std::is_nothrow_move_assignable_v<dkv::LockGuard> &&
+              !std::is_copy_constructible_v<dkv::LockGuard>);
 
 namespace {
 
@@ -43,13 +43,13 @@ std::string next_events(dkv::Watch& watch, int count) {
 }
 
 void compact(dkv::Client& kv) {
-  kv.call("compact", {kv.put("compacted", "here")});
+  kv.call("compact", {kv.put("compacted", "here").mod_revision});
   // A linearizable read makes the serving node apply the compaction.
   for (int node = 0; node < 3; ++node) kv.get("compacted");
 }
 
 void test_transactions(dkv::Client& kv) {
-  const auto revision = kv.put("t/a", "1");
+  const auto revision = kv.put("t/a", "1").mod_revision;
   const dkv::Txn swap{
       .when = {Compare::value("t/a") == "1",
                Compare::count(dkv::prefix("t/")) < 2 &&
@@ -58,14 +58,14 @@ void test_transactions(dkv::Client& kv) {
                Do::txn({.when = {Compare::version("t/a") != 1}, .otherwise = {Do::get("t/no")}})},
       .otherwise = {Do::get("t/a")}};
   const auto result = kv.txn(swap);
-  check(result.succeeded && result.revision == revision + 1 && result.results[1].number() == 5,
+  check(result && result.store_revision == revision + 1 && result.results[1].number() == 5,
         "`then` runs if all comparisons succeed");
   const auto& page = result.results[2].listing();
   check(page.items.size() == 1 && page.items[0].value == "2" &&
             kv.list(dkv::prefix("t/"), {.token = page.token}).items.at(0).key == "t/n",
         "a list sees earlier writes and can be continued");
   const auto& nested = result.results[3].txn();
-  check(!nested.succeeded && !nested.results[0].item(), "a nested transaction");
+  check(!nested && !nested.results[0].item(), "a nested transaction");
   const auto again = kv.txn_async(swap).get();
   check(!again.succeeded && again.results[0].item()->value == "2",
         "`otherwise` runs if a comparison fails");
@@ -89,7 +89,7 @@ void test_leases(dkv::Client& kv) {
     check(kv.get("l/a")->lease == lease.id(), "a key has its lease");
     check(lease.left() > 50min && lease.left() <= 54min, "90 % of the TTL are trusted");
     auto moved = std::move(lease);
-    check(!lease.held() && lease.revoke() && moved.held() && kv.get("l/a"),
+    check(!lease.is_held() && lease.revoke() && moved.is_held() && kv.get("l/a"),
           "moving a lease does not revoke it");
     check(error_code_of<dkv::LeaseLost>([&] { lease.id(); }) == "lease_lost",
           "a moved-from lease has no ID");
@@ -116,7 +116,7 @@ void test_leases(dkv::Client& kv) {
 }
 
 void test_watches(dkv::Client& kv) {
-  const auto first = kv.put("w/a", "1");
+  const auto first = kv.put("w/a", "1").mod_revision;
   kv.put("w/b", "1");
   auto now = kv.watch(dkv::prefix("w/"), {.prev_kv = true});
   auto after = kv.watch(dkv::prefix("w/"), {.after = first});
@@ -153,12 +153,12 @@ void test_watches(dkv::Client& kv) {
 
 // A watch response holds at most 1,000 events, so this revision spans two responses.
 void test_large_revisions(dkv::Client& kv) {
-  std::vector<std::future<std::int64_t>> puts;
+  std::vector<std::future<dkv::Written>> puts;
   for (int n = 0; n < 1100; ++n) puts.push_back(kv.put_async("big/" + std::to_string(n), ""));
   for (auto& put : puts) put.get();
   {
     // The lock key may be on either page of the list.
-    const auto lock = kv.lock("big", {.ttl = long_ttl});
+    const auto lock = kv.acquire("big", {.ttl = long_ttl});
     check(kv.holder("big").value().create_revision == lock.token(), "other keys do not contend");
   }
   auto watch = kv.watch(dkv::prefix("big/"));
@@ -170,13 +170,13 @@ void test_large_revisions(dkv::Client& kv) {
 
 void test_locks(dkv::Client& kv) {
   const dkv::LockOptions lock_options{.ttl = long_ttl, .value = "me"};
-  const auto nested = kv.lock("k/nested", lock_options);
+  const auto nested = kv.acquire("k/nested", lock_options);
   check(!kv.holder("k"), "a nested name is a separate lock");
-  auto lock = kv.try_lock("k", lock_options).value();
+  auto lock = kv.try_acquire("k", lock_options).value();
   const auto holder = kv.holder("k").value();
   check(holder.value == "me" && holder.create_revision == lock.token(),
         "holder() returns the value and token");
-  check(!kv.try_lock("k", lock_options) && !kv.try_lock_for("k", 50ms, lock_options),
+  check(!kv.try_acquire("k", lock_options) && !kv.try_acquire_for("k", 50ms, lock_options),
         "a held lock cannot be acquired");
   while (keys(kv, "k/").size() > 2) {
     // Wait until the timed-out waiter has removed its key.
@@ -185,9 +185,9 @@ void test_locks(dkv::Client& kv) {
   auto queue = kv.watch(dkv::prefix("k/"));
   std::stop_source cancellation;
   auto second = std::async(std::launch::async,
-                           [&] { return kv.lock("k", lock_options, cancellation.get_token()); });
+                           [&] { return kv.acquire("k", lock_options, cancellation.get_token()); });
   const auto second_key = queue.next()->key;
-  auto third = std::async(std::launch::async, [&] { return kv.lock("k", lock_options); });
+  auto third = std::async(std::launch::async, [&] { return kv.acquire("k", lock_options); });
   queue.next();
   cancellation.request_stop();
   check(!second.get(), "a waiter gives up");
@@ -197,33 +197,33 @@ void test_locks(dkv::Client& kv) {
         "a cancelled waiter does not pass the lock on");
   const auto fence = lock.fence();
   check(kv.txn({.when = {fence}}).succeeded, "the fence holds");
-  check(lock.release() && !lock.held() && lock.release(), "release is idempotent");
+  check(lock.release() && !lock.is_held() && lock.release(), "release is idempotent");
   lock = third.get();
   check(lock.token() > holder.create_revision && !kv.txn({.when = {fence}}).succeeded,
         "the next holder fences out the previous one");
   check(lock.release() && keys(kv, "k/").size() == 1, "no key is left");
-  check(error_code_of<dkv::Rejected>([&] { (void)kv.lock(""); }) == "bad_request",
+  check(error_code_of<dkv::Rejected>([&] { (void)kv.acquire(""); }) == "bad_request",
         "an empty lock name is rejected");
 }
 
 void test_modified_lock_keys(dkv::Client& kv) {
-  const auto lock = kv.lock("b", {.ttl = long_ttl});
+  const auto lock = kv.acquire("b", {.ttl = long_ttl});
   const auto lock_item = kv.holder("b").value();
   const auto fence_holds = [&] { return kv.txn({.when = {lock.fence()}}).succeeded; };
   kv.put(lock_item.key, "1", {.ignore_lease = true});
   compact(kv);  // This usually happens before the holder starts watching its key.
   check(fence_holds(), "a put that keeps the lease keeps the lock");
 
-  const auto other = kv.lock("c", {.ttl = long_ttl});
+  const auto other = kv.acquire("c", {.ttl = long_ttl});
   const auto key = kv.holder("c").value().key;
   for (const char* value : {"1", "2", "3"}) kv.put(key, value, {.ignore_lease = true});
   // Wait until the holder has observed the puts.
   while (!kv.txn({.when = {other.fence()}}).succeeded) other.check();
 
-  check(lock.held(), "a compaction keeps the lock");
+  check(lock.is_held(), "a compaction keeps the lock");
   kv.put(lock_item.key, "without its lease");
   check(!fence_holds(), "detaching the key from its lease fails the fence");
-  check(lock.lost().get().starts_with("the lock's key") && !lock.held(),
+  check(lock.lost().get().starts_with("the lock's key") && !lock.is_held(),
         "the holder is notified of the loss");
   while (kv.get(lock_item.key)) {
     // Wait until the former holder deletes the key.
@@ -232,13 +232,13 @@ void test_modified_lock_keys(dkv::Client& kv) {
 
 void test_handles_outliving_the_client(dkv::Client& kv) {
   auto client = std::make_unique<dkv::Client>(options());
-  (void)client->lock("o/released", {.ttl = long_ttl});
-  auto lock = client->lock("o/kept", {.ttl = long_ttl});
+  (void)client->acquire("o/released", {.ttl = long_ttl});
+  auto lock = client->acquire("o/kept", {.ttl = long_ttl});
   auto watch = client->watch(dkv::key("quiet"));
   auto reader = std::async(std::launch::async,
                            [&] { return error_code_of<dkv::Rejected>([&] { watch.next(); }); });
   client.reset();
-  check(!lock.held() && lock.lost().get().find("closed") != std::string::npos,
+  check(!lock.is_held() && lock.lost().get().find("closed") != std::string::npos,
         "a lock is lost with its client");
   check(!lock.release() && reader.get() == "connection_lost",
         "release and watch fail after the client closes");
@@ -246,13 +246,13 @@ void test_handles_outliving_the_client(dkv::Client& kv) {
 }
 
 void test_fork(dkv::Client& kv) {
-  std::optional lock = kv.lock("f", {.ttl = long_ttl});
+  std::optional lock = kv.acquire("f", {.ttl = long_ttl});
   if (const auto child = fork()) {
     int status = 1;
     check(waitpid(child, &status, 0) == child && status == 0, "a forked child holds nothing");
-    check(lock->held() && kv.holder("f"), "a forked child does not release the parent's lock");
+    check(lock->is_held() && kv.holder("f"), "a forked child does not release the parent's lock");
   } else {
-    const bool held = lock->held();
+    const bool held = lock->is_held();
     lock.reset();
     _exit(held);
   }
@@ -262,7 +262,7 @@ void test_extreme_arguments(dkv::Client& kv) {
   constexpr auto infinite = dkv::Milliseconds::max();
   dkv::Client client({.bundle = options().bundle, .timeout = infinite});
   check(error_code_of<dkv::Error>([&] {
-          check(client.lock("e", {.ttl = long_ttl}).release() && keys(client, "e/").empty(),
+          check(client.acquire("e", {.ttl = long_ttl}).release() && keys(client, "e/").empty(),
                 "a client with an endless timeout releases");
         }) == "no error",
         "an endless timeout does not overflow");
@@ -274,8 +274,8 @@ void test_extreme_arguments(dkv::Client& kv) {
 }
 
 void test_unreachable_cluster() {
-  dkv::Client kv({.endpoints = {"127.0.0.1:1"}, .timeout = 100ms});
-  check(error_code_of<dkv::Rejected>([&] { (void)kv.lock("k"); }) == "timeout" &&
+  dkv::Client kv({.endpoints = {"127.0.0.1:1"}, .insecure = true, .timeout = 100ms});
+  check(error_code_of<dkv::Rejected>([&] { (void)kv.acquire("k"); }) == "timeout" &&
             error_code_of<dkv::Rejected>([&] { (void)kv.watch({}); }) == "timeout",
         "a wrong address is noticed");
 }
@@ -317,12 +317,14 @@ void test_outages_are_logged() {
   CapturedLog log;
   dkv::Client kv({.bundle = std::getenv("DKV_BUNDLE")});
   auto watch = kv.watch(dkv::prefix("outage/"));
+  const auto lease = kv.lease(21s);
   for (const auto node : nodes) kill(node, SIGSTOP);
   auto locked =
-      std::async(std::launch::async, [&] { return kv.lock("outage", {.value = "secret"}); });
+      std::async(std::launch::async, [&] { return kv.acquire("outage", {.value = "secret"}); });
   watch.next(0ms);
   log.expect("dkv: cannot acquire lock 'outage', retrying: timeout: ");
   log.expect("dkv: cannot continue a watch, retrying: timeout: ");
+  log.expect("dkv: cannot renew lease ");
   for (const auto node : nodes) kill(node, SIGCONT);
   locked.get();
   watch.next();
@@ -354,7 +356,7 @@ int main() {
 
   auto expiry = kv.watch(dkv::key("expires"));
   if (kv.get("expires")) check(expiry.next()->lease == 7, "an expiry names its lease");
-  check(renewed.held() && kv.get("renewed"), "a lease renews itself");
+  check(renewed.is_held() && kv.get("renewed"), "a lease renews itself");
   test_outages_are_logged();  // Last, because the outage outlasts that lease.
   return report_results();
 }

@@ -18,7 +18,7 @@ void count_until(Clock::time_point deadline) {
   dkv::Client kv(options());
   do {
     // With this TTL, a leaked lock key blocks all clients and fails the test.
-    const auto lock = kv.lock("counting", {.ttl = 1h});
+    const auto lock = kv.acquire("counting", {.ttl = 1h});
     const auto item = kv.get("count");
     const auto next = item ? std::stoll(item->value) + 1 : 1;
     const auto value = std::to_string(next) + ' ' + std::to_string(lock.token());

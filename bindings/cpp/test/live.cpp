@@ -26,20 +26,24 @@ dkv::Options options() {
 
 void test_put_get_delete(dkv::Client& kv) {
   const std::string binary("\0\xff key", 6);
-  const auto revision = kv.put(binary, "one");
+  const auto revision = kv.put(binary, "one").mod_revision;
   const auto item = kv.get(binary);
   check(item && item->value == "one" && item->mod_revision == revision && item->author == "admin",
         "get returns the written item");
-  check(kv.put(binary, "two", {.expected = revision}) > revision, "put at the expected revision");
+  check(kv.put(binary, "two", {.expected = revision}).mod_revision > revision,
+        "put at the expected revision");
   check(error_code_of<dkv::ConditionFailed>([&] { kv.put(binary, "x", {.expected = revision}); }) ==
             "condition_failed",
         "a revision mismatch throws ConditionFailed");
-  const auto actual = std::to_string(kv.put("conflict", "1"));
+  const auto actual = std::to_string(kv.put("conflict", "1").mod_revision);
   check(error_message_of<dkv::ConditionFailed>([&] { kv.put("conflict", "2", {.expected = 1}); }) ==
             "condition_failed: key \"conflict\" is at revision " + actual + ", expected 1",
         "a revision mismatch names the key and both revisions");
-  check(kv.put("single", "1", {.session = false}) > 0, "a write without a session");
-  check(kv.erase(binary) > revision && kv.erase(binary) == 0, "deleted once");
+  check(kv.put("single", "1", {.session = false}).mod_revision > 0, "a write without a session");
+  const auto deleted = kv.erase(binary);
+  check(deleted && deleted.count == 1 && deleted.store_revision > revision, "a delete is true");
+  const auto missing = kv.erase(binary);
+  check(!missing && missing.store_revision >= deleted.store_revision, "a second delete is false");
   check(!kv.get(binary), "a deleted key is not found");
   check(error_code_of<dkv::Rejected>([&] { kv.put("", "x"); }) != "no error", "no empty key");
 }
@@ -60,11 +64,12 @@ void test_unbatchable_writes(dkv::Client& kv) {
   for (int n = 0; n < 20; ++n) calls.push_back(kv.call_async("copy", {"sum", "copied"}));
   for (int n = 0; n < 20; ++n)
     calls.push_back(kv.call_async("put", {"sum", "", nullptr, nullptr, nullptr, true}));
-  for (auto& call : calls) check(call.get().revision > 0, "unbatchable writes are sent separately");
+  for (auto& call : calls)
+    check(call.get().store_revision > 0, "unbatchable writes are sent separately");
 }
 
 void test_long_poll(dkv::Client& kv) {
-  const auto revision = kv.put("watched", "1") + 1;
+  const auto revision = kv.put("watched", "1").mod_revision + 1;
   auto poll = kv.call_async("watch", {"watched", "watched0", revision, nullptr, 30'000},
                             {.timeout = dkv::Milliseconds(1000)});
   kv.call("watch", {"quiet", "quiet0", revision, nullptr, 2'000});
@@ -79,15 +84,19 @@ void test_size_limits(dkv::Client& kv) {
     check(error_code_of<dkv::Rejected>([&] { kv.put("big", std::string(bytes, 'x')); }) ==
               "too_large",
           "an oversized value is rejected");
-  check(kv.put("fits", std::string(1 << 20, 'x')) > 0, "a 1 MiB value is accepted");
+  check(kv.put("fits", std::string(1 << 20, 'x')).mod_revision > 0, "a 1 MiB value is accepted");
 }
 
 void test_concurrent_puts_and_pagination(dkv::Client& kv) {
-  std::vector<std::future<std::int64_t>> puts;
+  std::vector<std::future<dkv::Written>> puts;
   for (int n = 0; n < 1500; ++n)
     puts.push_back(kv.put_async("many/" + std::to_string(n), std::to_string(n)));
-  for (auto& put : puts) check(put.get() > 0, "each concurrent put succeeds");
-  const auto listing = kv.list(dkv::prefix("many/"), {.page = 400});
+  std::vector<dkv::Written> written;
+  for (auto& put : puts) written.push_back(put.get());
+  const auto listing = kv.list(dkv::prefix("many/"), {.page_size = 400});
+  for (const auto& item : listing.items)
+    check(written.at(std::stoi(item.value)).mod_revision == item.mod_revision,
+          "puts that share a message return their own revisions");
   bool sorted = listing.items.size() == 1500;
   for (std::size_t index = 1; index < listing.items.size(); ++index)
     sorted = sorted && listing.items[index - 1].key < listing.items[index].key;
@@ -114,7 +123,8 @@ void test_unreachable_cluster() {
 void test_bundles() {
   const std::string bundle = std::getenv("DKV_BUNDLE");
   const std::string without_endpoints = std::getenv("DKV_WRITER_BUNDLE");
-  check(dkv::Client({.bundle = bundle}).put("bundled", "v") > 0, "a bundle is enough to connect");
+  check(dkv::Client({.bundle = bundle}).put("bundled", "v").mod_revision > 0,
+        "a bundle is enough to connect");
   dkv::Client overridden({.endpoints = {"127.0.0.1:1"}, .bundle = bundle});
   check(error_code_of<dkv::Rejected>(
             [&] { overridden.get("k", {.timeout = dkv::Milliseconds(500)}); }) == "timeout",
@@ -133,7 +143,7 @@ void test_permissions(dkv::Client& admin) {
                             .bundle = std::getenv("DKV_WRITER_BUNDLE")};
   dkv::Client kv(writer);
   admin.call("access_role_grant", {dkv::Text{"@app"}, "app/", "app0", true});
-  check(kv.put("app/k", "v") > 0, "a write within the grant");
+  check(kv.put("app/k", "v").mod_revision > 0, "a write within the grant");
   check(error_code_of<dkv::Rejected>([&] { kv.put("k", "v"); }) == "denied",
         "a write without a grant");
   check(error_code_of<dkv::Rejected>([&] { kv.get("k"); }) == "denied", "a read without a grant");

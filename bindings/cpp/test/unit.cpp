@@ -59,7 +59,7 @@ void malformed_replies_are_skipped() {
   check(replies.size() == 1 && replies[0].id == 1 && replies[0].index == 3,
         "only the valid reply is decoded");
   const auto& response = replies[0].responses.at(0);
-  check(response.revision == 300 && response.lag_ms == 9 && response.result.as<int>() == 7,
+  check(response.store_revision == 300 && response.lag_ms == 9 && response.result.as<int>() == 7,
         "the response has its revision, lag and result");
   // [3, [1, 0, [{code: "busy", retry: "later", op_index: 1}], 0, [nil, nil]]]
   const auto rejected = dkv::read_replies(
@@ -386,7 +386,8 @@ void host_names_are_resolved() {
 }
 
 void timeouts_name_the_duration_and_the_endpoint() {
-  dkv::Client kv({.endpoints = {"127.0.0.1:1"}, .timeout = dkv::Milliseconds(250)});
+  dkv::Client kv(
+      {.endpoints = {"127.0.0.1:1"}, .insecure = true, .timeout = dkv::Milliseconds(250)});
   const auto error = error_message_of<dkv::Rejected>([&] { kv.get("k"); });
   check(error.starts_with("timeout: request timed out after 0.25s: 127.0.0.1:1: cannot connect"),
         "unexpected timeout message: " + error);

@@ -17,7 +17,7 @@ def now = Process.clock_gettime(Process::CLOCK_MONOTONIC, :nanosecond)
 def write(kv, lock, step)
   value = "#{step}:#{NAME}:#{lock.token}"
   outcome = kv.transaction { |t| t.if_held(lock).then.put("#{PREFIX}turn", value) }
-  print_line "wrote", outcome.revision, value if outcome.succeeded?
+  print_line "wrote", outcome.store_revision, value if outcome
 end
 
 def run_critical_section(kv)
@@ -35,7 +35,7 @@ end
 
 def print_events(kv)
   kv.watch(prefix: PREFIX, after: Integer(AFTER)) do |event|
-    print_line "event", event.revision, event.key, event.value if event.put?
+    print_line "event", event.mod_revision, event.key, event.value if event.put?
     break if event.key == "#{PREFIX}end"
   end
 end

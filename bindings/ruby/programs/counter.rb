@@ -39,7 +39,8 @@ class Counter
   private
 
   def increment
-    update_state(@count + 1, @client.put(@key, (@count + 1).to_s, expected: @revision))
+    written = @client.put(@key, (@count + 1).to_s, expected: @revision)
+    update_state(@count + 1, written.mod_revision)
     @acknowledged += 1
   rescue Dkv::ConditionFailed => e
     verify

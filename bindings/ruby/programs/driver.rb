@@ -14,7 +14,7 @@ module HeldResource
   class << self
     attr_accessor :current
 
-    def release = current.is_a?(Dkv::Lock) ? current.release : current&.revoke
+    def release = current.is_a?(Dkv::LockGuard) ? current.release : current&.revoke
   end
 end
 
@@ -36,8 +36,8 @@ class Command
 
   def execute(client)
     case @fields["op"]
-    when "put" then { "mod_revision" => client.put(bytes("key"), bytes("value"), **write_options) }
-    when "delete" then deleted(client.delete(bytes("key"), **write_options))
+    when "put" then client.put(bytes("key"), bytes("value"), **write_options).to_h
+    when "delete" then { "deleted" => client.delete(bytes("key"), **write_options)&.count || 0 }
     when "get" then item(client.get(bytes("key"), timeout: seconds))
     when "list" then { "items" => list(client) }
     when "status" then { "node" => client.status(timeout: seconds)["node"]["name"] }
@@ -52,37 +52,33 @@ class Command
   end
 
   def transaction(client)
-    outcome = client.transaction do |t|
+    outcome = client.transaction(outcome: true) do |t|
       t.if_mod_revision bytes("key"), "=", @fields["expected"] if @fields["expected"]
       t.if_held HeldResource.current if @fields["guard"]
       t.then.put bytes("key"), bytes("value")
       t.else.get bytes("key")
     end
     found = outcome.results.first unless outcome.succeeded?
-    { succeeded: outcome.succeeded?, revision: outcome.revision, value: hex(found&.value) }
+    { **outcome.to_h.except(:results), value: hex(found&.value) }
   end
 
   def lock(client)
     HeldResource.current =
-      client.lock(bytes("key"), ttl: seconds("ttl_ms"), timeout: seconds("wait_ms"))
-    HeldResource.current.token
-  rescue Dkv::LockTimeout
-    0
+      client.acquire(bytes("key"), ttl: seconds("ttl_ms"), timeout: seconds("wait_ms"))
+    HeldResource.current&.token || 0
   end
 
   def events(client)
     watch = client.watch(prefix: bytes("prefix"), after: @fields["after"])
-    watch.first(@fields["count"]).map { |it| [hex(it.key), hex(it.value), it.revision] }
+    watch.first(@fields["count"]).map { |it| [hex(it.key), hex(it.value), it.mod_revision] }
   ensure
     watch&.close
   end
 
-  def deleted(revision) = { "deleted" => revision.positive? ? 1 : 0, "mod_revision" => revision }
-
   def list(client)
     given = %w[prefix start end].select { |name| @fields[name] }
     range = given.to_h { |name| [name.to_sym, bytes(name)] }
-    client.list(**range, page: @fields["limit"] || 1000, timeout: seconds).map do |it|
+    client.list(**range, page_size: @fields["limit"] || 1000, timeout: seconds).map do |it|
       [hex(it.key), hex(it.value), it.mod_revision, it.create_revision, it.version]
     end
   end
@@ -110,9 +106,10 @@ end
 # Returns a lambda that returns the client, or raises the error that prevented its creation.
 def client_provider(environment)
   files = { trust: "DKV_TRUST", certificate: "DKV_CERTIFICATE", key: "DKV_KEY", bundle: "DKV_BUNDLE" }
-  files = environment["DKV_INSECURE"] == "1" ? {} : files.transform_values { |it| environment[it] }
+  options = files.transform_values { |it| environment[it] }
+  options[:insecure] = environment["DKV_INSECURE"] == "1"
   timeout = (environment["DKV_TIMEOUT_MS"] || 5000).to_i / 1000.0
-  client = Dkv::Client.new(environment["DKV_ENDPOINTS"]&.split(","), **files, timeout: timeout)
+  client = Dkv::Client.new(environment["DKV_ENDPOINTS"]&.split(","), **options, timeout: timeout)
   -> { client }
 rescue Dkv::Rejected => e
   -> { raise e }

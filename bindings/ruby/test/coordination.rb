@@ -5,7 +5,7 @@
 require_relative "cluster_case"
 
 class TransactionTest < ClusterCase
-  def holds?(&compare) = @kv.transaction(&compare).succeeded?
+  def holds?(&compare) = @kv.transaction(&compare)
 
   def test_one_branch_is_executed_and_its_results_have_their_types
     @kv.put(key("n"), "1")
@@ -14,22 +14,24 @@ class TransactionTest < ClusterCase
       t.then.put(key("owner"), "é").add(key("n"), -3).get(key("none")).list(Dkv.prefix(key))
       t.else.get key("owner")
     end
-    first = @kv.transaction(&claim)
+    assert_match(/outcome: true/, assert_raises(ArgumentError) { @kv.transaction(&claim) }.message)
+    first = @kv.transaction(outcome: true, &claim)
     *plain, page = first.results
     assert_equal [true, [1, -2, nil]], [first.succeeded?, plain]
     assert_equal [["-2", "é".b], nil], [page.items.map(&:value), page.token]
-    second = @kv.transaction(&claim)
+    second = @kv.transaction(outcome: true, &claim)
     assert_equal [false, [@kv.get(key("owner"))]], [second.succeeded?, second.results]
-    assert_equal first.revision, second.results.first.mod_revision
+    assert_equal first.store_revision, second.results.first.mod_revision
   end
 
   def test_compares_of_keys_and_ranges
-    a = @kv.put(key("a"), "1")
+    a = @kv.put(key("a"), "1").mod_revision
     @kv.put(key("b"), "2")
-    last = @kv.put(key("a"), "3")
+    last = @kv.put(key("a"), "3").mod_revision
     assert(holds? { |t| t.if_create_revision(key("a"), "=", a).if_mod_revision(key("a"), :"=", last) })
     assert(holds? { |t| t.if_version(key("a"), ">", 1).if_exists(key("b")).if_lease(key("b"), "=", 0) })
     assert(holds? { |t| t.if_count(key("a")..key("b"), "=", 2).if_count(key("a")...key("b"), "=", 1) })
+    assert_raises(ArgumentError) { holds? { |t| t.if_count(key, "=", 2) } }
     refute(holds? { |t| t.if_value Dkv.prefix(key), "=", "3" })
     assert_raises(ArgumentError) { @kv.transaction { |t| t.then.delete(""..."") } }
   end
@@ -41,7 +43,7 @@ class TransactionTest < ClusterCase
     end
     assert_equal 1, error.failure.txn_index
     outcome = @kv.transaction { |t| t.then.transaction { |it| it.then.delete Dkv.prefix(key) } }
-    assert_equal [Dkv::Outcome.new(true, [1], outcome.revision)], outcome.results
+    assert_equal [Dkv::Outcome.new(true, [1], outcome.store_revision)], outcome.results
   end
 end
 
@@ -92,7 +94,7 @@ end
 
 class WatchTest < ClusterCase
   def test_each_start_position
-    first = @kv.put(key("a"), "1")
+    first = @kv.put(key("a"), "1").mod_revision
     @kv.put(key("a"), "2")
     @kv.put(key("b"), "3")
     watches = [@kv.watch(prefix: key), @kv.watch(prefix: key, after: first),
@@ -127,11 +129,11 @@ class WatchTest < ClusterCase
   end
 
   def test_compaction_is_an_error
-    first = @kv.put(key, "1")
-    second, = Array.new(2) { @kv.put(key, "2") }
-    @kv.call("compact", @kv.put(key, "3"))
+    first = @kv.put(key, "1").mod_revision
+    second, = Array.new(2) { @kv.put(key, "2").mod_revision }
+    @kv.call("compact", @kv.put(key, "3").mod_revision)
     assert_raises(Dkv::Compacted) do # a node that has not compacted yet still has the change
-      loop { assert_equal second, @kv.watch(key, after: first) { |it| break it.revision } }
+      loop { assert_equal second, @kv.watch(key, after: first) { |it| break it.mod_revision } }
     end
   end
 
@@ -167,7 +169,8 @@ end
 
 class LockTest < ClusterCase
   def lock(kv = @kv, **options, &block) = kv.lock(name, ttl: LONG_TTL, **options, &block)
-  def fenced?(lock) = @kv.transaction { |t| t.if_held lock }.succeeded?
+  def acquire(**options) = @kv.acquire(name, ttl: LONG_TTL, **options)
+  def fenced?(lock) = @kv.transaction { |t| t.if_held lock }
 
   def test_threads_take_turns_with_rising_tokens
     acquisitions = []
@@ -183,16 +186,18 @@ class LockTest < ClusterCase
       raise Dkv::Rejected, Dkv::Failure.of("unsupported", "no watches here")
     end
     lock do |held|
-      assert held.wait(10)
+      assert held.wait_lost(10)
       assert_match(/no watches here/, assert_raises(Dkv::LeaseLost) { held.check! }.message)
     end
   end
 
   def test_try_and_timeout_leave_no_key
     assert_nil @kv.holder(name)
-    @kv.try_lock(name, value: "me") do |held|
+    @kv.try_acquire(name, value: "me") do |held|
       assert_equal ["me", held.token], @kv.holder(name).to_h.values_at(:value, :create_revision)
-      assert_nil @kv.try_lock(name) { flunk }
+      assert_nil @kv.try_acquire(name) { flunk }
+      assert_nil acquire(timeout: 0.1)
+      assert_raises(ArgumentError) { lock(timeout: 0) }
       assert_raises(Dkv::LockTimeout) { lock(timeout: 0.1) { flunk } }
       assert_equal 1, stored_keys.size
     end || flunk
@@ -200,7 +205,7 @@ class LockTest < ClusterCase
 
   def test_timeouts_may_be_infinite
     [Float::INFINITY, Float::MAX, 1 << 64].each do |timeout|
-      held = lock
+      held = acquire
       waiter, = start_contender { lock(client(timeout: timeout), timeout: timeout, &:held?) }
       assert_nil waiter.join(0.1)
       held.release
@@ -219,12 +224,12 @@ class LockTest < ClusterCase
   def test_unrelated_keys_are_ignored
     @kv.put(key("0"), "")
     @kv.lock(key("longer")) do
-      lock { assert_raises(Dkv::LockTimeout) { lock(timeout: 0) } }
+      lock { assert_raises(Dkv::LockTimeout) { lock(timeout: 0) { flunk } } }
     end
   end
 
   def test_a_waiter_does_not_take_over_from_a_waiter_that_gives_up
-    held = lock
+    held = acquire
     quitter, = start_contender { lock { flunk } }
     waiter, = start_contender { lock { held.held? } }
     quitter.kill.join
@@ -234,7 +239,7 @@ class LockTest < ClusterCase
   end
 
   def test_waiter_requeues_after_its_key_is_detached_and_reattached
-    held = lock
+    held = acquire
     waiter, entry = start_contender { lock(&:token) }
     @kv.put(entry.key, "")
     @kv.put(entry.key, "", lease: entry.lease)
@@ -252,7 +257,7 @@ class LockTest < ClusterCase
       assert_predicate held, :held?
       @kv.put(lock_item.key, "")
       refute fenced?(held)
-      assert held.wait
+      assert held.wait_lost
       await_no_keys
     end
   end
@@ -340,7 +345,7 @@ class LockTest < ClusterCase
     watch = @kv.watch(key("quiet")).tap { |it| it.pop(timeout: 0) }
     lock do |held|
       child = fork do
-        assert_equal [false, true], [held.held?, held.wait]
+        assert_equal [false, true], [held.held?, held.wait_lost]
         assert_match(/fork/, assert_raises(Dkv::Rejected) { watch.pop }.message)
         [held.release, watch.close, @kv.close]
         exit!(true)
@@ -353,8 +358,8 @@ class LockTest < ClusterCase
   end
 
   def test_a_cluster_that_was_never_reached_raises_unavailable
-    Dkv::Client.open("127.0.0.1:1", timeout: 0.1) do |unreachable|
-      assert_raises(Dkv::Unavailable) { lock(unreachable) }
+    Dkv::Client.open("127.0.0.1:1", insecure: true, timeout: 0.1) do |unreachable|
+      assert_raises(Dkv::Unavailable) { lock(unreachable) { flunk } }
       assert_raises(Dkv::Unavailable) { unreachable.watch(key, after: 0).pop }
     end
   end

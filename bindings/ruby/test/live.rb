@@ -20,22 +20,22 @@ class LiveTest < Minitest::Test
 
   def test_keys
     key = "\0\xff key".b
-    revision = @kv.put(key, "one")
+    revision = @kv.put(key, "one").mod_revision
     item = @kv.get(key)
     assert_equal [key, "one", revision], [item.key, item.value, item.mod_revision]
     assert_equal "admin", item.author
-    assert_operator @kv.put(key, "two", expected: revision), :>, revision
+    assert_operator @kv.put(key, "two", expected: revision).mod_revision, :>, revision
     error = assert_raises(Dkv::ConditionFailed) { @kv.put(key, "x", expected: revision) }
     assert_operator error.mod_revision, :>, revision
     assert_match(/key ".+" is at revision #{error.mod_revision}, expected #{revision}\z/,
                  error.message)
-    assert_operator @kv.delete(key), :>, error.mod_revision
-    assert_equal 0, @kv.delete(key)
+    assert_operator @kv.delete(key).store_revision, :>, error.mod_revision
+    assert_nil @kv.delete(key)
     assert_nil @kv.get(key)
   end
 
   def test_a_write_without_a_session
-    assert_operator @kv.put("single", "1", kind: :once), :>, 0
+    assert_operator @kv.put("single", "1", kind: :once).mod_revision, :>, 0
   end
 
   def test_empty_key_is_rejected
@@ -47,8 +47,8 @@ class LiveTest < Minitest::Test
     [2 << 20, 8 << 20].each do |bytes|
       assert_equal "too_large", assert_raises(Dkv::Rejected) { @kv.put("big", "x" * bytes) }.code
     end
-    assert_operator concurrent_put.value, :>, 0
-    assert_operator @kv.put("fits", "x" * (1 << 20)), :>, 0
+    assert_operator concurrent_put.value.mod_revision, :>, 0
+    assert_operator @kv.put("fits", "x" * (1 << 20)).mod_revision, :>, 0
   end
 
   def test_status_includes_the_node_name
@@ -59,7 +59,7 @@ class LiveTest < Minitest::Test
     5.times { |n| @kv.put("range/#{n}", "v") }
     assert_equal [3, true], @kv.call("delete_range", "range/".b, "range0".b, 3)
     assert_equal "unsupported", assert_raises(Dkv::Rejected) { @kv.call("novel", "k".b) }.code
-    future = @kv.call_async("hash") { |response| response.revision }
+    future = @kv.call_async("hash") { |response| response.store_revision }
     assert_operator future.value, :>, 0
   end
 
@@ -73,7 +73,7 @@ class LiveTest < Minitest::Test
   end
 
   def test_long_poll_outlasts_the_attempt_and_call_timeouts
-    revision = @kv.put("watched", "1") + 1
+    revision = @kv.put("watched", "1").mod_revision + 1
     poll = @kv.call_async("watch", "watched".b, "watched\0".b, revision, nil, 30_000, timeout: 1)
     assert_empty @kv.call("watch", "quiet".b, "quiet\0".b, revision, nil, 2_000).first
     @kv.put("watched", "2")
@@ -83,7 +83,10 @@ class LiveTest < Minitest::Test
   def test_concurrent_puts_and_paginated_list
     puts = Array.new(1500) { |n| @kv.put_async("many/#{n}", n.to_s) }
     assert_equal 1500, puts.map(&:value).uniq.size
-    keys = @kv.list(prefix: "many/", page: 400).map(&:key)
+    # The puts shared messages, yet each result has the revision of its own key.
+    revisions = @kv.list(prefix: "many/").to_h { |it| [it.value.to_i, it.mod_revision] }
+    assert_equal revisions.sort.map(&:last), puts.map { |it| it.value.mod_revision }
+    keys = @kv.list(prefix: "many/", page_size: 400).map(&:key)
     assert_equal [1500, keys.sort], [keys.size, keys]
     some = @kv.list(start: "many/1", end: "many/2", keys_only: true, serializable: true)
     assert_equal [nil], some.map(&:value).uniq
@@ -97,7 +100,7 @@ class LiveTest < Minitest::Test
   end
 
   def test_a_bundle_is_enough_to_connect
-    Dkv::Client.open(bundle: BUNDLE) { |kv| assert_operator kv.put("bundled", "v"), :>, 0 }
+    Dkv::Client.open(bundle: BUNDLE) { |kv| assert kv.put("bundled", "v") }
     Dkv::Client.open(UNREACHABLE, bundle: BUNDLE, timeout: 0.5) do |client|
       assert_equal "timeout", assert_raises(Dkv::Rejected) { client.get("k") }.code
     end
@@ -119,7 +122,7 @@ class LiveTest < Minitest::Test
   def test_a_missing_grant_and_a_revoked_key_are_denied
     as_writer do |kv|
       @kv.call("access_role_grant", "@app", "app/".b, "app0".b, true)
-      assert_operator kv.put("app/k", "v"), :>, 0
+      assert_operator kv.put("app/k", "v").mod_revision, :>, 0
       assert_denied(kv, "k", Dkv::Rejected)
       @kv.call("access_revoke", "app", (Time.now.to_i + 1) * 1000, Time.now.to_i + 3600)
       assert_denied(kv, "app/k", [Dkv::Rejected, Dkv::Uncertain])
@@ -143,6 +146,6 @@ class LiveTest < Minitest::Test
       exit!(code == "connection_lost")
     end
     assert_predicate Process.wait2(child).last, :success?
-    assert_operator @kv.put("k", "v"), :>, 0
+    assert_operator @kv.put("k", "v").mod_revision, :>, 0
   end
 end

@@ -29,7 +29,7 @@ class OutageTest < ClusterCase
   end
 
   def test_holders_exclude_each_other_and_a_watch_misses_nothing_while_leaders_are_killed
-    watch = @kv.watch(key("turn"), after: @kv.put(key("turn"), ""))
+    watch = @kv.watch(key("turn"), after: @kv.put(key("turn"), "").mod_revision)
     watching = in_background { watch.take_while(&:put?) }
     written = Thread::Queue.new
     counters = Array.new(3) { client }.map { |kv| in_background { count(kv, written) until @stop } }
@@ -41,7 +41,7 @@ class OutageTest < ClusterCase
     acquisitions << written.pop until written.empty?
     @kv.delete(key("turn"))
     assert_equal (1..acquisitions.size).map(&:to_s), acquisitions.sort.map(&:last)
-    assert_equal(acquisitions.sort, watching.value.map { |it| [it.revision, it.value] })
+    assert_equal(acquisitions.sort, watching.value.map { |it| [it.mod_revision, it.value] })
     await_no_keys
   end
 
@@ -49,25 +49,25 @@ class OutageTest < ClusterCase
   def count(kv, written)
     kv.lock(name, ttl: LONG_TTL) do
       step = (kv.get(key("turn")).value.to_i + 1).to_s
-      written << [kv.put(key("turn"), step), step]
+      written << [kv.put(key("turn"), step).mod_revision, step]
     end
   end
 
   def test_outage_loses_the_lock_and_the_waiter_acquires_it_afterwards
-    held = @kv.lock(name, ttl: 6)
+    held = @kv.acquire(name, ttl: 6)
     waiter, = start_contender { client.lock(name, ttl: 2, &:token) }
     with_nodes_paused do
-      assert held.wait
+      assert held.wait_lost
       assert_match(/not renewed in time/, assert_raises(Dkv::LeaseLost) { held.check! }.message)
     end
     assert_operator waiter.value, :>, held.token
     refute_predicate held, :held?
-    refute_predicate @kv.transaction { |t| t.if_held held }, :succeeded?
+    assert_nil(@kv.transaction { |t| t.if_held held })
   end
 
   def test_lock_and_watch_report_an_outage_and_its_end
     kv = client(timeout: 1)
-    watch = kv.watch(prefix: key, after: @kv.put(key, ""))
+    watch = kv.watch(prefix: key, after: @kv.put(key, "").mod_revision)
     kv.lock(name) { nil } # Only a client that has reached a node waits through an outage.
     _, log = capture_io do
       waiters = []
@@ -85,9 +85,21 @@ class OutageTest < ClusterCase
     refute_includes log, "secret"
   end
 
+  def test_lease_reports_failing_renewals_and_their_end
+    @kv.lease(ttl: 21) do |lease|
+      action = "renew lease #{lease.id.to_s(16)}"
+      _, log = capture_io do
+        with_nodes_paused { nil until $stderr.string.include?(action) || lease.wait_lost(0.1) }
+        nil until $stderr.string.include?("able to") || lease.wait_lost(0.1)
+      end
+      assert_includes log, "dkv: cannot #{action}, retrying: timeout: "
+      assert_includes log, "dkv: able to #{action} again\n" if lease.held?
+    end
+  end
+
   def test_acquisition_interrupted_before_its_response_leaves_no_key
     @kv.put(key, "") # opens the session
-    changes = @kv.watch(prefix: key, after: @kv.delete(key))
+    changes = @kv.watch(prefix: key, after: @kv.delete(key).store_revision)
     with_nodes_paused do
       attempt = in_background { @kv.lock(name, ttl: LONG_TTL) { flunk } }
       Thread.pass until attempt.backtrace&.any?(/in .(Dkv::Future#)?value'/)

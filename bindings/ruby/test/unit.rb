@@ -360,8 +360,13 @@ class ConnectionTest < Minitest::Test
     def close = closed.call
   end
 
+  def test_only_true_turns_encryption_off
+    error = assert_raises(Dkv::Rejected) { Dkv::Client.new("127.0.0.1:1", insecure: "0") }
+    assert_includes error.message, "`insecure` must be true or false"
+  end
+
   def test_timeouts_name_the_duration_and_the_endpoint
-    Dkv::Client.open("127.0.0.1:1", timeout: 0.25) do |kv|
+    Dkv::Client.open("127.0.0.1:1", insecure: true, timeout: 0.25) do |kv|
       error = assert_raises(Dkv::Unavailable) { kv.get("k") }
       assert_includes error.message, "request timed out after 0.25s: 127.0.0.1:1: cannot connect"
     end

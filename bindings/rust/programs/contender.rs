@@ -47,7 +47,7 @@ fn print_events(watch: Watch, end_key: &str) -> dkv::Result<()> {
         let event = event?;
         let key = String::from_utf8_lossy(&event.key);
         if let Some(item) = &event.item {
-            println!("event {} {key} {}", event.revision, item.text());
+            println!("event {} {key} {}", event.mod_revision, item.text());
             if key == end_key {
                 break;
             }
@@ -63,7 +63,7 @@ fn run_critical_section(kv: &Client, guard: &LockGuard, name: &str, key: &str) -
         let value = format!("{step}:{name}:{token}");
         let outcome = kv.txn(Txn::new().when(guard.fence()).then(Op::put(key, &value))).wait()?;
         if outcome.succeeded {
-            println!("wrote {} {value}", outcome.revision);
+            println!("wrote {} {value}", outcome.store_revision);
         }
         Ok(())
     };

@@ -86,9 +86,9 @@ impl<'a> Counter<'a> {
     fn increment(&mut self) -> Result<(), String> {
         let next = (self.count + 1).to_string();
         match self.kv.put(self.key, &next).expected(self.revision).wait() {
-            Ok(revision) => {
+            Ok(written) => {
                 self.stats.acknowledged += 1;
-                self.set_state(self.count + 1, revision);
+                self.set_state(self.count + 1, written.mod_revision);
             }
             Err(error) if error.conflict().is_some() => {
                 self.verify()?;

@@ -9,7 +9,8 @@ use std::thread;
 use std::time::Duration;
 
 use dkv::{
-    Applied, Call, Client, Compare, Error, Item, Keys, Lease, LockGuard, Op, OpResult, Repeat, Txn,
+    Applied, Call, Client, Compare, Deleted, Error, Item, Keys, Lease, LockGuard, Op, OpResult,
+    Outcome, Repeat, Txn, Written,
 };
 use serde_json::{json, Value};
 
@@ -24,7 +25,11 @@ fn main() {
     let client = arguments::client();
     let name = concat!("dkv-rust ", env!("CARGO_PKG_VERSION"));
     let offers = ["txn", "lease", "watch", "lock"];
-    print_json(&json!({"ready": name, "outstanding": 64, "bundle": true, "offers": offers}));
+    // No constructor takes both credentials and the choice to do without them.
+    let lacks = ["insecure_option"];
+    print_json(&json!({
+        "ready": name, "outstanding": 64, "bundle": true, "offers": offers, "lacks": lacks,
+    }));
     let held = &Mutex::default();
     thread::scope(|scope| {
         for text in io::stdin().lock().lines().map_while(Result::ok) {
@@ -57,10 +62,12 @@ fn execute(client: &Client, held: &Mutex<HeldResources>, command: &Value) -> dkv
         Duration::from_millis(command[name].as_u64().expect("duration should be an integer"))
     };
     Ok(match command["op"].as_str() {
-        Some("put") => json!({"mod_revision": write(client.put(key, value), command)?}),
+        Some("put") => {
+            let written = write(client.put(key, value), Call::<Written>::expected, command)?;
+            json!({"mod_revision": written.mod_revision})
+        }
         Some("delete") => {
-            let revision = write(client.delete(key), command)?;
-            json!({"deleted": u8::from(revision > 0), "mod_revision": revision})
+            json!({"deleted": write(client.delete(key), Call::<Deleted>::expected, command)?.count})
         }
         Some("get") => match with_timeout(client.get(key), command).wait()? {
             Some(it) => json!({
@@ -105,9 +112,13 @@ fn with_timeout<'a, T>(call: Call<'a, T>, command: &Value) -> Call<'a, T> {
     }
 }
 
-fn write(mut call: Call<'_, u64>, command: &Value) -> dkv::Result<u64> {
+fn write<'a, T>(
+    mut call: Call<'a, T>,
+    with_expected: fn(Call<'a, T>, u64) -> Call<'a, T>,
+    command: &Value,
+) -> dkv::Result<T> {
     if let Some(expected) = command["expected"].as_u64() {
-        call = call.expected(expected);
+        call = with_expected(call, expected);
     }
     if command["session"] == false {
         call = call.repeat(Repeat::AfterRefusal);
@@ -117,7 +128,7 @@ fn write(mut call: Call<'_, u64>, command: &Value) -> dkv::Result<u64> {
 
 fn list(client: &Client, command: &Value) -> dkv::Result<Value> {
     let listing = client.list(&Keys {
-        page: command["limit"].as_u64(),
+        page_size: command["limit"].as_u64(),
         timeout: command["timeout_ms"].as_u64().map(Duration::from_millis),
         ..match command["prefix"].as_str() {
             Some(_) => Keys::prefix(bytes(&command["prefix"])),
@@ -149,7 +160,8 @@ fn txn(client: &Client, held: &HeldResources, command: &Value) -> dkv::Result<Va
         [OpResult::Get(Some(item))] => Some(hex(&item.value)),
         _ => None,
     };
-    Ok(json!({"succeeded": outcome.succeeded, "revision": outcome.revision, "value": value}))
+    let Outcome { succeeded, store_revision, .. } = outcome;
+    Ok(json!({"succeeded": succeeded, "store_revision": store_revision, "value": value}))
 }
 
 fn watch(client: &Client, command: &Value) -> dkv::Result<Value> {
@@ -163,7 +175,11 @@ fn watch(client: &Client, command: &Value) -> dkv::Result<Value> {
         .take(command["count"].as_u64().expect("`count` should be an integer") as usize)
     {
         let event = event?;
-        events.push(json!([hex(&event.key), event.item.map(|it| hex(&it.value)), event.revision]));
+        events.push(json!([
+            hex(&event.key),
+            event.item.map(|it| hex(&it.value)),
+            event.mod_revision
+        ]));
     }
     Ok(json!({"events": events}))
 }

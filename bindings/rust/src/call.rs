@@ -1,6 +1,7 @@
-//! The request builder, and the items that reads return.
+//! The request builder, and the results of calls on one key.
 
 use std::borrow::Cow;
+use std::future::IntoFuture;
 use std::time::{Duration, Instant};
 
 use rmpv::Value;
@@ -8,14 +9,26 @@ use rmpv::Value;
 use crate::client::Client;
 use crate::error::Result;
 use crate::message::{Message, Repeat};
-use crate::pending::{self, Convert, Pending};
+use crate::pending::{self, Convert, Pending, Response};
 use crate::wire::{bytes, elements, text};
 
 /// Effectively infinite, but small enough not to overflow an `Instant`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
 
-/// A call that has not been sent yet.
-#[must_use = "the request is not sent until you call `wait` or `send`"]
+/// A call that has not been sent yet. Block with [`wait`](Self::wait), or `.await` it in any
+/// runtime.
+///
+/// ```no_run
+/// # async fn example(kv: dkv::Client) -> dkv::Result<()> {
+/// let written = kv.put("greeting", "hello").await?;
+/// kv.put("greeting", "hi").expected(written.mod_revision).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// Dropping the future, as a timeout or `select!` does, leaves the client usable but does not
+/// cancel the request. A write may then still be applied.
+#[must_use = "the request is not sent until you `.await` it, or call `wait` or `send`"]
 pub struct Call<'a, T> {
     client: &'a Client,
     /// The operation's name, followed by its arguments.
@@ -46,7 +59,7 @@ impl<'a, T> Call<'a, T> {
     }
 
     /// Appends an argument: bytes, a string, an integer or a bool. [`Value::Nil`] selects the
-    /// default.
+    /// default. Keys and values must be bytes, so pass `key.as_bytes()` for a `&str`.
     pub fn with(mut self, argument: impl Into<Value>) -> Self {
         self.operation.push(argument.into());
         self
@@ -85,17 +98,37 @@ impl<'a, T> Call<'a, T> {
     pub fn wait(self) -> Result<T> {
         self.send().wait()
     }
+
+    /// Sets the element of the operation at `index`. Skipped arguments get their defaults.
+    fn with_at(mut self, index: usize, argument: impl Into<Value>) -> Self {
+        self.operation.resize(self.operation.len().max(index + 1), Value::Nil);
+        self.operation[index] = argument.into();
+        self
+    }
 }
 
-impl Call<'_, u64> {
-    /// Applies the write only if the key is at `revision`; 0 requires that the key does not exist.
-    /// Otherwise the call fails, and [`Error::conflict`](crate::Error::conflict) returns the actual
-    /// revision.
-    pub fn expected(mut self, revision: u64) -> Self {
-        let index = if self.operation[0].as_str() == Some("put") { 3 } else { 2 };
-        self.operation.resize(self.operation.len().max(index + 1), Value::Nil);
-        self.operation[index] = revision.into();
-        self
+impl<T> IntoFuture for Call<'_, T> {
+    type Output = Result<T>;
+    type IntoFuture = Pending<T>;
+
+    fn into_future(self) -> Pending<T> {
+        self.send()
+    }
+}
+
+impl Call<'_, Written> {
+    /// Applies the write only if the key has this `mod_revision`; 0 requires that the key does not
+    /// exist. Otherwise the call fails, and [`Error::conflict`](crate::Error::conflict) returns the
+    /// actual revision.
+    pub fn expected(self, mod_revision: u64) -> Self {
+        self.with_at(3, mod_revision)
+    }
+}
+
+impl Call<'_, Deleted> {
+    /// Deletes the key only if it has this `mod_revision`, and otherwise fails like a put.
+    pub fn expected(self, mod_revision: u64) -> Self {
+        self.with_at(2, mod_revision)
     }
 }
 
@@ -103,6 +136,39 @@ impl Call<'_, Option<Item>> {
     /// Reads the node's local state, which is faster than a linearizable read but may be stale.
     pub fn serializable(self) -> Self {
         self.with(true)
+    }
+}
+
+/// The result of a put.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Written {
+    /// The revision of this put. Use it for `expected`, or to watch later changes.
+    pub mod_revision: u64,
+}
+
+impl Written {
+    pub(crate) fn decode(response: Response) -> Option<Self> {
+        Some(Written { mod_revision: response.result.as_u64()? })
+    }
+}
+
+/// The result of a delete.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Deleted {
+    /// The number of deleted keys: 0 if the key did not exist.
+    pub count: u64,
+    /// The revision of the deletion; without one, the store's revision.
+    pub store_revision: u64,
+}
+
+impl Deleted {
+    pub(crate) fn decode(response: Response) -> Option<Self> {
+        Some(match response.result.as_u64()? {
+            0 => Deleted { count: 0, store_revision: response.store_revision },
+            store_revision => Deleted { count: 1, store_revision },
+        })
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use rmpv::Value;
 use zmq::Socket;
 
-use crate::call::{Call, Item};
+use crate::call::{Call, Deleted, Item, Written};
 use crate::credentials::Credentials;
 use crate::engine::Engine;
 use crate::error::{Error, Failure, Result, Retry};
@@ -33,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// A thread-safe client for one cluster.
 ///
 /// Most methods return a [`Call`] builder: set its options, then block with [`wait`](Call::wait) or
-/// get a future with [`send`](Call::send). Concurrent calls are batched. Keys and values are bytes.
+/// `.await` it. Concurrent calls are batched. Keys and values are bytes.
 ///
 /// Clones share the connections, and every lease, lock and watch holds a clone. Dropping the last
 /// clone fails pending calls and closes the session, within two seconds.
@@ -59,7 +59,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// `credentials` if the bundle is invalid, and `bad_request` if it has no endpoints.
+    /// `credentials` if the bundle is invalid, and `bad_request` if it is an empty string or has no
+    /// endpoints.
     pub fn from_bundle(bundle: impl AsRef<Path>) -> Result<Self> {
         let credentials = Credentials::read_bundle(bundle)?;
         let endpoints = credentials.endpoints();
@@ -85,7 +86,8 @@ impl Client {
         Self::start(endpoints.into_iter().map(Into::into).collect(), Some(credentials))
     }
 
-    /// Like [`connect`](Self::connect), for an unencrypted cluster.
+    /// Like [`connect`](Self::connect), but without credentials or encryption, for a cluster that
+    /// runs with `--insecure`.
     pub fn connect_insecure(endpoints: impl IntoIterator<Item: Into<String>>) -> Result<Self> {
         Self::start(endpoints.into_iter().map(Into::into).collect(), None)
     }
@@ -140,13 +142,12 @@ impl Client {
         self.typed(name, Some)
     }
 
-    /// Writes a key and detaches it from any lease. The call returns the key's new revision.
-    pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Call<'_, u64> {
-        self.typed("put", |it| it.result.as_u64()).with(key.as_ref()).with(value.as_ref())
+    /// Writes a key and detaches it from any lease.
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Call<'_, Written> {
+        self.typed("put", Written::decode).with(key.as_ref()).with(value.as_ref())
     }
 
-    /// Writes a key and attaches it to the lease with this [ID](Lease::id). The call returns the
-    /// key's new revision.
+    /// Writes a key and attaches it to the lease with this [ID](Lease::id).
     ///
     /// # Errors
     ///
@@ -156,22 +157,26 @@ impl Client {
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
         lease: u64,
-    ) -> Call<'_, u64> {
+    ) -> Call<'_, Written> {
         self.put(key, value).with(Value::Nil).with(lease)
     }
 
-    /// Changes a key's value and keeps its lease. The call returns the key's new revision.
+    /// Changes a key's value and keeps its lease.
     ///
     /// # Errors
     ///
     /// `condition_failed` if the key does not exist.
-    pub fn update(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Call<'_, u64> {
+    pub fn put_keeping_lease(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Call<'_, Written> {
         self.put(key, value).with(Value::Nil).with(Value::Nil).with(true)
     }
 
-    /// Deletes a key. The call returns the revision of the deletion, or 0 if the key did not exist.
-    pub fn delete(&self, key: impl AsRef<[u8]>) -> Call<'_, u64> {
-        self.typed("delete", |it| it.result.as_u64()).with(key.as_ref())
+    /// Deletes a key if it exists.
+    pub fn delete(&self, key: impl AsRef<[u8]>) -> Call<'_, Deleted> {
+        self.typed("delete", Deleted::decode).with(key.as_ref())
     }
 
     /// Gets a key; `None` if it is absent.

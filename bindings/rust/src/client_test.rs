@@ -1,10 +1,12 @@
+use std::future::Future;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use rmpv::Value;
 
 use super::Client;
 use crate::error::Error;
-use crate::waiting::Latch;
+use crate::waiting::{block, Latch};
 use crate::wire::{pack, PROTOCOL};
 
 extern "C" {
@@ -68,6 +70,22 @@ fn timeouts_name_the_duration_and_the_endpoint() {
     let error = kv.get("k").timeout(Duration::from_millis(250)).wait().unwrap_err();
     let expected = "timeout: request timed out after 0.25s: 127.0.0.1:1: cannot connect";
     assert!(error.to_string().starts_with(expected), "{error}");
+}
+
+#[test]
+fn a_call_can_be_awaited_on_another_thread_after_one_was_dropped() {
+    let (node, kv) = fake_node();
+    let mut dropped = Box::pin(async { kv.call("hash").await });
+    assert!(dropped.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    drop(dropped);
+    expect_request(&node, "hash", Some(vec![]));
+    let mut task = Box::pin(async { kv.get("k").await });
+    std::thread::scope(|scope| {
+        let item = scope.spawn(move || block(|context| task.as_mut().poll(context)));
+        let fields = vec![b"v"[..].into(), 4.into(), 4.into(), 1.into()];
+        expect_request(&node, "get", Some(fields));
+        assert_eq!(item.join().unwrap().unwrap().unwrap().mod_revision, 4);
+    });
 }
 
 #[test]

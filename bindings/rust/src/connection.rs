@@ -21,10 +21,12 @@ const UNREACHABLE: &str =
     "cannot connect (check that the node is running and the address is correct)";
 const NO_RESPONSE: &str = "connected, but no response (the node may be overloaded, or the \
     cluster may have lost quorum: check `dkvctl status`)";
-const UNTRUSTED_SERVER: &str = "handshake failed (check that the bundle or trust file is up to \
-    date, that the node and the client use the same CA, and that this is the client port)";
-const NO_CREDENTIALS: &str = "handshake failed (this client has no credentials, so it can only \
-    connect to a node that runs with --insecure)";
+const UNTRUSTED_SERVER: &str = "handshake failed (the address may be a proxy or published port \
+    with no node behind it, or the node's server key is not in this client's trust file: check \
+    that the bundle or trust file is up to date, that the node and the client use the same CA, and \
+    that this is the client port)";
+const NO_CREDENTIALS: &str = "handshake failed (the address may be a proxy or published port with \
+    no node behind it, or the node requires a certificate, but this client is in insecure mode)";
 
 const CONNECTED: u16 = SocketEvent::CONNECTED as u16;
 const CONNECT_RETRIED: u16 = SocketEvent::CONNECT_RETRIED as u16;

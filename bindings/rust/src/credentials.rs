@@ -55,6 +55,7 @@ impl Credentials {
     /// Like [`read_bundle`](Self::read_bundle), but decrypts the key with `passphrase`.
     pub fn read_locked_bundle(bundle: impl AsRef<Path>, passphrase: &str) -> Result<Self> {
         let path = bundle.as_ref();
+        check_not_empty(&[path])?;
         let path_or_text = path.to_string_lossy();
         if path_or_text.contains("-----BEGIN ") {
             return Self::parse_bundle(&path_or_text, "the bundle text", passphrase);
@@ -89,7 +90,7 @@ impl Credentials {
     /// # Errors
     ///
     /// `credentials` if a file is unreadable, invalid or expired, or if other users can read the
-    /// key.
+    /// key. `bad_request` if a path is empty.
     pub fn read(
         trust: impl AsRef<Path>,
         certificate: impl AsRef<Path>,
@@ -108,6 +109,7 @@ impl Credentials {
         let trust = trust.as_ref();
         let certificate = certificate.as_ref();
         let key = key.as_ref();
+        check_not_empty(&[trust, certificate, key])?;
         let source = CredentialSource::new(&[trust, certificate, key], passphrase);
         check_permissions(key)?;
         let texts = [
@@ -227,6 +229,17 @@ fn read(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
         )));
     }
     Ok(text)
+}
+
+/// An empty path usually comes from a variable that is not set.
+fn check_not_empty(paths: &[&Path]) -> Result<()> {
+    if paths.iter().any(|it| it.as_os_str().is_empty()) {
+        let reason = "missing or empty credentials; pass either a bundle, or all of the trust, \
+            certificate and key files. For a cluster that runs with --insecure, use \
+            `Client::connect_insecure`";
+        return Err(Error::rejected("bad_request", reason));
+    }
+    Ok(())
 }
 
 #[cfg(unix)]

@@ -33,6 +33,7 @@ pub enum Retry {
 /// The details of a failed request. The fields are named after the keys of the protocol's error
 /// map.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Failure {
     /// An error code from `docs/protocol.md`, or one of the client's own: `timeout`,
     /// `connection_lost`, `lease_lost`, `bad_reply` and `credentials`.

@@ -63,7 +63,7 @@ impl Holders {
         let Some(changes) = &mut self.changes else {
             let listing = self.queue.list()?;
             let watch = self.queue.client.watch_prefix(&self.queue.keys.start);
-            let watch = watch.start_lazily(Some(listing.revision), self.stop.clone());
+            let watch = watch.start_lazily(Some(listing.store_revision), self.stop.clone());
             self.changes = Some(watch.with_cursor()?);
             self.contenders = listing.items.into_iter().collect();
             return Ok(());

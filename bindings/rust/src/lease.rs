@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::pending::{Pending, Response};
+use crate::retry_log::RetryLog;
 use crate::txn::{Compare, Op, OpResult, Outcome, Txn};
 use crate::waiting::{block_for, lock, Latch};
 
@@ -277,13 +278,16 @@ impl LeaseState {
 
     /// Renews the lease until it is lost or revoked. `renewed_at` starts as the grant's send time.
     fn keep_alive(&self, ttl: Duration, mut renewed_at: Duration) {
+        let mut retry_log = RetryLog::new(format!("renew lease {:x}", self.id));
         while self.sleep_until(next_renewal(renewed_at, ttl)) {
             let sent_at = now();
+            let started_at = Instant::now();
             let mut renewal = self.renew(self.client.timeout().min(self.left()));
             match self.while_held(Duration::MAX, |it| Pin::new(&mut renewal).poll(it)) {
                 None => self.client.cancel(renewal),
                 Some(Ok(0)) => self.mark_lost(REVOKED_OR_EXPIRED),
                 Some(Ok(_)) => {
+                    retry_log.record_success();
                     renewed_at = sent_at;
                     let until = sent_at + ttl.mul_f64(SAFE_TTL_FRACTION);
                     self.change(|validity| {
@@ -294,6 +298,8 @@ impl LeaseState {
                     self.mark_lost(&format!("its renewal was rejected ({error})"));
                 }
                 Some(Err(error)) => {
+                    // A lease may not outlast a second attempt, so the first one's time counts.
+                    retry_log.record_failure_since(started_at, &error);
                     self.change(|validity| validity.reason = format!("{NOT_RENEWED} ({error})"));
                     self.sleep_until(now() + RETRY_DELAY);
                 }

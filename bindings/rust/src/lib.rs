@@ -49,7 +49,7 @@ mod waiting;
 mod watch;
 mod wire;
 
-pub use call::{Call, Item};
+pub use call::{Call, Deleted, Item, Written};
 pub use client::Client;
 pub use credentials::Credentials;
 pub use error::{Applied, Error, Failure, Result, Retry};

@@ -1,6 +1,6 @@
 //! Ranges of keys, and reading them page by page.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rmpv::Value;
 
@@ -23,8 +23,8 @@ pub struct Keys {
     /// Reads the node's local state, which is faster than a linearizable read but may be stale.
     pub serializable: bool,
     /// Keys per request, up to 10,000. Defaults to 1,000.
-    pub page: Option<u64>,
-    /// The total timeout for all pages. Defaults to the client's timeout.
+    pub page_size: Option<u64>,
+    /// The timeout for each page. Defaults to the client's timeout.
     pub timeout: Option<Duration>,
 }
 
@@ -42,7 +42,7 @@ impl Keys {
         let mut arguments = vec![
             self.start.as_slice().into(),
             self.end.as_slice().into(),
-            self.page.map_or(Value::Nil, Value::from),
+            self.page_size.map_or(Value::Nil, Value::from),
             if token.is_empty() { Value::Nil } else { token.into() },
             Value::Nil, // revision
             flag(self.keys_only),
@@ -67,11 +67,12 @@ pub(crate) fn end_of_prefix(prefix: &[u8]) -> Vec<u8> {
 
 /// Keys as of one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Listing {
     /// The keys, in the order of their bytes.
     pub items: Vec<(Vec<u8>, Item)>,
     /// The revision at which all items were read.
-    pub revision: u64,
+    pub store_revision: u64,
     token: Vec<u8>,
     node: Option<u64>,
 }
@@ -85,13 +86,12 @@ impl Listing {
     /// Fetches all pages after `first`. It sticks to one node, because in a serializable read
     /// another node may lag behind.
     pub(crate) fn read(client: &Client, keys: &Keys, first: Option<Self>) -> Result<Self> {
-        let started_at = Instant::now();
         let timeout = keys.timeout.unwrap_or(client.timeout());
         let fetch_page = |token: &[u8], node| {
-            let page =
-                client.typed("list", |it| Self::decode_page(it.result, it.revision, Some(it.node)));
+            let page = client
+                .typed("list", |it| Self::decode_page(it.result, it.store_revision, Some(it.node)));
             let page = keys.arguments(token).into_iter().fold(page, |call, it| call.with(it));
-            page.prefer_node(node).timeout(timeout.saturating_sub(started_at.elapsed())).wait()
+            page.prefer_node(node).timeout(timeout).wait()
         };
         let mut all = first.map_or_else(|| fetch_page(&[], None), Ok)?;
         while all.has_more() {
@@ -110,6 +110,6 @@ impl Listing {
             Some((bytes(fields.next()?)?, Item::decode(fields)?))
         });
         let items = items.collect::<Option<_>>()?;
-        Some(Listing { items, revision, token: bytes(result.nth(1)?)?, node })
+        Some(Listing { items, store_revision: revision, token: bytes(result.nth(1)?)?, node })
     }
 }

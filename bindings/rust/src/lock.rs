@@ -159,7 +159,7 @@ impl Lock {
         let (mut lease, enqueued) =
             Lease::grant(&queue.client, self.ttl, |id| Some(queue.key_of(id)), enqueue)?;
         self.has_reached_cluster.store(true, Relaxed);
-        let entry = QueueEntry::new(queue.key_of(lease.id()), lease.id(), enqueued.revision);
+        let entry = QueueEntry::new(queue.key_of(lease.id()), lease.id(), enqueued.store_revision);
         match self.wait_until_first(&lease, &entry, enqueued, time_left, retry_log) {
             Ok(Some(revision)) => LockGuard::new(lease, queue.clone(), entry, revision).map(Some),
             failed => {

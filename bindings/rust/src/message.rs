@@ -158,7 +158,7 @@ impl Message {
         let mut refusal = reply.refusal;
         for (index, outcome) in reply.outcomes {
             let outcome = match outcome {
-                Ok(result) => Ok(Response { result, revision: reply.revision, node }),
+                Ok(result) => Ok(Response { result, store_revision: reply.revision, node }),
                 // A per-operation error is final for a session write, across all attempts.
                 Err(failure)
                     if self.repeat == Repeat::InSession || failure.retry == Retry::Never =>

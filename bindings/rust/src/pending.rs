@@ -17,11 +17,13 @@ pub(crate) type Convert<T> = Box<dyn Fn(Response) -> Option<T> + Send + Sync>;
 
 /// The undecoded response to one operation.
 #[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
 pub struct Response {
     /// The result, in the format that `docs/protocol.md` gives for the operation.
     pub result: Value,
-    /// The store revision at the time of the response. For a list, the revision of the page.
-    pub revision: u64,
+    /// The store's revision at the time of the response, which may include later writes. For a
+    /// list, the revision of the page.
+    pub store_revision: u64,
     /// The connection that it came from.
     pub(crate) node: u64,
 }

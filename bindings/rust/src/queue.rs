@@ -69,7 +69,7 @@ impl Queue {
             Some(OpResult::Add(lease @ 1..)) => {
                 let serializable = false;
                 let get = self.client.get(self.key_of(lease.unsigned_abs()));
-                get.with(serializable).with(outcome.revision).wait()
+                get.with(serializable).with(outcome.store_revision).wait()
             }
             _ => Ok(None),
         }
@@ -94,7 +94,7 @@ impl Queue {
             Some(OpResult::Add(lease)) => Some(lease.unsigned_abs()),
             _ => return Err(Error::lease_lost(format!("lock lost: {OUT_OF_QUEUE}"))),
         };
-        Ok(Position { predecessor, revision: outcome.revision })
+        Ok(Position { predecessor, revision: outcome.store_revision })
     }
 
     /// Watches `entry` after revision `after`. Returns true when it leaves the queue, and false on

@@ -34,6 +34,12 @@ impl RetryLog {
         }
     }
 
+    /// Like `record_failure`, but the time of the attempt counts as part of the outage.
+    pub fn record_failure_since(&mut self, started_at: Instant, error: &Error) {
+        self.failing_since.get_or_insert(started_at);
+        self.record_failure(error);
+    }
+
     /// The recovery is a warning too, so that whoever sees the failure sees its end.
     pub fn record_success(&mut self) {
         self.failing_since = None;

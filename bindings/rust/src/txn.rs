@@ -234,7 +234,7 @@ impl Op {
     }
 
     /// Changes a key's value and keeps its lease. `condition_failed` if the key is absent.
-    pub fn update(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+    pub fn put_keeping_lease(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
         let mut put = Self::put(key, value);
         put.operation.extend([Value::Nil, Value::Nil, true.into()]);
         put
@@ -298,13 +298,14 @@ impl Op {
 /// The result of a [`Txn`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "a failed comparison is not reported as an error; check `succeeded`"]
+#[non_exhaustive]
 pub struct Outcome {
     /// Whether all comparisons held, so that `then` was executed.
     pub succeeded: bool,
     /// One result for each operation of the branch that was executed.
     pub results: Vec<OpResult>,
     /// The revision of its changes; without changes, the store's revision.
-    pub revision: u64,
+    pub store_revision: u64,
 }
 
 /// The result of an [`Op`].
@@ -381,6 +382,7 @@ impl Branches {
                 Kind::Txn(nested) => OpResult::Txn(nested.outcome_at(result, revision)?),
             })
         });
-        Some(Outcome { succeeded, results: results.collect::<Option<_>>()?, revision })
+        let results = results.collect::<Option<_>>()?;
+        Some(Outcome { succeeded, results, store_revision: revision })
     }
 }

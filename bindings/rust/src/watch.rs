@@ -37,7 +37,7 @@ pub struct Event {
     /// The key that has changed.
     pub key: Vec<u8>,
     /// The revision of the change. The changes of one transaction share it.
-    pub revision: u64,
+    pub mod_revision: u64,
     /// The key after a put; `None` after a deletion.
     pub item: Option<Item>,
     /// The item before the change, if it existed and [`WatchBuilder::prev_kv`] is set.
@@ -48,13 +48,13 @@ pub struct Event {
 
 impl Event {
     fn decode(value: Value) -> Option<Self> {
-        let revision = value[2].as_u64()?;
+        let mod_revision = value[2].as_u64()?;
         let is_put = !value[1].is_nil();
         let mut fields = elements(value)?;
         let key = bytes(fields.next()?)?;
         let item = Item::decode(fields.by_ref().take(7))?;
         let prev_kv = fields.nth(1).and_then(elements).and_then(|it| Item::decode(it.skip(1)));
-        Some(Event { key, revision, item: is_put.then_some(item), prev_kv, is_last: false })
+        Some(Event { key, mod_revision, item: is_put.then_some(item), prev_kv, is_last: false })
     }
 }
 
@@ -163,14 +163,16 @@ impl WatchBuilder {
         let Keys { start, end, .. } = &self.keys;
         if start.is_empty() || end.strip_suffix(&[0]) != Some(start) {
             let listing = self.client.list(&Keys { full: true, ..self.keys.clone() })?;
-            return Ok((listing.items, listing.revision));
+            return Ok((listing.items, listing.store_revision));
         }
         // Use `get` for a single key: for a key of maximum length, `list` would reject the range
         // end.
         let mut outcome = self.client.txn(Txn::new().then(Op::get(start))).wait()?;
         Ok(match outcome.results.pop() {
-            Some(OpResult::Get(Some(item))) => (vec![(start.clone(), item)], outcome.revision),
-            _ => (Vec::new(), outcome.revision),
+            Some(OpResult::Get(Some(item))) => {
+                (vec![(start.clone(), item)], outcome.store_revision)
+            }
+            _ => (Vec::new(), outcome.store_revision),
         })
     }
 }
@@ -258,9 +260,9 @@ impl Watch {
 
     /// Returns the revision up to which all changes were delivered, for resuming with
     /// [`after`](WatchBuilder::after). Returns `None` while initial keys remain.
-    pub fn revision(&self) -> Option<u64> {
+    pub fn store_revision(&self) -> Option<u64> {
         (self.initial == 0)
-            .then(|| self.events.front().map_or(self.complete_revision, |it| it.revision - 1))
+            .then(|| self.events.front().map_or(self.complete_revision, |it| it.mod_revision - 1))
     }
 
     /// Returns a handle that stops this watch from another thread.
@@ -298,7 +300,7 @@ impl Watch {
         self.initial = items.len();
         self.events.extend(items.into_iter().zip(1..).map(|((key, item), position)| Event {
             key,
-            revision: item.mod_revision,
+            mod_revision: item.mod_revision,
             item: Some(item),
             prev_kv: None,
             is_last: position == self.initial,
@@ -308,10 +310,12 @@ impl Watch {
     /// Queues the events of complete revisions, and buffers the others.
     fn add(&mut self, mut response: PollResponse) {
         self.partial.append(&mut response.events);
-        let count = self.partial.partition_point(|it| it.revision <= response.complete_revision);
+        let count =
+            self.partial.partition_point(|it| it.mod_revision <= response.complete_revision);
         let mut complete = self.partial.drain(..count).peekable();
         while let Some(event) = complete.next() {
-            let is_last = complete.peek().is_none_or(|next| next.revision != event.revision);
+            let is_last =
+                complete.peek().is_none_or(|next| next.mod_revision != event.mod_revision);
             self.events.push_back(Event { is_last, ..event });
         }
         self.cursor = Some(response.cursor);
@@ -341,7 +345,9 @@ impl Drop for Watch {
 
 impl std::fmt::Debug for Watch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Watch").field("revision", &self.revision()).finish_non_exhaustive()
+        f.debug_struct("Watch")
+            .field("store_revision", &self.store_revision())
+            .finish_non_exhaustive()
     }
 }
 

@@ -66,7 +66,7 @@ async def transact(kv: AsyncClient, key: bytes, value: bytes, command: JsonObjec
         when += [permit.held for permit in held_resources if isinstance(permit, AsyncPermit)]
     outcome = await kv.txn(when, [Do.put(key, value)], [Do.get(key)])
     item = None if outcome else outcome.results[0]
-    fields = {"succeeded": outcome.succeeded, "revision": outcome.store_revision}
+    fields = {"succeeded": outcome.succeeded, "store_revision": outcome.store_revision}
     return fields | {"value": item and to_json(item.value)}
 
 

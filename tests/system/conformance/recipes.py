@@ -246,8 +246,12 @@ class Recipes:
             when += self.lease.fence
         succeeded, results, revision, *_ = yield txn(when, [("put", key, value)], [("get", key)])
         if succeeded or has_fault("ignores_failed_compare"):
-            return {"succeeded": True, "revision": revision}
-        return {"succeeded": False, "revision": revision, "value": results[0] and results[0][0]}
+            return {"succeeded": True, "store_revision": revision}
+        return {
+            "succeeded": False,
+            "store_revision": revision,
+            "value": results[0] and results[0][0],
+        }
 
     def _lock(self, command: JsonObject) -> Recipe[int]:
         deadline = time.monotonic() + command["wait_ms"] / 1_000

@@ -24,13 +24,15 @@ struct Options {
   /// endpoints.
   std::vector<std::string> endpoints = {};
   /// Credentials: either the paths of the trust, certificate and key files, or a bundle
-  /// (NAME.dkvkey) as a path or as text. Leave all four empty for an `--insecure` cluster. The
-  /// files are reloaded when they change.
+  /// (NAME.dkvkey) as a path or as text. The files are reloaded when they change.
   std::string trust = {};
   std::string certificate = {};
   std::string key = {};
   std::string bundle = {};
   std::string passphrase = {};  ///< Decrypts an encrypted key.
+  /// Connect without credentials or encryption, to a cluster that runs with `--insecure`. Cannot be
+  /// combined with credentials.
+  bool insecure = false;
   /// The default timeout of a call, including retries. `Milliseconds::max()` disables it.
   Milliseconds timeout{5000};
 };
@@ -80,12 +82,12 @@ struct EraseOptions {
 
 struct ListOptions {
   bool serializable = false;
-  int page = 1000;                           ///< Keys per request, from 1 to 10,000.
+  int page_size = 1000;                      ///< Keys per request, from 1 to 10,000.
   bool keys_only = false;                    ///< Omit the values.
   bool full = false;                         ///< Include each item's author.
   std::int64_t revision = 0;                 ///< Read at this revision. 0 means the latest.
   std::string token = {};                    ///< The continuation token of a truncated Listing.
-  std::optional<Milliseconds> timeout = {};  ///< The total timeout for all pages.
+  std::optional<Milliseconds> timeout = {};  ///< The timeout for each page.
 };
 
 class Engine;
@@ -98,13 +100,14 @@ class Client {
  public:
   /// Creates a client without waiting for a connection.
   /// @param options Endpoints, credentials and the default timeout.
-  /// @throws Rejected With code `credentials` or `bad_request` if the files or options are invalid.
+  /// @throws Rejected With code `credentials` or `bad_request` if the files or options are
+  ///   missing or invalid.
   explicit Client(const Options& options);
   /// Fails pending futures, completes pending lease revocations and closes the session, within 1.5
   /// s.
   ///
   /// Leases and locks that outlive the client are lost and expire after their TTL; watches throw.
-  /// No other thread may be inside a method, so cancel a blocked `lock` with its stop token first.
+  /// No other thread may be inside a method, so first cancel a blocked `acquire` by its stop token.
   ~Client();
   Client(const Client&) = delete;
   Client& operator=(const Client&) = delete;
@@ -120,9 +123,9 @@ class Client {
   /// @param key The key, as bytes.
   /// @param value The value, as bytes.
   /// @param options The expected revision, lease and timeout.
-  /// @return The key's new revision.
+  /// @return The key's new `mod_revision`.
   /// @throws ConditionFailed If the key is not at `options.expected`.
-  std::int64_t put(std::string key, std::string value, PutOptions options = {});
+  Written put(std::string key, std::string value, PutOptions options = {});
   /// Reads a key.
   /// @param key The key, as bytes.
   /// @param options The consistency, revision and timeout.
@@ -132,9 +135,9 @@ class Client {
   /// Deletes a key.
   /// @param key The key, as bytes.
   /// @param options The expected revision and timeout.
-  /// @return The revision of the deletion, or 0 if the key did not exist.
+  /// @return A result that is false if the key did not exist.
   /// @throws ConditionFailed If the key is not at `options.expected`.
-  std::int64_t erase(std::string key, EraseOptions options = {});
+  Deleted erase(std::string key, EraseOptions options = {});
   /// Reads all keys in a range into memory, at a single revision.
   /// @param range The keys to read. Default: all keys.
   /// @param options The consistency, page size, revision and timeout.
@@ -145,7 +148,7 @@ class Client {
   /// Executes a transaction atomically.
   /// @param txn The comparisons and the two branches.
   /// @param timeout Default: the client's timeout.
-  /// @return The results. A failed comparison is not an error: check `succeeded`.
+  /// @return The results. A failed comparison is not an error, but makes them false.
   TxnResult txn(Txn txn, std::optional<Milliseconds> timeout = {});
 
   /// Asynchronous variants of the methods above. The future holds the result or the exception.
@@ -154,9 +157,9 @@ class Client {
   /// Rejected with code `busy`.
   std::future<Response> call_async(std::string name, Arguments arguments = {},
                                    CallOptions options = {});
-  std::future<std::int64_t> put_async(std::string key, std::string value, PutOptions options = {});
+  std::future<Written> put_async(std::string key, std::string value, PutOptions options = {});
   std::future<std::optional<Item>> get_async(std::string key, ReadOptions options = {});
-  std::future<std::int64_t> erase_async(std::string key, EraseOptions options = {});
+  std::future<Deleted> erase_async(std::string key, EraseOptions options = {});
   std::future<TxnResult> txn_async(Txn txn, std::optional<Milliseconds> timeout = {});
 
   /// Grants a lease and keeps it alive in the background.
@@ -178,18 +181,19 @@ class Client {
   /// @return The lock, which is released when it is destroyed.
   /// @throws Rejected If the name is empty, access is denied, or the client has never reached a
   ///   node.
-  [[nodiscard]] Lock lock(const std::string& name, const LockOptions& options = {});
-  /// Like `lock`, but returns std::nullopt when `stop` is requested. During an outage this method
-  /// and the `try_` variants can return late, by up to the client's timeout plus one second.
-  [[nodiscard]] std::optional<Lock> lock(const std::string& name, const LockOptions& options,
-                                         std::stop_token stop);
-  /// Like `lock`, but returns std::nullopt after `timeout` or when `stop` is requested.
-  [[nodiscard]] std::optional<Lock> try_lock_for(const std::string& name, Milliseconds timeout,
-                                                 const LockOptions& options = {},
-                                                 std::stop_token stop = {});
-  /// Like `lock`, but returns std::nullopt if the lock is already held.
-  [[nodiscard]] std::optional<Lock> try_lock(const std::string& name,
-                                             const LockOptions& options = {});
+  [[nodiscard]] LockGuard acquire(const std::string& name, const LockOptions& options = {});
+  /// Like `acquire`, but returns std::nullopt when `stop` is requested. During an outage this
+  /// method and the `try_` variants can return late, by up to the client's timeout plus 1 s.
+  [[nodiscard]] std::optional<LockGuard> acquire(const std::string& name,
+                                                 const LockOptions& options, std::stop_token stop);
+  /// Like `acquire`, but returns std::nullopt after `timeout` or when `stop` is requested.
+  [[nodiscard]] std::optional<LockGuard> try_acquire_for(const std::string& name,
+                                                         Milliseconds timeout,
+                                                         const LockOptions& options = {},
+                                                         std::stop_token stop = {});
+  /// Like `acquire`, but returns std::nullopt if the lock is already held.
+  [[nodiscard]] std::optional<LockGuard> try_acquire(const std::string& name,
+                                                     const LockOptions& options = {});
   /// Looks up the current holder of a lock.
   /// @param name The lock's name.
   /// @return The holder's item, whose `create_revision` is the fencing token, or std::nullopt if

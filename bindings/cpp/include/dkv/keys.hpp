@@ -1,4 +1,6 @@
-// Key-value items and key ranges.
+// Key-value items, key ranges, and the results of reads and writes.
+//
+// Results may gain fields, so read them by name and not with structured bindings.
 #pragma once
 
 #include <cstdint>
@@ -19,6 +21,21 @@ struct Item {
   std::int64_t lease = 0;  ///< The lease ID, or 0 if the key has no lease.
 };
 
+/// The result of a put.
+struct Written {
+  /// The revision of this put. Use it for `expected`, or to watch later changes.
+  std::int64_t mod_revision = 0;
+};
+
+/// The result of a delete. It is false if the key did not exist.
+struct Deleted {
+  std::int64_t count = 0;  ///< The number of deleted keys.
+  /// The revision of the deletion, or the current revision if there was none.
+  std::int64_t store_revision = 0;
+
+  explicit operator bool() const noexcept { return count > 0; }
+};
+
 /// The half-open key range [start, end). An empty `end` means no upper bound.
 struct Range {
   std::string start = {};
@@ -32,7 +49,7 @@ Range key(std::string bytes);
 /// The result of reading a range.
 struct Listing {
   std::vector<Item> items = {};
-  std::int64_t revision = 0;  ///< The revision at which all items were read.
+  std::int64_t store_revision = 0;  ///< The revision at which all items were read.
   /// Set if a list inside a transaction was truncated. Pass it as `ListOptions::token` to continue.
   std::string token = {};
 };

@@ -30,7 +30,7 @@ class Lease {
   /// Returns the time for which the lease is guaranteed to stay valid, or 0 if it is not held.
   Milliseconds left() const noexcept;
   /// Returns whether the lease is still held, without contacting the cluster.
-  bool held() const noexcept { return left().count() > 0; }
+  bool is_held() const noexcept { return left().count() > 0; }
   /// @throws LeaseLost If the lease is not held.
   void check() const;
 

@@ -13,12 +13,12 @@ struct LockOptions {
 
 class QueueEntry;
 
-/// An acquired lock, created by `Client::lock` and released on destruction.
+/// An acquired lock, created by `Client::acquire` and released on destruction.
 ///
 /// The lock is lost if its lease is lost, or shortly after its key is deleted or detached from the
 /// lease. The holder is not interrupted when that happens, so guard writes to dkv with `fence()`
 /// and writes to other systems with `token()`.
-class Lock : private Lease {
+class LockGuard : private Lease {
  public:
   /// Returns the fencing token, which is higher than that of every earlier holder. A protected
   /// resource should reject tokens below the highest that it has seen.
@@ -29,7 +29,7 @@ class Lock : private Lease {
   Compare fence() const;
 
   using Lease::check;
-  using Lease::held;
+  using Lease::is_held;
   using Lease::left;
   using Lease::lost;
   using Lease::stop_token;
@@ -39,7 +39,7 @@ class Lock : private Lease {
 
  private:
   friend class Client;
-  Lock(Lease lease, std::shared_ptr<QueueEntry> entry)
+  LockGuard(Lease lease, std::shared_ptr<QueueEntry> entry)
       : Lease(std::move(lease)), entry_(std::move(entry)) {}
   const QueueEntry& entry() const;
 

@@ -21,7 +21,8 @@ namespace dkv {
 /// The undecoded response to one operation.
 struct Response {
   msgpack::object result = {};  ///< Convert it with, for example, `result.as<std::int64_t>()`.
-  std::int64_t revision = 0;    ///< The store revision at the time of the response.
+  /// The store's revision at the time of the response, which may include later writes.
+  std::int64_t store_revision = 0;
   /// For a serializable read, the time since the node last had contact with a leader.
   std::optional<std::int64_t> lag_ms = {};
   std::shared_ptr<const void> memory = {};  ///< Owns the buffer that `result` points into.

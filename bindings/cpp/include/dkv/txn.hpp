@@ -3,7 +3,7 @@
 //     auto done = kv.txn({.when = {Compare::value("a") == "1", lock.fence()},
 //                         .then = {Do::put("a", "2"), Do::add("changes")},
 //                         .otherwise = {Do::get("a")}});
-//     if (!done.succeeded) std::cout << done.results[0].item()->value;
+//     if (!done) std::cout << done.results[0].item()->value;
 //
 /// `when`, `then` and `otherwise` each hold at most 128 elements, and a branch may modify a key
 /// only once. If an operation fails, nothing is applied and the error's `failure().txn_index` is
@@ -52,8 +52,8 @@ class Compare {
   }
   static Target<std::int64_t> version(Keys keys) { return {"version", std::move(keys)}; }
   static Target<std::int64_t> lease(Keys keys) { return {"lease", std::move(keys)}; }
-  /// Compares the number of existing keys.
-  static Target<std::int64_t> count(Keys keys) { return {"count", std::move(keys)}; }
+  /// Compares the number of keys in a range, such as `dkv::prefix("jobs/")`.
+  static Target<std::int64_t> count(Range range) { return {"count", std::move(range)}; }
 
   /// Returns a comparison that succeeds if both operands do.
   Compare operator&&(const Compare& other) const;
@@ -68,11 +68,14 @@ class Compare {
 
 class Result;
 
+/// The result of a transaction. It is false if a comparison failed.
 struct TxnResult {
   bool succeeded = false;       ///< True if `then` was executed, false if `otherwise` was.
   std::vector<Result> results;  ///< One result per operation of the executed branch.
   /// The revision of the writes, or the current revision if there were none.
-  std::int64_t revision = 0;
+  std::int64_t store_revision = 0;
+
+  explicit operator bool() const noexcept { return succeeded; }
 };
 
 /// The result of one operation. Each factory of `Do` names the accessor to use; the other accessors

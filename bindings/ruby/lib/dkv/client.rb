@@ -41,8 +41,8 @@ module Dkv
 
     # Creates a client without waiting for a connection.
     #
-    # Pass a bundle, or all three files, or neither for an unencrypted cluster. The files are
-    # reloaded when they change.
+    # Pass a bundle, or all three files, or `insecure: true`. The files are reloaded when they
+    # change.
     # @param endpoints [Array<String>, nil] "host:port" of at least one node; defaults to the
     #   bundle's
     # @param bundle [String, nil] the path or the text of a bundle (NAME.dkvkey)
@@ -50,11 +50,16 @@ module Dkv
     # @param certificate [String, nil] the path of the client certificate
     # @param key [String, nil] the path of the secret key
     # @param passphrase [String, nil] decrypts an encrypted key
+    # @param insecure [Boolean] connect without credentials or encryption, to a cluster that runs
+    #   with `--insecure`
     # @param timeout [Numeric] the default timeout of calls
-    # @raise [Rejected] with code `credentials` or `bad_request` if the arguments are invalid
+    # @raise [Rejected] with code `credentials` or `bad_request` if the arguments are missing or
+    #   invalid
     def initialize(endpoints = nil, bundle: nil, trust: nil, certificate: nil, key: nil,
-                   passphrase: nil, timeout: 5.0)
-      source = credentials(bundle, { trust: trust, certificate: certificate, key: key }, passphrase)
+                   passphrase: nil, insecure: false, timeout: 5.0)
+      bundle = presence(bundle)
+      files = { trust: presence(trust), certificate: presence(certificate), key: presence(key) }
+      source = credentials(bundle, files, passphrase, insecure)
       endpoints = Array(endpoints)
       endpoints = source.current.endpoints if endpoints.empty? && bundle
       if endpoints.empty?
@@ -92,14 +97,14 @@ module Dkv
     #   exist)
     # @option options [Lease, Integer] :lease the lease to attach the key to
     # @option options [Boolean] :ignore_lease keep the key's current lease instead of detaching it
-    # @return [Integer] the key's new revision
+    # @return [Written] the key's new `mod_revision`
     # @raise [ConditionFailed] if the key is not at the expected revision
     def put(key, value, **options) = put_async(key, value, **options).value
 
     # Deletes a key. Also accepts the options of {#call_async}.
     # @param key [String]
     # @option options [Integer] :expected delete only if the key is at this revision
-    # @return [Integer] the revision of the deletion, or 0 if the key did not exist
+    # @return [Deleted, nil] nil if the key did not exist
     # @raise [ConditionFailed] if the key is not at the expected revision
     def delete(key, **options) = delete_async(key, **options).value
 
@@ -112,8 +117,10 @@ module Dkv
     def get(key, **options) = get_async(key, **options).value
 
     # Builds a transaction and executes it atomically. Accepts the options of {#call_async}.
+    # @option options [Boolean] :outcome return an {Outcome}, whichever branch is executed. A
+    #   transaction with an `else` branch needs this.
     # @yieldparam transaction [Transaction] the transaction to fill in
-    # @return [Outcome]
+    # @return [Committed, nil, Outcome] nil if a comparison failed, unless `outcome` is set
     # @raise [Rejected] if an operation fails; `failure.txn_index` is its index, and nothing
     #   is applied
     def transaction(...) = transaction_async(...).value
@@ -135,13 +142,19 @@ module Dkv
 
     # Like {#put}, but returns a {Future}.
     def put_async(key, value, expected: nil, lease: nil, ignore_lease: nil, **options)
+      check_expected(expected)
       lease_arguments = [lease&.to_int, ignore_lease] if lease || ignore_lease
-      call_async("put", key.b, value.b, expected, *lease_arguments, **options)
+      call_async("put", key.b, value.b, expected, *lease_arguments, **options) do |response|
+        Written.new(response.result)
+      end
     end
 
     # Like {#delete}, but returns a {Future}.
     def delete_async(key, expected: nil, **options)
-      call_async("delete", key.b, expected, **options)
+      check_expected(expected)
+      call_async("delete", key.b, expected, **options) do |response|
+        Deleted.new(1, response.result) unless response.result.zero?
+      end
     end
 
     # Like {#get}, but returns a {Future}.
@@ -152,10 +165,19 @@ module Dkv
     end
 
     # Like {#transaction}, but returns a {Future}.
-    def transaction_async(**options, &build)
+    def transaction_async(outcome: false, **options, &build)
       built = Transaction.new(&build)
+      # Only nil can be false in Ruby, and nil has no room for the results of `else`.
+      unless outcome || built.else.operations.empty?
+        raise ArgumentError, "a transaction with an `else` branch needs `outcome: true`; check " \
+                             "`succeeded?` on its result"
+      end
+
       call_async(built.writes? ? "txn" : "read_txn", built.body, **options) do |response|
-        built.outcome(response.result)
+        executed = built.outcome(response.result)
+        next executed if outcome
+
+        Committed.new(executed.results, executed.store_revision) if executed.succeeded?
       end
     end
 
@@ -163,23 +185,22 @@ module Dkv
     # @param prefix [String] selects the keys with this prefix
     # @param start [String] the inclusive lower bound, instead of a prefix
     # @param end [String] the exclusive upper bound; empty for none
-    # @param page [Integer] keys per request, from 1 to 10,000
+    # @param page_size [Integer] keys per request, from 1 to 10,000
     # @param keys_only [Boolean] omit the values
     # @param serializable [Boolean] read the node's local state, which may be stale
     # @param revision [Integer] the revision to read at; 0 for the latest
     # @param token [String] continue after a {Page} of the same range
-    # @param timeout [Numeric, nil] the total timeout for all pages
+    # @param timeout [Numeric, nil] the timeout for each page
     # @return [Array<Item>] sorted by key
     # @raise [Compacted] if the revision is compacted before the last page is read
-    def list(prefix: "", start: prefix, end: Wire.prefix_end(prefix), page: 1000, keys_only: false,
-             serializable: false, revision: 0, token: "".b, timeout: nil)
-      range = [start.b, binding.local_variable_get(:end).b, page]
-      deadline = Engine.now + (timeout || @timeout)
+    def list(prefix: "", start: prefix, end: Wire.prefix_end(prefix), page_size: 1000,
+             keys_only: false, serializable: false, revision: 0, token: "".b, timeout: nil)
+      range = [start.b, binding.local_variable_get(:end).b, page_size]
       items = []
       from = nil
       loop do
         response = call_async("list", *range, token, revision, keys_only, false, serializable, true,
-                            timeout: deadline - Engine.now, to: from, &:itself).value
+                              timeout: timeout, to: from, &:itself).value
         page_items, _count, token = response.result
         items.concat(page_items.map { |it| Item.of(it) })
         return items if token.empty?
@@ -224,25 +245,32 @@ module Dkv
       lease&.start_revoking unless caller_owned # An interrupt can also abort the inner `ensure`.
     end
 
-    # Blocks until a lock is acquired, retrying during outages. Locks are FIFO and not reentrant.
+    # Holds a lock for a block. Waits for it first, retrying during outages. Locks are FIFO and not
+    # reentrant.
     # @param name [String]
     # @option options [Numeric] :ttl (10) how many seconds the lock stays held after its holder dies
     # @option options [String] :value ("") the value that {#holder} reports
     # @option options [Numeric, nil] :timeout (nil) the maximum wait; a request in flight can extend
     #   it
-    # @yieldparam lock [Lock] released when the block exits, for any reason
-    # @return [Object, Lock] the block's value, or without a block a lock that the caller must
-    #   release
+    # @yieldparam lock [LockGuard] released when the block exits, for any reason
+    # @return [Object] the block's value
     # @raise [LockTimeout] if the lock is not acquired in time
     # @raise [Unavailable] if this client has never reached a node
     def lock(name, **options, &block)
+      raise ArgumentError, "`lock` needs a block; use `acquire` to do without one" unless block
+
       on_timeout = -> { raise LockTimeout, lock_timeout_failure(name, options[:timeout]) }
       acquire_lock(name, **options, on_timeout: on_timeout, &block)
     end
 
-    # Like {#lock}, but returns nil without yielding if the lock is already held.
-    def try_lock(name, **options, &block)
-      acquire_lock(name, **options, timeout: 0, on_timeout: -> {}, &block) unless holder(name)
+    # Like {#lock}, but returns nil without yielding after the timeout, and the block is optional.
+    # @return [Object, LockGuard, nil] the block's value, or without a block a guard that the caller
+    #   must release
+    def acquire(name, **options, &block) = acquire_lock(name, **options, on_timeout: -> {}, &block)
+
+    # Like {#acquire}, but returns nil at once if the lock is already held.
+    def try_acquire(name, **options, &block)
+      acquire(name, **options, timeout: 0, &block) unless holder(name)
     end
 
     # Looks up the current holder of a lock.
@@ -265,8 +293,8 @@ module Dkv
       retry_log = RetryLog.new("acquire lock #{name.inspect}")
       begin
         lease = Lease.new(self, @engine, @leases, ttl)
-        lock = Lock.new(self, queue, lease)
-        acquired = try_acquire?(lock, value, deadline, retry_log)
+        lock = LockGuard.new(self, queue, lease)
+        acquired = contend(lock, value, deadline, retry_log)
         return block_given? ? yield(lock) : caller_owned = lock if acquired
       ensure
         lease&.revoke unless caller_owned
@@ -276,7 +304,7 @@ module Dkv
       lease&.start_revoking unless caller_owned # An interrupt can also abort the inner `ensure`.
     end
 
-    def try_acquire?(lock, value, deadline, retry_log)
+    def contend(lock, value, deadline, retry_log)
       lock.acquire(value, deadline, retry_log)
     rescue Error => e
       raise unless e.is_a?(LeaseLost) || e.is_a?(Uncertain) || @engine.outage?(e)
@@ -292,8 +320,29 @@ module Dkv
 
     def reject(message) = raise(Rejected, Failure.of("bad_request", message))
 
-    def credentials(bundle, files, passphrase)
-      return bundle && CredentialSource.bundle(bundle, passphrase) if files.values.none?
+    # An empty string usually comes from a variable that is not set.
+    def presence(argument) = (argument unless argument.to_s.empty?)
+
+    def check_expected(expected)
+      return if expected.nil? || expected.is_a?(Integer)
+
+      raise ArgumentError, "`expected:` must be an Integer, such as the `mod_revision` of a result"
+    end
+
+    # Returns nil only if `insecure` is true. A string such as "0" must not count as true.
+    def credentials(bundle, files, passphrase, insecure)
+      reject("`insecure` must be true or false") unless [true, false, nil].include?(insecure)
+      if bundle.nil? && files.values.none?
+        return if insecure
+
+        reject("missing or empty credentials; pass either `bundle`, or all of `trust`, " \
+               "`certificate` and `key`. For a cluster that runs with --insecure, pass " \
+               "`insecure: true`")
+      end
+      if insecure
+        reject("`insecure` cannot be combined with `bundle`, `trust`, `certificate` or `key`")
+      end
+      return CredentialSource.bundle(bundle, passphrase) if files.values.none?
 
       reject("`bundle` cannot be combined with `trust`, `certificate` or `key`") if bundle
       unless files.values.all?

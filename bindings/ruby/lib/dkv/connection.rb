@@ -34,11 +34,13 @@ module Dkv
     UNREACHABLE = "cannot connect (check that the node is running and the address is correct)"
     NO_RESPONSE = "connected, but no response (the node may be overloaded, or the cluster may " \
                   "have lost quorum: check `dkvctl status`)"
-    UNTRUSTED_SERVER = "handshake failed (check that the bundle or trust file is up to date, " \
-                       "that the node and the client use the same CA, and that this is the " \
-                       "client port)"
-    NO_CREDENTIALS = "handshake failed (this client has no credentials, so it can only connect " \
-                     "to a node that runs with --insecure)"
+    UNTRUSTED_SERVER = "handshake failed (the address may be a proxy or published port with no " \
+                       "node behind it, or the node's server key is not in this client's trust " \
+                       "file: check that the bundle or trust file is up to date, that the node " \
+                       "and the client use the same CA, and that this is the client port)"
+    NO_CREDENTIALS = "handshake failed (the address may be a proxy or published port with no " \
+                     "node behind it, or the node requires a certificate, but this client is in " \
+                     "insecure mode)"
 
     # libzmq monitor events. HANDSHAKE_FAILED is a mask of three events.
     CONNECTED = 0x0001

@@ -4,6 +4,7 @@ require "securerandom"
 require "set"
 require_relative "interrupts"
 require_relative "latch"
+require_relative "retry_log"
 
 module Dkv
   # A lease, created by {Client#lease} and renewed by a background thread.
@@ -47,6 +48,7 @@ module Dkv
       @loss_reason = nil
       @grant = nil
       @revoke_thread = nil
+      @retry_log = RetryLog.new("renew lease #{id.to_s(16)}")
     end
 
     # @return [Numeric] the seconds for which the lease is guaranteed to stay valid; 0 if it is not
@@ -68,7 +70,7 @@ module Dkv
     # Waits until the lease is lost or revoked.
     # @param timeout [Numeric, nil] seconds; nil waits indefinitely
     # @return [Boolean] false on timeout
-    def wait(timeout = nil) = !held? || @ended.wait(timeout)
+    def wait_lost(timeout = nil) = !held? || @ended.wait(timeout)
 
     # Registers a callback for the loss of the lease. {#revoke} does not trigger it.
     # @yield once, in a new thread; immediately if the lease is already lost
@@ -90,7 +92,7 @@ module Dkv
     # The methods below are internal to the library.
 
     # Grants the lease in one transaction with the block's operations, starts renewing, and returns
-    # the Outcome. `key` is deleted on revocation, even if a put has detached it from the lease.
+    # its result. `key` is deleted on revocation, even if a put has detached it from the lease.
     def grant(key = nil)
       @key = key
       sent_at = now
@@ -158,15 +160,19 @@ module Dkv
 
     def renew
       sent_at = now
+      started_at = Deadline.now
       renewal = @engine.start("lease_renew", [id], :read, RENEW_TIMEOUT, essential: true)
       renewal.wait([left, WAIT_MAX].min) while held? && !renewal.settled?
       return unless renewal.settled?
       return mark_lost("it has expired or been revoked") if renewal.value.zero?
 
       @mutex.synchronize { @renewed_at = sent_at if remaining_validity.positive? }
+      @retry_log.record_success if held?
     rescue Error => e
       return mark_lost("cannot renew it: #{e.failure.message}") if e.code == "denied"
 
+      # A lease may not outlast a second attempt, so the time of the first one counts.
+      @retry_log.record_failure(e, since: started_at) if held?
       @ended.wait([Engine::RETRY_DELAY, left].min)
     end
 

@@ -6,12 +6,12 @@ require_relative "lock_queue"
 require_relative "retry_log"
 
 module Dkv
-  # One acquisition of a lock, with its own lease. Created by {Client#lock}.
+  # One acquisition of a lock, with its own lease. Created by {Client#lock} or {Client#acquire}.
   #
   # Each waiter watches only its predecessor, so a release wakes just one client. Any writer can
   # detach a key from its lease and reattach it, which would restore its old queue position. An
   # acquisition is therefore valid only if its key has never left the queue, which the fence checks.
-  class Lock
+  class LockGuard
     extend Forwardable
 
     MONITOR_DELAY = 0.25 # Locks that are held only briefly do not need to watch their key.
@@ -24,7 +24,7 @@ module Dkv
     attr_reader :token
 
     # See {Lease}. A lock is also lost if its key is deleted or detached from the lease.
-    def_delegators :@lease, :held?, :left, :check!, :wait
+    def_delegators :@lease, :held?, :left, :check!, :wait_lost
     def_delegator :@queue, :name
 
     def initialize(client, queue, lease)
@@ -64,7 +64,7 @@ module Dkv
         @lease.start_revoking if @waiting # This also removes the waiter when the client closes.
       end
       joined = @lease.grant(@key) { |it| it.put(@key, value, lease: @lease).lock_queue(name, 0) }
-      @token = joined.revision
+      @token = joined.store_revision
       return false unless wait_until_first(joined, deadline, retry_log)
 
       @waiting = false
@@ -88,7 +88,7 @@ module Dkv
     rescue Compacted, Unavailable => e
       retry_log.record_failure(e)
       joined = nil
-      retry unless deadline.passed? || wait(Engine::RETRY_DELAY)
+      retry unless deadline.passed? || wait_lost(Engine::RETRY_DELAY)
       check!
       false
     end
@@ -100,14 +100,14 @@ module Dkv
       check!
       retry_log.record_success
       predecessor = @queue.summarise(outcome).predecessor
-      @revision = outcome.revision
+      @revision = outcome.store_revision
       predecessor
     end
 
     # Reads the queue, and abandons the lock if its key is no longer valid.
     def read_fenced
       outcome = @client.transaction { |t| fence(t).then.get(@key).lock_queue(name, token) }
-      if outcome.succeeded?
+      if outcome
         @version = outcome.results.first.version
       else
         abandon(OUT_OF_QUEUE)
@@ -133,13 +133,13 @@ module Dkv
     # Marks the lock as lost when its key leaves the queue or can no longer be watched. After a
     # failure it rereads the queue, because changes may have been compacted.
     def monitor(retry_log)
-      return if wait(MONITOR_DELAY)
+      return if wait_lost(MONITOR_DELAY)
 
       return abandon(NOT_FIRST) if retry_log.failing? && find_predecessor(retry_log)
 
       watch_until_removed(@key, Deadline.new(nil)) do |event|
         @version = event.version
-        @revision = event.revision
+        @revision = event.mod_revision
       end
       abandon(OUT_OF_QUEUE)
     rescue Error => e

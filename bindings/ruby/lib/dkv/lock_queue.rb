@@ -36,7 +36,7 @@ module Dkv
     def first
       outcome = @client.transaction { |t| t.then.lock_queue(@name, 0) }
       key = summarise(outcome).holder
-      key && @client.get(key, revision: outcome.revision)
+      key && @client.get(key, revision: outcome.store_revision)
     rescue Compacted
       # The revision was compacted between two reads.
       retry

@@ -4,7 +4,7 @@ require_relative "wire"
 
 module Dkv
   # The result or failure of one call. `from` is the connection on which it arrived.
-  Response = Struct.new(:result, :failure, :revision, :lag_ms, :from, keyword_init: true)
+  Response = Struct.new(:result, :failure, :store_revision, :lag_ms, :from, keyword_init: true)
 
   # One pending operation.
   #
@@ -153,8 +153,8 @@ module Dkv
         if failure && kind != :write && failure.retry != "never"
           failures[nil] = failure
         else
-          settle(index, Response.new(result: result, failure: failure, revision: reply.revision,
-                                   lag_ms: reply.lag_ms, from: from))
+          settle(index, Response.new(result: result, failure: failure, lag_ms: reply.lag_ms,
+                                     store_revision: reply.revision, from: from))
         end
       end
       failures[nil]

@@ -18,8 +18,9 @@ module Dkv
 
     def failing? = !@failing_since.nil?
 
-    def record_failure(error, now = Deadline.now)
-      @failing_since ||= now
+    # `since` is when the failed attempt began, if its time counts as part of the outage.
+    def record_failure(error, now = Deadline.now, since: now)
+      @failing_since ||= since
       return if now < @next_warning.fetch(error.code, @failing_since + PERSISTENT_AFTER)
 
       @next_warning[error.code] = now + REMINDER_INTERVAL

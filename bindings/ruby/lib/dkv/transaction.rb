@@ -3,16 +3,20 @@
 require_relative "item"
 
 module Dkv
-  # The result of a transaction. `results` has one element per operation of the executed branch.
-  # `revision` is the revision of its writes, or the current revision if there were none.
-  Outcome = Struct.new(:succeeded, :results, :revision) do
+  # The result of a transaction whose comparisons succeeded. `results` has one element per
+  # operation. `store_revision` is the revision of its writes, or the current revision if there were
+  # none.
+  Committed = Result.define(:results, :store_revision)
+
+  # Like {Committed}, but for whichever branch was executed. Check `succeeded?` to tell them apart.
+  Outcome = Result.define(:succeeded, :results, :store_revision) do
     # @return [Boolean] true if `then` was executed, false if `else` was
     def succeeded? = succeeded
   end
 
   # A list of comparisons that selects one of two branches, which executes atomically.
   #
-  #     kv.transaction do |t|
+  #     outcome = kv.transaction(outcome: true) do |t|
   #       t.if_value "state", "=", "idle"
   #       t.then.put "state", "busy"
   #       t.else.get "state"
@@ -54,14 +58,20 @@ module Dkv
     # Compares the key's lease with a Lease or a lease ID.
     def if_lease(keys, relation, lease) = compare("lease", keys, relation, lease.to_int)
 
-    # Compares the number of existing keys. The range may hold at most 4,096.
-    def if_count(keys, relation, count) = compare("count", keys, relation, count)
+    # Compares the number of keys in a Range, which may hold at most 4,096.
+    def if_count(range, relation, count)
+      unless range.is_a?(Range)
+        raise ArgumentError, "`if_count` needs a Range, such as `Dkv.prefix(\"jobs/\")`"
+      end
+
+      compare("count", range, relation, count)
+    end
 
     def if_exists(key) = if_version(key, ">", 0)
     def if_absent(key) = if_version(key, "=", 0)
 
     # Succeeds only while `lock` is held.
-    # @param lock [Lock]
+    # @param lock [LockGuard]
     def if_held(lock) = lock.fence(self)
 
     # The methods below are internal to the library.
@@ -119,9 +129,10 @@ module Dkv
 
       # Reads up to `limit` keys (at most 10,000, and about 1 MiB); the result is a Page.
       def list(keys, limit: 1000)
-        append("list", *Wire.range(keys), limit, nil, nil, nil, nil, nil, true) do |result|
+        arguments = [*Wire.range(keys), limit, nil, nil, nil, nil, nil, true]
+        append("list", *arguments) do |result, revision|
           items, _count, token = result
-          Page.new(items.map { |it| Item.of(it) }, (token unless token.empty?))
+          Page.new(items.map { |it| Item.of(it) }, (token unless token.empty?), revision)
         end
       end
 

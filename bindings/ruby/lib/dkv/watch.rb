@@ -8,8 +8,7 @@ require_relative "retry_log"
 module Dkv
   # A change to a key, with the fields of an {Item}. A deletion has a nil value. `prev_kv` is the
   # replaced Item, if requested. `last` marks the last event of a revision or of the initial keys.
-  Event = Struct.new(:key, :value, :revision, :create_revision, :version, :author, :timestamp_ms,
-                     :lease, :prev_kv, :last) do
+  Event = Result.define(*Item.fields, :prev_kv, :last) do
     def put? = !delete?
     def delete? = value.nil?
   end
@@ -24,12 +23,16 @@ module Dkv
     # The wait is randomized so that watches started together do not poll in lockstep.
     WAIT_MS = 12_000..20_000
     WAIT_MS_PARTIAL = 10 # Used to fetch the rest of a revision, which may be empty.
-    private_constant :WAIT_MS, :WAIT_MS_PARTIAL
+    # Positions in the protocol's array for a change.
+    REVISION = 2
+    PREV_KV = 9
+    private_constant :WAIT_MS, :WAIT_MS_PARTIAL, :REVISION, :PREV_KV
 
     def initialize(client, engine, keys, after: nil, initial: false, prev_kv: false)
       raise ArgumentError, "`after:` cannot be combined with `initial:`" if after && initial
-      if after&.negative?
-        raise ArgumentError, "`after:` must be a non-negative revision, not #{after}"
+      unless after.nil? || (after.is_a?(Integer) && after >= 0)
+        raise ArgumentError, "`after:` must be a non-negative revision, such as the " \
+                             "`mod_revision` of a result"
       end
 
       @client = client
@@ -39,7 +42,7 @@ module Dkv
       @mutex = Mutex.new
       @closed = Latch.new
       @events = []
-      @partial = [] # The events of a revision that is only partly received.
+      @partial = [] # The changes of a revision that is only partly received.
       @cursor = nil
       @poll = nil
       @retry_log = RetryLog.new("continue a watch")
@@ -100,8 +103,8 @@ module Dkv
       _events, @cursor, complete_revision = send_poll(0).value
       return unless initial
 
-      @events = read_items(complete_revision).map { |item| Event.new(*item.to_a, nil, false) }
-      @events.last&.last = true
+      items = read_items(complete_revision)
+      @events = items.map { |item| Event.new(*item.to_h.values, nil, item.equal?(items.last)) }
     rescue Compacted
       # The revision was compacted before its keys were read.
       @cursor = nil
@@ -150,10 +153,13 @@ module Dkv
     # Queues the events of complete revisions. There is no method call between the final
     # assignments, so an interrupt cannot separate them.
     def advance(changes, cursor, complete_revision, *)
-      events = @partial + changes.map { |it| Event.new(*it.first(8), it[9] && Item.of(it[9])) }
-      complete, partial = events.partition { |it| it.revision <= complete_revision }
-      complete.each_with_index { |it, index| it.last = complete[index + 1]&.revision != it.revision }
-      @events = complete
+      complete, partial = (@partial + changes).partition { |it| it[REVISION] <= complete_revision }
+      events = complete.zip(complete.drop(1)).map do |change, following|
+        is_last = following.nil? || following[REVISION] != change[REVISION]
+        prev_kv = change[PREV_KV] && Item.of(change[PREV_KV])
+        Event.new(*change.values_at(0...Item.fields.size), prev_kv, is_last)
+      end
+      @events = events
       @partial = partial
       @cursor = cursor
       @poll = nil

@@ -21,7 +21,7 @@ fn assert_denied(kv: &Client, key: &str) {
 #[test]
 fn a_bundle_is_enough_to_connect() {
     let (_guard, kv) = exclusive_cluster();
-    assert!(kv.put("bundled", "v").wait().unwrap() > 0);
+    assert!(kv.put("bundled", "v").wait().unwrap().mod_revision > 0);
     let without_endpoints = Client::from_bundle(env_var("DKV_WRITER_BUNDLE"));
     assert!(without_endpoints.is_err_and(|it| it.to_string().contains("has no endpoints")));
 }

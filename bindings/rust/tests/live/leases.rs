@@ -9,7 +9,7 @@ fn dropping_a_lease_deletes_its_keys_after_the_client_is_dropped() {
     let (_guard, kv) = exclusive_cluster();
     let lease = admin().lease(TIMEOUT).unwrap();
     kv.put_with_lease("leased/k", "1", lease.id()).expected(0).wait().unwrap();
-    kv.update("leased/k", "2").wait().unwrap();
+    kv.put_keeping_lease("leased/k", "2").wait().unwrap();
     assert_eq!(kv.get("leased/k").wait().unwrap().unwrap().lease, lease.id());
     assert!(lease.left() <= TIMEOUT.mul_f64(0.9));
     drop(lease);

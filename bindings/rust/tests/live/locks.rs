@@ -68,10 +68,11 @@ fn release_deletes_the_lock_and_its_leased_keys_atomically() {
     let (_guard, kv) = exclusive_cluster();
     for _ in 0..10 {
         let guard = lock(&kv, "both/lock").acquire().unwrap();
-        let put = kv.put_with_lease("both/address", "", guard.lease().id()).wait().unwrap();
+        let put =
+            kv.put_with_lease("both/address", "", guard.lease().id()).wait().unwrap().mod_revision;
         guard.release().unwrap();
         let mut deleted = kv.watch_prefix("both/").after(put).start().unwrap();
-        assert_eq!(next(&mut deleted).revision, next(&mut deleted).revision);
+        assert_eq!(next(&mut deleted).mod_revision, next(&mut deleted).mod_revision);
     }
 }
 
@@ -98,7 +99,7 @@ fn a_waiter_requeues_after_its_key_is_detached_and_reattached() {
     kv.put(&queued.key, "").wait().unwrap();
     let _reattached = kv.put_with_lease(&queued.key, "", queued.item.unwrap().lease).wait();
     drop(first);
-    assert!(second.join().unwrap().token() > queued.revision);
+    assert!(second.join().unwrap().token() > queued.mod_revision);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Locks and watches log why they make no progress.
+//! Locks, leases and watches log why they make no progress.
 
 use std::collections::HashSet;
 use std::sync::Mutex;
@@ -33,7 +33,7 @@ fn signal(nodes: &HashSet<i64>, signal: libc::c_int) {
 }
 
 #[test]
-fn a_lock_and_a_watch_log_an_outage_and_its_end() {
+fn a_lock_a_lease_and_a_watch_log_an_outage_and_its_end() {
     let (_guard, kv) = exclusive_cluster();
     log::set_logger(&LOG).unwrap();
     log::set_max_level(log::LevelFilter::Warn);
@@ -46,8 +46,11 @@ fn a_lock_and_a_watch_log_an_outage_and_its_end() {
     drop(lock.acquire().unwrap()); // Only a lock that has reached a node waits through an outage.
     let mut watch = kv.watch_prefix("outage/").start().unwrap();
     let actions = ["acquire lock 'outage'", "continue a watch"];
+    let lease = kv.lease(Duration::from_secs(21)).unwrap();
+    let renewal = format!("renew lease {:x}", lease.id());
+    let is_cause_logged = |it: &str| is_logged(&format!("cannot {it}, retrying: timeout: "));
     let are_causes_logged =
-        || actions.iter().all(|it| is_logged(&format!("cannot {it}, retrying: timeout: ")));
+        || actions.into_iter().all(is_cause_logged) && is_cause_logged(&renewal);
     signal(&nodes, libc::SIGSTOP);
     thread::scope(|scope| {
         scope.spawn(|| drop(lock.acquire().unwrap()));

@@ -7,11 +7,24 @@ use crate::{count, exclusive_cluster};
 #[test]
 fn a_conflict_names_the_key_and_both_revisions() {
     let (_guard, kv) = exclusive_cluster();
-    let old = kv.put("conflict", "1").wait().unwrap();
-    let new = kv.put("conflict", "2").wait().unwrap();
+    let old = kv.put("conflict", "1").wait().unwrap().mod_revision;
+    let new = kv.put("conflict", "2").wait().unwrap().mod_revision;
     let error = kv.put("conflict", "3").expected(old).wait().unwrap_err();
     let expected = format!("key \"conflict\" is at revision {new}, expected {old}");
     assert_eq!(error.failure().message, expected);
+}
+
+#[test]
+fn writes_that_share_a_message_have_their_own_results() {
+    let (_guard, kv) = exclusive_cluster();
+    let puts: Vec<_> = (0..100).map(|it| kv.put(format!("own/{it}"), "").send()).collect();
+    for (index, put) in puts.into_iter().enumerate() {
+        let written = put.wait().unwrap();
+        let deleted = kv.delete(format!("own/{index}")).expected(written.mod_revision).wait();
+        assert_eq!(deleted.unwrap().count, 1);
+    }
+    let missing = kv.delete("own/0").wait().unwrap();
+    assert!(missing.count == 0 && missing.store_revision > 0);
 }
 
 #[test]
@@ -25,7 +38,7 @@ fn each_operation_has_its_result() {
         .then(Op::txn(nested))
         .then(Op::get("t/a"))
         .then(Op::get("t/old"))
-        .then(Op::list(&Keys { page: Some(1), ..Keys::prefix("t/") }));
+        .then(Op::list(&Keys { page_size: Some(1), ..Keys::prefix("t/") }));
     let outcome = kv.txn(txn).wait().unwrap();
     use OpResult as Is;
     let [Is::Put, Is::Delete(1), Is::Txn(nested), Is::Get(Some(a)), Is::Get(None), Is::List(page)] =
@@ -34,7 +47,7 @@ fn each_operation_has_its_result() {
         panic!("{outcome:?}");
     };
     assert_eq!((nested.succeeded, &nested.results[..]), (false, &[Is::Add(-2)][..]));
-    assert_eq!((&*a.text(), a.mod_revision), ("1", outcome.revision));
+    assert_eq!((&*a.text(), a.mod_revision), ("1", outcome.store_revision));
     assert!(page.has_more());
     assert_eq!(kv.list_rest(&Keys::prefix("t/"), page.clone()).unwrap().items.len(), 2);
     let wipe = kv.txn(Txn::new().then(Op::delete_prefix("t/"))).wait().unwrap();
@@ -44,8 +57,8 @@ fn each_operation_has_its_result() {
 #[test]
 fn compares_choose_the_branch() {
     let (_guard, kv) = exclusive_cluster();
-    let created = kv.put("c/k", "a").wait().unwrap();
-    let revision = kv.update("c/k", "b").expected(created).wait().unwrap();
+    let created = kv.put("c/k", "a").wait().unwrap().mod_revision;
+    let revision = kv.put_keeping_lease("c/k", "b").expected(created).wait().unwrap().mod_revision;
     for (compare, holds) in [
         (Compare::value("c/k").equals("b"), true),
         (Compare::value("c/k").differs_from("b"), false),
@@ -66,7 +79,7 @@ fn compares_choose_the_branch() {
 #[test]
 fn a_failed_operation_aborts_the_transaction() {
     let (_guard, kv) = exclusive_cluster();
-    let txn = Txn::new().then(Op::put("r/a", "1")).then(Op::update("r/absent", "1"));
+    let txn = Txn::new().then(Op::put("r/a", "1")).then(Op::put_keeping_lease("r/absent", "1"));
     let refused = kv.txn(txn).wait();
     assert!(matches!(&refused, Err(Error::Rejected(it)) if it.txn_index == Some(1)), "{refused:?}");
     assert_eq!(count(&kv, "r/"), 0);
