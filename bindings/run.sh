@@ -12,10 +12,10 @@ build=$PWD/../build
 failed=
 passed=
 
-# check_conformance DRIVER...: the driver must pass every rule and support every optional feature.
+# check_conformance DRIVER...: the driver must follow all rules and advice, with every feature.
 check_conformance() {
   PYTHONPATH=.. ../.venv/bin/python -m bindings.conformance -- "$@" >"$build/conformance.log" 2>&1 \
-    && ! grep -q 'does not offer' "$build/conformance.log" \
+    && ! grep -q -e 'does not offer' -e 'advice is not followed' "$build/conformance.log" \
     && tail -1 "$build/conformance.log" && return
   cat "$build/conformance.log"
   return 1

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import get_args
 
+from bindings.conformance import rules
 from dkv.backup.agent.metrics import BACKUP_METRICS
 from dkv.errors import RULES, Code
 from dkv.etcd.metrics import ETCD_METRICS
@@ -51,12 +52,20 @@ def error_code_rows() -> Iterator[Row]:
             yield f"`{code.name.lower()}`", rule.retry, rule.message
 
 
+def client_rule_rows() -> Iterator[Row]:
+    """Yield a header and a row for each rule of the conformance kit."""
+    yield "Rule", "Level", "Description"
+    for rule_id, rule in rules.RULES.items():
+        yield rule_id, rule.level, rule.description
+
+
 TABLES: dict[str, Callable[[], Iterator[Row]]] = {
     "reasons": log_reason_rows,
     "metrics": lambda: metric_rows(metrics.METRICS),
     "etcd_metrics": lambda: metric_rows(metric.description for metric in ETCD_METRICS),
     "backup_metrics": lambda: metric_rows(BACKUP_METRICS),
     "codes": error_code_rows,
+    "client_rules": client_rule_rows,
 }
 
 

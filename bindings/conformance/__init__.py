@@ -5,7 +5,7 @@ faults. Its results and its network traffic are checked against the protocol's n
 
     __main__      The command line.
     runner        Runs the cases: `check_client`.
-    rules         The rule ids and their descriptions.
+    rules         The rules, each marked as needed for safety or as advice.
     client_cases  The test cases, by subject.
     case          Registration, assertions and fault injection for test cases.
     harness       The event loop that serves the fake nodes and the driver.

@@ -1,7 +1,7 @@
 """`python -m bindings.conformance`: test whether a client library follows docs/protocol.md.
 
-The report has one verdict per test. Its outcome is `BROKEN` if the client violates a rule, and
-`ADVICE` if it only ignores a recommendation.
+The report has one verdict per test. Its outcome is `BROKEN` if the client violates a safety rule,
+and `ADVICE` if it only skips advice.
 """
 
 import os
@@ -46,13 +46,13 @@ def main(
     The tests run against a simulated cluster that injects faults, so no real cluster is needed. CMD
     starts the library's test driver, a program that executes commands from its standard input.
     docs/protocol.md specifies the driver and the rules. Rules C1 to C7 are checked in every test.
-    Exits with code 1 if a rule is violated.
+    Exits with code 1 if a safety rule is violated, and with 0 if only advice is skipped.
     """
     if unknown := [rule for rule in rules if rule not in RULES]:
         raise click.UsageError(f"unknown rule {unknown[0]}; use --list to see all rules")
     if only_list:
-        for rule, description in RULES.items():
-            click.echo(f"{rule:4} {description}")
+        for rule_id, rule in RULES.items():
+            click.echo(f"{rule_id:4} {rule.level}  {rule.description}")
         return
     if not command:
         raise click.UsageError("missing driver command; put it after `--`")
@@ -77,7 +77,7 @@ def _print_report(verdicts: Iterable[Verdict], verbose: bool) -> None:
         )
     if broken:
         raise click.ClickException(
-            f"{len(broken)} of {len(tested)} rules failed: {', '.join(broken)}"
+            f"{len(broken)} of {len(tested)} rules failed: {', '.join(broken)}; safety needs them"
         )
     advisory = {verdict.rule for verdict in results if verdict.outcome == ADVICE}
     click.echo(_format_summary(tested, advisory))
@@ -91,13 +91,15 @@ def _format_summary(tested: set[str], advisory: set[str]) -> str:
     passed = len(tested - advisory)
     message = "1 rule passed" if passed == 1 else f"{passed} rules passed"
     ignored = ", ".join(sorted(advisory, key=_parse_rule_number))
-    return f"{message}; recommendations not followed: {ignored}" if ignored else message
+    if not ignored:
+        return message
+    return f"{message}; no safety rule failed, but this advice is not followed: {ignored}"
 
 
 def _print_verdict(verdict: Verdict, verbose: bool) -> None:
     outcome = click.style(f"{verdict.outcome:7}", fg=_COLORS.get(verdict.outcome, "yellow"))
     title = f"{verdict.case.replace('_', ' ')}: " if verdict.case else ""
-    click.echo(f"{verdict.rule:4} {outcome}  {title}{RULES[verdict.rule]}")
+    click.echo(f"{verdict.rule:4} {outcome}  {title}{RULES[verdict.rule].description}")
     if verdict.message:
         click.echo(f"              {escape(verdict.message)}")
     if verbose and verdict.outcome in (BROKEN, ADVICE):

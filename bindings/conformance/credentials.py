@@ -67,7 +67,7 @@ class TestCredentials:
         bad_signature: Invalid files, in which the CA's self-signature is wrong.
         wrong_role: Invalid files, in which the server certificate has the role "writer".
         expired_authority: Invalid files, in which the CA has expired.
-        obsolete: Invalid files, in which the client certificate has format 1.
+        unknown_version: Invalid files, in which the client certificate has a future version.
         readable_key: Invalid files, in which other users can read the key.
     """
 
@@ -85,7 +85,7 @@ class TestCredentials:
         self.rotated = self._create_identity(self._next_ca, "rotated.key")
         create_file(directory / "app.cert", self.client.text, 0o644)
         self._create_servers()
-        self.obsolete = self.default_files._replace(certificate=self._write_format_1())
+        self.unknown_version = self.default_files._replace(certificate=self._write_version_99())
         self.readable_key = self.default_files._replace(key=directory / "open.key")
         create_file(self.readable_key.key, self.original.key_text, 0o644)
         self.readable_key.key.chmod(0o644)  # Override the umask.
@@ -159,11 +159,11 @@ class TestCredentials:
         create_file(directory / name, trust.text, 0o644)
         return TestFiles(directory / name, directory / "app.cert", directory / "app.key")
 
-    def _write_format_1(self) -> Path:
+    def _write_version_99(self) -> Path:
         client = self.client
         dates = client.not_before, client.not_after
-        body = pack([1, client.name, client.curve_key, "writer", *dates, client.serial])
-        blob = self._signing_key.sign(b"dkv certificate 1\0" + body).signature + body
-        path = self.directory / "obsolete.cert"
+        body = pack([99, client.name, client.curve_key, "writer", *dates, client.serial])
+        blob = self._signing_key.sign(b"dkv certificate 2\0" + body).signature + body
+        path = self.directory / "future.cert"
         create_file(path, client._replace(blob=blob).text, 0o644)
         return path

@@ -29,7 +29,7 @@ from bindings.conformance.credentials import TestCredentials
 from bindings.conformance.driver import ConformanceError
 from bindings.conformance.fake_node import ReceivedOp, Violation
 from bindings.conformance.harness import Harness
-from bindings.conformance.rules import ADVISORY_RULES, WIRE_RULES
+from bindings.conformance.rules import RULES, WIRE_RULES
 
 # Importing these modules registers their test cases.
 _CASE_MODULES = (
@@ -57,7 +57,7 @@ class Verdict(NamedTuple):
 
     Attributes:
         rule: The rule id, such as "C10".
-        outcome: `PASSED`, `BROKEN`, `SKIPPED`, or `ADVICE` for an ignored recommendation.
+        outcome: `PASSED`, `BROKEN`, `SKIPPED`, or `ADVICE` for advice that is not followed.
         case: The name of the test case.
         message: Why the case failed or was skipped.
         trace: The nodes' traffic, if the case failed.
@@ -132,7 +132,7 @@ def _run_case(case: Case, command: Sequence[str], credentials: TestCredentials) 
             case.run(harness)
             verdict = Verdict(case.rule, PASSED, case.name)
         except ConformanceError as error:
-            outcome = ADVICE if case.rule in ADVISORY_RULES else BROKEN
+            outcome = ADVICE if RULES[case.rule].is_advice else BROKEN
             stderr = harness.driver.stderr if harness.driver is not None else ""
             message = f"{error}{_describe_cause(harness, str(error))}"
             verdict = Verdict(
@@ -170,7 +170,9 @@ def _skip_reason(case: Case, harness: Harness) -> str:
     # A case may require a number of concurrent calls (`outstanding`), writes without a session,
     # single-file credentials (`bundle`) or an optional feature (`needs`). The driver reports its
     # capabilities when it starts.
-    if case.outstanding > 1 or case.sessionless or case.bundle or case.needs:
+    if case.bundle:
+        harness.start({"DKV_BUNDLE": str(harness.credentials.bundle(harness.address("n1")))})
+    elif case.outstanding > 1 or case.sessionless or case.needs:
         harness.start()
     if case.needs and case.needs not in (harness.capabilities.get("offers") or ()):
         return f"the driver does not offer the optional `{case.needs}` feature"

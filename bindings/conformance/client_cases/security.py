@@ -1,4 +1,4 @@
-"""Conformance cases for authentication (rules C30 to C39) and shutdown (C80 and C81).
+"""Conformance cases for authentication (C30 to C39, and C135) and shutdown (C80 and C81).
 
 The rules are specified in docs/protocol.md.
 
@@ -11,6 +11,7 @@ startup. To change them, a case kills the driver, and the next call starts a new
 """
 
 import re
+import select
 import socket
 from contextlib import suppress
 from pathlib import Path
@@ -137,9 +138,10 @@ def expired_authority(harness: Harness) -> None:
 
 
 @client_case("C32")
-def obsolete_certificate_format(harness: Harness) -> None:
-    """Check that the client rejects format 1, in which the role had another meaning."""
-    _expect_credentials_rejected(harness, harness.credentials.obsolete, "a certificate of format 1")
+def unknown_certificate_version(harness: Harness) -> None:
+    """Check that the client rejects a version in which the fields may have other meanings."""
+    files = harness.credentials.unknown_version
+    _expect_credentials_rejected(harness, files, "a certificate of an unknown version")
 
 
 @client_case("C32")
@@ -264,6 +266,28 @@ def dead_server_and_wrong_key_are_distinguished(harness: Harness) -> None:
     expect(not harness.requests, "the client sent requests to a server with an untrusted key")
 
 
+@client_case("C36")
+def proxy_without_a_backend(harness: Harness) -> None:
+    """Check that a handshake that was cut off is not blamed on the server key alone."""
+    with socket.create_server((HOST, 0)) as proxy:
+        proxy.setblocking(False)
+        harness.endpoints = [f"{HOST}:{proxy.getsockname()[1]}"]
+        call_id = harness.call("get", key=b"k", timeout_ms=2_000)
+
+        def close_after_greeting() -> bool:
+            with suppress(BlockingIOError, TimeoutError), proxy.accept()[0] as connection:
+                connection.settimeout(_FAIL_FAST_S)
+                connection.recv(1_024)
+            return call_id in harness.outcomes
+
+        harness.wait_for(close_after_greeting, _LONG_TIMEOUT_MS / 1_000)
+    message = str(expect_rejected(harness, call_id, "a get request").get("message"))
+    expect(
+        "proxy" in message and "trust" in message,
+        f"expected a message with the words 'proxy' and 'trust', got {message!r}",
+    )
+
+
 def _get_error_message(harness: Harness, address: str) -> str:
     """Return the error message of a `get` call, without digits such as ports and times."""
     harness.endpoints = [address]
@@ -280,6 +304,50 @@ def world_readable_key(harness: Harness) -> None:
     _expect_credentials_rejected(
         harness, harness.credentials.readable_key, "a world-readable key file"
     )
+
+
+@client_case("C135")
+def credentials_are_missing(harness: Harness) -> None:
+    """Check that a secret which never reached the program does not turn encryption off."""
+    files = _to_variables(harness.credentials.default_files)
+    empty_file = harness.credentials.directory / "empty"
+    empty_file.touch(0o600)
+    _expect_no_connection(harness, {}, "no credentials")
+    for value, problem in (("", "an empty string"), (str(empty_file), "an empty file")):
+        _expect_no_connection(harness, dict.fromkeys(files, value), f"{problem} for each file")
+        _expect_no_connection(harness, {"DKV_BUNDLE": value}, f"{problem} as a bundle")
+    for missing in files:
+        others = {name: path for name, path in files.items() if name != missing}
+        _expect_no_connection(harness, others, f"no {missing}")
+
+
+@client_case("C135")
+def credentials_contradict_insecure(harness: Harness) -> None:
+    """Check that the client does not guess which of the two its caller meant."""
+    harness.start()
+    if "insecure_option" in harness.capabilities.get("lacks", ()):
+        return  # The library's interface rules this mistake out.
+    harness.kill_driver()
+    bundle = {"DKV_BUNDLE": str(harness.credentials.bundle(harness.address("n1")))}
+    files = _to_variables(harness.credentials.default_files)
+    for variables in (bundle, files, {"DKV_TRUST": files["DKV_TRUST"]}):
+        description = f"both DKV_INSECURE and {', '.join(variables)}"
+        _expect_no_connection(harness, {"DKV_INSECURE": "1", **variables}, description)
+
+
+def _to_variables(files: TestFiles) -> dict[str, str]:
+    return {f"DKV_{name.upper()}": str(path) for name, path in files._asdict().items()}
+
+
+def _expect_no_connection(harness: Harness, variables: dict[str, str], description: str) -> None:
+    with socket.create_server((HOST, 0)) as listener:
+        harness.endpoints = [f"{HOST}:{listener.getsockname()[1]}"]
+        harness.start(variables)
+        call_id = harness.call("get", key=b"k", timeout_ms=1_500)
+        expect_rejected(harness, call_id, f"a get request with {description}")
+        harness.kill_driver()
+        has_connected, _, _ = select.select([listener], [], [], 0)
+        expect(not has_connected, f"the client connected despite {description}")
 
 
 # -- bundles -------------------------------------------------------------------------------------

@@ -115,8 +115,8 @@ def read_credentials() -> tuple["Credentials", str]:
         raise ConfigError(
             error if has_fault("quotes_unreadable_paths") else error.strerror
         ) from None
-    except (ValueError, IndexError):
-        raise ConfigError("the credentials are corrupt") from None
+    except (ValueError, LookupError):
+        raise ConfigError("the credentials are missing or corrupt") from None
 
 
 def is_signed(blob: bytes, prefix: bytes, key: bytes) -> bool:
@@ -162,7 +162,9 @@ class Credentials:
 
     def _parse(self, blob: bytes) -> Certificate:
         version, _name, key, role, start, end, serial = msgpack.unpackb(blob[SIGNATURE_BYTES:])
-        prefix = b"dkv certificate %d\0" % (version if has_fault("accepts_format_1") else 2)
+        if version != 2 and not has_fault("accepts_unknown_versions"):
+            raise ConfigError("a certificate has an unknown version")
+        prefix = b"dkv certificate 2\0"
         periods = [period for ca, period in self.authorities.items() if is_signed(blob, prefix, ca)]
         if not periods and not has_fault("accepts_forged_certificates"):
             raise ConfigError("a certificate is forged")
@@ -210,8 +212,8 @@ class Connection:
 
     def open(self) -> None:
         self.socket = self._context.socket(zmq.DEALER)
-        self.socket.set(zmq.LINGER, -1 if has_fault("lingers") else 0)
-        self.socket.set(zmq.IMMEDIATE, 0 if has_fault("lingers") else 1)
+        self.socket.set(zmq.LINGER, 0)
+        self.socket.set(zmq.IMMEDIATE, 1)
         self.socket.set(zmq.RECONNECT_IVL, 86_400_000)
         self.socket.set(zmq.HANDSHAKE_IVL, 2_000)
         if has_fault("limits_reply_size"):
@@ -466,11 +468,7 @@ class Client:
 
     def _choose_connection(self, message: Message) -> Connection | None:
         pinned_connection = message.calls[0].pinned_connection
-        up = [
-            connection
-            for connection in self.connections
-            if connection.is_up or has_fault("lingers")
-        ]
+        up = [connection for connection in self.connections if connection.is_up]
         if pinned_connection is not None or has_fault("never_fails_over"):
             if pinned_connection in up:
                 return pinned_connection
@@ -581,7 +579,9 @@ class Client:
             self._request_members(connection)
             return
         if event != zmq.EVENT_CONNECT_RETRIED and not connection.is_up:
-            connection.down_reason = "handshake failed"
+            connection.down_reason = "handshake failed: the server key is not trusted"
+            if not has_fault("blames_only_the_key"):
+                connection.down_reason += ", or this is a proxy without a backend"
             self._reload()
         if not has_fault("never_recreates_socket") and not connection.reconnect_at:
             connection.reconnect_at = time.monotonic() + RECONNECT_DELAY_S
@@ -758,7 +758,7 @@ class Client:
             and not has_fault("considers_only_last_attempt")
         )
         may_retry = retry != "never" and (message.may_retry or not may_be_applied)
-        if has_fault("gives_up_at_once"):
+        if has_fault("never_retries_sessionless") and not message.may_retry:
             may_retry = False
         if has_fault("retries_permanent_errors") and retry == "never":
             is_definite = False
@@ -783,7 +783,7 @@ class Client:
             return 0.0
         if has_fault("retries_rejected_certificate"):
             return 0.4
-        if has_fault("excessive_backoff"):
+        if has_fault("excessive_backoff") and retry == "same":
             return 0.6
         if retry in ("same", "other") and message.tries < 3:
             return 0.0
@@ -1022,9 +1022,24 @@ def serve(client: Client, timeout_ms: int) -> None:
                 release_task = Task(recipes.execute({"op": "release"}))
                 tasks.append(release_task)
                 poller.unregister(0)
+    if has_fault("lingers") and not any(connection.is_up for connection in client.connections):
+        # By default, ZeroMQ waits forever to deliver a message.
+        with client.context.socket(zmq.DEALER) as socket:
+            socket.connect(f"tcp://{client.connections[0].address}")
+            socket.send(b"goodbye")
     for connection in client.connections:
         connection.close()
     client.context.term()
+
+
+def is_insecure() -> bool:
+    names = "DKV_BUNDLE", "DKV_TRUST", "DKV_CERTIFICATE", "DKV_KEY"
+    has_credentials = any(map(os.environ.get, names))
+    if os.environ.get("DKV_INSECURE") != "1":
+        return os.environ.get("DKV_BUNDLE") == "" and has_fault("takes_empty_bundle_for_insecure")
+    if has_credentials and not has_fault("prefers_insecure_to_credentials"):
+        raise ConfigError("an insecure client takes no credentials")
+    return True
 
 
 def main() -> None:
@@ -1038,7 +1053,7 @@ def main() -> None:
         endpoints = os.environ.get("DKV_ENDPOINTS", "")
         if not re.fullmatch(r"([\w.-]+:\d+,?)*", endpoints):
             raise ConfigError("an endpoint must be host:port")
-        if os.environ.get("DKV_INSECURE") != "1":
+        if not is_insecure():
             credentials, bundled = read_credentials()
             endpoints = bundled if has_fault("prefers_bundle_endpoints") else endpoints or bundled
     except ConfigError as error:

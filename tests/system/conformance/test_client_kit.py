@@ -1,15 +1,17 @@
 """Tests that the conformance kit passes correct clients and detects every injected fault.
 
 The kit runs a client against fake nodes, through a small "driver" program, and checks the numbered
-rules of docs/protocol.md. The outcome is `BROKEN` for a violated requirement, and `ADVICE` for an
-ignored recommendation. Several rules concern real deadlines and TTLs, so the kit runs alone.
+rules of docs/protocol.md. The outcome is `BROKEN` for a violated safety rule, and `ADVICE` for
+skipped advice. Several rules concern real deadlines and TTLs, so the kit runs alone.
 """
 
 import sys
 from typing import NamedTuple
 
 import pytest
+from click.testing import CliRunner
 
+from bindings.conformance.__main__ import main
 from bindings.conformance.rules import RULES
 from bindings.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, check_client
 
@@ -65,7 +67,7 @@ FAULTS = (
     Fault("accepts_forged_certificates", "C32"),
     Fault("trusts_any_authority", "C32"),
     Fault("ignores_server_role", "C32"),
-    Fault("accepts_format_1", "C32"),
+    Fault("accepts_unknown_versions", "C32"),
     Fault("sends_before_verifying", "C32"),
     Fault("ignores_presented_key", "C32"),
     Fault("checks_dates_of_pins", "C33"),
@@ -74,6 +76,7 @@ FAULTS = (
     Fault("never_recreates_socket", "C34"),
     Fault("never_recreates_socket", "C35"),
     Fault("generic_error_message", "C36"),
+    Fault("blames_only_the_key", "C36"),
     Fault("accepts_readable_key", "C37"),
     Fault("accepts_readable_bundle", "C37"),
     Fault("sends_secret_key", "C38"),
@@ -104,7 +107,7 @@ FAULTS = (
     Fault("retries_nothing", "C60"),
     Fault("changes_operations", "C60"),
     Fault("retries_sessionless", "C61"),
-    Fault("gives_up_at_once", "C62"),
+    Fault("never_retries_sessionless", "C62"),
     Fault("considers_only_last_attempt", "C63"),
     Fault("ignores_unknown", "C64"),
     Fault("reports_definite_error_as_unknown", "C65"),
@@ -151,6 +154,8 @@ FAULTS = (
     Fault("quotes_unreadable_paths", "C133"),
     Fault("reloads_only_after_errors", "C134"),
     Fault("keeps_unpinned_connections", "C134"),
+    Fault("takes_empty_bundle_for_insecure", "C135"),
+    Fault("prefers_insecure_to_credentials", "C135"),
 )
 
 
@@ -186,6 +191,23 @@ def test_fault_is_detected_by_its_rule(fault: Fault) -> None:
     verdicts = run_kit("reference", fault.flag, rules=(fault.trigger_rule or fault.rule,))
     violated = {v.rule for v in verdicts if v.outcome in (BROKEN, ADVICE)}
     assert fault.rule in violated, verdicts
+
+
+@pytest.mark.nightly
+@pytest.mark.alone
+@pytest.mark.timeout(600)
+def test_client_that_skips_all_advice_is_told_so() -> None:
+    flags = [fault.flag for fault in FAULTS if RULES[fault.rule].is_advice]
+    driver = (sys.executable, "-m", "tests.system.conformance.reference", *flags)
+    report = CliRunner().invoke(main, ["--jobs", str(JOBS), "--", *driver])
+    assert report.exit_code == 0, [line for line in report.output.splitlines() if BROKEN in line]
+    assert "no safety rule failed, but this advice is not followed: C36, C43" in report.stdout
+
+
+def test_wording_of_each_rule_matches_its_level() -> None:
+    for rule in RULES.values():
+        assert ("should" in rule.description) == rule.is_advice, rule
+        assert not (rule.is_advice and "must" in rule.description), rule
 
 
 def test_every_rule_has_a_fault() -> None:

@@ -9,6 +9,8 @@ import pytest
 from click.testing import CliRunner
 
 from bindings.conformance.__main__ import main
+from dkv.admin.bundles import write_bundle
+from dkv.client.config.target import TargetOptions
 from tests.support.processes.cluster import Cluster
 
 PAGE = (Path(__file__).parents[3] / "docs" / "protocol.md").read_text()
@@ -25,13 +27,13 @@ def test_example_client_works(secure: bool, tmp_path: Path) -> None:
         cluster.start()
         cluster.wait_serving()
         (address,) = cluster.endpoints()
+        bundle = tmp_path / "app.dkvkey"
         if secure:
+            write_bundle(bundle, tmp_path / "certs", "admin", TargetOptions())
             program = PROGRAM.replace(CONNECT, SECURE_CONNECT)
         else:
             program = PROGRAM.replace(ADDRESS, address)
-        files = {"TRUST": "trust", "CERTIFICATE": "admin.cert", "KEY": "admin.key"}
-        env = {f"DKV_{name}": str(tmp_path / "certs" / file) for name, file in files.items()}
-        env["DKV_ENDPOINTS"] = address
+        env = {"DKV_BUNDLE": str(bundle), "DKV_ENDPOINTS": address}
         command = [sys.executable, "-c", program]
         run = subprocess.run(command, capture_output=True, check=True, env=env)
     author = "admin" if secure else "insecure"
@@ -46,9 +48,9 @@ def test_conformance_kit_traces_example_client() -> None:
     command = [sys.executable, "-c", PROGRAM.replace(CONNECT, SECURE_CONNECT)]
     # The conformance kit tests a client by sending commands to a wrapper program, the driver. The
     # example accepts no commands, so it fails whichever rule of docs/protocol.md is tested.
-    # Rule C11 is an arbitrary choice. The report must still show the requests and the output.
-    report = CliRunner().invoke(main, ["--rule", "C11", "--verbose", "--", *command])
+    # Rule C38 provides a bundle. The report must still show the requests and the output.
+    report = CliRunner().invoke(main, ["--rule", "C38", "--verbose", "--", *command])
     assert report.exit_code == 1
-    assert "1 of 1 rules failed: C11" in report.stderr
+    assert "1 of 1 rules failed: C38" in report.stderr
     assert "put b'a' b'1'" in report.stdout
     assert re.search(r"written at revisions 2 3\n.*read: \[b'1', 2, .* None", report.stdout)
