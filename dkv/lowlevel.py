@@ -26,7 +26,7 @@ __all__ = [
     "ops",
 ]
 
-_T = TypeVar("_T")
+T = TypeVar("T")
 
 
 def background_runner(kv: Client) -> BackgroundRunner:
@@ -44,7 +44,7 @@ def background_runner(kv: Client) -> BackgroundRunner:
     return kv._background
 
 
-def create_task(kv: AsyncClient, coroutine: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+def create_task(kv: AsyncClient, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a background task that is cancelled when the client is closed.
 
     The cancelled task can use the client for up to one more second, to clean up. The task's calls
