@@ -121,9 +121,11 @@ class Client(SyncMethods):
         Returns:
             A pipeline, usually for use in a `with` block.
         """
+        driver = self._driver.for_pipeline()
+        begin = partial(self._begin, driver)
         if spans := active_spans():
-            return Pipeline(*spans.pipeline(self._begin, self._driver.runner()), self.consistency)
-        return Pipeline(self._begin, self._driver.runner(), self.consistency)
+            return Pipeline(*spans.pipeline(begin, driver.runner()), self.consistency)
+        return Pipeline(begin, driver.runner(), self.consistency)
 
     def watch(
         self,
@@ -358,8 +360,8 @@ class Client(SyncMethods):
                 pipeline._start(request, timeout)
         return pipeline.results()
 
-    def _begin(self, request: CallSpec[Any], done: DoneCallback) -> int:
-        return self._driver.begin(request, self.timeout, done)
+    def _begin(self, driver: SharedEngine, request: CallSpec[Any], done: DoneCallback) -> int:
+        return driver.begin(request, self.timeout, done)
 
 
 class NodeClient(Client):

@@ -28,7 +28,7 @@ from dkv.client.concurrency.gevent_compat import (
     unpatched,
 )
 from dkv.client.concurrency.tasks import start_task
-from dkv.client.concurrency.uwsgi_options import check_uwsgi_options
+from dkv.client.concurrency.uwsgi import check_uwsgi_options
 from dkv.client.engine.connections import open_pipe
 from dkv.client.engine.core import closed_error
 from dkv.client.tracing import TRACING_API
@@ -41,8 +41,9 @@ Args = TypeVarTuple("Args")
 # After Ctrl-C, the caller still waits this long for a cleanup, such as releasing a lock. Otherwise
 # the program could exit before the background thread has sent the request.
 _CLEANUP_GRACE_S = 0.25
-_IN_FINALISER = (
-    "cannot wait for a lease, lock or watch inside a finaliser; move the call out of `__del__`"
+_WAITS_FOR_ITSELF = (
+    "cannot wait for a lease, lock or watch on the client's background thread; in a coroutine, use "
+    "`background.kv`, and in a finaliser, move the call out of `__del__`"
 )
 
 
@@ -90,7 +91,7 @@ class BackgroundRunner:
             Its result. Its exception is raised in the caller.
 
         Raises:
-            Rejected: The client is closed, or the caller is a finalizer on the background thread.
+            Rejected: The client is closed, or the caller is on the background thread.
             Misconfigured: uWSGI lacks an option that the thread needs.
         """
         notice_fork()
@@ -105,7 +106,7 @@ class BackgroundRunner:
             self.close()  # type: ignore[unreachable]
         if thread.id == thread_id():
             # The thread cannot wait for itself. LOST is the code for client-side failures.
-            raise Rejected(Code.CONNECTION_LOST, _IN_FINALISER)
+            raise Rejected(Code.CONNECTION_LOST, _WAITS_FOR_ITSELF)
         job = _Job(thread, partial(work, *args))
         try:
             thread.call_soon(job.begin)

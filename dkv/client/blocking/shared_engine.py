@@ -27,9 +27,10 @@ from dkv.client.concurrency.gevent_compat import (
     get_poll_function,
     is_hub,
 )
+from dkv.client.concurrency.uwsgi import is_uwsgi_master
 from dkv.client.engine.calls import CallSpec
 from dkv.client.engine.connections import describe_socket_error, open_pipe
-from dkv.client.engine.core import Engine
+from dkv.client.engine.core import Engine, closed_error
 from dkv.client.engine.grouping import CallResult, DoneCallback
 from dkv.errors import Code, RequestError, Uncertain
 from dkv.host.polling import POLLIN, WakePipe, create_poll
@@ -57,6 +58,7 @@ class SharedEngine:
     def _reset_state(self) -> None:
         # The threads that have called `close`. Only the first of them does the work.
         self._closers: list[object] = []
+        self._may_stay_connected = not is_uwsgi_master()
         self._queue: list[_Waiter] = []
         self._actions: deque[Callable[[], object]] = deque()
         self._wake_pipe: WakePipe | None = None
@@ -80,8 +82,17 @@ class SharedEngine:
             RequestError: The call failed or timed out.
         """
         notice_fork()
-        if self._is_nested():
-            return self._call_nested(request, timeout_s)
+        # A signal handler or finalizer that has interrupted this thread's own call would deadlock
+        # if it waited in the queue behind that call.
+        if self._is_nested() or not self._may_stay_connected:
+            other = self._create_temporary()
+            try:
+                return other._call(request, timeout_s)
+            finally:
+                other.close()
+        return self._call(request, timeout_s)
+
+    def _call(self, request: CallSpec[Any], timeout_s: float) -> CallResult:
         outcomes: list[CallResult | RequestError | None] = []
 
         def done(response: CallResult | None, error: RequestError | None) -> None:
@@ -100,17 +111,15 @@ class SharedEngine:
         assert outcome is not None
         return outcome
 
-    def _call_nested(self, request: CallSpec[Any], timeout_s: float) -> CallResult:
-        """Make a call on a temporary engine.
+    def _create_temporary(self) -> "SharedEngine":
+        if self._engine.is_closed:
+            raise closed_error()
+        return _TemporaryEngine(copy(self._engine))
 
-        A signal handler or finalizer that has interrupted this thread's own call would deadlock if
-        it waited in the queue behind that call.
-        """
-        other = SharedEngine(copy(self._engine))
-        try:
-            return other.call(request, timeout_s)
-        finally:
-            other.close()
+    def for_pipeline(self) -> "SharedEngine":
+        """Return the object on which a new pipeline calls `begin` and `runner`."""
+        notice_fork()
+        return self if self._may_stay_connected else self._create_temporary()
 
     def begin(self, request: CallSpec[Any], timeout_s: float, done: DoneCallback) -> int:
         """Queue a call without sending it (see `runner`), and return its encoded size in bytes."""
@@ -148,8 +157,12 @@ class SharedEngine:
         self._closers.append(current_thread_or_greenlet())
         if self._closers[0] != current_thread_or_greenlet():
             return
-        session_closed: list[object] = []
         self._actions.append(engine.shut_down)
+        self._disconnect()
+
+    def _disconnect(self) -> None:
+        engine = self._engine
+        session_closed: list[object] = []
         self._actions.append(partial(engine.close_session, lambda *_: session_closed.append(True)))
         try:
             self._wait(self._queue, lambda: session_closed)
@@ -262,6 +275,28 @@ class SharedEngine:
         pipe = self._wake_pipe
         if pipe is not None:
             pipe.wake()
+
+
+class _TemporaryEngine(SharedEngine):
+    """Serves one thread, and is connected only while a call from `begin` is pending."""
+
+    def __init__(self, engine: Engine) -> None:
+        super().__init__(engine)
+        self._pending: set[DoneCallback] = set()
+
+    def begin(self, request: CallSpec[Any], timeout_s: float, done: DoneCallback) -> int:
+        def report(response: CallResult | None, error: RequestError | None) -> None:
+            self._pending.discard(done)
+            done(response, error)
+
+        size = super().begin(request, timeout_s, report)
+        self._pending.add(done)
+        return size
+
+    def _run(self, queue: "list[_Waiter]", is_done: Callable[[], object]) -> None:
+        super()._run(queue, is_done)
+        if not self._pending:
+            self._disconnect()
 
 
 class _Waiter:

@@ -23,7 +23,7 @@ UWSGI = shutil.which("uwsgi", path=Path(sys.executable).parent) or shutil.which(
 pytestmark = pytest.mark.skipif(not UWSGI, reason=f"needs {NAME}, or uwsgi in the environment")
 
 THREADS = "--enable-threads"
-HOOKS = "--py-call-uwsgi-fork-hooks"
+LAZY = "--lazy-apps"
 PRELUDE = """
 import os, uwsgi
 from dkv import Client
@@ -105,12 +105,42 @@ def test_requests_need_no_option(tmp_path: Path, environment: dict[str, str], op
         assert [call("add") for _ in range(20)] == [str(count) for count in range(1, 21)]
 
 
+def test_master_keeps_no_socket_that_a_reload_would_close_under_libzmq(
+    tmp_path: Path, environment: dict[str, str]
+) -> None:
+    source = """
+with kv.pipeline() as pipeline:
+    pipeline.put(prefix + "a", "1").result()
+    pipeline.put(prefix + "b", "2")
+kv.add(prefix + "count")
+
+def threads_of_master():
+    return len(os.listdir(f"/proc/{uwsgi.masterpid()}/task"))
+"""
+    with serve(build_command(tmp_path, source, "--master"), environment) as call:
+        assert call("add") == "2"
+        # libzmq's threads exist for as long as any of its sockets.
+        wait_until(lambda: call("threads_of_master") == "1", "libzmq's threads have ended")
+
+
+def test_workers_take_locks_after_the_master_has_made_requests(
+    tmp_path: Path, environment: dict[str, str]
+) -> None:
+    source = """
+def add_under_lock():
+    with kv.lock(prefix + "lock"):
+        return add()
+"""
+    command = build_command(tmp_path, source, f"{THREADS} --master --processes 2")
+    with serve(command, environment) as call:
+        assert [call("add_under_lock") for _ in range(4)] == ["1", "2", "3", "4"]
+
+
 @pytest.mark.parametrize(
     ("options", "workers"),
     [
-        (f"--master {HOOKS}", 2),
-        pytest.param(f"{HOOKS} --threads 2", 2, marks=pytest.mark.nightly),
-        pytest.param("--master --lazy-apps", 2, marks=pytest.mark.nightly),
+        (f"--master {LAZY}", 2),
+        pytest.param(f"{LAZY} --threads 2", 2, marks=pytest.mark.nightly),
         pytest.param("", 1, marks=pytest.mark.nightly),
     ],
 )
@@ -139,11 +169,11 @@ def test_idle_workers_keep_their_locks_and_follow_a_cache(
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
-        (f"{THREADS} --master", HOOKS),
-        (f"{THREADS} --processes 2", HOOKS),
-        (f"{THREADS} --master --set {HOOKS[2:]}=false", HOOKS),
+        (f"{THREADS} --master", LAZY),
+        (f"{THREADS} --processes 2", LAZY),
+        (f"{THREADS} --master --py-call-uwsgi-fork-hooks", LAZY),
         ("", THREADS),
-        ("--master", f"{THREADS} {HOOKS}"),
+        ("--master", f"{THREADS} {LAZY}"),
     ],
 )
 def test_missing_option_is_named_at_once(
