@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from dkv.client import AsyncClient, Client
 from dkv.client.blocking.background_thread import BackgroundRunner
+from dkv.client.loop_driver import LoopDriver
 from dkv.client.results import Response
 from dkv.client.txn import AllOf
 from dkv.protocol import ops
@@ -41,6 +42,8 @@ def background_runner(kv: Client) -> BackgroundRunner:
     Raises:
         Rejected: The client is closed.
     """
+    if not isinstance(kv, Client):
+        raise TypeError(f"`kv` must be a Client, not {type(kv).__name__}")
     return kv._background
 
 
@@ -60,7 +63,7 @@ def create_task(kv: AsyncClient, coroutine: Coroutine[Any, Any, T]) -> asyncio.T
     Raises:
         Rejected: The client is closed, or another event loop is using it.
     """
-    return kv._driver.create_task(coroutine)
+    return _find_driver(kv).create_task(coroutine)
 
 
 def claim_loop(kv: AsyncClient) -> None:
@@ -75,7 +78,7 @@ def claim_loop(kv: AsyncClient) -> None:
     Raises:
         Rejected: Another event loop is using the client.
     """
-    kv._driver.claim_loop()
+    _find_driver(kv).claim_loop()
 
 
 def current_time(kv: AsyncClient) -> float:
@@ -88,7 +91,7 @@ def current_time(kv: AsyncClient) -> float:
         Seconds since an arbitrary start. Unlike the event loop's clock, this one keeps running
         while the machine is suspended.
     """
-    return kv._driver.current_time()
+    return _find_driver(kv).current_time()
 
 
 def default_lock_value(kv: AsyncClient) -> str:
@@ -100,4 +103,13 @@ def default_lock_value(kv: AsyncClient) -> str:
     Returns:
         Its host name and process id, such as "web-1 (pid 42)". The format may change.
     """
-    return kv._driver.describe_holder()
+    return _find_driver(kv).describe_holder()
+
+
+def _find_driver(kv: object) -> LoopDriver:
+    if not isinstance(kv, AsyncClient):
+        raise TypeError(
+            f"`kv` must be an AsyncClient, not {type(kv).__name__}; for a Client, pass "
+            "`background_runner(kv).kv`"
+        )
+    return kv._driver

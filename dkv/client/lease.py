@@ -43,6 +43,10 @@ class AsyncLossEvent(asyncio.Event):
         """Return whether the event is set, or was created before a fork."""
         return super().is_set() or self._owner_process != current_process()
 
+    def __bool__(self) -> bool:
+        """Let `if permit.lost:` mean what it says."""
+        return self.is_set()
+
     async def wait(self) -> Literal[True]:
         """Wait until `is_set` is true."""
         return self.is_set() or await super().wait()

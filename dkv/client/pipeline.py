@@ -1,5 +1,6 @@
 """Concurrent calls for the synchronous client, each with its own result or error."""
 
+import warnings
 from collections.abc import Callable, Iterable
 from typing import Any, Generic, NoReturn, Self, TypeVar
 
@@ -21,6 +22,21 @@ BeginCall = Callable[[CallSpec[Any], DoneCallback], int]
 RunUntil = Callable[[Callable[[], bool]], None]
 
 
+class _UnreadError:
+    """Warns if it is discarded before the application has seen the error of a call."""
+
+    def __init__(self, error: RequestError) -> None:
+        self.is_read = False
+        self._message = (
+            f"a call in a dkv pipeline failed unnoticed: {error}; check its `result()`, or the "
+            "pipeline's `results()`"
+        )
+
+    def __del__(self) -> None:
+        if not self.is_read:
+            warnings.warn(self._message, RuntimeWarning, stacklevel=2)
+
+
 class PendingResult(Generic[T]):
     """The future result of one call in a `Pipeline`."""
 
@@ -29,6 +45,7 @@ class PendingResult(Generic[T]):
         self._run = run
         self._response: CallResult | None = None
         self._error: RequestError | None = None
+        self._unread: _UnreadError | None = None
 
     def __bool__(self) -> NoReturn:
         raise TypeError("a pending result cannot be used as a boolean; test its `result()`")
@@ -48,14 +65,21 @@ class PendingResult(Generic[T]):
         """
         if not self.done():
             self._run(self.done)
-        if self._error is not None:
-            raise self._error
+        if error := self._read_error():
+            raise error
         assert self._response is not None
         return self._parse(self._response)
 
     def _complete(self, response: CallResult | None, error: RequestError | None) -> None:
         self._response = response
         self._error = error
+        if error is not None:
+            self._unread = _UnreadError(error)
+
+    def _read_error(self) -> RequestError | None:
+        if self._unread is not None:
+            self._unread.is_read = True
+        return self._error
 
 
 class Pipeline:
@@ -70,8 +94,12 @@ class Pipeline:
             ...
 
     Each method returns immediately, unless 4,096 calls are already in flight. A call's timeout
-    starts when its method is called. Leaving the block waits for all calls. If the block raises an
-    exception, it does not wait, and calls that were started may still be executed.
+    starts when its method is called, but it may not be sent until you leave the block or wait for a
+    result. Leaving the block waits for all calls. If the block raises an exception, it does not
+    wait, and calls that were started may still be executed.
+
+    A failed call does not raise an exception until you ask for its result. If you never do, it
+    causes a `RuntimeWarning`.
 
     A pipeline is not a transaction: nothing is rolled back, and calls may execute in any order. To
     order two calls, wait for the `result()` of the first.
@@ -188,7 +216,7 @@ class Pipeline:
             which is returned instead of raised.
         """
         self.wait()
-        return [pending._error or pending.result() for pending in self._results]
+        return [pending._read_error() or pending.result() for pending in self._results]
 
     def _start(self, request: CallSpec[T], timeout: float | None) -> PendingResult[T]:
         if timeout is not None:

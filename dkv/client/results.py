@@ -18,9 +18,7 @@ from dkv.protocol.results import Item
 
 T = TypeVar("T")
 
-_STORE_REVISION_ADVICE = (
-    "use `store_revision` to read or watch from there. For `expected`, use the key's `mod_revision`"
-)
+_STORE_REVISION_ADVICE = "use `store_revision`, or for `expected`, the key's `mod_revision`"
 _RESUME_ADVICE = "to resume a watch, pass it `cursor=watch.cursor`"
 
 
@@ -229,6 +227,7 @@ class Event(Struct, frozen=True, gc=False):
             f"use `mod_revision` for the key's revision, and {_RESUME_ADVICE}"
         )
         cursor = MissingAttribute(_RESUME_ADVICE)
+        type = MissingAttribute('use `kind`, such as "put" or "delete"')
 
 
 def to_event(

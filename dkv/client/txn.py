@@ -80,6 +80,11 @@ class _Target:
         takes_bytes = TARGETS[self._name].operand_type is bytes
         # A lease object stands for its id.
         operand = as_bytes(operand) if takes_bytes else getattr(operand, "id", operand)
+        if not takes_bytes and not isinstance(operand, int):
+            raise TypeError(
+                f"`If.{self._name}` must be compared with an int, which is 0 for a missing key, "
+                f"not with a value of type {type(operand).__name__}"
+            )
         return Compare(ProtocolCompare(self._name, relation, operand, self._key, self._end))
 
     def __eq__(self, operand: object) -> Compare:  # type: ignore[override]

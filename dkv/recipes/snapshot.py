@@ -14,7 +14,7 @@ from dkv.missing_attribute import MissingAttribute
 from dkv.recipes.base import to_text
 
 T = TypeVar("T")
-REVISION_ADVICE = "use `store_revision`. For `expected`, read the key with `get`"
+REVISION_ADVICE = "use `store_revision`. For `expected`, read the key with the client's `get`"
 
 
 class Entry(NamedTuple, Generic[T]):

@@ -194,3 +194,7 @@ class LossEvent(SharedEvent):
     def is_set(self) -> bool:
         """Return whether the event is set, or was created before a fork."""
         return super().is_set() or self._owner_process != current_process()
+
+    def __bool__(self) -> bool:
+        """Let `if permit.lost:` mean what it says."""
+        return self.is_set()

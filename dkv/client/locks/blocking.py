@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Protocol, Self, TypeVar
 from dkv.client.concurrency.block_slot import Block, BlockSlot
 from dkv.client.concurrency.gevent_compat import LossEvent, callback_starter
 from dkv.client.engine.calls import Key, check_on_lost
+from dkv.client.locks.guesses import NotAPermit
 from dkv.client.txn import Compare
 from dkv.protocol.results import Item
 
@@ -151,7 +152,7 @@ def _acquire(
     return permit
 
 
-class BaseLock:
+class BaseLock(NotAPermit):
     """The methods of a `Lock`, of a `Semaphore`, and of each side of a `ReadWriteLock`.
 
     Each acquisition returns its own `Permit`, so threads may share the object. Waiters are served

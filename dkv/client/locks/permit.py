@@ -15,6 +15,7 @@ from dkv.client.concurrency.block_slot import Block, BlockSlot
 from dkv.client.engine import calls
 from dkv.client.engine.calls import as_seconds
 from dkv.client.lease import AsyncLossEvent
+from dkv.client.locks.guesses import NotAPermit
 from dkv.client.txn import Compare
 from dkv.errors import Code, Invalid, LeaseLost, LockTimeout, Rejected
 from dkv.host.process_identity import current_process
@@ -152,7 +153,7 @@ class AsyncPermit(ABC):
         error.add_note(message)
 
 
-class AsyncBaseLock(ABC):
+class AsyncBaseLock(NotAPermit, ABC):
     """The asynchronous version of `BaseLock`."""
 
     def __init__(

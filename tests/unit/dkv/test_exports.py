@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv import AsyncClient, Client
+from dkv import AsyncClient, Client, lowlevel
 
 REFERENCE = Path(__file__).parents[3] / "docs" / "reference"
 EXPORTS = {
@@ -50,3 +50,10 @@ def test_clients_have_no_members_that_the_reference_omits(client_class: type) ->
     names = {name for name, _member in inspect.getmembers(client_class) if name[0] != "_"}
     documented = {name for name in names if f".{client_class.__name__}.{name}\n" in reference}
     assert names - documented <= {"timeout"}  # It is described with the constructor.
+
+
+def test_low_level_functions_name_the_client_that_they_need() -> None:
+    with pytest.raises(TypeError, match="background_runner"):
+        lowlevel.current_time(Client("n1:3000", insecure=True))
+    with pytest.raises(TypeError, match="must be a Client"):
+        lowlevel.background_runner(AsyncClient("n1:3000", insecure=True))

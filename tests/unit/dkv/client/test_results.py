@@ -1,6 +1,7 @@
 """The rules that all results follow: their names, their truth, and how they can grow."""
 
 import asyncio
+import gc
 import inspect
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -145,6 +146,42 @@ def test_iterators_have_no_truth_value(cluster: MemoryCluster, name: str) -> Non
             bool(getattr(kv, name)(*arguments))
 
 
+def test_lock_has_no_truth_value(cluster: MemoryCluster, kv: Client) -> None:
+    for client in (kv, cluster.async_client()):
+        with pytest.raises(TypeError, match="acquire"):
+            bool(client.lock("l"))
+
+
+def test_lost_is_true_only_after_a_loss(cluster: MemoryCluster, kv: Client) -> None:
+    async def hold_and_close(kv: AsyncClient) -> list[bool]:
+        async with kv:
+            permit = await kv.lock("async").acquire()
+            before = bool(permit.lost)
+            lease = await kv.lease()
+        return [before, bool(lease.lost)]
+
+    assert asyncio.run(hold_and_close(cluster.async_client())) == [False, True]
+    permit = kv.lock("blocking").acquire()
+    assert not permit.lost
+    cluster.disconnect(kv)
+    cluster.advance(60)
+    assert permit.lost
+
+
+@pytest.mark.parametrize("is_read", [False, True])
+def test_pipeline_warns_of_a_failure_that_nobody_reads(
+    kv: Client, recwarn: pytest.WarningsRecorder, is_read: bool
+) -> None:
+    with kv.pipeline() as pipeline:
+        pipeline.put("k", "v", expected=7)
+    if is_read:
+        pipeline.results()
+    del pipeline
+    gc.collect()
+    messages = [str(warning.message) for warning in recwarn if warning.category is RuntimeWarning]
+    assert ["failed unnoticed" in message for message in messages] == ([] if is_read else [True])
+
+
 def test_pending_result_has_no_truth_value(kv: Client) -> None:
     with kv.pipeline() as pipeline, pytest.raises(TypeError, match=r"result\(\)"):
         bool(pipeline.delete("missing"))
@@ -161,6 +198,8 @@ def test_pending_result_has_no_truth_value(kv: Client) -> None:
         (lambda kv: kv.txn().mod_revision, r"results\[0\]"),
         (lambda kv: next(kv.history("k")).revision, "watch.cursor"),
         (lambda kv: next(kv.history("k")).cursor, "watch.cursor"),
+        (lambda kv: next(kv.history("k")).type, "kind"),
+        (lambda kv: kv.lock("k").release, "permit"),
     ],
 )
 def test_guessed_attribute_says_what_to_use(
@@ -178,6 +217,7 @@ def test_guessed_attribute_says_what_to_use(
         lambda kv, result: kv.put("k", "v", expected=result, ttl=60),
         lambda kv, result: kv.put("k", "v", expected=result, ignore_lease=True),
         lambda kv, result: kv.delete("k", expected=result),
+        lambda kv, result: If.mod_revision("k") == result,
     ],
 )
 def test_result_instead_of_its_revision_says_what_to_pass(
