@@ -53,7 +53,8 @@ use(0)
         "kv.connection_state == 'idle'",
         "async_kv.connection_state == 'idle'",
         "kv.pipeline().put('k', 'v').result()",
-        "pipeline.put('k', 'v') and outcome(pipeline.wait) == 'Uncertain' and not kv.count('once')",
+        "not pipeline.put('k', 'v').done() and outcome(pipeline.wait) == 'Uncertain' "
+        "and not kv.count('once')",
         "kv.lease().remaining",
         "kv.close() is None",
         "asyncio.run(async_kv.close()) is None",
