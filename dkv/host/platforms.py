@@ -27,6 +27,12 @@ def require_posix(feature: str, remedy: str = "use WSL, Docker, Linux or macOS")
         raise Misconfigured(f"{feature} is not supported on Windows; {remedy}")
 
 
+def call_before_fork(function: Callable[[], object]) -> None:
+    """Call a function in the parent before every fork. Windows cannot fork."""
+    if sys.platform != "win32":
+        os.register_at_fork(before=function)
+
+
 def call_after_fork(function: Callable[[], object]) -> None:
     """Call a function in every forked child. Windows cannot fork."""
     if sys.platform != "win32":

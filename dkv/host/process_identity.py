@@ -3,7 +3,7 @@
 import os
 from typing import NamedTuple
 
-from dkv.host.platforms import call_after_fork
+from dkv.host.platforms import call_after_fork, call_before_fork
 
 
 class ProcessIdentity(NamedTuple):
@@ -20,6 +20,7 @@ class ProcessIdentity(NamedTuple):
 
 
 _identity = ProcessIdentity(os.getpid(), fork_depth=0)
+_identity_before_fork = _identity
 
 
 def current_process() -> ProcessIdentity:
@@ -33,11 +34,19 @@ def current_process() -> ProcessIdentity:
     return identity
 
 
+def _prepare_fork() -> None:
+    global _identity_before_fork
+    _identity_before_fork = current_process()
+
+
 def _record_fork() -> None:
     global _identity
-    _identity = ProcessIdentity(os.getpid(), _identity.fork_depth + 1)
+    # An earlier fork handler may have noticed the new pid, and acquired leases under it.
+    if _identity == _identity_before_fork:
+        _identity = ProcessIdentity(os.getpid(), _identity.fork_depth + 1)
 
 
+call_before_fork(_prepare_fork)
 call_after_fork(_record_fork)
 
 

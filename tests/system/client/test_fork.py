@@ -8,6 +8,7 @@ A session is the server-side state that deduplicates a client's retries. A resul
 name of the node that responded.
 """
 
+from tests.support.processes.programs import Programs
 from tests.system.client.forking import FORK_HELPER, Run
 
 
@@ -152,3 +153,22 @@ with MemoryCluster() as cluster:
 """
     )
     assert output == ["Misconfigured Misconfigured done", "child"]
+
+
+def test_earlier_fork_handler_keeps_what_it_acquires(programs: Programs) -> None:
+    """A handler that was registered before dkv's runs first, and its call causes the only reset."""
+    output = programs.run(
+        FORK_HELPER
+        + """
+kv = client()
+kv.get("k")
+in_child(lambda: print(leases[0].lost.is_set(), outcome(leases[0].check)))
+kv.close()
+""",
+        before_imports="""
+import os
+leases = []
+os.register_at_fork(after_in_child=lambda: leases.append(kv.lease(60)))
+""",
+    )
+    assert output == ["False done"]
