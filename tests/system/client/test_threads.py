@@ -42,7 +42,7 @@ with client(timeout=30) as kv, ThreadPoolExecutor(1) as pool:
     for _ in range(20):
         kv.get("k")
     kv.put("k", "w")
-    events, *_ = poll.result()
+    events, *_ = poll.result().result
     print(bool(events))
 """)
     assert output == ["True"]
