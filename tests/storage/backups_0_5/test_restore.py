@@ -37,7 +37,7 @@ pytestmark = pytest.mark.ci
 
 _ITEM_ROW = attrgetter("key", "value", "mod_revision", "create_revision", "version", "lease")
 _EVENT_ROW = attrgetter(
-    "key", "value", "revision", "create_revision", "version", "lease", "author", "timestamp_ms"
+    "key", "value", "mod_revision", "create_revision", "version", "lease", "author", "timestamp_ms"
 )
 
 
