@@ -73,6 +73,10 @@ class User(ArrayResult, frozen=True, order=True):
     timestamp_ms: int
     token_key: bytes = b""
 
+    def __repr__(self) -> str:
+        # The password's hash must not end up in a log.
+        return f"<User {self.name!r} with the roles {self.roles}>"
+
 
 class AccessList(MapResult, frozen=True):
     """The access rules. Only an admin receives those of other users.

@@ -35,7 +35,7 @@ from dkv.protocol import ops
 from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
 from dkv.protocol.frames import ArrayLimit, reject_type
 from dkv.protocol.ranges import check_range
-from dkv.protocol.schema import Operation, RawOp
+from dkv.protocol.schema import Argument, Operation, RawOp
 from dkv.protocol.validation import Validator
 from dkv.release import BOOTSTRAP_LEVEL
 
@@ -281,10 +281,16 @@ class _Parser:
             check_range(op.start, op.end)
         for argument in _RESTRICTED_ARGUMENTS[kind.name]:
             is_allowed = argument.txn_level is not None and argument.txn_level <= self._level
-            if not is_allowed and ops.explicit_arguments(raw).get(argument.name):
+            if not is_allowed and _is_set(raw, argument):
                 feature = f"argument `{argument.name}` of {kind.name}"
                 raise _not_allowed_error(feature, argument.txn_level)
         return self.parse(op.body, depth + 1) if type(op) is ops.Txn else op
+
+
+def _is_set(raw: RawOp, argument: Argument) -> bool:
+    """Return whether an argument is given. An empty one counts, unless that is its default."""
+    value = ops.explicit_arguments(raw).get(argument.name)
+    return value is not None and bool(value or value != argument.default)
 
 
 def _not_allowed_error(feature: str, txn_level: int | None) -> InvalidRequestError:

@@ -241,3 +241,7 @@ def test_access_list_ignores_what_a_newer_node_adds(kv: Client) -> None:
     }
     assert AccessList.from_wire(newer) == rules
     assert rules.roles["@web"][0].start == b"web/"
+
+
+def test_user_does_not_show_its_password_hash() -> None:
+    assert "argon" not in repr(dkv.User("web", (), "$argon2id$", 1, "admin", 1))
