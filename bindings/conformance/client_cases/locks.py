@@ -34,6 +34,7 @@ _HOLDER = 16**15 - 1
 _WAITER = 16**15 - 2
 _LONG_TIMEOUT_MS = 30_000
 _SHORT_TIMEOUT_MS = 700
+_OUTAGE_TIMEOUT_MS = 2_000
 _REACTION_TIMEOUT_S = 5.0
 
 
@@ -322,5 +323,45 @@ def previous_holder_restored_from_backup(harness: Harness) -> None:
     message = (
         "the client still reports the lock as held, although the cluster was "
         "restored to a state in which another client holds it"
+    )
+    expect(is_lost_within(harness, _REACTION_TIMEOUT_S), message)
+
+
+@client_case("C125", needs="lock")
+def rollback_before_the_first_cursor(harness: Harness) -> None:
+    """Check that a holder does not resume its watch from a bare revision after an outage.
+
+    Only a cursor lets a node detect a rollback. Watches recover before reads here, so the client
+    must not skip the read just because that has failed too.
+    """
+    store = harness.store
+    harness.timeout_ms = _OUTAGE_TIMEOUT_MS
+    _enqueue(harness, _HOLDER)
+    call_id = _start_lock(harness)
+    _expect_waiting(harness, call_id, "the client did not wait for the current lock holder")
+    keys, revision, history = dict(store.keys), store.revision, list(store.history)
+    failing = {"watch"}
+
+    def handler(request: ReceivedOp) -> list[FakeReply] | None:
+        is_waiting = request.name == "watch" and request.arguments["start"] == _key(_HOLDER)
+        return reject("no_leader") if request.name in failing and not is_waiting else None
+
+    harness.handler = handler
+    store.execute("lease_revoke", _HOLDER)
+    _expect_acquired(harness, call_id)
+
+    store.keys, store.revision, store.history = keys, revision, history
+    store.leases[_HOLDER] = _LONG_TIMEOUT_MS
+    failing.add("read_txn")
+    read_count = len(harness.received("read_txn"))
+    harness.wait_for(
+        lambda: len(harness.received("read_txn")) > read_count, 2 * _REACTION_TIMEOUT_S
+    )
+    failing.remove("watch")
+    harness.run_for(_OUTAGE_TIMEOUT_MS / 1_000 + TIMER_SLACK_S)
+    failing.clear()
+    message = (
+        "the client still reports the lock as held, although the cluster was rolled back to a "
+        "state in which another client holds it, before the lock's watch had a cursor"
     )
     expect(is_lost_within(harness, _REACTION_TIMEOUT_S), message)

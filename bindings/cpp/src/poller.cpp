@@ -87,7 +87,8 @@ void Poller::poll(Callback callback) {
 void Poller::handle_outcome(const Message::Outcome& outcome, const Callback& callback) {
   if (is_cancelled_) return;
   if (const auto* failure = std::get_if<Failure>(&outcome)) {
-    if (!failure->is_outage()) return callback(*failure);
+    // Without a cursor, a node could not tell whether the outage has ended in a rollback.
+    if (!failure->is_outage() || cursor_.empty()) return callback(*failure);
     retry_log_.record_failure(*failure);
     return fetch(callback, retry_delay);
   }

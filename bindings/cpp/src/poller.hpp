@@ -1,7 +1,7 @@
 // Long polling for one watch. Each poll resumes from the previous cursor, on any node.
 //
-// The poller buffers events until their revision is complete, and retries during outages. After the
-// first `fetch`, only the engine thread accesses its state.
+// The poller buffers events until their revision is complete. Once it has a cursor, it retries
+// during outages. After the first `fetch`, only the engine thread accesses its state.
 #pragma once
 
 #include "engine.hpp"
@@ -25,8 +25,8 @@ class Poller : public std::enable_shared_from_this<Poller> {
   // Returns the revision up to which all changes have been delivered.
   std::int64_t complete_revision() const { return complete_revision_; }
 
-  // Polls until there are events or a permanent failure, then calls `callback` once, unless
-  // cancelled. Any thread may call this, but only one fetch may be pending.
+  // Polls until there are events or a failure that is not retried, then calls `callback` once,
+  // unless cancelled. Any thread may call this, but only one fetch may be pending.
   void fetch(Callback callback, Milliseconds delay = {});
   // Stops polling permanently. Thread-safe.
   void cancel();

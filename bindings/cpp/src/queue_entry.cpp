@@ -11,7 +11,7 @@ constexpr Milliseconds monitor_delay{250};  // Locks that are held only briefly 
 constexpr Milliseconds read_timeout{5000};
 constexpr auto out_of_queue = "the lock's key was deleted or detached from the lease";
 constexpr auto not_first = "an earlier holder or waiter has regained the lock, probably because "
-                           "the cluster was restored from a backup";
+                           "the cluster was restored from a backup or rolled back";
 
 }  // namespace
 
@@ -50,7 +50,8 @@ void QueueEntry::fetch_events(Milliseconds delay) {
 
 void QueueEntry::handle_events(const Poller::FetchResult& fetched) {
   if (const auto* failure = std::get_if<Failure>(&fetched)) {
-    if (failure->code == "compacted") return read_queue();
+    if (failure->is_outage()) retry_log_.record_failure(*failure);
+    if (failure->is_outage() || failure->code == "compacted") return read_queue();
     return keeper_->start_revoke("cannot watch the lock's key: " + failure->message);
   }
   for (const auto& event : std::get<std::vector<Event>>(fetched)) {
@@ -61,8 +62,8 @@ void QueueEntry::handle_events(const Poller::FetchResult& fetched) {
   fetch_events({});
 }
 
-// Recovers from a compacted watch. The fence detects whether the key left the queue in the
-// meantime. A restore may also have brought back an older contender, so the queue is read too.
+// Recovers from a failed watch. The fence detects whether the key left the queue in the meantime. A
+// restore or a rollback may also have brought back an older contender, so the queue is read too.
 void QueueEntry::read_queue() {
   if (keeper_->left().count() == 0) return;
   const Txn confirm{.when = {fence()},

@@ -360,7 +360,7 @@ class LockTest < ClusterCase
   def test_a_cluster_that_was_never_reached_raises_unavailable
     Dkv::Client.open("127.0.0.1:1", insecure: true, timeout: 0.1) do |unreachable|
       assert_raises(Dkv::Unavailable) { lock(unreachable) { flunk } }
-      assert_raises(Dkv::Unavailable) { unreachable.watch(key, after: 0).pop }
+      assert_raises(Dkv::Unavailable) { unreachable.watch(key, after: 0) }
     end
   end
 end

@@ -50,7 +50,7 @@ pub struct Failure {
     pub mod_revision: Option<u64>,
     /// The index of the failed operation in its transaction branch.
     pub txn_index: Option<u16>,
-    /// With `compacted`: the first revision that can be watched.
+    /// With `compacted`: the first revision that can be watched. `None` after a rollback.
     pub oldest_revision: Option<u64>,
 }
 

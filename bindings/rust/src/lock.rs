@@ -24,7 +24,7 @@ const REVOKE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A waiter rereads the queue at least this often, in case its own key was deleted.
 const QUEUE_REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 const NOT_FIRST: &str = "an earlier holder or waiter has regained the lock, probably because \
-    the cluster was restored from a backup";
+    the cluster was restored from a backup or rolled back";
 
 /// A named distributed lock, compatible with dkv's other clients and `dkvctl lock`. Set a
 /// [`value`](Self::value) to use it for leader election.
@@ -321,30 +321,26 @@ struct HeldLock {
 
 impl HeldLock {
     /// Marks the lock as lost when its key leaves the queue, or can no longer be watched.
-    fn monitor(&self, state: &LeaseState, mut revision: u64) {
+    fn monitor(&self, state: &LeaseState, revision: u64) {
         let mut retry_log = self.queue.retry_log("watch the key of");
         // A later attempt can succeed, perhaps with a renewed certificate.
         let is_curable = |it: &Error| {
             it.is_transient() || it.is_compacted() || it.code().starts_with("certificate_")
         };
+        let mut start = Ok(Some(revision));
         let reason = loop {
-            let error = match self.queue.wait_until_removed(
-                &self.entry,
-                revision,
-                &state.lost_latch,
-                Duration::MAX,
-            ) {
+            let watched = match start {
+                Ok(None) => break NOT_FIRST.into(),
+                Ok(Some(after)) => {
+                    retry_log.record_success();
+                    let stop = &state.lost_latch;
+                    self.queue.wait_until_removed(&self.entry, after, stop, Duration::MAX)
+                }
+                Err(error) => Err(error),
+            };
+            let error = match watched {
                 Ok(true) => break OUT_OF_QUEUE.into(),
                 Ok(false) => return,
-                Err(error) if is_curable(&error) => match self.read() {
-                    Ok(None) => break NOT_FIRST.into(),
-                    Ok(Some(read)) => {
-                        retry_log.record_success();
-                        revision = read;
-                        continue;
-                    }
-                    Err(error) => error,
-                },
                 Err(error) => error,
             };
             match error.code() {
@@ -352,7 +348,11 @@ impl HeldLock {
                 _ if is_curable(&error) => retry_log.record_failure(&error),
                 _ => break format!("cannot watch the lock's key ({error})"),
             }
-            state.lost_latch.wait(RETRY_DELAY);
+            if state.lost_latch.wait(RETRY_DELAY) {
+                return;
+            }
+            // Changes may have been compacted or rolled back. Only a read can tell.
+            start = self.read();
         };
         if state.check().is_ok() {
             state.mark_lost(&reason);

@@ -142,6 +142,7 @@ impl WatchBuilder {
     }
 
     /// Creates a watch that sends no request until it is first polled. Setting `stop` stops it.
+    /// If that first poll fails, so does the watch.
     pub(crate) fn start_lazily(self, after: Option<u64>, stop: Latch) -> Watch {
         Watch {
             config: self,
@@ -249,7 +250,10 @@ impl Watch {
                     self.add(response);
                 }
                 // The call has already backed off between its attempts, so poll again immediately.
-                Err(error) if error.is_transient() => self.retry_log.record_failure(&error),
+                // Without a cursor, a node could not tell whether the outage ended in a rollback.
+                Err(error) if error.is_transient() && self.cursor.is_some() => {
+                    self.retry_log.record_failure(&error)
+                }
                 Err(error) => {
                     self.has_failed = true;
                     return Poll::Ready(Some(Err(error)));

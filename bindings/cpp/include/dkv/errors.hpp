@@ -70,8 +70,8 @@ class ConditionFailed : public Rejected {
   std::int64_t mod_revision() const { return failure().mod_revision.value_or(0); }
 };
 
-/// The revision has been compacted, or the cluster has been recreated. Read the current state
-/// again. `failure().oldest_revision` is the oldest revision that can be watched.
+/// The revision has been compacted, or the cluster has been recreated or rolled back. Read the
+/// current state again. `failure().oldest_revision`, if set, is the oldest that can be watched.
 class Compacted : public Rejected {
  public:
   using Rejected::Rejected;

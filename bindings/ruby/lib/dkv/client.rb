@@ -218,6 +218,7 @@ module Dkv
     # @option options [Boolean] :prev_kv include the replaced item in each event
     # @yieldparam event [Event] each change, until the block breaks
     # @return [Watch] without a block, a watch that the caller must close
+    # @raise [Compacted] if the changes since `after:` have been compacted
     # @raise [Unavailable] if no node responds when the watch starts; see also {Watch#pop}
     def watch(key = nil, prefix: nil, **options, &block)
       raise ArgumentError, "specify exactly one of `key` and `prefix:`" if key.nil? == prefix.nil?

@@ -17,7 +17,7 @@ module Dkv
     MONITOR_DELAY = 0.25 # Locks that are held only briefly do not need to watch their key.
     OUT_OF_QUEUE = "the lock's key was deleted or detached from the lease"
     NOT_FIRST = "an earlier holder or waiter has regained the lock, probably because the " \
-                "cluster was restored from a backup"
+                "cluster was restored from a backup or rolled back"
     private_constant(*constants)
 
     # @return [Integer] the fencing token, which is higher than that of every earlier holder
@@ -131,7 +131,7 @@ module Dkv
     end
 
     # Marks the lock as lost when its key leaves the queue or can no longer be watched. After a
-    # failure it rereads the queue, because changes may have been compacted.
+    # failure it rereads the queue, because changes may have been compacted or rolled back.
     def monitor(retry_log)
       return if wait_lost(MONITOR_DELAY)
 

@@ -47,7 +47,8 @@ module Dkv
       @poll = nil
       @retry_log = RetryLog.new("continue a watch")
       @revision = after + 1 if after
-      start_at_current_revision(initial) unless after
+      # Only a cursor lets a node detect a rollback, so the watch fetches one at once.
+      after ? advance(*send_poll(0).value) : start_at_current_revision(initial)
     end
 
     # Yields events until the watch is closed. After a `break`, the next call resumes with the next
@@ -68,7 +69,6 @@ module Dkv
     # @param timeout [Numeric, nil] seconds; nil waits indefinitely
     # @return [Event, nil] nil on timeout or if the watch is closed
     # @raise [Compacted] if undelivered changes were compacted
-    # @raise [Unavailable] if the client has never reached a node
     # @raise [Rejected] if access is denied or the client is closed
     def pop(timeout: nil)
       deadline = Deadline.new(timeout)
@@ -118,13 +118,13 @@ module Dkv
       @client.list(start: start, end: stop, revision: revision)
     end
 
-    # Returns the poll in flight, or starts one. The first poll only fetches a cursor, without
-    # waiting. Neither does a poll wait after a failure, so that the log is up to date.
+    # Returns the poll in flight, or starts one. A poll does not wait after a failure, so that the
+    # log is up to date.
     def current_poll
       return if closed?
 
       wait_ms = @partial.empty? ? rand(WAIT_MS) : WAIT_MS_PARTIAL
-      Interrupts.deferred { @poll ||= send_poll(@cursor && !@retry_log.failing? ? wait_ms : 0) }
+      Interrupts.deferred { @poll ||= send_poll(@retry_log.failing? ? 0 : wait_ms) }
     end
 
     def send_poll(wait_ms)
