@@ -47,7 +47,7 @@ fn print_events(watch: Watch, end_key: &str) -> dkv::Result<()> {
         let event = event?;
         let key = String::from_utf8_lossy(&event.key);
         if let Some(item) = &event.item {
-            println!("event {} {key} {}", event.mod_revision, item.text());
+            println!("event {} {key} {}", event.mod_revision, String::from_utf8_lossy(&item.value));
             if key == end_key {
                 break;
             }

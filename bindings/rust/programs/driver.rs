@@ -127,18 +127,17 @@ fn write<'a, T>(
 }
 
 fn list(client: &Client, command: &Value) -> dkv::Result<Value> {
-    let listing = client.list(&Keys {
-        page_size: command["limit"].as_u64(),
-        timeout: command["timeout_ms"].as_u64().map(Duration::from_millis),
-        ..match command["prefix"].as_str() {
-            Some(_) => Keys::prefix(bytes(&command["prefix"])),
-            None => Keys {
-                start: bytes(&command["start"]),
-                end: bytes(&command["end"]),
-                ..Keys::default()
-            },
-        }
-    })?;
+    let mut keys = match command["prefix"].as_str() {
+        Some(_) => Keys::prefix(bytes(&command["prefix"])),
+        None => Keys::range(bytes(&command["start"]), bytes(&command["end"])),
+    };
+    if let Some(limit) = command["limit"].as_u64() {
+        keys = keys.page_size(limit);
+    }
+    if let Some(timeout_ms) = command["timeout_ms"].as_u64() {
+        keys = keys.timeout(Duration::from_millis(timeout_ms));
+    }
+    let listing = client.list(&keys)?;
     let item = |(key, it): &(Vec<u8>, Item)| {
         json!([hex(key), hex(&it.value), it.mod_revision, it.create_revision, it.version])
     };

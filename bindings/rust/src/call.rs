@@ -1,7 +1,7 @@
 //! The request builder, and the results of calls on one key.
 
-use std::borrow::Cow;
 use std::future::IntoFuture;
+use std::str::Utf8Error;
 use std::time::{Duration, Instant};
 
 use rmpv::Value;
@@ -192,9 +192,13 @@ pub struct Item {
 }
 
 impl Item {
-    /// Returns the value as text, replacing invalid UTF-8 with `�`.
-    pub fn text(&self) -> Cow<'_, str> {
-        String::from_utf8_lossy(&self.value)
+    /// Returns the value as text.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the value is not valid UTF-8.
+    pub fn text(&self) -> std::result::Result<&str, Utf8Error> {
+        str::from_utf8(&self.value)
     }
 
     /// Decodes value, mod revision, create revision, version, author, timestamp and lease.

@@ -227,14 +227,12 @@ impl Client {
 
     /// Watches all keys that start with `prefix`. An empty prefix matches the whole store.
     pub fn watch_prefix(&self, prefix: impl AsRef<[u8]>) -> WatchBuilder {
-        WatchBuilder::new(self, Keys::prefix(prefix.as_ref()))
+        WatchBuilder::new(self, Keys::prefix(prefix))
     }
 
     /// Watches the keys in `start..end`. An empty `end` means no upper bound.
     pub fn watch_range(&self, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> WatchBuilder {
-        let start = start.as_ref().into();
-        let end = end.as_ref().into();
-        WatchBuilder::new(self, Keys { start, end, ..Keys::default() })
+        WatchBuilder::new(self, Keys::range(start, end))
     }
 
     /// Requests one node's status, with the sections `node`, `gateway`, `consensus`, `log` and

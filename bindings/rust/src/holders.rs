@@ -1,7 +1,7 @@
 //! Observing the holder of a lock.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::str::Utf8Error;
 
 use crate::call::Item;
 use crate::error::Result;
@@ -25,9 +25,13 @@ impl Holder {
         Holder { value: item.value.clone(), token: item.create_revision }
     }
 
-    /// Returns the value as text, replacing invalid UTF-8 with `�`.
-    pub fn text(&self) -> Cow<'_, str> {
-        String::from_utf8_lossy(&self.value)
+    /// Returns the value as text.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the value is not valid UTF-8.
+    pub fn text(&self) -> std::result::Result<&str, Utf8Error> {
+        str::from_utf8(&self.value)
     }
 }
 

@@ -9,30 +9,59 @@ use crate::client::Client;
 use crate::error::Result;
 use crate::wire::{bytes, elements};
 
-/// Which keys to list, and how: `Keys { keys_only: true, ..Keys::prefix("users/") }`.
+/// Which keys to list, and how: `Keys::prefix("users/").keys_only()`. The default is all keys.
+///
+/// The fields are private, so that a release can add options:
+///
+/// ```compile_fail
+/// let keys = dkv::Keys { keys_only: true, ..dkv::Keys::prefix("users/") };
+/// ```
 #[derive(Clone, Debug, Default)]
+#[must_use]
 pub struct Keys {
-    /// The first key.
-    pub start: Vec<u8>,
-    /// The exclusive upper bound. Empty means no bound.
-    pub end: Vec<u8>,
-    /// Leaves out the values.
-    pub keys_only: bool,
-    /// Includes the author of every key. By default only keys with a lease have it.
-    pub full: bool,
-    /// Reads the node's local state, which is faster than a linearizable read but may be stale.
-    pub serializable: bool,
-    /// Keys per request, up to 10,000. Defaults to 1,000.
-    pub page_size: Option<u64>,
-    /// The timeout for each page. Defaults to the client's timeout.
-    pub timeout: Option<Duration>,
+    pub(crate) start: Vec<u8>,
+    pub(crate) end: Vec<u8>,
+    keys_only: bool,
+    full: bool,
+    pub(crate) serializable: bool,
+    page_size: Option<u64>,
+    timeout: Option<Duration>,
 }
 
 impl Keys {
     /// Selects all keys that start with `prefix`.
-    pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
-        let start = prefix.into();
-        Keys { end: end_of_prefix(&start), start, ..Self::default() }
+    pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
+        Self::range(&prefix, end_of_prefix(prefix.as_ref()))
+    }
+
+    /// Selects the keys in `start..end`. An empty `end` means no upper bound.
+    pub fn range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Self {
+        Keys { start: start.as_ref().into(), end: end.as_ref().into(), ..Self::default() }
+    }
+
+    /// Leaves out the values.
+    pub fn keys_only(self) -> Self {
+        Keys { keys_only: true, ..self }
+    }
+
+    /// Includes the author of every key. By default only keys with a lease have it.
+    pub fn full(self) -> Self {
+        Keys { full: true, ..self }
+    }
+
+    /// Reads the node's local state, which is faster than a linearizable read but may be stale.
+    pub fn serializable(self) -> Self {
+        Keys { serializable: true, ..self }
+    }
+
+    /// Sets the number of keys per request, up to 10,000. Defaults to 1,000.
+    pub fn page_size(self, page_size: u64) -> Self {
+        Keys { page_size: Some(page_size), ..self }
+    }
+
+    /// Sets the timeout for each page. Defaults to the client's timeout.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Keys { timeout: Some(timeout), ..self }
     }
 
     /// Returns the `list` arguments without trailing nils, because older nodes accept fewer

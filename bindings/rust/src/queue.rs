@@ -35,7 +35,7 @@ pub(crate) struct Position {
 
 impl Queue {
     pub fn new(client: &Client, name: &[u8]) -> Self {
-        let keys = Keys { full: true, ..Keys::prefix([name, b"/"].concat()) };
+        let keys = Keys::prefix([name, b"/"].concat()).full();
         Queue { client: client.clone(), name: name.into(), keys }
     }
 

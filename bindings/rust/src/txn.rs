@@ -14,7 +14,7 @@ use crate::wire::{elements, pack};
 ///
 /// ```no_run
 /// # use dkv::{Compare, Op, OpResult, Txn};
-/// # fn main() -> dkv::Result<()> {
+/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let kv = dkv::Client::from_bundle("app.dkvkey")?;
 /// let claim = Txn::new()
 ///     .when(Compare::absent("users/ada"))
@@ -22,7 +22,7 @@ use crate::wire::{elements, pack};
 ///     .then(Op::add("user-count", 1))
 ///     .otherwise(Op::get("users/ada"));
 /// match &kv.txn(claim).wait()?.results[..] {
-///     [OpResult::Get(Some(user))] => println!("{} has that name", user.text()),
+///     [OpResult::Get(Some(user))] => println!("{} has that name", user.text()?),
 ///     [_, OpResult::Add(count)] => println!("user number {count}"),
 ///     _ => unreachable!(),
 /// }
@@ -269,7 +269,9 @@ impl Op {
     /// Reads the first page of these keys; [`Client::list_rest`](crate::Client::list_rest) reads
     /// the others.
     pub fn list(keys: &Keys) -> Self {
-        Self::new(Kind::List, "list", Keys { serializable: false, ..keys.clone() }.arguments(&[]))
+        let mut keys = keys.clone();
+        keys.serializable = false;
+        Self::new(Kind::List, "list", keys.arguments(&[]))
     }
 
     /// A transaction within the transaction, up to 4 levels deep.

@@ -163,7 +163,7 @@ impl WatchBuilder {
     fn read_current(&self) -> Result<(Items, u64)> {
         let Keys { start, end, .. } = &self.keys;
         if start.is_empty() || end.strip_suffix(&[0]) != Some(start) {
-            let listing = self.client.list(&Keys { full: true, ..self.keys.clone() })?;
+            let listing = self.client.list(&self.keys.clone().full())?;
             return Ok((listing.items, listing.store_revision));
         }
         // Use `get` for a single key: for a key of maximum length, `list` would reject the range
@@ -181,11 +181,11 @@ impl WatchBuilder {
 /// A blocking iterator that yields each change in a key range exactly once and in order.
 ///
 /// ```no_run
-/// # fn main() -> dkv::Result<()> {
+/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let kv = dkv::Client::from_bundle("app.dkvkey")?;
 /// for event in kv.watch_prefix("config/").initial().start()? {
 ///     match event?.item {
-///         Some(item) => println!("set to {}", item.text()),
+///         Some(item) => println!("set to {}", item.text()?),
 ///         None => println!("deleted"),
 ///     }
 /// }

@@ -29,7 +29,7 @@ fn count_under_the_lock(should_stop: &AtomicBool) {
     while !should_stop.load(SeqCst) {
         let guard = lock.acquire().unwrap();
         let read = kv.get("counter").wait().unwrap();
-        let number = read.map_or(0, |it| it.text().parse::<u64>().unwrap()) + 1;
+        let number = read.map_or(0, |it| it.text().unwrap().parse::<u64>().unwrap()) + 1;
         let write = Txn::new().when(guard.fence()).then(Op::put("counter", number.to_string()));
         assert!(kv.txn(write).wait().unwrap().succeeded);
     }
@@ -48,7 +48,7 @@ fn no_increment_is_lost_or_duplicated_during_failover() {
         let now = kv.get("counter").wait().unwrap().map_or(0, |it| it.version);
         while number < now + 10 {
             number += 1;
-            assert_eq!(next(&mut watch).item.unwrap().text(), number.to_string());
+            assert_eq!(next(&mut watch).item.unwrap().text().unwrap(), number.to_string());
         }
         if kills > 0 {
             kill_the_leader(&kv);

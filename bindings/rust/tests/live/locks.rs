@@ -40,7 +40,8 @@ fn failed_acquisitions_leave_no_key() {
 fn the_next_candidate_leads_and_observers_see_it() {
     let (_guard, kv) = exclusive_cluster();
     let election = lock(&kv, "web").value("a");
-    let mut leaders = election.observe().map(|it| it.unwrap().map(|it| it.text().into_owned()));
+    let mut leaders =
+        election.observe().map(|it| it.unwrap().map(|it| it.text().unwrap().to_owned()));
     assert_eq!(leaders.next(), Some(None));
     let first = election.acquire().unwrap();
     let mut queue = kv.watch_prefix("web/").start().unwrap();

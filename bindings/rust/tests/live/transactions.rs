@@ -28,6 +28,16 @@ fn writes_that_share_a_message_have_their_own_results() {
 }
 
 #[test]
+fn a_value_that_is_not_utf8_has_no_text() {
+    let (_guard, kv) = exclusive_cluster();
+    kv.put("binary", b"\xff").wait().unwrap();
+    assert!(kv.get("binary").wait().unwrap().unwrap().text().is_err());
+    let lock = kv.lock("binary").value(b"\xff");
+    let _held = lock.acquire().unwrap();
+    assert!(lock.holder().unwrap().unwrap().text().is_err());
+}
+
+#[test]
 fn each_operation_has_its_result() {
     let (_guard, kv) = exclusive_cluster();
     kv.put("t/old", "v").wait().unwrap();
@@ -38,7 +48,7 @@ fn each_operation_has_its_result() {
         .then(Op::txn(nested))
         .then(Op::get("t/a"))
         .then(Op::get("t/old"))
-        .then(Op::list(&Keys { page_size: Some(1), ..Keys::prefix("t/") }));
+        .then(Op::list(&Keys::prefix("t/").page_size(1)));
     let outcome = kv.txn(txn).wait().unwrap();
     use OpResult as Is;
     let [Is::Put, Is::Delete(1), Is::Txn(nested), Is::Get(Some(a)), Is::Get(None), Is::List(page)] =
@@ -47,7 +57,7 @@ fn each_operation_has_its_result() {
         panic!("{outcome:?}");
     };
     assert_eq!((nested.succeeded, &nested.results[..]), (false, &[Is::Add(-2)][..]));
-    assert_eq!((&*a.text(), a.mod_revision), ("1", outcome.store_revision));
+    assert_eq!((a.text(), a.mod_revision), (Ok("1"), outcome.store_revision));
     assert!(page.has_more());
     assert_eq!(kv.list_rest(&Keys::prefix("t/"), page.clone()).unwrap().items.len(), 2);
     let wipe = kv.txn(Txn::new().then(Op::delete_prefix("t/"))).wait().unwrap();
