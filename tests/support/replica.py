@@ -178,10 +178,10 @@ class Replica:
         run_to_completion(load_state(self.state))
 
 
-def create_bootstrapped_replica(limits: StateLimits | None = None) -> Replica:
+def create_bootstrapped_replica(limits: StateLimits | None = None, nonce: bytes = b"") -> Replica:
     """Return a replica that is bootstrapped at the current release's feature level."""
     replica = Replica(limits)
-    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level, nonce))
     return replica
 
 

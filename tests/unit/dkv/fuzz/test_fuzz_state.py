@@ -63,8 +63,8 @@ class Fuzzer(RandomOperations):
     def __init__(self, seed: int) -> None:
         super().__init__(Random(seed), lambda: self.reference.state.revision)
         limits = StateLimits(requests=RequestLimits(key_bytes_max=22, value_bytes_max=19))
-        self.reference = create_bootstrapped_replica(limits)
-        self.subject = create_bootstrapped_replica(limits)
+        self.reference = create_bootstrapped_replica(limits, b"a nonce.")
+        self.subject = create_bootstrapped_replica(limits, b"a nonce.")
         # The response to the last successful write.
         self.last_response = apply_write(self.reference, ("add", b"a"))
         apply_write(self.subject, ("add", b"a"))

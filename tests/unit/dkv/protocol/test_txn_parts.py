@@ -109,6 +109,15 @@ def test_read_is_retryable_until_the_node_has_applied_the_level(
     assert admission.may_be_supported(known)
 
 
+def test_zero_does_not_pass_for_an_absent_argument(monkeypatch: pytest.MonkeyPatch) -> None:
+    (expected,) = [part for part in ops.OPERATIONS["put"].arguments if part.name == "expected"]
+    forbidden = [expected._replace(txn_level=None)]
+    monkeypatch.setitem(txn_protocol._RESTRICTED_ARGUMENTS, "put", forbidden)
+    _name, body = txn(ops.operation("put", key=b"k", value=b"v", expected=0))
+    with pytest.raises(InvalidRequestError, match="`expected`"):
+        decode_txn(body, VALIDATOR)
+
+
 def test_argument_waits_for_its_level_in_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     """Below that level, the code is that of a release that does not allow the argument at all."""
     _name, body = txn(ops.operation("delete_range", limit=1))
