@@ -73,6 +73,13 @@ def start_transfer(world: World, lagging: str, chunks: int) -> None:
     assert machine._receiver.store is not None
 
 
+def start_storing(world: World, lagging: str) -> None:
+    """Run until a transfer has stored a chunk. The first to arrive may be out of order."""
+    start_transfer(world, lagging, chunks=2)
+    receiver = world.nodes[lagging].actors.state_machine._receiver  # type: ignore[union-attr]
+    world.run_until(lambda: receiver.last_id > 0)
+
+
 def record_chunk_offsets(world: World) -> list[int]:
     """Return a list that collects the offset (a version id) of every chunk sent from now on."""
     offsets: list[int] = []
@@ -289,7 +296,7 @@ def transfer_restarts_if_it_holds_back_too_much(seed: int, writes: int = 300) ->
     for node in world.nodes.values():
         node.spec = update_spec(node.spec, policy=StorageLimits(history_versions=10))
     leader, lagging = start_with_lagging_follower(world)
-    start_transfer(world, lagging, chunks=2)
+    start_storing(world, lagging)
     world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, Chunk)
     world.call_many(leader, ("delete", b"before"), *[("put", b"busy", bytes(100))] * writes)
     world.run(3 * SECOND)
@@ -360,7 +367,7 @@ def test_last_chunk_is_ignored_after_catching_up_from_log() -> None:
 def test_transfer_pauses_on_low_disk_and_resumes_at_same_offset(seed: int) -> None:
     world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader, lagging = start_with_lagging_follower(world)
-    start_transfer(world, lagging, 3)
+    start_storing(world, lagging)
     node = world.nodes[lagging]
     node.disk.pressure = DiskPressure.LOW
     world.run(SECOND)
