@@ -5,11 +5,12 @@ recipes in `dkv.recipes` need nothing else. See docs/reference/lowlevel.md.
 """
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from dkv.client import AsyncClient, Client
 from dkv.client.blocking.background_thread import BackgroundRunner
+from dkv.client.lease import AsyncLease, TxnLease
 from dkv.client.loop_driver import LoopDriver
 from dkv.client.results import Response
 from dkv.client.txn import AllOf
@@ -19,12 +20,14 @@ __all__ = [
     "AllOf",
     "BackgroundRunner",
     "Response",
+    "TxnLease",
     "background_runner",
     "claim_loop",
     "create_task",
     "current_time",
     "default_lock_value",
     "ops",
+    "txn_lease",
 ]
 
 T = TypeVar("T")
@@ -104,6 +107,25 @@ def default_lock_value(kv: AsyncClient) -> str:
         Its host name and process id, such as "web-1 (pid 42)". The format may change.
     """
     return _find_driver(kv).describe_holder()
+
+
+def txn_lease(
+    kv: AsyncClient, ttl: float, *, on_lost: Callable[[AsyncLease], object] | None = None
+) -> TxnLease:
+    """Create a lease that the caller grants and revokes within its own transactions.
+
+    Args:
+        kv: The client.
+        ttl: The time to live, in seconds. The cluster raises it to at least 2.
+        on_lost: Called once with the lease, in the event loop, if the lease is lost.
+
+    Returns:
+        A lease that has not been granted yet.
+
+    Raises:
+        Invalid: `ttl` is out of range.
+    """
+    return TxnLease(kv, _find_driver(kv), ttl, on_lost)
 
 
 def _find_driver(kv: object) -> LoopDriver:

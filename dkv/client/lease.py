@@ -6,8 +6,8 @@ acknowledged renewal, and relies on only 90 % of the TTL, to allow for clock dri
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Generator
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Literal, Self
 
 from dkv.client.async_methods import AsyncMethods
@@ -16,9 +16,9 @@ from dkv.client.engine import calls
 from dkv.client.loop_driver import LoopDriver
 from dkv.client.results import Outcome
 from dkv.client.tracing import background_work
-from dkv.client.txn import Do, generate_lease_id
+from dkv.client.txn import Compare, Do, generate_lease_id
 from dkv.client.watch import RETRY_DELAY_S
-from dkv.errors import Code, LeaseLost, RequestError, Uncertain
+from dkv.errors import Code, LeaseLost, Rejected, RequestError, Uncertain
 from dkv.host.process_identity import current_process
 
 _SAFE_TTL_FRACTION = 0.9
@@ -188,16 +188,17 @@ class AsyncLease:
             if timed_out:
                 return
 
-    async def _grant(self, *then: Do) -> Outcome:
+    async def _grant(self, *then: Do, when: Iterable[Compare] = ()) -> Outcome:
         """Grant the lease in one transaction with other operations, and begin to renew it."""
         sent_at = self._driver.clock()
         # `Do` builds the operations of a transaction.
         outcome = await self._kv.txn(
-            then=[Do.lease_grant(self.id, self.ttl), *then], timeout=self._grant_timeout
+            when, [Do.lease_grant(self.id, self.ttl), *then], timeout=self._grant_timeout
         )
-        self.ttl = outcome.results[0]
-        self._exists = True
-        await self._start_renewing(sent_at)
+        if outcome:
+            self.ttl = outcome.results[0]
+            self._exists = True
+            await self._start_renewing(sent_at)
         return outcome
 
     async def _start_renewing(self, sent_at: float) -> None:
@@ -257,7 +258,7 @@ class AsyncLease:
                 continue
             try:
                 if not await self._kv.lease_renew(self.id):
-                    self._mark_lost("it has expired or been revoked")
+                    self._on_not_found()
                 elif self.remaining:
                     # A late acknowledgement must not revive a lease that already counted as lost.
                     self._renewed_at = sent_at
@@ -265,6 +266,9 @@ class AsyncLease:
                 self._not_held_reason = f"it was not renewed in time ({error})"
                 if error.code is Code.DENIED:
                     self._mark_lost(f"its renewal was denied ({error})")
+
+    def _on_not_found(self) -> None:
+        self._mark_lost("it has expired or been revoked")
 
     async def _wait_for_expiry(self) -> None:
         while remaining := self.remaining:
@@ -297,3 +301,55 @@ class AsyncLease:
         for task in tasks:
             self._not_held_reason = reason
             task.cancel()
+
+
+class TxnLease(AsyncLease):
+    """A lease that is granted and revoked within its holder's transactions, which saves two writes.
+
+    `dkv.lowlevel.txn_lease` creates it.
+    """
+
+    _is_revoking = False
+
+    async def grant(self, when: Iterable[Compare], then: Iterable[Do]) -> Outcome:
+        """Run a transaction that grants the lease if its conditions hold, and begin to renew it.
+
+        Args:
+            when: The conditions.
+            then: The operations that follow the grant. They may attach keys to the lease.
+
+        Returns:
+            The outcome. Its first result is that of the grant.
+
+        Raises:
+            Rejected: Nothing was applied.
+            Uncertain: The lease may exist, so call `revoke`.
+            LeaseLost: The transaction was applied, but the lease was lost before this returned.
+        """
+        try:
+            return await self._grant(*then, when=when)
+        except Rejected as error:
+            if self._exists:
+                raise LeaseLost(f"lease {self.id:x} was not renewed in time ({error})") from error
+            raise
+
+    @contextmanager
+    def revoking(self) -> Iterator[None]:
+        """Enclose a transaction with `Do.lease_revoke`, until its outcome is known.
+
+        Meanwhile, a renewal that finds the lease gone does not report a loss, because that
+        transaction may be the cause. The lease is still lost when `remaining` reaches 0.
+        """
+        self._is_revoking = True
+        try:
+            yield
+        finally:
+            self._is_revoking = False
+
+    def mark_revoked(self) -> None:
+        """Stop renewing the lease, because a transaction has revoked it."""
+        self._stop("this client has already revoked it")
+
+    def _on_not_found(self) -> None:
+        if not self._is_revoking:
+            super()._on_not_found()

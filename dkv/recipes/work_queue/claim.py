@@ -1,16 +1,18 @@
 """`Claim`: a worker's exclusive hold on a job, and the count of the job's crashes."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from itertools import compress
 
 from dkv import lowlevel
-from dkv.client import AsyncClient, Code, Compare, Do, If, LeaseLost, Rejected, RequestError
+from dkv.client import AsyncClient, Compare, Do, If, Rejected, RequestError
 from dkv.host.process_identity import current_process
 from dkv.lowlevel import AllOf
 from dkv.recipes.base import TRANSIENT_ERRORS, RetryPause, logger
 from dkv.recipes.work_queue.keys import JobKeys
 from dkv.recipes.work_queue.retry_policy import RetryPolicy
+from dkv.recipes.work_queue.search import Candidate
 
 _DELAYED = b"waiting for a retry"
 # If a claim is lost, the cluster is probably unreachable, so its release is not worth a long wait.
@@ -29,17 +31,18 @@ class Claim:
     - The key holds the number of crashes to count if the current claim is interrupted. It starts at
       0, because the cause may be another job, an outage, or a copy of the queue. Only
       `start_attempt` raises it, which a worker calls once the job is its only one.
-    - Every write after `acquire` is conditional on `held`.
+    - Every write after the first is conditional on the claim's key having this lease.
     - Every way of ending the claim revokes its lease, even if the caller is cancelled. If a move
       is rejected, that happens only after the job's delay.
 
     Args:
         kv: The client.
-        keys: The job's keys.
+        job: The job, as it was read.
         ttl: The lease's time to live, in seconds.
         policy: What happens to the job if it fails.
 
     Attributes:
+        keys: The job's keys.
         revision: The revision that wrote the claim's key.
         value: The job's value.
         was_interrupted: Whether an earlier claim at this position was interrupted.
@@ -49,17 +52,18 @@ class Claim:
             has neither finished nor failed.
     """
 
-    def __init__(self, kv: AsyncClient, keys: JobKeys, ttl: float, policy: RetryPolicy) -> None:
+    def __init__(self, kv: AsyncClient, job: Candidate, ttl: float, policy: RetryPolicy) -> None:
         self.policy = policy
-        self.keys = keys
-        self.lease = kv.lease(ttl, on_lost=lambda _lease: self._report_loss())
+        self.keys = job.keys
+        self.lease = lowlevel.txn_lease(kv, ttl, on_lost=lambda _lease: self._report_loss())
         self.revision = 0
-        self.value = b""
-        self.was_interrupted = False
-        self.crashes = 0
+        self.value = job.value
+        self.was_interrupted = job.attempts is not None
+        self.crashes = int(job.attempts) if job.attempts and job.attempts.isdigit() else 0
         self.has_ended = False
         self.is_cancelled = False
         self._kv = kv
+        self._candidate = job
         self._on_lost: list[Callable[[], object]] = []
         self._owner_process = current_process()
 
@@ -74,6 +78,11 @@ class Claim:
         return self.keys.earlier_failures + self.crashes
 
     @property
+    def is_exhausted(self) -> bool:
+        """Whether the job has no attempts left, and so belongs in the dead-letter queue."""
+        return self.policy.is_exhausted(self.failures)
+
+    @property
     def remaining(self) -> float:
         """Seconds for which the claim is guaranteed not to expire, or 0 if it has ended."""
         return 0.0 if self.has_ended else self.lease.remaining
@@ -84,8 +93,11 @@ class Claim:
         if self.is_inherited:
             self.lease.check()
         # After a rollback of the cluster, another claim can have this revision, but not this lease.
-        key = self.keys.claim
-        return AllOf(If.mod_revision(key) == self.revision, If.lease(key) == self.lease.id)
+        return AllOf(If.mod_revision(self.keys.claim) == self.revision, self._has_lease)
+
+    @property
+    def _has_lease(self) -> Compare:
+        return If.lease(self.keys.claim) == self.lease.id
 
     def observe_loss(self, callback: Callable[[], object]) -> None:
         """Call a function in the event loop when the lease is lost."""
@@ -94,21 +106,18 @@ class Claim:
         else:
             self._on_lost.append(callback)
 
-    async def acquire(self) -> bool:
-        """Claim the job. Return False if it is taken, or the lease has expired."""
+    async def acquire(self) -> None:
+        """Claim the job, or end the claim if the job has changed. Call it through `acquire_all`."""
+        writes = [Do.put(self.keys.claim, lowlevel.default_lock_value(self._kv), lease=self.lease)]
+        if not self.was_interrupted:
+            writes.append(self._put_crashes(0))
         try:
-            await self.lease
-            if await self._write_claim():
-                return True
-        except (Exception, asyncio.CancelledError) as error:
-            # A cancelled or uncertain request may have made the claim, or may still arrive.
-            # Revoking its lease undoes the former and prevents the latter.
-            await self.revoke()
-            if _is_expiry(error):
-                return False
+            outcome = await self.lease.grant(self._candidate.is_unchanged, writes)
+        except Rejected:
+            self.has_ended = True
             raise
-        await self.revoke()
-        return False
+        self.revision = outcome.store_revision
+        self.has_ended = not outcome
 
     async def start_attempt(self) -> bool:
         """Prepare to run the job. Return False, and end the claim, if it has expired meanwhile."""
@@ -160,46 +169,28 @@ class Claim:
 
     async def release(self) -> None:
         """End the claim as if it had not been made. In an outage, continue in the background."""
-        if self.has_ended or self.is_inherited:
-            return
+        await release_all(self._kv, [self])
+
+    def start_release(self) -> asyncio.Task[None]:
+        """End a claim of this process, and undo it in the background."""
         lowlevel.claim_loop(self._kv)
-        timeout = self._kv.timeout if self.remaining else _LOST_RELEASE_TIMEOUT_S
         self.has_ended = True
         try:
-            task = lowlevel.create_task(self._kv, self._undo())
+            return lowlevel.create_task(self._kv, self._undo())
         except Rejected:
             # A client that is closing accepts no new tasks, but still sends requests.
-            task = asyncio.create_task(self._undo())
-        await asyncio.wait([task], timeout=timeout)
+            return asyncio.create_task(self._undo())
+
+    def mark_acknowledged(self) -> None:
+        """End the claim after an acknowledgement, which has revoked its lease."""
+        self.has_ended = True
+        self.lease.mark_revoked()
 
     async def revoke(self) -> None:
-        """End the claim. Unless the job was acknowledged or moved, this is an interruption."""
+        """End the claim. Unless the job was moved, this is an interruption."""
         if not self.has_ended:
             self.has_ended = True
             await self.lease.revoke()
-
-    async def _write_claim(self) -> bool:
-        keys = self.keys
-        outcome = await self._kv.txn(
-            # A claim without a lease is a copy, which nobody holds.
-            [If.exists(keys.job), If.lease(keys.claim) == 0],
-            [
-                # The job is read last, because a large one uses up the transaction's read limit.
-                Do.get(keys.attempts),
-                Do.get(keys.job),
-                Do.put(keys.claim, lowlevel.default_lock_value(self._kv), lease=self.lease),
-                Do.txn([If.absent(keys.attempts)], [self._put_crashes(0)]),
-            ],
-        )
-        if not outcome:
-            return False
-        attempts, job, *_writes = outcome.results
-        self.revision = outcome.store_revision
-        self.value = job.value
-        if attempts is not None:
-            self.was_interrupted = True
-            self.crashes = int(attempts.value) if attempts.value.isdigit() else 0
-        return True
 
     def _put_crashes(self, count: int) -> Do:
         # The width is fixed, because a value cannot grow at the storage quota.
@@ -243,8 +234,11 @@ class Claim:
         try:
             while True:
                 try:
-                    await self._kv.txn([self.held], [undo, Do.delete(keys.claim)])
+                    await self._kv.txn([self._has_lease], [undo, Do.delete(keys.claim)])
                 except TRANSIENT_ERRORS as error:
+                    if not self.revision:
+                        # Retries for claims that may not even exist would pile up in an overload.
+                        return
                     await pause.after(error)
                 else:
                     pause.record_success()
@@ -259,7 +253,32 @@ class Claim:
             callback()
 
 
-def _is_expiry(error: BaseException) -> bool:
-    return isinstance(error, LeaseLost) or (
-        isinstance(error, Rejected) and error.code is Code.LEASE_NOT_FOUND
-    )
+async def acquire_all(kv: AsyncClient, claims: Sequence[Claim]) -> list[Claim]:
+    """Make several claims at once, and return those that have succeeded.
+
+    Each is a transaction of its own. It thus has its own fencing token, and the limits on
+    transactions and at the quota apply to it alone. The client sends them in one message.
+
+    Raises:
+        RequestError: No claim has succeeded, and a request has failed.
+        LeaseLost: No claim has succeeded, and one has expired while it was being made.
+    """
+    try:
+        errors = await asyncio.gather(*map(Claim.acquire, claims), return_exceptions=True)
+        # An uncertain or cancelled request may have made its claim.
+        await release_all(kv, compress(claims, errors))
+    except asyncio.CancelledError:
+        await release_all(kv, claims)
+        raise
+    acquired = [claim for claim in claims if not claim.has_ended]
+    if not acquired and (error := next(filter(None, errors), None)):
+        raise error
+    return acquired
+
+
+async def release_all(kv: AsyncClient, claims: Iterable[Claim]) -> None:
+    """Release several claims at once. That continues in an outage, or if this is cancelled."""
+    if claims := [claim for claim in claims if not claim.has_ended and not claim.is_inherited]:
+        is_any_lost = any(claim.revision and not claim.remaining for claim in claims)
+        timeout = _LOST_RELEASE_TIMEOUT_S if is_any_lost else kv.timeout
+        await asyncio.wait([claim.start_release() for claim in claims], timeout=timeout)

@@ -1,7 +1,8 @@
 """`AsyncJob`: a claimed job, and the three ways to end the claim.
 
-An acknowledgement overwrites the claim's key with a marker. If the response is lost, the history of
-that key shows whether this worker finished the job, or another one that claimed it later.
+An acknowledgement is the only write that revokes the claim's lease and deletes the attempts key in
+one revision. If the response is lost, the history of the two keys therefore shows whether this
+worker finished the job, or another one that claimed it later.
 """
 
 import asyncio
@@ -15,8 +16,6 @@ from dkv.client import AsyncClient, Code, Compare, Do, LeaseLost, RequestError, 
 from dkv.recipes.base import TRANSIENT_ERRORS, RetryPause, logger, to_text
 from dkv.recipes.work_queue.claim import Claim
 from dkv.recipes.work_queue.retry_policy import check_delay
-
-_ACKNOWLEDGED = b"acknowledged"
 
 
 class BaseJob:
@@ -117,8 +116,9 @@ class AsyncJob(BaseJob):
 
         Raises:
             LeaseLost: The claim has expired or was released. Nothing was applied.
-            Uncertain: The outage outlasted the claim. Either everything was applied, or the job
-                will be delivered again. Call `ack` again to find out which.
+            Uncertain: The outage outlasted the claim, or the history that shows the outcome.
+                Either everything was applied, or the job will be delivered again. Call `ack` again
+                to find out which.
             Rejected: The cluster rejected one of `operations`. The job is still claimed. Unless
                 another `ack` succeeds, it is retried when the block ends.
         """
@@ -132,7 +132,8 @@ class AsyncJob(BaseJob):
             async with self._ack_lock:
                 if self._is_acknowledged:
                     return
-                self._is_acknowledged = await self._ack_with_retries(operations)
+                with self._claim.lease.revoking():
+                    self._is_acknowledged = await self._ack_with_retries(operations)
         except (Uncertain, asyncio.CancelledError):
             await self.release()
             raise
@@ -142,7 +143,7 @@ class AsyncJob(BaseJob):
                 f"cannot acknowledge {self._description}: its claim has expired or was released; "
                 "leave the job to the next worker"
             )
-        await self._claim.revoke()
+        self._claim.mark_acknowledged()
 
     async def retry(self, delay: float | None = None) -> None:
         """Count this attempt as failed, and move the job to the back of the queue with a delay.
@@ -266,7 +267,7 @@ class AsyncJob(BaseJob):
             *operations,
             Do.delete(keys.job),
             Do.delete(keys.attempts),
-            Do.put(keys.claim, _ACKNOWLEDGED, ignore_lease=True),
+            Do.lease_revoke(self._claim.lease),
         ]
         try:
             return bool(await self._kv.txn([self.held], then))
@@ -277,8 +278,19 @@ class AsyncJob(BaseJob):
     async def _read_outcome(self) -> bool | None:
         """Return whether this claim acknowledged the job, or None if its history was compacted."""
         async for event in self._kv.history(self._claim.keys.claim, consistency="linearizable"):
-            if event.kind == "put" and event.lease == self._claim.lease.id:
-                return event.value == _ACKNOWLEDGED
+            if event.lease == self._claim.lease.id:
+                # If the latest such event is the put, the key was not deleted with its lease.
+                return event.kind == "delete" and await self._ended_attempts_at(event.mod_revision)
+        return None
+
+    async def _ended_attempts_at(self, revision: int) -> bool | None:
+        """Return whether a revision deleted the attempts key, or None if that is unknown."""
+        async for event in self._kv.history(self._claim.keys.attempts, consistency="linearizable"):
+            if event.mod_revision <= revision and event.kind == "put":
+                return False
+            if event.mod_revision <= revision:
+                # If someone else has deleted the key earlier, an expiry looks just the same.
+                return True if event.mod_revision == revision else None
         return None
 
     def _unknown_outcome(self) -> Uncertain:

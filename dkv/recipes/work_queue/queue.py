@@ -1,9 +1,12 @@
-"""`AsyncWorkQueue`: adds jobs, and claims the oldest available one.
+"""`AsyncWorkQueue`: adds jobs, and claims the oldest available ones.
 
-A worker first tries to claim a job directly. If there is none, or another worker was faster, it
-waits for a lock. Only the lock's holder watches the queue, so a new job does not wake every idle
-worker (the herd effect; Hunt et al., "ZooKeeper", §2.4). The lock only saves work: it is the
-claim's transaction that gives each job to one worker at a time.
+Every claim first tries the oldest available jobs, so no job starves, and a single worker stays in
+order. If another worker was faster, it tries a random choice of the next ones, so that the losers
+do not all collide again.
+
+A worker that finds no job waits for a lock. Only the lock's holder watches the queue, so a new job
+does not wake every idle worker (the herd effect; Hunt et al., "ZooKeeper", §2.4). The lock only
+saves work: it is the claim's transaction that gives each job to one worker at a time.
 """
 
 import asyncio
@@ -11,27 +14,26 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, TypeVar, overload
+from itertools import takewhile
+from random import Random
+from typing import TypeVar, overload
 
-from dkv.client import AsyncClient, Compacted, Do, Page, Unavailable
+from dkv.client import AsyncClient, Compacted, Do, LeaseLost, Unavailable
 from dkv.recipes.base import TRANSIENT_ERRORS, Key, RetryPause, require_async_client, to_bytes
-from dkv.recipes.work_queue.claim import Claim
+from dkv.recipes.work_queue.claim import Claim, acquire_all, release_all
 from dkv.recipes.work_queue.job import AsyncJob
 from dkv.recipes.work_queue.keys import JobKeys, QueueKeys
 from dkv.recipes.work_queue.retry_policy import RetryPolicy, check_count, check_delay, check_seconds
-from dkv.recipes.work_queue.worker import AsyncWorker, JobSource
+from dkv.recipes.work_queue.search import find_available, max_batch_jobs, read_candidates
+from dkv.recipes.work_queue.worker import AsyncWorker, FreeSlots, JobSource
 
 _QueueT = TypeVar("_QueueT")
 
-_FIRST_PAGE_KEYS = 64
-_LATER_PAGE_KEYS = 512  # A search that needs a second page may have many delayed jobs to skip.
-
-
-class _Search(NamedTuple):
-    """The oldest job that was available at a revision, if any."""
-
-    found: JobKeys | None
-    revision: int
+# As in TCP's congestion control, the spread reacts quickly to collisions, and recovers slowly.
+_MIN_SHARE_WON = 0.75
+_SPREAD_GROWTH = 2.0
+_SPREAD_DECAY = 0.8
+_MAX_SPREAD = 256.0
 
 
 class AsyncWorkQueue:
@@ -76,6 +78,8 @@ class AsyncWorkQueue:
             max_attempts, retry_delay, max_retry_delay, self._keys.dead_letters(dead_letter_queue)
         )
         self._pause = RetryPause(kv, f"claim a job from queue {self.name!r}")
+        # After a lost race, how many jobs there are to choose from for each one that is wanted.
+        self._spread = 1.0
         self._keys.check_length()
         if max_attempts is not None:
             self._policy.dead_letter_queue.check_length()
@@ -151,7 +155,8 @@ class AsyncWorkQueue:
         seconds = math.inf if timeout is None else timeout
         check_seconds("timeout", seconds)
         deadline = asyncio.get_running_loop().time() + seconds
-        while claim := await self._reserve(deadline):
+        while claims := await self._reserve(lambda: 1, deadline):
+            (claim,) = claims
             if await claim.start_attempt():
                 return AsyncJob(self._kv, claim)
         return None
@@ -198,15 +203,18 @@ class AsyncWorkQueue:
         return Do.put(self._keys.jobs, to_bytes(value), sequential=True, suffix=suffix)
 
     def _random_suffix(self) -> str:
-        # Lease ids come from the client's random generator, which simulations can seed.
-        return f"-{self._kv.lease().id % 2**48:012x}"
+        return f"-{self._random_number() % 2**48:012x}"
 
-    async def _reserve(self, deadline: float = math.inf) -> Claim | None:
-        """Claim a job, but leave it to the caller to start the attempt."""
+    def _random_number(self) -> int:
+        # Lease ids come from the client's random generator, which simulations can seed.
+        return self._kv.lease().id
+
+    async def _reserve(self, free_slots: FreeSlots, deadline: float = math.inf) -> list[Claim]:
+        """Claim jobs, or none at the deadline. It is up to the caller to start their attempts."""
         while True:
             try:
-                claim = await self._claim_before(deadline)
-            except Compacted as error:
+                claims = await self._claim_before(free_slots, deadline)
+            except (Compacted, LeaseLost) as error:
                 self._pause.record_failure(error)
             except TRANSIENT_ERRORS as error:
                 if _time_left(deadline) == 0:
@@ -216,45 +224,39 @@ class AsyncWorkQueue:
                 await self._pause.after(error)
             else:
                 self._pause.record_success()
-                return claim
+                return claims
 
-    async def _claim_before(self, deadline: float) -> Claim | None:
+    async def _claim_before(self, free_slots: FreeSlots, deadline: float) -> list[Claim]:
         while True:
-            found = (await self._search()).found
-            if found and (claim := await self._try_claim(found)):
-                return claim
-            if _time_left(deadline) != 0:
-                if claim := await self._claim_in_turn(deadline):
-                    return claim
-            # After a lost race, search again even without time left: there may be more jobs.
-            elif not found:
-                return None
+            claims, _revision = await self._claim_available(free_slots)
+            if claims or _time_left(deadline) == 0:
+                return claims
+            if claims := await self._claim_in_turn(free_slots, deadline):
+                return claims
 
-    async def _claim_in_turn(self, deadline: float) -> Claim | None:
+    async def _claim_in_turn(self, free_slots: FreeSlots, deadline: float) -> list[Claim]:
         """Wait behind the other idle workers, and then for a job."""
         lock = self._kv.lock(self._keys.workers, ttl=self._ttl)
         if (permit := await lock.acquire(_time_left(deadline))) is None:
-            return None
-        claim = None
+            return []
+        claims = []
         try:
             try:
-                claim = await self._wait_and_claim(deadline)
+                claims = await self._wait_and_claim(free_slots, deadline)
             finally:
                 await permit.release()
         except asyncio.CancelledError:
-            if claim is not None:
-                await claim.release()
+            await release_all(self._kv, claims)
             raise
-        return claim
+        return claims
 
-    async def _wait_and_claim(self, deadline: float) -> Claim | None:
+    async def _wait_and_claim(self, free_slots: FreeSlots, deadline: float) -> list[Claim]:
         while _time_left(deadline) != 0:
-            search = await self._search()
-            if search.found is None:
-                await self._wait_for_change(search.revision, deadline)
-            elif claim := await self._try_claim(search.found):
-                return claim
-        return None
+            claims, revision = await self._claim_available(free_slots)
+            if claims:
+                return claims
+            await self._wait_for_change(revision, deadline)
+        return []
 
     async def _wait_for_change(self, revision: int, deadline: float) -> None:
         """Return when a job may have become available since `revision`, or at the deadline."""
@@ -265,45 +267,42 @@ class AsyncWorkQueue:
                     if any(self._keys.may_offer_job(event) for event in events):
                         return
 
-    async def _search(self) -> _Search:
-        """Find the first job without a claim. The jobs behind its page are never read."""
-        token = b""
+    async def _claim_available(self, free_slots: FreeSlots) -> tuple[list[Claim], int]:
+        """Return claims and the revision of the search. There are none only if it found no job."""
         while True:
-            page = await self._kv.page(
-                self._keys.jobs,
-                token=token,
-                limit=_LATER_PAGE_KEYS if token else _FIRST_PAGE_KEYS,
-                keys_only=True,
-                consistency="linearizable",
-            )
-            found = await self._first_unclaimed(page)
-            if found or not page.token:
-                return _Search(found, page.store_revision)
-            token = page.token
+            count = min(free_slots(), max_batch_jobs(self._keys))
+            wanted = count + round(count * self._spread)
+            found, revision = await find_available(self._kv, self._keys, wanted)
+            if not found:
+                return [], revision
+            claims = await self._claim_some(found, count)
+            if claims and claims[0].is_exhausted:
+                await claims[0].move_to_dead_letters(claims[0].failures)
+            elif claims:
+                return claims, revision
 
-    async def _first_unclaimed(self, page: Page) -> JobKeys | None:
-        jobs = [JobKeys(self._keys, item.key.removeprefix(self._keys.jobs)) for item in page.items]
-        if not jobs:
-            return None
-        claims = self._kv.list(
-            start=jobs[0].claim,
-            end=jobs[-1].claim + b"\0",
-            revision=page.store_revision,
-            keys_only=True,
-            consistency="linearizable",
+    async def _claim_some(self, jobs: list[JobKeys], count: int) -> list[Claim]:
+        """Claim up to `count` jobs: the first ones, or any others if those are taken."""
+        oldest, others = jobs[:count], jobs[count:]
+        tried = await self._prepare_claims(oldest)
+        won = await acquire_all(self._kv, tried)
+        if not won and others:
+            chosen = Random(self._random_number()).sample(others, min(count, len(others)))
+            tried = await self._prepare_claims(sorted(chosen, key=lambda keys: keys.job))
+            won = await acquire_all(self._kv, tried)
+        has_room = len(won) > _MIN_SHARE_WON * len(tried)
+        spread = self._spread * (_SPREAD_DECAY if has_room else _SPREAD_GROWTH)
+        self._spread = min(max(spread, 1.0), _MAX_SPREAD)
+        return won
+
+    async def _prepare_claims(self, jobs: list[JobKeys]) -> list[Claim]:
+        """Read some leading jobs. One that was interrupted or is exhausted is claimed alone."""
+        candidates = await read_candidates(self._kv, jobs)
+        claims = [Claim(self._kv, job, self._ttl, self._policy) for job in candidates]
+        ordinary = takewhile(
+            lambda claim: not (claim.was_interrupted or claim.is_exhausted), claims
         )
-        claimed = {item.key async for item in claims if item.lease}
-        return next((job for job in jobs if job.claim not in claimed), None)
-
-    async def _try_claim(self, keys: JobKeys) -> Claim | None:
-        """Claim a job. Return None if it is taken, or has no attempts left."""
-        claim = Claim(self._kv, keys, self._ttl, self._policy)
-        if not await claim.acquire():
-            return None
-        if self._policy.is_exhausted(claim.failures):
-            await claim.move_to_dead_letters(claim.failures)
-            return None
-        return claim
+        return list(ordinary) or claims[:1]
 
 
 def _time_left(deadline: float) -> float | None:

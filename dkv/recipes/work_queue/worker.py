@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 from dkv import lowlevel
 from dkv.client import AsyncClient, Code, Denied, DkvError, Rejected
 from dkv.recipes.base import AsyncBackgroundRecipe, RetryPause, invoke, logger
-from dkv.recipes.work_queue.claim import Claim
+from dkv.recipes.work_queue.claim import Claim, release_all
 from dkv.recipes.work_queue.job import AsyncJob
 from dkv.recipes.work_queue.retry_policy import check_count, check_seconds
 
@@ -28,13 +28,16 @@ _isolation_locks: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] =
     WeakValueDictionary()
 )
 
+# Returns how many jobs may be claimed now. The number may grow while a worker waits for a job.
+FreeSlots = Callable[[], int]
+
 
 class JobSource(NamedTuple):
     """The parts of an `AsyncWorkQueue` that a worker uses."""
 
     name: str
     count_jobs: Callable[[], Awaitable[int]]
-    reserve: Callable[[], Awaitable[Claim | None]]
+    reserve: Callable[[FreeSlots], Awaitable[list[Claim]]]
     pause: RetryPause
 
 
@@ -67,20 +70,23 @@ class AsyncWorker(AsyncBackgroundRecipe):
         self._set_ready()
         try:
             while True:
-                claim = await self._reserve()
-                task = self._start_job(claim)
-                if claim.was_interrupted and self._concurrency > 1:
-                    await self._pause_claiming(claim, task)
-                while len(self._jobs) >= self._concurrency:
+                for claim in await self._reserve():
+                    task = self._start_job(claim)
+                    # An interrupted job is always claimed alone.
+                    if claim.was_interrupted and self._concurrency > 1:
+                        await self._pause_claiming(claim, task)
+                while not self._count_free_slots():
                     await asyncio.wait(self._jobs, return_when=asyncio.FIRST_COMPLETED)
         finally:
             await self._finish_jobs()
 
-    async def _reserve(self) -> Claim:
+    def _count_free_slots(self) -> int:
+        return self._concurrency - len(self._jobs)
+
+    async def _reserve(self) -> list[Claim]:
         while True:
             try:
-                if claim := await self._queue.reserve():
-                    return claim
+                return await self._queue.reserve(self._count_free_slots)
             except Rejected as error:
                 # Unlike a call of `claim`, a worker also outlasts what only an operator can cure.
                 if not isinstance(error, Denied) and error.code is not Code.LEASE_LIMIT_EXCEEDED:
@@ -162,8 +168,7 @@ class AsyncWorker(AsyncBackgroundRecipe):
             if self._jobs:
                 await asyncio.wait(self._jobs)
             # A task that was cancelled before it started the attempt has not released its job.
-            for claim in claims:
-                await claim.release()
+            await release_all(self._kv, claims)
 
 
 def _isolation_timeout(claim: Claim) -> float:

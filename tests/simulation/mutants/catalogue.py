@@ -38,6 +38,7 @@ from dkv_actors.state_machine.entry_queue import EntryQueue
 from dkv_actors.storage import start_checks
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants.backup import BACKUP
+from tests.simulation.mutants.busy_queue import BUSY_QUEUE
 from tests.simulation.mutants.data_model import DATA_MODEL, EXPIRY_FORGOTTEN
 from tests.simulation.mutants.failover import FAILOVER
 from tests.simulation.mutants.health import HEALTH
@@ -980,6 +981,7 @@ CATALOGUE = (
     *PRODUCTION,
     *PROGRESS,
     *RECIPES,
+    *BUSY_QUEUE,
     *BACKUP,
 )
 

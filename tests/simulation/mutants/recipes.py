@@ -12,6 +12,7 @@ from dkv.recipes.base import AsyncBackgroundRecipe
 from dkv.recipes.permit import SharedPermit
 from dkv.recipes.snapshot import StateBuilder
 from dkv.recipes.waiting_line import Contender, WaitingLine
+from dkv.recipes.work_queue import search
 from dkv.recipes.work_queue.claim import Claim
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.recipes.cache import CacheWorkload
@@ -21,7 +22,7 @@ from tests.simulation.recipes.faults import kill_clients, kill_leaders, pause_cl
 from tests.simulation.recipes.leader_task import LeaderTaskWorkload
 from tests.simulation.recipes.matrix import FaultTest
 from tests.simulation.recipes.shared_locks import ReadWriteLockWorkload, SemaphoreWorkload
-from tests.simulation.recipes.work_queue import WorkQueueAtLimitsWorkload, WorkQueueWorkload
+from tests.simulation.recipes.work_queue import WorkQueueWorkload
 
 RECIPES = (
     Mutant(
@@ -208,7 +209,7 @@ RECIPES = (
         "claim_ignores_its_ttl",
         "A dead worker's job does not return to the queue for an hour.",
         FaultTest(WorkQueueWorkload, kill_clients),
-        (Edit(AsyncWorkQueue, "_try_claim", "self._ttl", "3_600"),),
+        (Edit(AsyncWorkQueue, "_prepare_claims", "self._ttl", "3_600"),),
     ),
     Mutant(
         "stale_worker_acknowledges",
@@ -223,7 +224,7 @@ RECIPES = (
         "cancelled_claim_keeps_its_job",
         "A job stays claimed if the worker is cancelled while it leaves the line of idle workers.",
         FaultTest(WorkQueueWorkload, cancel_clients),
-        (Edit(AsyncWorkQueue, "_claim_in_turn", "await claim.release()", "pass"),),
+        (Edit(AsyncWorkQueue, "_claim_in_turn", "await release_all(self._kv, claims)", "pass"),),
     ),
     # Further mutants, for the checks of atomicity, staleness, exclusion and fairness.
     Mutant(
@@ -257,7 +258,7 @@ RECIPES = (
         "first_interruption_uses_an_attempt",
         "A job is charged for a crash although it did not run alone.",
         FaultTest(WorkQueueWorkload, kill_clients),
-        (Edit(Claim, "_write_claim", "_put_crashes(0)", "_put_crashes(1)"),),
+        (Edit(Claim, "acquire", "_put_crashes(0)", "_put_crashes(1)"),),
     ),
     Mutant(
         "release_uses_an_attempt",
@@ -266,26 +267,9 @@ RECIPES = (
         (Edit(Claim, "_undo", "[undo, ", "["),),
     ),
     Mutant(
-        "large_job_stops_its_queue",
-        "A claim exceeds a transaction's read limit, so a large job blocks all that follow it.",
-        FaultTest(WorkQueueAtLimitsWorkload, kill_clients),
-        (
-            Edit(
-                Claim, "_write_claim", "Do.get(keys.job),", "Do.get(keys.job), Do.get(keys.claim),"
-            ),
-        ),
-    ),
-    Mutant(
         "newest_job_is_claimed_first",
         "The queue delivers its jobs out of order.",
         FaultTest(WorkQueueWorkload, pause_clients),
-        (
-            Edit(
-                AsyncWorkQueue,
-                "_first_unclaimed",
-                "for job in jobs if",
-                "for job in reversed(jobs) if",
-            ),
-        ),
+        (Edit(search, "_select_unclaimed", "in positions if", "in reversed(positions) if"),),
     ),
 )

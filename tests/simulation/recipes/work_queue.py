@@ -49,10 +49,10 @@ class WorkQueueWorkload(Workload):
         self.spawn(self.operator, self._produce_forever())
 
     async def use(self, client: ClientProcess) -> None:
-        if self.rng.random() < 0.8:
+        if self.rng.random() < 0.7:
             await self._claim_one(client)
             return
-        async with started(self._open(client).worker(partial(self._handle, client), concurrency=2)):
+        async with started(self._open(client).worker(partial(self._handle, client), concurrency=3)):
             await asyncio.sleep(2)
 
     async def use_briefly(self, client: ClientProcess) -> None:
@@ -64,8 +64,8 @@ class WorkQueueWorkload(Workload):
         await client.kv.put(f"{self.name}/.attempts/{job.token:016x}.1-retry-{job.id}", "0")
         async with await queue.claim() as job:
             await self._acknowledge(job)
-        await self._produce(delay=0, producer=client)
-        async with queue.worker(self._acknowledge):
+        await self._produce(delay=0, producer=client, count=2)
+        async with queue.worker(self._acknowledge, concurrency=2):
             await asyncio.sleep(0.05)
 
     def _open(self, client: ClientProcess) -> AsyncWorkQueue:
@@ -76,13 +76,22 @@ class WorkQueueWorkload(Workload):
     async def _produce_forever(self) -> None:
         while True:
             with suppress(*OUTAGE_ERRORS):
-                await self._produce(delay=self.rng.uniform(0, 1.5))
+                count = self.rng.choice(
+                    (1, 1, 4)
+                )  # A burst makes workers race, and claim in batches.
+                await self._produce(delay=self.rng.uniform(0, 1.5) * count, count=count)
 
-    async def _produce(self, delay: float, producer: ClientProcess | None = None) -> None:
+    async def _produce(
+        self, delay: float, producer: ClientProcess | None = None, count: int = 1
+    ) -> None:
         await asyncio.sleep(delay)
-        label = self.unique_name("job")
-        await self._open(producer or self.operator).put(label.ljust(self._choose_job_bytes()))
-        self._added.add(label)
+        queue = self._open(producer or self.operator)
+
+        async def put(label: str) -> None:
+            await queue.put(label.ljust(self._choose_job_bytes()))
+            self._added.add(label)
+
+        await asyncio.gather(*[put(self.unique_name("job")) for _ in range(count)])
 
     def _choose_job_bytes(self) -> int:
         """Return the size to which the next job is padded."""
@@ -150,17 +159,16 @@ class WorkQueueWorkload(Workload):
         }
 
     def _check_order(self, start_revision: int, job: AsyncJob) -> None:
-        """Check that no job ahead of this one was available during the whole call of `claim`."""
-        claims = self.stored(self._claims, start_revision)
-        claims += [claim for claim in self.history(self._claims) if claim.revision > start_revision]
-        taken = {claim.key.removeprefix(self._claims.encode()) for claim in claims}
-        for other in sorted(self.stored(self._jobs, job.token), key=lambda other: other.key):
-            if other.value == job.value:
-                return
-            is_taken = other.key.removeprefix(self._jobs.encode()) in taken
-            assert is_taken or other.create_revision > start_revision, (
-                f"{job} overtook {other.key!r}"
-            )
+        """Check that no job ahead was available during all of `claim`, unless it lost a race."""
+        claims = [claim for claim in self.history(self._claims) if claim.revision <= job.token]
+        (own,) = [claim for claim in claims if claim.revision == job.token]
+        ahead = [claim for claim in claims if claim.key < own.key]
+        if any(claim.revision > start_revision and claim.value for claim in ahead):
+            return
+        taken = {claim.key for claim in self.stored(self._claims, start_revision)}
+        for other in self.stored(self._jobs, start_revision):
+            key = self._claims.encode() + other.key.removeprefix(self._jobs.encode())
+            assert key >= own.key or key in taken, f"{job} overtook {other.key!r}"
 
     def _finished(self) -> set[str]:
         done = {result.key.decode().removeprefix(_RESULTS) for result in self.history(_RESULTS)}

@@ -31,7 +31,7 @@ EXPORTS = {
     "dkv.testing": "MemoryCluster",
     "dkv.lowlevel": """
         BackgroundRunner background_runner create_task claim_loop current_time default_lock_value
-        AllOf ops Response
+        AllOf TxnLease txn_lease ops Response
     """,
 }
 

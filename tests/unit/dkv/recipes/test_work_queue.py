@@ -224,13 +224,15 @@ async def test_uncertain_claim_is_undone(
 
 
 @pytest.mark.parametrize(
-    ("applied", "expired", "compacted", "error"),
+    ("applied", "events", "error"),
     [
-        (False, False, False, None),
-        (True, False, True, None),
-        (True, True, False, None),
-        (False, True, False, LeaseLost),
-        (True, True, True, Uncertain),
+        (False, [], None),
+        (False, ["compaction"], None),
+        (True, [], None),
+        (True, ["compaction"], Uncertain),
+        (False, ["expiry"], LeaseLost),
+        (False, ["expiry", "compaction"], Uncertain),
+        (False, ["attempts are reset", "expiry"], Uncertain),
     ],
 )
 async def test_uncertain_ack_is_resolved(
@@ -239,15 +241,16 @@ async def test_uncertain_ack_is_resolved(
     async_kv: AsyncClient,
     async_queue: AsyncWorkQueue,
     applied: bool,
-    expired: bool,
-    compacted: bool,
+    events: list[str],
     error: type[Exception] | None,
 ) -> None:
     def meanwhile() -> None:
-        if expired:
+        if "attempts are reset" in events:
+            kv.delete_prefix("q/.attempts/")
+        if "expiry" in events:
             revoke_claim(kv)
             drain(WorkQueue(kv, "q"))
-        if compacted:
+        if "compaction" in events:
             cluster.compact()
 
     await async_queue.put("a")
@@ -255,7 +258,7 @@ async def test_uncertain_ack_is_resolved(
     time_out_next_txn(async_kv, applied=applied, meanwhile=meanwhile)
     (result,) = await asyncio.gather(job.ack(Do.add("q/done")), return_exceptions=True)
     assert isinstance(result, error or type(None))
-    assert kv.add("q/done", 0) == (0 if error is LeaseLost else 1)
+    assert kv.add("q/done", 0) == (0 if "expiry" in events else 1)
     assert kv.count("q/.") == 0
 
 

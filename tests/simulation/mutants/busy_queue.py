@@ -1,0 +1,136 @@
+"""Mutants of the shortcuts that make the work queue fast."""
+
+from dkv.recipes import AsyncJob, AsyncWorker, AsyncWorkQueue
+from dkv.recipes.work_queue import claim, search
+from dkv.recipes.work_queue.claim import Claim
+from dkv.recipes.work_queue.search import Candidate
+from tests.simulation.mutants import Edit, Mutant
+from tests.simulation.recipes import busy_queue
+from tests.simulation.recipes.cancellation import cancel_clients
+from tests.simulation.recipes.matrix import FaultTest
+from tests.simulation.recipes.work_queue import WorkQueueWorkload
+
+BUSY_QUEUE = (
+    Mutant(
+        "acknowledgement_leaves_its_lease",
+        "An acknowledgement deletes the claim, but does not revoke its lease.",
+        busy_queue.check_job_takes_two_writes,
+        (
+            Edit(
+                AsyncJob, "_send_ack", "Do.lease_revoke(self._claim.lease)", "Do.delete(keys.claim)"
+            ),
+        ),
+    ),
+    Mutant(
+        "acknowledged_claim_is_renewed",
+        "A worker keeps renewing a lease that its acknowledgement has revoked.",
+        busy_queue.check_job_takes_two_writes,
+        (Edit(Claim, "mark_acknowledged", "self.lease.mark_revoked()", "pass"),),
+    ),
+    Mutant(
+        "own_acknowledgement_is_a_loss",
+        "A handler is cancelled because a renewal has overtaken the response to its `ack`.",
+        busy_queue.check_own_acknowledgement_is_no_loss,
+        (Edit(AsyncJob, "ack", "with self._claim.lease.revoking():", "if True:"),),
+    ),
+    Mutant(
+        "expiry_is_an_acknowledgement",
+        "A worker takes the expiry of its lease for the effect of an uncertain `ack`.",
+        busy_queue.check_expiry_is_no_acknowledgement,
+        (Edit(AsyncJob, "_ended_attempts_at", "return False", "return True"),),
+    ),
+    Mutant(
+        "worker_claims_one_job_at_a_time",
+        "A worker needs several round trips for each of its free slots.",
+        busy_queue.check_worker_fills_its_slots_at_once,
+        (Edit(AsyncWorkQueue, "_claim_available", "free_slots()", "1"),),
+    ),
+    Mutant(
+        "worker_claims_without_a_slot",
+        "A worker claims as many jobs as it has slots, including the occupied ones.",
+        busy_queue.check_worker_fills_its_slots_at_once,
+        (Edit(AsyncWorker, "_reserve", "self._count_free_slots", "lambda: self._concurrency"),),
+    ),
+    Mutant(
+        "interrupted_job_joins_a_batch",
+        "A job that may crash its process is claimed together with others.",
+        busy_queue.check_interrupted_job_is_claimed_alone,
+        (Edit(AsyncWorkQueue, "_prepare_claims", "claim.was_interrupted or ", ""),),
+    ),
+    Mutant(
+        "cancelled_batch_keeps_its_jobs",
+        "Jobs stay claimed if their worker is cancelled while it claims them.",
+        FaultTest(WorkQueueWorkload, cancel_clients),
+        (Edit(claim, "acquire_all", "await release_all(kv, claims)", "pass"),),
+    ),
+    Mutant(
+        "uncertain_batch_interrupts_its_jobs",
+        "Claims without a response are revoked instead of released, so each job must run alone.",
+        busy_queue.check_uncertain_claims_interrupt_no_job,
+        (Edit(Claim, "_undo", "self._has_lease", "self.held"),),
+    ),
+    Mutant(
+        "claim_misses_an_interruption",
+        "A claim trusts the attempts key that it has read earlier.",
+        busy_queue.check_claim_notices_an_interruption_since_its_read,
+        (Edit(Candidate, "is_unchanged", "If.absent(keys.attempts)", "If.exists(keys.job)"),),
+    ),
+    Mutant(
+        "claim_misses_an_acknowledgement",
+        "A worker claims a job that has been finished since it was read.",
+        busy_queue.check_claim_notices_an_acknowledgement_since_its_read,
+        (Edit(Candidate, "is_unchanged", "If.mod_revision(keys.job) == self.mod_revision,", ""),),
+    ),
+    Mutant(
+        "claim_misses_a_rival",
+        "Two workers claim an interrupted job that both have read.",
+        busy_queue.check_claim_notices_a_rival_for_an_interrupted_job,
+        (Edit(Candidate, "is_unchanged", "_is_unclaimed(keys),", ""),),
+    ),
+    Mutant(
+        "losers_collide_again",
+        "All workers that have lost a race try the same job next.",
+        busy_queue.check_competing_workers_share_the_jobs,
+        (Edit(AsyncWorkQueue, "_claim_some", "sample(others,", "sample(others[:count],"),),
+    ),
+    Mutant(
+        "oldest_job_is_passed_over",
+        "A worker that has once lost a race no longer begins with the oldest job.",
+        busy_queue.check_remaining_worker_is_in_order,
+        (
+            Edit(
+                AsyncWorkQueue,
+                "_claim_some",
+                "self._prepare_claims(oldest)",
+                "self._prepare_claims(jobs[-count:] if self._spread > 1 else oldest)",
+            ),
+        ),
+    ),
+    Mutant(
+        "large_job_stops_its_queue",
+        "Reading a batch exceeds a transaction's read limit, so a large job blocks the queue.",
+        busy_queue.check_large_jobs_cross_a_slow_link,
+        (
+            Edit(
+                search,
+                "_build_read",
+                "Do.get(keys.attempts), read_job",
+                "Do.get(keys.attempts), Do.get(keys.job)",
+            ),
+            Edit(search, "_parse_read", "if not page.items", "if not page"),
+            Edit(search, "_parse_read", "(job,) = page.items", "job = page"),
+        ),
+    ),
+    Mutant(
+        "long_names_clog_a_slow_link",
+        "A batch of claims with a long queue name takes longer to send than their TTL.",
+        busy_queue.check_long_names_cross_a_slow_link,
+        (Edit(search, "max_batch_jobs", "len(queue.jobs)", "1"),),
+    ),
+    Mutant(
+        "batch_exceeds_a_transaction",
+        "A worker with many slots reads more jobs than a transaction has operations.",
+        busy_queue.check_more_slots_than_a_transaction_has_operations,
+        (Edit(search, "max_batch_jobs", "_MAX_BATCH_JOBS", "1_000"),),
+    ),
+)
