@@ -13,8 +13,9 @@ without that check.
 """
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from hashlib import blake2b
+from itertools import chain
 from typing import IO, Any, NamedTuple
 
 from dkv.formatting.json_values import bytes_from_json, dump_json
@@ -69,7 +70,7 @@ class _Checksum:
         self.key_count = 0
         self._hash = blake2b(digest_size=_DIGEST_BYTES)
 
-    def add(self, *chunks: bytes) -> None:
+    def add(self, chunks: Iterable[bytes]) -> None:
         """Add one line, which may be split into chunks. The line ending is ignored."""
         self.key_count += 1
         for chunk in chunks:
@@ -96,7 +97,7 @@ class ExportWriter:
 
     def add(self, key: bytes, value: bytes) -> None:
         """Write one key and its value."""
-        self._checksum.add(self._write({"key": key, "value": value}))
+        self._checksum.add([self._write({"key": key, "value": value})])
 
     def finish(self) -> None:
         """Write the trailer."""
@@ -128,9 +129,13 @@ def read_lines(
     line_number = 0
     while line := file.readline(max_line_bytes):
         line_number += 1
-        is_too_long = len(line) == max_line_bytes and not line.endswith(b"\n")
-        rest = list(_read_rest_of_line(file, max_line_bytes)) if is_too_long else []
-        fields = None if is_too_long else _parse_json(line)
+        if len(line) == max_line_bytes and not line.endswith(b"\n"):
+            # The line may not fit into memory. Hashing consumes it, even outside an export.
+            (checksum or _Checksum()).add(chain([line], _read_rest_of_line(file, max_line_bytes)))
+            reason = "line is too long for the cluster's key and value size limits"
+            yield SkippedItem(f"line {line_number}", reason)
+            continue
+        fields = _parse_json(line)
         if isinstance(fields, dict) and (_HEADER_FIELD in fields or _TRAILER_FIELD in fields):
             problem = _validate_boundary(checksum, fields)
             if problem:
@@ -139,12 +144,8 @@ def read_lines(
             checksum = _Checksum() if _HEADER_FIELD in fields else None
         elif line.strip():
             if checksum is not None:
-                checksum.add(line, *rest)
-            if is_too_long:
-                reason = "line is too long for the cluster's key and value size limits"
-                yield SkippedItem(f"line {line_number}", reason)
-            else:
-                yield _parse_key_value(f"line {line_number}", fields, prefix, limits)
+                checksum.add([line])
+            yield _parse_key_value(f"line {line_number}", fields, prefix, limits)
     if checksum is not None:
         yield ExportProblem(_TRUNCATED_MESSAGE)
     elif not line_number:

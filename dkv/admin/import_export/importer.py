@@ -2,12 +2,14 @@
 
 Inputs that cannot be imported are reported and skipped. A key with a lease is never overwritten.
 An import is not atomic, but it is safe to repeat.
+
+Keys are written in batches. Each is one transaction, with the condition that all its keys may be
+written. Only if that fails does a read-only transaction find out which of them may not.
 """
 
 import asyncio
 import os
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import AsyncIterable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -20,18 +22,28 @@ from dkv.admin.import_export.export_format import (
     read_lines,
 )
 from dkv.admin.import_export.progress import ProgressReporter
-from dkv.client import AsyncClient, ConditionFailed, Do, If, Invalid, RequestError, Uncertain
+from dkv.admin.import_export.read_ahead import ReadAhead
+from dkv.client import AsyncClient, Do, If, Invalid, RequestError, Uncertain
+from dkv.errors import Code
 from dkv.formatting.text import escape, format_count
 from dkv.host.files import open_input
-from dkv.limits import RequestLimits
+from dkv.limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH, MIB
 
-MAX_CONCURRENT_PUTS = 64
-# Each put's timeout must cover those ahead of it, so together they are no more than one request.
-_MAX_BYTES_IN_FLIGHT = RequestLimits().request_bytes_max
+Input = KeyValue | SkippedItem | ExportProblem
+
+# No member's value limit is lower, so a value that a member may reject is a batch of its own.
+_MAX_BATCH_BYTES = MAX_MESSAGE_BYTES
+# Each batch's timeout must cover those ahead of it. At 10 Mbit/s, a leader sends this much to four
+# followers within the default timeout.
+_MAX_BYTES_IN_FLIGHT = 1 * MIB
+# Every input counts this much more than its size, so the limits on bytes also bound the number of
+# keys: a batch has no more than any member allows in a transaction.
+_OVERHEAD_BYTES = _MAX_BATCH_BYTES // MAX_TXN_LIST_LENGTH
 _LEASED_REASON = (
     "key already exists and is attached to a lease; to overwrite it, delete the key first"
 )
 _EXISTS_REASON = "key already exists with a different value, and --if-absent is set"
+_CHANGED_REASON = "key was changed or deleted during the import; run the import again"
 
 
 class Importer:
@@ -48,8 +60,7 @@ class Importer:
         unchanged_count: How many of those `if_absent` found to have the same value already.
         skipped_count: The number of inputs that were skipped.
         conflict_count: How many of those `if_absent` skipped because the value differs.
-        in_flight: The puts in progress, by key.
-        uncertain_keys: The keys whose puts have an unknown outcome.
+        uncertain_keys: The keys whose writes have an unknown outcome, or were interrupted.
         error: The request error that stopped the import, if any.
         source_problem: Why the source is empty or could not be read to its end, or "".
     """
@@ -66,7 +77,6 @@ class Importer:
         self.unchanged_count = 0
         self.skipped_count = 0
         self.conflict_count = 0
-        self.in_flight: dict[bytes, asyncio.Task[None]] = {}
         self.uncertain_keys: list[bytes] = []
         self.error: RequestError | None = None
         self.source_problem = ""
@@ -75,7 +85,10 @@ class Importer:
         self._dry_run = dry_run
         self._if_absent = if_absent
         self._total_keys: int | None = None
+        self._keys_in_flight: set[bytes] = set()
         self._bytes_in_flight = 0
+        self._batch_finished = asyncio.Event()
+        self._dispatcher: asyncio.Task[None]
 
     @property
     def written_count(self) -> int:
@@ -83,62 +96,51 @@ class Importer:
         return self.put_count - self.unchanged_count
 
     async def run(self, client_options: dict[str, Any], source: Path) -> None:
-        """Import all keys from a source. Failed puts are recorded in the attributes.
+        """Import all keys from a source. Failed writes are recorded in the attributes.
 
         Args:
             client_options: Keyword arguments for `AsyncClient`.
             source: A directory, a file of JSON lines, or `-` for standard input.
 
         Raises:
-            DkvError: The source cannot be read, or the cluster's limits cannot be fetched.
+            DkvError: The source cannot be opened, or the cluster's limits cannot be fetched.
         """
+        self._progress.show("connecting", 0, None)
         async with AsyncClient(**client_options) as client:
             cluster_limits = (await client.members()).limits
             limits = SizeLimits(cluster_limits["key_bytes_max"], cluster_limits["value_bytes_max"])
-            if source.is_dir():
-                await self._import_directory(client, source, limits)
-            else:
-                await self._import_file(client, source, limits)
+            self._progress.show("reading the input", 0, None)
+            read = self._read_directory if source.is_dir() else self._read_file
+            with ReadAhead(read(source, limits), _size_of, _MAX_BYTES_IN_FLIGHT) as chunks:
+                await self.put_all(client, chunks)
 
-    async def put_all(
-        self, client: AsyncClient, items: Iterable[KeyValue | SkippedItem | ExportProblem]
-    ) -> None:
-        """Put items concurrently, but keep the puts of any one key in order.
+    async def put_all(self, client: AsyncClient, chunks: AsyncIterable[Iterable[Input]]) -> None:
+        """Write batches concurrently, but keep the writes of any one key in order.
 
-        An error that would affect later puts too, such as a missing leader, stops the import.
+        An error that would affect later keys too, such as a missing leader, stops the import.
+
+        Args:
+            client: The client to write with.
+            chunks: The inputs. Those of one chunk are sent without waiting for the next.
+
+        Raises:
+            DkvError: `chunks` has raised it.
         """
-        for item in items:
-            if isinstance(item, SkippedItem):
-                self._skip(item.name, item.reason)
-                continue
-            if isinstance(item, ExportProblem):
-                self.source_problem = item.reason
-                break
-            while self.in_flight and not self._has_room_for(item):
-                await asyncio.wait(self.in_flight.values(), return_when=asyncio.FIRST_COMPLETED)
-            if self.error:
-                break
-            self._bytes_in_flight += len(item.value)
-            self.in_flight[item.key] = asyncio.create_task(self._put(client, item))
-            # Let the task send its request now, because reading the next item may block.
-            await asyncio.sleep(0)
-        if self.in_flight:
-            await asyncio.wait(self.in_flight.values())
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                # This is a task, so that an error can cancel it while it waits for input.
+                self._dispatcher = tasks.create_task(self._dispatch(client, chunks, tasks))
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
 
-    def _has_room_for(self, item: KeyValue) -> bool:
-        return (
-            len(self.in_flight) < MAX_CONCURRENT_PUTS
-            and self._bytes_in_flight + len(item.value) <= _MAX_BYTES_IN_FLIGHT
-            and item.key not in self.in_flight
-        )
-
-    async def _import_directory(self, client: AsyncClient, path: Path, limits: SizeLimits) -> None:
+    # -- reading, in the thread of `ReadAhead` ---------------------------------------------------
+    def _read_directory(self, path: Path, limits: SizeLimits) -> Iterator[Input]:
         self._total_keys = sum(len(files) for _, _, files in os.walk(path))
+        yield from read_directory(path, self._prefix, limits)
         if not self._total_keys:
-            self.source_problem = "the directory contains no files"
-        await self.put_all(client, read_directory(path, self._prefix, limits))
+            yield ExportProblem("the directory contains no files")
 
-    async def _import_file(self, client: AsyncClient, path: Path, limits: SizeLimits) -> None:
+    def _read_file(self, path: Path, limits: SizeLimits) -> Iterator[Input]:
         with open_input(path) as file:
             if file.seekable():
                 # Verify the whole file first, so that a truncated export writes nothing.
@@ -146,56 +148,154 @@ class Importer:
                 self._total_keys = 0
                 for item in read_lines(file, b"", limits):
                     if isinstance(item, ExportProblem):
-                        self.source_problem = item.reason
+                        yield item
                         return
                     self._total_keys += 1
                 file.seek(start)
-            await self.put_all(client, read_lines(file, self._prefix, limits))
+            try:
+                yield from read_lines(file, self._prefix, limits)
+            except OSError as error:
+                # Keys may have been written by now, so the import must end with its summary.
+                yield ExportProblem(f"cannot read the input: {error.strerror}")
 
-    async def _put(self, client: AsyncClient, item: KeyValue) -> None:
-        try:
-            if reason := await self._try_put(client, item):
-                self._skip(escape(item.key), reason)
+    # -- batching --------------------------------------------------------------------------------
+    async def _dispatch(
+        self, client: AsyncClient, chunks: AsyncIterable[Iterable[Input]], tasks: asyncio.TaskGroup
+    ) -> None:
+        async for chunk in chunks:
+            for batch in _split_into_batches(self._take_keys(chunk)):
+                keys = {item.key for item in batch}
+                size = sum(map(_size_of, batch))
+                while self._keys_in_flight and not self._has_room_for(keys, size):
+                    self._batch_finished.clear()
+                    await self._batch_finished.wait()
+                self._keys_in_flight |= keys
+                self._bytes_in_flight += size
+                tasks.create_task(self._run_batch(client, batch, keys, size))
+
+    def _take_keys(self, chunk: Iterable[Input]) -> Iterator[KeyValue]:
+        """Yield the keys to import, and record the other inputs."""
+        for item in chunk:
+            if isinstance(item, KeyValue):
+                yield item
+            elif isinstance(item, SkippedItem):
+                self._skip(item.name, item.reason)
             else:
-                self.put_count += 1
-                if self.put_count % MAX_CONCURRENT_PUTS == 0:
-                    label = f"importing: {format_count(self.put_count, 'key')}"
-                    self._progress.show(label, self.put_count, self._total_keys)
-        except Invalid as error:
-            self._skip(escape(item.key), str(error))
-        except RequestError as error:
-            if isinstance(error, Uncertain):
-                self.uncertain_keys.append(item.key)
-            self.error = self.error or error
-        del self.in_flight[item.key]
-        self._bytes_in_flight -= len(item.value)
+                self.source_problem = item.reason
 
-    async def _try_put(self, client: AsyncClient, item: KeyValue) -> str:
-        """Write the key and return "", or return the reason for skipping it."""
-        if not self._dry_run:
-            # Most keys are new, and a conditional put is cheaper than a transaction.
-            with suppress(ConditionFailed):
-                await client.put(item.key, item.value, expected=0)  # Only if the key is absent.
-                return ""
-            if not self._if_absent:
-                outcome = await client.txn(
-                    [If.lease(item.key) == 0], [Do.put(item.key, item.value)]
-                )
-                return "" if outcome.succeeded else _LEASED_REASON
-        existing = await client.get(item.key, consistency="linearizable")
-        if existing is None:
-            return (
-                "" if self._dry_run else "key was deleted during the import; run the import again"
-            )
-        if existing.lease:
-            return _LEASED_REASON
-        if self._if_absent:
-            if existing.value != item.value:
+    def _has_room_for(self, keys: set[bytes], size: int) -> bool:
+        is_repeated = not self._keys_in_flight.isdisjoint(keys)
+        return not is_repeated and self._bytes_in_flight + size <= _MAX_BYTES_IN_FLIGHT
+
+    async def _run_batch(
+        self, client: AsyncClient, batch: list[KeyValue], keys: set[bytes], size: int
+    ) -> None:
+        await self._import(client, batch)
+        self._keys_in_flight -= keys
+        self._bytes_in_flight -= size
+        self._batch_finished.set()
+        action = "checking" if self._dry_run else "importing"
+        label = f"{action}: {format_count(self.put_count, 'key')}"
+        self._progress.show(label, self.put_count + self.skipped_count, self._total_keys)
+
+    # -- writing ---------------------------------------------------------------------------------
+    async def _import(self, client: AsyncClient, batch: list[KeyValue]) -> None:
+        """Import distinct keys. Every further attempt has fewer of them, so this always ends."""
+        try:
+            if not self._dry_run and await self._put(client, batch):
+                self.put_count += len(batch)
+                return
+            writable = await self._find_writable(client, batch)
+        except RequestError as error:
+            await self._handle_error(client, batch, error)
+            return
+        if self._dry_run or not writable:
+            self.put_count += len(writable)
+        elif len(writable) < len(batch):
+            await self._import(client, writable)
+        elif len(batch) > 1:  # The key that failed its condition has changed since.
+            await self._import_each(client, batch)
+        else:
+            self._skip(escape(batch[0].key), _CHANGED_REASON)
+
+    async def _import_each(self, client: AsyncClient, batch: list[KeyValue]) -> None:
+        await asyncio.gather(*(self._import(client, [item]) for item in batch))
+
+    async def _put(self, client: AsyncClient, batch: list[KeyValue]) -> bool:
+        """Write all keys and return True, or write none because one of them must be kept."""
+        when = [If.absent(key) if self._if_absent else If.lease(key) == 0 for key, _value in batch]
+        try:
+            outcome = await client.txn(when, [Do.put(key, value) for key, value in batch])
+        except (Uncertain, asyncio.CancelledError):
+            self.uncertain_keys += [item.key for item in batch]
+            raise
+        return outcome.succeeded
+
+    async def _find_writable(self, client: AsyncClient, batch: list[KeyValue]) -> list[KeyValue]:
+        """Return the items that may be written, and record why the others may not."""
+        checks = await client.txn(then=map(self._build_check, batch), consistency="linearizable")
+        writable = []
+        for item, has_no_lease in zip(batch, checks.results, strict=True):
+            if not has_no_lease:
+                self._skip(escape(item.key), _LEASED_REASON)
+            elif not self._if_absent or (is_absent := has_no_lease.results[0]):
+                writable.append(item)
+            elif is_absent.results[0]:  # The value is the same.
+                self.put_count += 1
+                self.unchanged_count += 1
+            else:
                 self.conflict_count += 1
-                return _EXISTS_REASON
-            self.unchanged_count += 1
-        return ""
+                self._skip(escape(item.key), _EXISTS_REASON)
+        return writable
+
+    def _build_check(self, item: KeyValue) -> Do:
+        has_no_lease = If.lease(item.key) == 0
+        if not self._if_absent:
+            return Do.txn([has_no_lease])
+        # The node compares the values, because the existing ones may be far larger than the batch.
+        is_same = Do.txn([If.value(item.key) == item.value])
+        return Do.txn([has_no_lease], [Do.txn([If.absent(item.key)], otherwise=[is_same])])
+
+    async def _handle_error(
+        self, client: AsyncClient, batch: list[KeyValue], error: RequestError
+    ) -> None:
+        if len(batch) > 1 and _may_be_due_to_one_key(error):
+            await self._import_each(client, batch)
+        elif isinstance(error, Invalid):
+            self._skip(escape(batch[0].key), str(error))
+        else:
+            self.error = self.error or error
+            self._dispatcher.cancel()
 
     def _skip(self, name: str, reason: str) -> None:
         self.skipped_count += 1
         self._progress.note(f"skipped {name}: {reason}")
+
+
+def _may_be_due_to_one_key(error: RequestError) -> bool:
+    """Return whether a batch had no effect, for a reason that need not apply to all its keys."""
+    is_forbidden = error.code in (Code.DENIED, Code.QUOTA_EXCEEDED) and error.applied == "no"
+    return is_forbidden or isinstance(error, Invalid)
+
+
+def _size_of(item: Input) -> int:
+    """Return how much an input counts towards the limits. A key is also in its condition."""
+    if isinstance(item, KeyValue):
+        return _OVERHEAD_BYTES + 2 * len(item.key) + len(item.value)
+    return _OVERHEAD_BYTES
+
+
+def _split_into_batches(items: Iterable[KeyValue]) -> Iterator[list[KeyValue]]:
+    """Group consecutive items. A transaction cannot write a key twice, so a repeat ends a batch."""
+    batch: dict[bytes, KeyValue] = {}
+    batch_bytes = 0
+    for item in items:
+        size = _size_of(item)
+        if batch and (batch_bytes + size > _MAX_BATCH_BYTES or item.key in batch):
+            yield list(batch.values())
+            batch = {}
+            batch_bytes = 0
+        batch[item.key] = item
+        batch_bytes += size
+    if batch:
+        yield list(batch.values())

@@ -205,6 +205,20 @@ def test_import_from_a_pipe_fails_at_the_end_of_a_truncated_export(shell: Shell)
     assert shell.ctl("list", "new/", "--count-only").stdout == b"1\n"
 
 
+def test_import_from_a_stalled_pipe_writes_its_keys_and_can_be_interrupted(shell: Shell) -> None:
+    with shell.start("dkvctl", *shell.options, "import", "-", stdin=subprocess.PIPE) as process:
+        assert process.stdin
+        assert process.stderr
+        process.stdin.write(b'{"key": "stalled", "value": "v"}\n{"key": "incomplete')
+        process.stdin.flush()
+        try:
+            wait_until(lambda: shell.ctl("get", "stalled").returncode == Exit.OK, "the first key")
+        finally:
+            process.send_signal(signal.SIGINT)
+        assert process.wait(WAIT_TIMEOUT_S) == Exit.INTERRUPTED
+        assert b"interrupted after importing" in process.stderr.read()
+
+
 def test_restore_that_fails_leaves_no_data(shell: Shell) -> None:
     backup = shell.ctl("snapshot", "save", "-").stdout
     restore = ("restore", "-", "--name=n1", "--initial-cluster=n1=127.0.0.1:9", "--insecure")

@@ -6,15 +6,16 @@ from pathlib import Path
 import click
 
 from dkv.admin.import_export.importer import Importer
-from dkv.formatting.text import escape, format_count, join_sentences
+from dkv.formatting.text import format_count, join_sentences
 from dkv.host.files import input_name
+from dkv.host.text import quote_key
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
 from dkv_cli.output import print_result
 from dkv_cli.parameter_types import BYTES, FILE_OR_DIRECTORY
 from dkv_cli.progress import ProgressBar
 
-_MAX_LISTED_KEYS = 10  # An error message lists at most this many keys.
+_MAX_LISTED_KEYS = 3  # An error message lists at most this many keys.
 
 
 @click.command(name="import", cls=CtlCommand)
@@ -59,12 +60,18 @@ def import_keys(
         try:
             asyncio.run(importer.run(global_options.client_options(), path))
         except KeyboardInterrupt:
-            message = f"interrupted after importing {format_count(importer.written_count, 'key')}"
-            if importer.in_flight:
-                message += f"; {len(importer.in_flight)} more may have been written"
-            raise CommandError(message, Exit.INTERRUPTED) from None
+            raise CommandError(_describe_interrupt(importer, dry_run), Exit.INTERRUPTED) from None
     _print_summary(global_options.output_format, importer, dry_run)
     _raise_if_incomplete(importer, input_name(path), dry_run)
+
+
+def _describe_interrupt(importer: Importer, dry_run: bool) -> str:
+    if dry_run:
+        return "interrupted; no keys were imported"
+    message = f"interrupted after importing {format_count(importer.written_count, 'key')}"
+    if importer.uncertain_keys:
+        message += f", and {len(importer.uncertain_keys):,} more may have been written"
+    return f"{message}; run the import again to finish it"
 
 
 def _print_summary(output_format: str, importer: Importer, dry_run: bool) -> None:
@@ -81,7 +88,7 @@ def _print_summary(output_format: str, importer: Importer, dry_run: bool) -> Non
 
 def _raise_if_incomplete(importer: Importer, source_name: str, dry_run: bool) -> None:
     if keys := importer.uncertain_keys:
-        examples = ", ".join(map(escape, keys[:_MAX_LISTED_KEYS]))
+        examples = ", ".join(map(quote_key, keys[:_MAX_LISTED_KEYS]))
         if len(keys) > _MAX_LISTED_KEYS:
             examples += ", ..."
         message = (

@@ -3,6 +3,7 @@
 `Exit.FAILED` is the exit code for a condition that does not hold, such as an expected revision.
 """
 
+import errno
 import json
 import os
 import shlex
@@ -14,9 +15,11 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner, Result
 
+from dkv.admin.import_export.export_format import KeyValue
+from dkv.admin.import_export.importer import Importer
 from dkv.client import Client, ConditionFailed, Unavailable, Uncertain
 from dkv.client.results import Response
-from dkv.errors import Code
+from dkv.errors import Code, request_error
 from dkv.host.process_identity import describe_process
 from dkv.limits import DEFAULT_LIST_LIMIT, MAX_KEY_BYTES
 from dkv.protocol.status import NodeStatus, StateMachineStatus
@@ -122,6 +125,32 @@ def test_import_accepts_list_output_and_rejects_an_empty_directory(
     file.write_bytes(ctl.run("list -o jsonl").stdout_bytes)
     ctl.run(f"import {file} --prefix again/")
     assert ctl.keys() == {b"again/k": b"v", b"k": b"v"}
+
+
+def test_import_reports_its_progress_after_a_read_error(ctl: Ctl, tmp_path: Path) -> None:
+    def fail_midway() -> Iterator[KeyValue]:
+        yield KeyValue(b"k", b"v")
+        raise OSError(errno.EIO, "Input/output error")
+
+    file = tmp_path / "lines"
+    assert "does not exist" in ctl.run(f"import {file}", Exit.USAGE).stderr
+    file.touch()
+    with patch("dkv.admin.import_export.importer.read_lines", side_effect=[[], fail_midway()]):
+        error = ctl.run(f"import {file}", Exit.FAILED).stderr
+    assert "Input/output error. Imported 1 key before" in error
+
+
+def test_import_names_only_a_few_uncertain_keys(ctl: Ctl) -> None:
+    async def lose_responses(importer: Importer, *_args: object) -> None:
+        importer.put_count = 7
+        importer.uncertain_keys = [b"%d" % number + b"k" * 4_000 for number in range(500)]
+        importer.error = request_error(Code.TIMEOUT, "no response", "unknown")
+
+    with patch.object(Importer, "run", lose_responses):
+        result = ctl.run("import -", Exit.OUTCOME_UNKNOWN)
+    assert result.stdout == "imported 7 keys\n"
+    assert '500 keys may or may not have been imported ("0kk' in result.stderr
+    assert len(result.stderr) < 600
 
 
 # List

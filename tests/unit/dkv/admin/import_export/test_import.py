@@ -1,10 +1,15 @@
-"""Importing keys: reading directories and JSON lines, and issuing concurrent puts."""
+"""Importing keys: reading directories and JSON lines, and reading ahead of the writes.
+
+The writes are tested in `tests/simulation/scenarios/test_import.py`.
+"""
 
 import asyncio
 import io
 import json
 import os
-from collections.abc import Callable, Iterable
+import threading
+import tracemalloc
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,15 +18,16 @@ import pytest
 from dkv.admin.import_export.directory_source import read_directory
 from dkv.admin.import_export.export_format import (
     ExportProblem,
+    ExportWriter,
     KeyValue,
     SizeLimits,
     SkippedItem,
     read_lines,
 )
-from dkv.admin.import_export.importer import MAX_CONCURRENT_PUTS, Importer
-from dkv.errors import Code, RequestError, request_error
-from dkv_cli.progress import ProgressBar
+from dkv.admin.import_export.read_ahead import ReadAhead
+from dkv.limits import MIB
 from tests.support.platforms import linux_only
+from tests.support.waiting import WAIT_TIMEOUT_S, async_wait_until, wait_until
 
 LIMITS = SizeLimits(key_bytes=20, value_bytes=10)
 
@@ -139,86 +145,71 @@ def test_invalid_line_is_skipped(line: bytes) -> None:
     assert good == KeyValue(b"a", b"x")
 
 
-# Concurrent puts
-
-
-class FakeClient:
-    """A client stub that stores puts, except where `get_error` returns an error for the key."""
-
-    def __init__(
-        self, get_error: Callable[[bytes], RequestError | None] = lambda _key: None
-    ) -> None:
-        self.data: dict[bytes, bytes] = {}
-        self.put_count = 0
-        self.max_in_flight = 0
-        self._in_flight = 0
-        self._get_error = get_error
-
-    async def put(self, key: bytes, value: bytes, expected: int) -> None:
-        self.put_count += 1
-        self._in_flight += 1
-        self.max_in_flight = max(self.max_in_flight, self._in_flight)
-        for _ in range(100 - self.put_count % 100):  # Let later puts overtake earlier ones.
-            await asyncio.sleep(0)
-        self._in_flight -= 1
-        if error := self._get_error(key):
-            raise error
-        self.data[key] = value
-
-
-def _run_import(client: FakeClient, source: Iterable[KeyValue | SkippedItem]) -> Importer:
-    importer = Importer(ProgressBar())
-    asyncio.run(importer.put_all(client, source))  # type: ignore[arg-type]
-    return importer
-
-
-def _make_pairs(count: int) -> list[KeyValue]:
-    return [KeyValue(b"%d" % i, b"v") for i in range(count)]
-
-
-def test_concurrent_puts_are_limited() -> None:
-    client = FakeClient()
-    importer = _run_import(client, _make_pairs(1_000))
-    assert (importer.put_count, len(client.data), importer.in_flight) == (1_000, 1_000, {})
-    assert MAX_CONCURRENT_PUTS // 4 < client.max_in_flight <= MAX_CONCURRENT_PUTS
-
-
-@pytest.mark.parametrize(("size", "count"), [(600_000, 3), (3_000_000, 1)])
-def test_large_values_in_flight_are_limited(size: int, count: int) -> None:
-    client = FakeClient()
-    _run_import(client, [KeyValue(b"%d" % i, bytes(size)) for i in range(10)])
-    assert (len(client.data), client.max_in_flight) == (10, count)
-
-
-def test_last_value_of_a_duplicate_key_wins() -> None:
-    client = FakeClient()
-    _run_import(client, [KeyValue(b"k", b"%d" % i) for i in range(200)])
-    assert client.data == {b"k": b"199"}
-
-
-def test_rejected_put_is_skipped() -> None:
-    # The last argument states whether the put took effect.
-    error = request_error(Code.TOO_LARGE, "too large", "no")
-    client = FakeClient(lambda key: error if key == b"3" else None)
-    importer = _run_import(client, [*_make_pairs(100), SkippedItem("x", "y")])
-    assert (importer.put_count, importer.skipped_count, importer.error) == (99, 2, None)
-
-
-def test_import_aborts_without_a_leader() -> None:
-    error = request_error(Code.NO_LEADER, "no leader", "no")
-    client = FakeClient(lambda key: error if int(key) >= 100 else None)
-    importer = _run_import(client, _make_pairs(1_000))
-    assert importer.error is error
-    assert client.put_count <= 100 + MAX_CONCURRENT_PUTS
-    assert importer.uncertain_keys == []
-
-
-def test_keys_of_unknown_outcome_are_remembered() -> None:
-    error = request_error(Code.TIMEOUT, "no answer", "unknown")
-    importer = _run_import(FakeClient(lambda key: error if key == b"5" else None), _make_pairs(10))
-    assert importer.uncertain_keys == [b"5"]
-
-
 def test_output_of_list_can_be_imported() -> None:
     line = json.dumps({"key": "a", "value": {"base64": "AP8="}, "version": 1}).encode()
     assert _parse_lines(line) == [KeyValue(b"a", b"\0\xff")]
+
+
+def test_overlong_line_is_hashed_without_being_kept_in_memory() -> None:
+    file = io.BytesIO()
+    writer = ExportWriter(file, revision=1)
+    writer.add(b"long", b"v" * MIB)
+    writer.add(b"a", b"x")
+    writer.finish()
+    file.seek(0)
+    tracemalloc.start()
+    try:
+        long, short = read_lines(file, b"", LIMITS)
+        _current_bytes, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert isinstance(long, SkippedItem)
+    assert short == KeyValue(b"a", b"x")
+    assert peak_bytes < MIB // 4
+
+
+# Reading ahead
+
+
+def test_items_are_yielded_while_their_source_is_stalled() -> None:
+    may_continue = threading.Event()
+
+    def read() -> Iterator[bytes]:
+        yield b"first"
+        assert may_continue.wait(WAIT_TIMEOUT_S)
+        yield b"second"
+        raise EOFError
+
+    async def consume() -> None:
+        with ReadAhead(read(), len, bytes_max=100) as chunks:
+            assert await anext(chunks) == [b"first"]
+            may_continue.set()
+            assert await anext(chunks) == [b"second"]
+            with pytest.raises(EOFError):
+                await anext(chunks)
+
+    asyncio.run(asyncio.wait_for(consume(), WAIT_TIMEOUT_S))
+
+
+def test_reading_pauses_at_the_limit_and_ends_with_the_consumer() -> None:
+    read_count = 0
+    is_closed = False
+
+    def read() -> Iterator[bytes]:
+        nonlocal read_count, is_closed
+        try:
+            while read_count < 1_000:
+                read_count += 1
+                yield b"12345"
+        finally:
+            is_closed = True
+
+    async def consume() -> None:
+        with ReadAhead(read(), len, bytes_max=50) as chunks:
+            await async_wait_until(lambda: read_count >= 10, "a full buffer")
+            assert len(await anext(chunks)) == 10
+            await async_wait_until(lambda: read_count >= 20, "another full buffer")
+
+    asyncio.run(asyncio.wait_for(consume(), WAIT_TIMEOUT_S))
+    wait_until(lambda: is_closed, "the source to be closed")
+    assert read_count == 20
