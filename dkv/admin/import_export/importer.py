@@ -163,7 +163,7 @@ class Importer:
         self, client: AsyncClient, chunks: AsyncIterable[Iterable[Input]], tasks: asyncio.TaskGroup
     ) -> None:
         async for chunk in chunks:
-            for batch in _split_into_batches(self._take_keys(chunk)):
+            for batch in _split_into_batches(await self._take_keys(chunk)):
                 keys = {item.key for item in batch}
                 size = sum(map(_size_of, batch))
                 while self._keys_in_flight and not self._has_room_for(keys, size):
@@ -173,15 +173,20 @@ class Importer:
                 self._bytes_in_flight += size
                 tasks.create_task(self._run_batch(client, batch, keys, size))
 
-    def _take_keys(self, chunk: Iterable[Input]) -> Iterator[KeyValue]:
-        """Yield the keys to import, and record the other inputs."""
+    async def _take_keys(self, chunk: Iterable[Input]) -> list[KeyValue]:
+        """Return the keys to import, and record the other inputs."""
+        items = []
         for item in chunk:
             if isinstance(item, KeyValue):
-                yield item
+                items.append(item)
             elif isinstance(item, SkippedItem):
                 self._skip(item.name, item.reason)
+                # Printing is slower than reading, so a run of skipped inputs never waits for the
+                # source. It would hold up the batches in flight, and Ctrl-C.
+                await asyncio.sleep(0)
             else:
                 self.source_problem = item.reason
+        return items
 
     def _has_room_for(self, keys: set[bytes], size: int) -> bool:
         is_repeated = not self._keys_in_flight.isdisjoint(keys)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dkv.admin.import_export.export_format import KeyValue
+from dkv.admin.import_export.export_format import KeyValue, SkippedItem
 from dkv.admin.import_export.importer import Importer
 from dkv.client import AsyncClient, Do
 from dkv.errors import Code
@@ -225,3 +225,15 @@ def test_unavailable_cluster_ends_the_import_after_one_timeout_while_its_source_
     app.run(importer.put_all(app.kv, as_source(make_items(10), stalls=True)), 6 * SECOND)
     assert importer.error
     assert (importer.put_count, importer.uncertain_keys) == (0, [])
+
+
+def test_import_can_be_interrupted_while_it_only_skips(world: World, app: ClientProcess) -> None:
+    async def read_wrong_file() -> AsyncIterator[list[SkippedItem]]:
+        app.loop.call_soon(task.cancel)
+        yield [SkippedItem("line", "not JSON")] * 100
+
+    importer = Importer(Progress())
+    task = app.start(importer.put_all(app.kv, read_wrong_file()))
+    world.run_until(task.done)
+    assert task.cancelled()
+    assert importer.skipped_count < 10
