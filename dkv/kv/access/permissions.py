@@ -116,14 +116,15 @@ class Permissions:
     def _check_txn(
         self, name: str, txn: TxnBody, may_use_lease: LeaseCheck | None
     ) -> Denial | None:
+        # A denied operation is reported first. A condition often tests the key that is written, and
+        # the advice to grant read access to it would only lead to the next denial.
+        compare_denial = None
         for part in txn.parts():
             if isinstance(part, Compare):
-                denial = self._check_compare(name, part)
-            else:
-                denial = self.check(name, part, may_use_lease)
-            if denial:
+                compare_denial = compare_denial or self._check_compare(name, part)
+            elif denial := self.check(name, part, may_use_lease):
                 return denial
-        return None
+        return compare_denial
 
     def _check_compare(self, name: str, compare: Compare) -> Denial | None:
         end = compare.key + b"\0" if compare.end is None else compare.end

@@ -146,7 +146,7 @@ async def test_denied_key_stops_the_import_but_not_its_batch(kv: AsyncClient) ->
     importer = await run_import(kv, [*items[:50], KeyValue(b"secret", b""), *items[50:]])
     assert importer.error
     assert importer.error.code == Code.DENIED
-    assert "secret" in str(importer.error)
+    assert "--write secret" in str(importer.error)
     stored = await read_all(kv)
     assert stored.items() >= set(items[:100])
     assert importer.put_count == len(stored) < len(items)
