@@ -116,14 +116,14 @@ chaos: $(INSTALLED)-dev  ## Inject faults into real processes: RUNS=6 SECONDS=30
 	@$(BIN)/python -m tests.system.chaos --runs $(RUNS) --seconds $(SECONDS) \
 		$(if $(SEED),--seed $(SEED)) $(if $(KIND),--kind $(KIND))
 
-bench: $(INSTALLED)-test  ## Benchmark dkv against etcd (10 minutes): ROUNDS=… BENCH="--tables clients" or "--rows list watch …".
+bench: $(INSTALLED)-test  ## Benchmark dkv against etcd (12 minutes); the tables sync-1ms and sync-5ms need root: ROUNDS=… BENCH="--tables …".
 	@$(BIN)/python -m benchmarks.compare $(if $(ROUNDS),--rounds $(ROUNDS)) $(BENCH)
 
 bench-check: $(INSTALLED)-test  ## Compare CPU per operation with the commit BASE=…; fail if it is 10 % higher.
 	@test -n "$(BASE)" || { echo "Set BASE to the commit to compare with, for example: make bench-check BASE=main"; exit 2; }
 	@$(BIN)/python -m benchmarks.check $(if $(ROUNDS),--rounds $(ROUNDS)) $(BENCH) "$(BASE)"
 
-bench-scale: $(INSTALLED)-test  ## Measure memory, and scaling with keys, value size, nodes and connections (BENCH="--max-keys …").
+bench-scale: $(INSTALLED)-test  ## Measure memory, and scaling with keys, value size, nodes, connections and watchers (BENCH="--max-keys …").
 	@$(BIN)/python -m benchmarks.scale $(BENCH)
 
 bench-tail: $(INSTALLED)-runtime  ## Measure tail latency under steady load, and with mixed value sizes.

@@ -4,14 +4,14 @@ These modules are the commands behind the Makefile's targets:
 
     compare    `make bench`: dkv against etcd
     check      `make bench-check`: CPU time against an earlier commit, with `check_worker`
-    scale      `make bench-scale`: cost by data size, cluster size and connections
+    scale      `make bench-scale`: cost by data size, cluster size, connections and watchers
     tail       `make bench-tail`: tail latency
     backup     `make bench-backup`: data loss, cost and restore time of continuous backup
     links      `make bench-links`: dkv and etcd on slow and distant links
     api_server `make bench-api-server`: a Kubernetes API server on dkv and on etcd
     plots      `make bench-plots`: charts of the results
 
-`compare` prints two tables. `clients` measures what a Python program gets from the client
-libraries. `raw` measures the servers with the minimal load generators in `systems`. `harness` has
-the code that they share, and `scenarios` contains standalone measurements of single features.
+`compare` prints the tables of `clients`, which measures what a Python program gets from the client
+libraries, and of `raw`, which measures the servers with the minimal load generators in `systems`.
+`harness` has the code that they share, and `scenarios` has measurements of single features.
 """

@@ -23,7 +23,7 @@ from benchmarks.harness import cleanup, machine, results
 from benchmarks.harness.closed_loop import RunFailedError
 from benchmarks.harness.machine import SetupError
 from benchmarks.harness.processes import StartupError
-from benchmarks.harness.workloads import OPTIONAL_WORKLOADS, VALUE, WORKLOADS, Workload, key
+from benchmarks.harness.workloads import VALUE, Workload, key
 from benchmarks.systems.dkv import Dkv, Load
 from tests.support.backup.deployment import AgentProcess, EncryptedRepository, connection_flags
 from tests.support.backup.s3_server import S3Server
@@ -35,7 +35,14 @@ _UPLOAD_INTERVAL_S = 5.0  # The agent's default.
 _RESTORE_TIMEOUT_S = 600.0
 _FILL = Workload("put", 256)
 _DEFAULT_ROUNDS = {"loss": 5, "throughput": 5, "restore": 3}
-_PUT_WORKLOADS = {w.name: w for w in (*WORKLOADS, *OPTIONAL_WORKLOADS) if w.operation == "put"}
+_PUT_WORKLOADS = {
+    workload.name: workload
+    for workload in (
+        Workload("put", 64),
+        Workload("put", 256),
+        Workload("put", 256, pipelined=True),
+    )
+}
 
 
 class LossRound(NamedTuple):

@@ -1,11 +1,15 @@
 """`make bench`: compare dkv with etcd, through the client libraries and with raw requests.
 
-    python -m benchmarks.compare [--tables clients raw kubernetes] [--rows list put@64 ...]
+    python -m benchmarks.compare [--tables sync-1ms sync-5ms clients raw] [--rows list put@64 ...]
         [--rounds N] [--seconds S] [--only dkv port etcd]
 
-All systems run with the same durability guarantees, and only one is under load at a time. The
-tables are printed and saved as Markdown, next to a JSON report with the result of every round. A
-failure ends its table, is reported below the rows measured so far, and makes the exit code 1.
+The tables `sync-1ms` and `sync-5ms` add the delays of real disks and links. They need root and
+strace, and are skipped without them.
+
+All systems run with the same durability guarantees and a full history, and only one is under load
+at a time. The tables are printed and saved as Markdown, next to a JSON report with the result of
+every round. A failure ends its table, is reported below the rows measured so far, and makes the
+exit code 1.
 """
 
 import argparse
@@ -17,21 +21,41 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+import grpc
+
 from benchmarks import raw
 from benchmarks.clients import table as clients
-from benchmarks.clients.workloads import CLIENT_WORKLOADS
+from benchmarks.clients.delays import Delays, find_obstacle
+from benchmarks.clients.workloads import CLIENT_WORKLOADS, DELAYED_WORKLOADS
 from benchmarks.harness import cleanup, idle, machine, results
 from benchmarks.harness.closed_loop import RunFailedError
 from benchmarks.harness.machine import SetupError
 from benchmarks.harness.processes import StartupError
 from benchmarks.harness.results import Row
 from benchmarks.harness.rounds import Settings
-from benchmarks.harness.workloads import KUBERNETES_WORKLOADS, OPTIONAL_WORKLOADS, WORKLOADS
+from benchmarks.harness.workloads import WORKLOADS
+from dkv.errors import DkvError
+from dkv.limits import DEFAULT_HISTORY_VERSIONS
 from tests.support.privileges import drop_capabilities
 
-_TABLES = ("clients", "raw", "kubernetes")
-_RAW_WORKLOADS = (*WORKLOADS, *OPTIONAL_WORKLOADS)
-_FAILURES = (idle.NotIdleError, RunFailedError, StartupError, ValueError, OSError)
+_DELAYS = {"sync-1ms": Delays(1, 0.5), "sync-5ms": Delays(5, 2)}
+_TABLES = {
+    **dict.fromkeys(_DELAYS, DELAYED_WORKLOADS),
+    "clients": CLIENT_WORKLOADS,
+    "raw": WORKLOADS,
+}
+_ROWS = list(dict.fromkeys(row.name for rows in _TABLES.values() for row in rows))
+# With less, a compaction would be smaller than one of the transactions that fill the history.
+_MIN_HISTORY_VERSIONS = 1_600
+_FAILURES = (
+    idle.NotIdleError,
+    RunFailedError,
+    StartupError,
+    DkvError,
+    grpc.RpcError,
+    ValueError,
+    OSError,
+)
 
 
 @dataclass
@@ -46,6 +70,7 @@ class Report:
     versions: dict[str, str] = field(default_factory=dict)
     tables: dict[str, list[Row]] = field(default_factory=lambda: {name: [] for name in _TABLES})
     failures: list[str] = field(default_factory=list)
+    skipped: list[str] = field(default_factory=list)
 
     def collect(self, table: str, rows: Iterator[Row]) -> None:
         """Add the rows of a table while they are being measured, until one fails."""
@@ -72,6 +97,12 @@ def _max_idle_cpu_percent(rows: list[Row]) -> float:
     return max(summary.idle_cpu_percent for row in rows for summary in row.systems.values())
 
 
+def _format_section(title: str, table: str, rows: list[Row]) -> list[str]:
+    idle_percent = _max_idle_cpu_percent(rows)
+    note = f"No idle system used more than {idle_percent:.1f}% of a core during any of these runs."
+    return [f"### {title}", table, note]
+
+
 def format_report(report: Report) -> str:
     """Format the report as Markdown, with the tables of docs/benchmarks.md."""
     host = report.machine
@@ -84,22 +115,21 @@ def format_report(report: Report) -> str:
         "A cost ratio below 1 means that dkv is faster, also for throughput. Losses are in bold. "
         f"p99 is omitted if all rounds together have fewer than {results.MIN_P99_SAMPLES} samples.",
     ]
-    sections = [
-        ("Client libraries", "clients", "dkv", "etcd"),
-        ("Raw requests", "raw", "dkv", "etcd"),
-        ("etcd API performance", "raw", "port", "etcd"),
-        ("Kubernetes' requests", "kubernetes", "port", "etcd"),
-    ]
-    for title, table, system, baseline in sections:
+    for table, delays in _DELAYS.items():
+        if rows := report.tables[table]:
+            markdown = results.format_side_by_side(rows, ["dkv", "port"], "etcd")
+            paragraphs += _format_section(f"With {delays}", markdown, rows)
+    for title, table, system in (
+        ("Client libraries", "clients", "dkv"),
+        ("Raw requests", "raw", "dkv"),
+        ("etcd API performance", "raw", "port"),
+    ):
         if rows := [row for row in report.tables[table] if system in row.systems]:
-            paragraphs += [
-                f"### {title}",
-                results.format_comparison(rows, system, baseline),
-                f"No idle system used more than {_max_idle_cpu_percent(rows):.1f}% of a core "
-                "during any of these runs.",
-            ]
+            markdown = results.format_comparison(rows, system, "etcd")
+            paragraphs += _format_section(title, markdown, rows)
     if not host["flushes_counted"]:
         paragraphs.append("This disk has no flush counter, so durability was not verified.")
+    paragraphs += [f"**SKIPPED:** {reason}" for reason in report.skipped]
     paragraphs += [f"**FAILED:** {failure}" for failure in report.failures]
     return "\n\n".join(paragraphs) + "\n"
 
@@ -110,13 +140,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--rows",
         nargs="+",
-        choices=[
-            workload.name
-            for workload in (*CLIENT_WORKLOADS, *_RAW_WORKLOADS, *KUBERNETES_WORKLOADS)
-        ],
-        default=[
-            workload.name for workload in (*CLIENT_WORKLOADS, *WORKLOADS, *KUBERNETES_WORKLOADS)
-        ],
+        choices=_ROWS,
+        default=_ROWS,
         metavar="ROW",
         help="any of: %(choices)s",
     )
@@ -133,6 +158,13 @@ def parse_arguments() -> argparse.Namespace:
         help="share of one core that a system may use without load (default: %(default)g)",
     )
     parser.add_argument(
+        "--history-versions",
+        type=int,
+        default=DEFAULT_HISTORY_VERSIONS,
+        metavar="N",
+        help="old versions that each system keeps; fewer are quicker to write (default: dkv's own)",
+    )
+    parser.add_argument(
         "--out",
         type=Path,
         default=machine.ROOT / "build" / "bench.json",
@@ -141,27 +173,36 @@ def parse_arguments() -> argparse.Namespace:
     args = parser.parse_args()
     if any(value is not None and value <= 0 for value in (args.rounds, args.seconds)):
         parser.error("--rounds and --seconds must be positive")
+    if not _MIN_HISTORY_VERSIONS <= args.history_versions <= DEFAULT_HISTORY_VERSIONS:
+        parser.error(
+            f"--history-versions must be from {_MIN_HISTORY_VERSIONS} to {DEFAULT_HISTORY_VERSIONS}"
+        )
     return args
 
 
 def measure(args: argparse.Namespace, directory: Path) -> Report:
     """Measure the selected tables. Each stops its clusters before the next one starts."""
-    settings = Settings(args.only, args.rounds, args.seconds, args.max_idle_cpu)
+    settings = Settings(
+        args.only, args.rounds, args.seconds, args.max_idle_cpu, args.history_versions
+    )
     report = Report(
         when=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         commit=machine.commit(),
         machine=machine.describe(directory),
         settings=settings._asdict(),
     )
-    for table, measure_table, workloads in (
-        ("clients", clients.measure_table, CLIENT_WORKLOADS),
-        ("raw", raw.measure_table, _RAW_WORKLOADS),
-        ("kubernetes", raw.measure_kubernetes_table, KUBERNETES_WORKLOADS),
-    ):
+    for table, workloads in _TABLES.items():
         selected = [workload for workload in workloads if workload.name in args.rows]
-        if selected and table in args.tables:
-            rows = measure_table(selected, settings, directory / table, report.versions)
-            report.collect(table, rows)
+        if not selected or table not in args.tables:
+            continue
+        arguments = (selected, settings, directory / table, report.versions)
+        if table == "raw":
+            report.collect(table, raw.measure_table(*arguments))
+        elif table in _DELAYS and (obstacle := find_obstacle()):
+            report.skipped.append(f"the {table} table is left out, because {obstacle}")
+            print(report.skipped[-1], flush=True)
+        else:
+            report.collect(table, clients.measure_table(*arguments, _DELAYS.get(table)))
     return report
 
 
@@ -175,7 +216,8 @@ def main() -> None:
     except SetupError as error:
         sys.exit(str(error))
     if not any(report.tables.values()):
-        sys.exit(1 if report.failures else "nothing to measure; check --tables, --rows and --only")
+        has_reason = report.failures or report.skipped
+        sys.exit(1 if has_reason else "nothing to measure; check --tables, --rows and --only")
     text = format_report(report)
     print(f"\n{text}")
     machine.save(args.out, asdict(report))

@@ -44,11 +44,8 @@ def plot_comparison(report: Report) -> list[Path]:
     paths = []
     if rows := [row for row in tables["clients"] if {"dkv", "etcd"} <= row.systems.keys()]:
         paths.append(_ratio_chart(report, rows))
-    if rows := [row for row in tables["raw"] if row.metric is Metric.MEDIAN_MS]:
-        paths.append(_bar_chart(report, rows, "wait", "median latency, one client (ms)"))
     if rows := [row for row in tables["raw"] if row.metric is Metric.PER_SECOND]:
-        paths.append(_bar_chart(report, rows, "throughput", "operations per second"))
-        paths.append(_bar_chart(report, rows, "cpu", "CPU per operation, all nodes (µs)", cpu=True))
+        paths.append(_cpu_chart(report, rows))
     return paths
 
 
@@ -72,10 +69,8 @@ def _ratio_chart(report: Report, rows: list[Row]) -> Path:
     return _save(report, "compare-clients")
 
 
-def _bar_chart(
-    report: Report, rows: list[Row], name: str, axis_label: str, *, cpu: bool = False
-) -> Path:
-    """Plot one bar per system and row: its CPU time, or its result with the range of the rounds."""
+def _cpu_chart(report: Report, rows: list[Row]) -> Path:
+    """Plot the CPU time per operation, with one bar per system and row."""
     systems = [system for system in _COLOURS if any(system in row.systems for row in rows)]
     axes = _create_axes(7.5, 3.5)
     width = 0.8 / len(systems)
@@ -85,22 +80,18 @@ def _bar_chart(
             for x, row in enumerate(rows)
             if system in row.systems
         }
-        below = [summary.value - min(summary.values) for summary in bars.values()]
-        above = [max(summary.values) - summary.value for summary in bars.values()]
         axes.bar(
             list(bars),
-            [summary.cpu_us if cpu else summary.value for summary in bars.values()],
+            [summary.cpu_us for summary in bars.values()],
             width,
-            yerr=None if cpu else [below, above],
             label=_LEGEND_LABELS.get(system) or f"{system} {report['versions'][system]}",
             color=_COLOURS[system],
-            error_kw={"linewidth": 0.8},
         )
     middle_of_group = 0.4 - width / 2
     axes.set_xticks([x + middle_of_group for x in range(len(rows))], [row.name for row in rows])
-    axes.set_ylabel(axis_label)
+    axes.set_ylabel("CPU per operation, all nodes (µs)")
     axes.legend(frameon=False, ncols=4, loc="lower left", bbox_to_anchor=(0, 1))
-    return _save(report, f"compare-{name}")
+    return _save(report, "compare-cpu")
 
 
 def plot_scale(report: Report) -> list[Path]:

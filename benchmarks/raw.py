@@ -1,6 +1,6 @@
 """The `raw` table of `make bench`: puts and gets from the fastest client that each system has.
 
-The `kubernetes` table is measured in the same way, on the systems that serve etcd's API.
+The systems that serve etcd's API also get Kubernetes' updates and lists.
 
 A machine's speed varies from second to second, so single-client latency is measured in many short
 rounds. Throughput needs long rounds that include the systems' periodic background work.
@@ -16,15 +16,17 @@ from typing import Any, Protocol
 
 from benchmarks.harness.closed_loop import RunFailedError
 from benchmarks.harness.costs import measure_costs
+from benchmarks.harness.history import History, repeat_until_compacted
 from benchmarks.harness.idle import IdleGuard
 from benchmarks.harness.results import Metric, Row, Run, build_row
 from benchmarks.harness.rounds import Contender, Plan, Settings, run_rounds
-from benchmarks.harness.workloads import RunResult, Workload
+from benchmarks.harness.workloads import KEY_COUNT, RunResult, Workload, key
 from benchmarks.systems.dkv import Dkv
 from benchmarks.systems.etcd import Etcd, EtcdPort
 
-_LATENCY = Plan(Metric.MEDIAN_MS, rounds=9, seconds=0.25)
+_LATENCY = Plan(Metric.MEDIAN_MS, rounds=7, seconds=0.25)
 _THROUGHPUT = Plan(Metric.PER_SECOND, rounds=3, seconds=2.0)
+_WRITE_THROUGHPUT = _THROUGHPUT._replace(compacts=True)
 
 
 class System(Protocol):
@@ -32,6 +34,7 @@ class System(Protocol):
 
     name: str
     directory: Path
+    history: History
 
     @property
     def pids(self) -> list[int]: ...
@@ -85,48 +88,45 @@ def measure_table(
 ) -> Iterator[Row]:
     """Start the systems, add them to `versions`, and yield a row for each workload."""
     with ExitStack() as stack:
-        systems = _start_systems(settings.systems, directory, stack)
-        if any(workload.operation == "list" for workload in workloads):
-            for system in systems:
-                assert isinstance(system, Etcd)
-                system.preload_objects()
+        systems = _start_systems(settings, directory, stack)
         versions.update({system.name: system.version() for system in systems})
         pids = {system.name: system.pids for system in systems}
         guard = IdleGuard(pids, settings.max_idle_cpu_percent, generator_pid=os.getpid())
         for workload in workloads:
-            plan = _LATENCY if workload.outstanding == 1 else _THROUGHPUT
+            plan = _choose_plan(workload)
             seconds = settings.seconds or plan.seconds
-            contenders = [
-                Contender(
-                    system.name, client, partial(measure_run, system, client, workload, seconds)
-                )
-                for system in systems
-                for client in system.clients(workload)
-            ]
+            contenders = []
+            for system in systems:
+                if workload.operation == "list" and isinstance(system, Etcd):
+                    system.preload_objects()
+                for client in system.clients(workload):
+                    run = partial(measure_run, system, client, workload, seconds)
+                    if plan.compacts:
+                        run = partial(repeat_until_compacted, system.history, run)
+                    contenders.append(Contender(system.name, client, run))
             if contenders:
                 series = run_rounds(contenders, settings.rounds or plan.rounds, guard)
                 yield build_row(workload.name, workload.description, plan.metric, series)
 
 
-def measure_kubernetes_table(
-    workloads: list[Workload], settings: Settings, directory: Path, versions: dict[str, str]
-) -> Iterator[Row]:
-    """Like `measure_table`, but only for the systems that serve etcd's API."""
-    names = [name for name in settings.systems if issubclass(SYSTEMS[name], Etcd)]
-    return measure_table(workloads, settings._replace(systems=names), directory, versions)
+def _choose_plan(workload: Workload) -> Plan:
+    if workload.outstanding == 1:
+        return _LATENCY
+    return _THROUGHPUT if workload.operation == "get" else _WRITE_THROUGHPUT
 
 
-def _start_systems(names: list[str], directory: Path, stack: ExitStack) -> list[System]:
-    """Start the systems that are installed, and print what is missing."""
+def _start_systems(settings: Settings, directory: Path, stack: ExitStack) -> list[System]:
+    """Start the systems that are installed, fill their history, and print what is missing."""
     systems: list[System] = []
-    for name in names:
+    for name in settings.systems:
         system_class = SYSTEMS[name]
         missing = system_class.missing_packages()
         if missing:
             suffix = "" if system_class.can_run() else f"; skipping {name}"
             print(f"missing packages (install with `apt-get install {' '.join(missing)}`){suffix}")
         if system_class.can_run():
-            system = stack.enter_context(closing(system_class(directory / name)))
-            system.start()
+            system = system_class(directory / name, history_versions=settings.history_versions)
+            stack.enter_context(closing(system)).start()
+            system.history.fill([key(number) for number in range(KEY_COUNT)])
             systems.append(system)
     return systems

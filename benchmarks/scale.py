@@ -1,17 +1,19 @@
 """`make bench-scale`: measure how cost varies with keys, value size, nodes and connections.
 
     python -m benchmarks.scale [--rounds 3] [--seconds 4] [--max-keys 1000000]
-        [--series keys values nodes connections memory]
+        [--series keys values nodes connections memory watchers port]
 
 Each series varies one parameter and uses fresh clusters. If a data point fails, the failure is
 recorded and the benchmark continues. `memory` compares one node of dkv with one of etcd.
+`watchers` and `port` measure the sizing guide's figures for idle watchers and for one etcd port.
 """
 
 import argparse
+import asyncio
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -20,15 +22,16 @@ import grpc
 import zmq
 
 from benchmarks.clients.drivers import preload
-from benchmarks.clients.interface import KeyRange, Store, require
+from benchmarks.clients.interface import KeyRange, Store, in_background, require
 from benchmarks.clients.table import find_stores
 from benchmarks.harness import cleanup, machine, results
 from benchmarks.harness.closed_loop import RunFailedError
 from benchmarks.harness.costs import measure_costs
 from benchmarks.harness.machine import SetupError
 from benchmarks.harness.processes import StartupError
-from benchmarks.harness.workloads import KEY_COUNT, VALUE_BYTES, Workload, percentile
+from benchmarks.harness.workloads import KEY_COUNT, VALUE_BYTES, Workload, key, percentile
 from benchmarks.systems.dkv import Dkv, Load
+from benchmarks.systems.etcd import EtcdPort
 from dkv.errors import DkvError
 
 PUTS = Workload("put", 64)
@@ -37,6 +40,9 @@ KEY_COUNTS = (10_000, 100_000, 1_000_000, 10_000_000)
 VALUE_SIZES = (16, 256, 4 * 1024, 64 * 1024, 1024 * 1024)
 NODE_COUNTS = (1, 3, 5, 7)
 CONNECTION_COUNTS = (1, 10, 100, 1_000)
+_IDLE_WATCHES = 1_000
+_WATCHING_CLIENT_COUNTS = (10, 1_000)
+_POLL_INTERVAL_S = 16  # An idle watch renews its poll after 12 to 20 seconds.
 _MAX_IN_FLIGHT_BYTES = 4 * 2**20
 _MAX_STORED_BYTES = 64 * 2**20
 _FAILURES = (
@@ -105,6 +111,25 @@ class ScaleBenchmark:
             except _FAILURES as error:
                 self._record_failure(f"memory of {name}", error)
 
+    def measure_idle_watchers(self) -> None:
+        """Spread the same number of watches over few clients, and over many."""
+        for client_count in _WATCHING_CLIENT_COUNTS:
+            with self._cluster() as nodes:
+                costs = asyncio.run(_measure_idle_watchers(nodes, client_count))
+                self._record_point("watchers", _IDLE_WATCHES, f"in {client_count:,} clients", costs)
+
+    def saturate_port(self) -> None:
+        try:
+            with closing(EtcdPort(self._directory / "port")) as nodes:
+                nodes.start()
+                for workload in (Workload("get", 256), Workload("put", 256)):
+                    runs = [_run_port(nodes, workload, self._seconds) for _ in range(self._rounds)]
+                    self._record_point(
+                        "port", workload.outstanding, workload.operation, _medians(runs)
+                    )
+        except _FAILURES as error:
+            self._record_failure("etcd port", error)
+
     @contextmanager
     def _cluster(self, size: int = 3) -> Iterator[Dkv]:
         """Start a cluster. A failure in the `with` block is recorded instead of raised."""
@@ -124,22 +149,25 @@ class ScaleBenchmark:
         except _FAILURES as error:
             self._record_failure(f"{series} {x_value:,}, {load.workload.name}", error)
             return
-        medians = {name: median(r[name] for r in runs) for name in runs[0]}
         self._record_point(
             series,
             x_value,
             load.workload.operation,
-            medians | {"outstanding": load.workload.outstanding},
+            _medians(runs) | {"outstanding": load.workload.outstanding},
         )
 
     def _record_point(self, series: str, x_value: int, label: str, record: Metrics) -> None:
         self.points.append({"series": series, "at": x_value, "what": label, **record})
-        line = "  ".join(f"{name} {value:,.4g}" for name, value in record.items())
+        line = "  ".join(f"{name} {results.format_number(value)}" for name, value in record.items())
         print(f"  {series} {x_value:>9,}  {label:<5} {line}", flush=True)
 
     def _record_failure(self, label: str, error: Exception) -> None:
         self.failures.append(f"{label}: {type(error).__name__}: {error}")
         print(self.failures[-1], file=sys.stderr)
+
+
+def _medians(runs: list[dict[str, float]]) -> Metrics:
+    return {name: median(run[name] for run in runs) for name in runs[0]}
 
 
 def _run(nodes: Dkv, load: Load, seconds: float) -> dict[str, float]:
@@ -152,6 +180,54 @@ def _run(nodes: Dkv, load: Load, seconds: float) -> dict[str, float]:
         "errors": result.errors,
         "mib_per_second": result.per_second * load.value_bytes / 2**20,
     }
+
+
+def _run_port(nodes: EtcdPort, workload: Workload, seconds: float) -> dict[str, float]:
+    """Load the leader's port. Its event loop has one thread, so more cores cannot speed it up."""
+    pid = nodes.cluster.etcd.pid(nodes.cluster.leader())
+    result, costs = measure_costs(
+        [pid], nodes.directory, lambda: nodes.run("python", workload, seconds)
+    )
+    require(not result.errors, f"{result.errors} requests failed")
+    return {
+        "served_per_second": result.per_second,
+        "port_cpu_us": costs.cpu_us,
+        "per_second_of_port_cpu": 1e6 / costs.cpu_us,
+    }
+
+
+async def _measure_idle_watchers(nodes: Dkv, client_count: int) -> Metrics:
+    """Return the CPU use and the memory that watches of unchanging keys add to the leader."""
+    leader = nodes.cluster.leader()
+    pid = nodes.cluster.processes[leader].pid
+
+    async def measure_cpu_percent(seconds: float) -> float:
+        start_s = time.monotonic()
+        before_s = machine.cpu_s(pid)
+        await asyncio.sleep(seconds)
+        return 100 * (machine.cpu_s(pid) - before_s) / (time.monotonic() - start_s)
+
+    cpu_before_percent = await measure_cpu_percent(_POLL_INTERVAL_S / 4)
+    memory_before_mib = machine.anonymous_memory_mib(pid)
+    async with AsyncExitStack() as stack:
+        clients = [
+            await stack.enter_async_context(nodes.cluster.async_client(leader))
+            for _ in range(client_count)
+        ]
+        for number in range(_IDLE_WATCHES):
+            watch = await clients[number % client_count].watch(key(number))
+            await stack.enter_async_context(watch)
+            await stack.enter_async_context(in_background([anext(watch)]))
+        # This puts exactly one renewal of each poll into the measured period.
+        await asyncio.sleep(_POLL_INTERVAL_S / 2)
+        cpu_percent = await measure_cpu_percent(_POLL_INTERVAL_S)
+        watches = (await clients[0].status()).state_machine.watches
+        # A few may be between two polls.
+        require(watches > 0.9 * _IDLE_WATCHES, f"the node has only {watches} watches")
+        return {
+            "added_cpu_percent": cpu_percent - cpu_before_percent,
+            "added_memory_mib": machine.anonymous_memory_mib(pid) - memory_before_mib,
+        }
 
 
 def _measure_memory(store: Store, key_count: int) -> Metrics:
@@ -184,7 +260,7 @@ def _measure_footprint(nodes: Dkv) -> Metrics:
 
 
 def main() -> None:
-    series = ("keys", "values", "nodes", "connections", "memory")
+    series = ("keys", "values", "nodes", "connections", "memory", "watchers", "port")
     parser = argparse.ArgumentParser(prog="python -m benchmarks.scale")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument(
@@ -201,6 +277,7 @@ def main() -> None:
     args = parser.parse_args()
     if args.rounds < 1 or args.seconds < 1:
         parser.error("--rounds and --seconds must be at least 1")
+    machine.raise_open_file_limit()
     with ExitStack() as stack:
         try:
             directory = cleanup.create_scratch_directory(stack)
@@ -214,6 +291,8 @@ def main() -> None:
             "nodes": benchmark.vary_nodes,
             "connections": benchmark.vary_connections,
             "memory": lambda: benchmark.compare_memory(args.max_keys),
+            "watchers": benchmark.measure_idle_watchers,
+            "port": benchmark.saturate_port,
         }
         for name in args.series:
             print(name)

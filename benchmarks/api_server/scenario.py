@@ -10,9 +10,10 @@ from threading import Event
 
 from benchmarks.api_server.client import Client
 from benchmarks.api_server.load import Load, Outcomes, Size
-from benchmarks.api_server.stores import Dkv, Etcd
+from benchmarks.api_server.stores import Etcd
 from benchmarks.api_server.watchers import Watcher
 from benchmarks.clients.interface import require
+from benchmarks.clients.port import PortStore
 from benchmarks.harness import machine
 from benchmarks.harness.results import p99_ms
 from tests.support.etcd.api_server import ApiServer
@@ -55,7 +56,7 @@ class Phase:
 class Scenario:
     """An API server on `store`, with its files in `directory`."""
 
-    def __init__(self, store: Dkv | Etcd, directory: Path) -> None:
+    def __init__(self, store: PortStore | Etcd, directory: Path) -> None:
         self._store = store
         self._api = ApiServer(directory, store.urls)
         self._client = Client(self._api)

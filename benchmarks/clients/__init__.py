@@ -1,5 +1,6 @@
-"""The `clients` table of `make bench`: what a Python program gets from dkv and from etcd.
+"""What a Python program gets from dkv and from etcd: `make bench`'s tables other than `raw`.
 
 `workloads` lists the rows, and `drivers` runs them. A driver is written once, against `interface`,
-which `dkv` and `etcd` implement. `table` interleaves the systems, each in a `worker` process.
+which `dkv`, `port` and `etcd` implement. `table` interleaves the systems, each in a `worker`
+process. `delays` slows their syncs and round trips.
 """

@@ -4,7 +4,7 @@ The classes implement the protocols in `interface`.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -14,9 +14,11 @@ from contextlib import (
 from pathlib import Path
 from typing import Literal
 
-from benchmarks.clients.interface import LEASE_TTL_S, PAGE_KEYS, KeyRange, in_background, require
+from benchmarks.clients.interface import PAGE_KEYS, KeyRange, in_background, require
 from benchmarks.harness import machine
+from benchmarks.systems.dkv import DkvHistory, put_all
 from dkv.client import AsyncClient, AsyncWatch, Client, Do, If
+from dkv.limits import DEFAULT_HISTORY_VERSIONS
 from tests.support.processes.cluster import Cluster
 
 
@@ -30,7 +32,7 @@ class DkvClient:
     put_with_failover = put  # The client fails over by itself.
 
     def put_all(self, items: dict[bytes, bytes]) -> None:
-        self._client.txn([], [Do.put(key, value) for key, value in items.items()])
+        put_all(self._client, items)
 
     def get(self, key: bytes) -> bytes:
         return self._client.get(key).value
@@ -47,8 +49,6 @@ class DkvClient:
     def lock(self, name: bytes) -> AbstractContextManager[object]:
         return self._client.lock(name)
 
-    lock_with_new_lease = lock  # Every acquisition has its own lease.
-
 
 class AsyncDkvClient:
     def __init__(self, client: AsyncClient) -> None:
@@ -60,15 +60,8 @@ class AsyncDkvClient:
     async def get(self, key: bytes) -> bytes:
         return (await self._client.get(key)).value
 
-    async def compare_and_swap(self, key: bytes, revision: int, value: bytes) -> int:
-        outcome = await self._client.txn([If.mod_revision(key) == revision], [Do.put(key, value)])
-        require(outcome, "a comparison failed")
-        return outcome.store_revision
-
     def lock(self, name: bytes) -> AbstractAsyncContextManager[object]:
         return self._client.lock(name)
-
-    lock_with_new_lease = lock  # Every acquisition has its own lease.
 
     @asynccontextmanager
     async def watch(
@@ -83,19 +76,19 @@ class AsyncDkvClient:
         async with in_background(map(consume, watches)):
             yield
 
-    @asynccontextmanager
-    async def hold_leases(self, count: int) -> AsyncIterator[None]:
-        leases = await asyncio.gather(*[self._client.lease(LEASE_TTL_S) for _ in range(count)])
-        yield
-        require(all(lease.remaining for lease in leases), "a lease expired")
-        await asyncio.gather(*[lease.revoke() for lease in leases])
-
 
 class DkvStore:
     def __init__(
-        self, directory: Path, size: int = 3, etcd: Literal["https"] | None = None
+        self,
+        directory: Path,
+        size: int = 3,
+        *,
+        history_versions: int = DEFAULT_HISTORY_VERSIONS,
+        wrapper: Sequence[str] = (),
+        etcd: Literal["https"] | None = None,
     ) -> None:
-        self._cluster = Cluster(directory, size, etcd=etcd, options=["--quota=0"])
+        self._cluster = Cluster(directory, size, etcd=etcd, options=["--quota=0"], wrapper=wrapper)
+        self.history = DkvHistory(self._cluster, history_versions)
         self._credentials = self._cluster.client_options("writer")
 
     @staticmethod
@@ -123,6 +116,9 @@ class DkvStore:
 
     def leader(self) -> str:
         return self._cluster.leader()
+
+    def internal_ports(self) -> list[int]:
+        return []
 
     @contextmanager
     def connect(self) -> Iterator[DkvClient]:

@@ -14,30 +14,28 @@ from functools import partial
 from itertools import count, cycle, islice
 
 from benchmarks.clients.interface import (
-    RENEWAL_INTERVAL_S,
     AsyncStoreClient,
     KeyRange,
     Store,
     StoreClient,
     require,
 )
-from benchmarks.clients.timing import Meter, Trial, time_tasks, time_threads
+from benchmarks.clients.timing import Meter, Trial, time_open_loop, time_tasks, time_threads
 from benchmarks.harness.results import Run
 from benchmarks.harness.workloads import VALUE_BYTES
 
 _PRELOAD_BATCH_KEYS = 100
-# Clients and nodes do background work for a moment after watches or leases have been created.
+# Clients and nodes do background work for a moment after watches have been created.
 _SETUP_S = 0.3
 
 
 # -- data ----------------------------------------------------------------------------------------
 _SMALL_VALUES = KeyRange(b"small/", 9_000, VALUE_BYTES)
-_LARGE_VALUES = KeyRange(b"large/", 10, 100 * 1024)
 _SHORT_LIST = KeyRange(b"short/", 1_000, VALUE_BYTES)
 _LONG_LIST = KeyRange(b"long/", 100_000, 1024)  # About twice as much as dkv's value cache holds.
 _UNLISTED = KeyRange(b"other/", 20_000, _LONG_LIST.value_bytes)
 _VALUE = os.urandom(_SMALL_VALUES.value_bytes)
-_LARGE_VALUE = os.urandom(_LARGE_VALUES.value_bytes)
+_LARGE_VALUE = os.urandom(100 * 1024)
 _unused_keys = (b"own/%012d" % number for number in count())
 
 
@@ -51,8 +49,7 @@ def preload(client: StoreClient, keys: list[bytes], value_bytes: int) -> None:
 def load_common_data(store: Store) -> None:
     with store.connect() as client:
         preload(client, _SMALL_VALUES.all_keys() + _SHORT_LIST.all_keys(), VALUE_BYTES)
-        for key in _LARGE_VALUES.all_keys():
-            client.put(key, _LARGE_VALUE)
+    store.history.fill(_SMALL_VALUES.all_keys())
 
 
 def load_long_list(store: Store) -> None:
@@ -82,10 +79,6 @@ class Caller:
     def put_large(self) -> None:
         self._client.put(self._own_key, _LARGE_VALUE)
 
-    def get_large(self) -> None:
-        value = self._client.get(_LARGE_VALUES.random_key())
-        require(value == _LARGE_VALUE, "a get returned the wrong value")
-
     def list_short(self) -> None:
         self._list(_SHORT_LIST)
 
@@ -94,10 +87,6 @@ class Caller:
 
     def lock(self) -> None:
         with self._client.lock(b"uncontended"):
-            pass
-
-    def lock_with_new_lease(self) -> None:
-        with self._client.lock_with_new_lease(b"uncontended"):
             pass
 
     def _list(self, keys: KeyRange) -> None:
@@ -109,8 +98,6 @@ class AsyncCaller:
 
     def __init__(self, client: AsyncStoreClient) -> None:
         self._client = client
-        self._own_key = next(_unused_keys)
-        self._revision = 0
 
     async def put(self) -> None:
         await self._client.put(_SMALL_VALUES.random_key(), _VALUE)
@@ -118,9 +105,6 @@ class AsyncCaller:
     async def get(self) -> None:
         value = await self._client.get(_SMALL_VALUES.random_key())
         require(len(value) == VALUE_BYTES, "a get returned the wrong value")
-
-    async def compare_and_swap(self) -> None:
-        self._revision = await self._client.compare_and_swap(self._own_key, self._revision, _VALUE)
 
 
 def calls(operation: Callable[[Caller], None], trial: Trial, *, threads: int = 1) -> Run:
@@ -130,7 +114,7 @@ def calls(operation: Callable[[Caller], None], trial: Trial, *, threads: int = 1
 
 
 async def async_calls(
-    operation: Callable[[AsyncCaller], Awaitable[None]], trial: Trial, *, tasks: int = 1
+    operation: Callable[[AsyncCaller], Awaitable[None]], trial: Trial, *, tasks: int
 ) -> Run:
     """Repeat an operation in tasks that share an asyncio client."""
     async with trial.store.connect_async() as client:
@@ -138,15 +122,22 @@ async def async_calls(
         return await time_tasks(trial, steps)
 
 
-# -- locks and leases ----------------------------------------------------------------------------
-async def handovers(trial: Trial, *, clients: int, lease_per_lock: bool = False) -> Run:
+async def open_loop(trial: Trial, *, per_second: float) -> Run:
+    """Send puts and gets at a fixed average rate each, however slowly they are answered."""
+    async with trial.store.connect_async() as client:
+        caller = AsyncCaller(client)
+        steps = {"put": caller.put, "get": caller.get}
+        return await time_open_loop(steps, per_second, trial.seconds)
+
+
+# -- locks ---------------------------------------------------------------------------------------
+async def handovers(trial: Trial, *, clients: int) -> Run:
     """Let clients compete for one lock. A step's latency includes its wait in the queue."""
     holders = 0
 
     async def take_turn(client: AsyncStoreClient) -> None:
         nonlocal holders
-        lock = client.lock_with_new_lease if lease_per_lock else client.lock
-        async with lock(b"contended"):
+        async with client.lock(b"contended"):
             holders += 1
             await asyncio.sleep(0)
             require(holders == 1, "two clients held the lock at the same time")
@@ -158,15 +149,6 @@ async def handovers(trial: Trial, *, clients: int, lease_per_lock: bool = False)
             client = await stack.enter_async_context(trial.store.connect_async())
             steps.append(partial(take_turn, client))
         return await time_tasks(trial, steps)
-
-
-async def renewals(trial: Trial, *, leases: int) -> Run:
-    """Keep leases alive for one renewal interval, so that each is renewed once."""
-    async with trial.store.connect_async() as client, client.hold_leases(leases):
-        await asyncio.sleep(_SETUP_S)
-        meter = Meter(trial)
-        await asyncio.sleep(RENEWAL_INTERVAL_S)
-        return meter.finish()
 
 
 # -- watches -------------------------------------------------------------------------------------
@@ -192,20 +174,13 @@ class _Deliveries:
             self._completed[key].set()
 
 
-def _followers(store: Store) -> list[str]:
-    leader = store.leader()
-    return [node for node in store.pids if node != leader]
-
-
 async def events(
     trial: Trial,
     *,
     clients: int,
     keys: int,
     watches_per_client: int = 1,
-    writers: int = 1,
-    pause_s: float = 0.0,
-    on_followers: bool = False,
+    pause_s: float,
 ) -> Run:
     """Measure from the start of a put until it has returned and all its events have arrived.
 
@@ -214,41 +189,22 @@ async def events(
         clients: The number of watching clients.
         keys: The number of keys, over which the watches are spread evenly.
         watches_per_client: The number of watches in each client.
-        writers: The number of writing tasks. They share one client, but no key.
-        pause_s: The mean pause between a writer's puts, so that a put cannot speed up the event of
+        pause_s: The mean pause between the puts, so that a put cannot speed up the event of
             the previous one by carrying its commit index to the followers.
-        on_followers: Whether the watching clients are pinned to the followers.
     """
     store = trial.store
     watched_keys = list(islice(_unused_keys, keys))
     next_keys = cycle(watched_keys)
     deliveries = _Deliveries(clients * watches_per_client // keys)
-    nodes = _followers(store) if on_followers else store.watcher_nodes()
     async with AsyncExitStack() as stack:
         writer = await stack.enter_async_context(store.connect_async())
-        for node in islice(cycle(nodes), clients):
+        for node in islice(cycle(store.watcher_nodes()), clients):
             watcher = await stack.enter_async_context(store.connect_async(node))
             own_keys = list(islice(next_keys, watches_per_client))
             await stack.enter_async_context(watcher.watch(own_keys, deliveries.on_event))
         await asyncio.sleep(_SETUP_S)
-        steps = [
-            partial(deliveries.put_and_wait, writer, cycle(watched_keys[number::writers]))
-            for number in range(writers)
-        ]
-        run = await time_tasks(trial, steps, pause_s)
-    require(not on_followers or store.leader() not in nodes, "a follower became the leader")
-    return run
-
-
-async def puts_with_idle_watches(trial: Trial, *, watches_per_follower: int) -> Run:
-    """Measure sequential puts while each follower serves watches of keys that never change."""
-    no_deliveries = _Deliveries(watches_per_key=0)
-    async with AsyncExitStack() as stack:
-        for node in _followers(trial.store):
-            watcher = await stack.enter_async_context(trial.store.connect_async(node))
-            keys = list(islice(_unused_keys, watches_per_follower))
-            await stack.enter_async_context(watcher.watch(keys, no_deliveries.on_event))
-        return await async_calls(AsyncCaller.put, trial)
+        step = partial(deliveries.put_and_wait, writer, cycle(watched_keys))
+        return await time_tasks(trial, [step], pause_s)
 
 
 # -- failover ------------------------------------------------------------------------------------

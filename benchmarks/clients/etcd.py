@@ -2,10 +2,9 @@
 
 The classes implement the protocols in `interface`. etcd has no official Python client, so it gets
 the best case for one: no wrapper around the stubs, a connection to the leader, the server's lock
-service, and a single stream for all watches or lease renewals. `lock` reuses one lease per client.
+service, and a single stream for all watches. `lock` reuses one lease per client.
 """
 
-import asyncio
 import shutil
 import subprocess
 import time
@@ -17,17 +16,22 @@ from pathlib import Path
 import grpc
 
 from benchmarks.clients.interface import (
-    LEASE_TTL_S,
     PAGE_KEYS,
-    RENEWAL_INTERVAL_S,
     KeyRange,
     in_background,
     require,
 )
 from benchmarks.harness.processes import Processes
-from benchmarks.systems.etcd import installed_version, node_command
+from benchmarks.systems.etcd import (
+    EtcdHistory,
+    Stubs,
+    build_put,
+    installed_version,
+    node_command,
+    put_all,
+)
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.proto.methods import METHODS
+from dkv.limits import DEFAULT_HISTORY_VERSIONS
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
@@ -62,40 +66,9 @@ def create_certificate(directory: Path, hosts: Iterable[str]) -> grpc.ChannelCre
     return grpc.ssl_channel_credentials(certificate, key, certificate)
 
 
-class Stubs:
-    """The methods of etcd's API on a blocking or an asyncio channel."""
-
-    def __init__(self, channel: grpc.Channel | grpc.aio.Channel) -> None:
-        def stub(name: str) -> Callable:
-            method = METHODS[name]
-            create = channel.stream_stream if method.streams_requests else channel.unary_unary
-            # Like generated stubs, register the method, which makes each call cheaper.
-            return create(
-                method.grpc_path,
-                method.request.SerializeToString,
-                method.response.FromString,
-                _registered_method=True,
-            )
-
-        self.put = stub("KV.Put")
-        self.range = stub("KV.Range")
-        self.txn = stub("KV.Txn")
-        self.watch = stub("Watch.Watch")
-        self.grant = stub("Lease.LeaseGrant")
-        self.keep_alive = stub("Lease.LeaseKeepAlive")
-        self.revoke = stub("Lease.LeaseRevoke")
-        self.lock = stub("Lock.Lock")
-        self.unlock = stub("Lock.Unlock")
-        self.status = stub("Maintenance.Status")
-
-
-def _build_put(key: bytes, value: bytes) -> pb.RequestOp:
-    return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value))
-
-
 def _build_compare_and_swap(key: bytes, revision: int, value: bytes) -> pb.TxnRequest:
     compare = pb.Compare(key=key, target=pb.Compare.MOD, mod_revision=revision)
-    return pb.TxnRequest(compare=[compare], success=[_build_put(key, value)])
+    return pb.TxnRequest(compare=[compare], success=[build_put(key, value)])
 
 
 class EtcdClient:
@@ -119,7 +92,7 @@ class EtcdClient:
                 self._stubs = self._fallbacks.popleft()
 
     def put_all(self, items: dict[bytes, bytes]) -> None:
-        self._stubs.txn(pb.TxnRequest(success=[_build_put(*item) for item in items.items()]))
+        put_all(self._stubs, items)
 
     def get(self, key: bytes) -> bytes:
         return self._stubs.range(pb.RangeRequest(key=key)).kvs[0].value
@@ -147,13 +120,6 @@ class EtcdClient:
         yield
         self._stubs.unlock(pb.UnlockRequest(key=held.key))
 
-    @contextmanager
-    def lock_with_new_lease(self, name: bytes) -> Iterator[None]:
-        lease = self._stubs.grant(_LOCK_LEASE).ID
-        self._stubs.lock(pb.LockRequest(name=name, lease=lease))
-        yield
-        self._stubs.revoke(pb.LeaseRevokeRequest(ID=lease))
-
 
 class AsyncEtcdClient:
     def __init__(self, stubs: Stubs) -> None:
@@ -166,11 +132,6 @@ class AsyncEtcdClient:
     async def get(self, key: bytes) -> bytes:
         return (await self._stubs.range(pb.RangeRequest(key=key))).kvs[0].value
 
-    async def compare_and_swap(self, key: bytes, revision: int, value: bytes) -> int:
-        response = await self._stubs.txn(_build_compare_and_swap(key, revision, value))
-        require(response.succeeded, "a comparison failed")
-        return response.header.revision
-
     @asynccontextmanager
     async def lock(self, name: bytes) -> AsyncIterator[None]:
         if not self._lock_lease:
@@ -178,13 +139,6 @@ class AsyncEtcdClient:
         held = await self._stubs.lock(pb.LockRequest(name=name, lease=self._lock_lease))
         yield
         await self._stubs.unlock(pb.UnlockRequest(key=held.key))
-
-    @asynccontextmanager
-    async def lock_with_new_lease(self, name: bytes) -> AsyncIterator[None]:
-        lease = (await self._stubs.grant(_LOCK_LEASE)).ID
-        await self._stubs.lock(pb.LockRequest(name=name, lease=lease))
-        yield
-        await self._stubs.revoke(pb.LeaseRevokeRequest(ID=lease))
 
     @asynccontextmanager
     async def watch(
@@ -204,41 +158,65 @@ class AsyncEtcdClient:
         async with in_background([consume()]):
             yield
 
+
+class EtcdApi:
+    """The clients of a cluster that serves etcd's API. A subclass sets the attributes."""
+
+    _addresses: dict[str, str]
+    _tls: grpc.ChannelCredentials
+    leader: Callable[[], str]
+
+    @property
+    def urls(self) -> list[str]:
+        return [f"https://{address}" for address in self._addresses.values()]
+
+    @contextmanager
+    def connect(self) -> Iterator[EtcdClient]:
+        with ExitStack() as stack:
+            nodes = {node: stack.enter_context(self._open(node)) for node in self._addresses}
+            # A channel connects on its first call, which must not count towards a failover.
+            for stubs in nodes.values():
+                stubs.status(pb.StatusRequest())
+            leader = nodes.pop(self.leader())
+            yield EtcdClient(leader, list(nodes.values()))
+
     @asynccontextmanager
-    async def hold_leases(self, count: int) -> AsyncIterator[None]:
-        request = pb.LeaseGrantRequest(TTL=LEASE_TTL_S)
-        leases = await asyncio.gather(*[self._stubs.grant(request) for _ in range(count)])
-        lease_ids = [lease.ID for lease in leases]
-        async with in_background([self._keep_alive(lease_ids)]):
-            yield
-        # So many revocations can time out on a slow machine. Those leases expire by themselves.
-        await asyncio.gather(
-            *[self._stubs.revoke(pb.LeaseRevokeRequest(ID=lease_id)) for lease_id in lease_ids],
-            return_exceptions=True,
-        )
+    async def connect_async(self, node: str | None = None) -> AsyncIterator[AsyncEtcdClient]:
+        address = self._addresses[node or self.leader()]
+        async with grpc.aio.secure_channel(address, self._tls, CHANNEL_OPTIONS) as channel:
+            yield AsyncEtcdClient(Stubs(channel))
 
-    async def _keep_alive(self, lease_ids: list[int]) -> None:
-        stream = self._stubs.keep_alive()
-        while True:
-            next_renewal_s = time.monotonic() + RENEWAL_INTERVAL_S
-            for lease_id in lease_ids:
-                await stream.write(pb.LeaseKeepAliveRequest(ID=lease_id))
-            for _ in lease_ids:
-                require((await stream.read()).TTL > 0, "a lease expired")
-            await asyncio.sleep(next_renewal_s - time.monotonic())
+    def watcher_nodes(self) -> list[str | None]:
+        return list(self._addresses)  # etcd's Go client also balances over all endpoints.
+
+    @contextmanager
+    def _open(self, node: str) -> Iterator[Stubs]:
+        address = self._addresses[node]
+        with grpc.secure_channel(address, self._tls, CHANNEL_OPTIONS) as channel:
+            yield Stubs(channel)
 
 
-class EtcdStore:
-    def __init__(self, directory: Path, size: int = 3, options: Sequence[str] = ()) -> None:
+class EtcdStore(EtcdApi):
+    def __init__(
+        self,
+        directory: Path,
+        size: int = 3,
+        *,
+        history_versions: int = DEFAULT_HISTORY_VERSIONS,
+        wrapper: Sequence[str] = (),
+        options: Sequence[str] = (),
+    ) -> None:
+        self.history = EtcdHistory(lambda: self._open(self.leader()), history_versions)
+        self._wrapper = wrapper
         self._options = [*TLS_OPTIONS, *_ELECTION_OPTIONS, *options]
         self._processes = Processes(directory)
-        self._addresses: dict[str, str] = {}
+        self._addresses = {}
         self._peer_urls: dict[str, str] = {}
         for number in range(1, size + 1):
             client_port, peer_port = free_ports(2)
             self._addresses[f"n{number}"] = f"127.0.0.1:{client_port}"
             self._peer_urls[f"n{number}"] = f"https://127.0.0.1:{peer_port}"
-        self._credentials = create_certificate(directory, ["127.0.0.1"])
+        self._tls = create_certificate(directory, ["127.0.0.1"])
 
     @staticmethod
     def missing_packages() -> list[str]:
@@ -256,7 +234,7 @@ class EtcdStore:
     def start(self, *nodes: str) -> None:
         for node in nodes or self._addresses:
             command = node_command(node, f"https://{self._addresses[node]}", self._peer_urls)
-            self._processes.start(node, [*command, *self._options])
+            self._processes.start(node, [*self._wrapper, *command, *self._options])
         self._processes.wait_until(lambda: all(map(self._serves, self._addresses)), "etcd serves")
 
     def kill(self, node: str) -> None:
@@ -268,30 +246,8 @@ class EtcdStore:
     def leader(self) -> str:
         return wait_until(lambda: next(filter(self._leads, self._addresses), None), "etcd leader")
 
-    @contextmanager
-    def connect(self) -> Iterator[EtcdClient]:
-        with ExitStack() as stack:
-            nodes = {node: stack.enter_context(self._open(node)) for node in self._addresses}
-            # A channel connects on its first call, which must not count towards a failover.
-            for stubs in nodes.values():
-                stubs.status(pb.StatusRequest())
-            leader = nodes.pop(self.leader())
-            yield EtcdClient(leader, list(nodes.values()))
-
-    @asynccontextmanager
-    async def connect_async(self, node: str | None = None) -> AsyncIterator[AsyncEtcdClient]:
-        address = self._addresses[node or self.leader()]
-        async with grpc.aio.secure_channel(address, self._credentials, CHANNEL_OPTIONS) as channel:
-            yield AsyncEtcdClient(Stubs(channel))
-
-    def watcher_nodes(self) -> list[str | None]:
-        return list(self._addresses)  # etcd's Go client also balances over all endpoints.
-
-    @contextmanager
-    def _open(self, node: str) -> Iterator[Stubs]:
-        address = self._addresses[node]
-        with grpc.secure_channel(address, self._credentials, CHANNEL_OPTIONS) as channel:
-            yield Stubs(channel)
+    def internal_ports(self) -> list[int]:
+        return []
 
     def _serves(self, node: str) -> bool:
         try:

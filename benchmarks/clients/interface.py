@@ -7,11 +7,10 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, asyn
 from typing import NamedTuple, Protocol
 
 from benchmarks.harness.closed_loop import RunFailedError
+from benchmarks.harness.history import History
 
 _KEY_BYTES = 16
 PAGE_KEYS = 1_000
-LEASE_TTL_S = 10
-RENEWAL_INTERVAL_S = LEASE_TTL_S / 3  # The interval of both dkv's client and etcd's Go client.
 
 
 class KeyRange(NamedTuple):
@@ -59,9 +58,6 @@ class StoreClient(Protocol):
     def lock(self, name: bytes) -> AbstractContextManager[object]:
         """Hold a lock for the duration of a `with` block."""
 
-    def lock_with_new_lease(self, name: bytes) -> AbstractContextManager[object]:
-        """Like `lock`, but grant a lease first, and release the lock by revoking that lease."""
-
 
 class AsyncStoreClient(Protocol):
     """An asyncio client that tasks can share. See `StoreClient` for the common methods."""
@@ -70,23 +66,22 @@ class AsyncStoreClient(Protocol):
 
     async def get(self, key: bytes) -> bytes: ...
 
-    async def compare_and_swap(self, key: bytes, revision: int, value: bytes) -> int: ...
-
     def lock(self, name: bytes) -> AbstractAsyncContextManager[object]: ...
-
-    def lock_with_new_lease(self, name: bytes) -> AbstractAsyncContextManager[object]: ...
 
     def watch(
         self, keys: list[bytes], on_event: Callable[[bytes], None]
     ) -> AbstractAsyncContextManager[None]:
         """Hold one watch per element of `keys`, and call `on_event` with the key of each event."""
 
-    def hold_leases(self, count: int) -> AbstractAsyncContextManager[None]:
-        """Grant leases, keep them alive for the duration of a `with` block, and revoke them."""
-
 
 class Store(Protocol):
-    """A cluster that encrypts and authenticates all traffic, created from `(directory, size)`."""
+    """A cluster that encrypts and authenticates all traffic.
+
+    It is created from a directory and the optional keywords `size`, `history_versions` and
+    `wrapper`, which is a prefix for each node's command.
+    """
+
+    history: History
 
     @staticmethod
     def missing_packages() -> list[str]:
@@ -111,6 +106,9 @@ class Store(Protocol):
 
     def leader(self) -> str:
         """Return the name of the leader."""
+
+    def internal_ports(self) -> list[int]:
+        """Return the TCP ports that only connect the processes of one member with each other."""
 
     def connect(self) -> AbstractContextManager[StoreClient]:
         """Open a blocking client."""

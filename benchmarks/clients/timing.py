@@ -1,9 +1,11 @@
-"""Repeats operations in closed loops, and measures their latency and CPU time."""
+"""Repeats operations in closed or open loops, and measures their latency and CPU time."""
 
 import asyncio
+import gc
+import math
 import random
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from statistics import mean, median
 from typing import NamedTuple
@@ -30,7 +32,7 @@ class Meter:
 
     def __init__(self, trial: Trial) -> None:
         self._metric = trial.metric
-        self._pids = list(trial.store.pids.values())
+        self._pids = machine.with_descendants(trial.store.pids.values())
         self._latencies_ms: list[float] = []
         self._nodes_before_s = machine.cpu_s(*self._pids)
         self._client_before_s = time.process_time()
@@ -68,8 +70,6 @@ class Meter:
         client_s = time.process_time() - self._client_before_s
         steps = len(self._latencies_ms)
         match self._metric:
-            case Metric.CPU_PERCENT:
-                return Run(100 * (nodes_s + client_s) / elapsed_s)
             case Metric.MEDIAN_MS:
                 value = median(self._latencies_ms)
             case Metric.MEAN_MS:
@@ -94,3 +94,34 @@ async def time_tasks(trial: Trial, steps: Sequence[AsyncStep], pause_s: float = 
         meter = Meter(trial._replace(seconds=seconds))
         await asyncio.gather(*[meter.repeat_async(step, pause_s) for step in steps])
     return meter.finish()
+
+
+async def time_open_loop(steps: Mapping[str, AsyncStep], per_second: float, seconds: float) -> Run:
+    """Start each step at random times, `per_second` on average, without waiting for earlier ones.
+
+    Latency counts from the time at which a step was due, so a stall is not understated.
+    """
+    latencies_ms: dict[str, list[float]] = {name: [] for name in steps}
+
+    async def run_step(name: str, due_s: float) -> None:
+        await steps[name]()
+        latencies_ms[name].append((time.perf_counter() - due_s) * 1000)
+
+    async def schedule(name: str) -> None:
+        due_s = start_s
+        for _ in range(math.ceil(per_second * seconds)):
+            due_s += random.expovariate(per_second)
+            await asyncio.sleep(due_s - time.perf_counter())
+            group.create_task(run_step(name, due_s))
+
+    for step in steps.values():
+        await step()  # The first call opens the connection.
+    gc.disable()  # A garbage collection would be measured as the system's latency.
+    try:
+        start_s = time.perf_counter()
+        async with asyncio.TaskGroup() as group:
+            for name in steps:
+                group.create_task(schedule(name))
+    finally:
+        gc.enable()
+    return Run(math.nan, latencies_ms_by_operation=latencies_ms)

@@ -6,7 +6,6 @@ so one signal kills them all, even if the worker hangs or a node is frozen.
 """
 
 import asyncio
-import inspect
 import multiprocessing
 import os
 import signal
@@ -27,22 +26,22 @@ _TIMEOUT_S = 300.0
 
 
 class Worker:
-    """Starts a worker process, which starts a cluster of `store_class` in `directory`."""
+    """Starts a worker process, which starts the cluster that `create(directory)` returns."""
 
-    def __init__(self, name: str, store_class: type[Store], directory: Path) -> None:
+    def __init__(self, name: str, create: Callable[[Path], Store], directory: Path) -> None:
         self.name = name
         # Neither gRPC nor ZeroMQ survives a fork.
         context = multiprocessing.get_context("spawn")
         self._pipe, worker_end = context.Pipe()
         self._process = context.Process(
-            target=_serve, args=(worker_end, store_class, directory), daemon=True
+            target=_serve, args=(worker_end, create, directory), daemon=True
         )
         self._process.start()
         worker_end.close()
         self.pid = self._process.pid
 
     def call(self, function: Callable[[Store], Any], expected_s: float = 0.0) -> Any:
-        """Call `function` with the cluster in the worker, and return its (awaited) result.
+        """Call `function` with the cluster in the worker, and return its result.
 
         Raises:
             RunFailedError: The call failed, or took much longer than `expected_s`.
@@ -69,18 +68,16 @@ class Worker:
         wait_until(lambda: not any(map(machine.is_running, pids)), f"{self.name}'s nodes exit")
 
 
-def _serve(pipe: Connection, store_class: type[Store], directory: Path) -> None:
+def _serve(pipe: Connection, create: Callable[[Path], Store], directory: Path) -> None:
     os.setpgrp()
     # This thread is not a daemon, so it does its job even if the main thread has failed.
     threading.Thread(target=_kill_group_when_orphaned).start()
-    runner = asyncio.Runner()
     try:
-        store = store_class(directory)
+        store = create(directory)
         store.start()
         while True:
             function = pipe.recv()
-            result = function(store)
-            pipe.send(runner.run(result) if inspect.iscoroutine(result) else result)
+            pipe.send(function(store))
     except (Exception, asyncio.CancelledError):
         # Not every exception can be pickled, so only its text is sent.
         with suppress(ConnectionError):

@@ -1,4 +1,4 @@
-"""The rows of the table, in the order in which they run."""
+"""The rows of the tables, in the order in which they run."""
 
 import signal
 from collections.abc import Awaitable, Callable
@@ -14,8 +14,7 @@ from benchmarks.clients.drivers import (
     failover,
     handovers,
     load_long_list,
-    puts_with_idle_watches,
-    renewals,
+    open_loop,
 )
 from benchmarks.clients.interface import Store
 from benchmarks.clients.timing import Trial
@@ -33,74 +32,53 @@ class ClientWorkload(NamedTuple):
     load: Callable[[Store], None] | None = None
 
 
-_FAST_CALL = Plan(Metric.MEDIAN_MS, rounds=9, seconds=0.2)
-_SLOW_CALL = Plan(Metric.MEDIAN_MS, rounds=9, seconds=0.45)
+_FAST_CALL = Plan(Metric.MEDIAN_MS, rounds=7, seconds=0.2)
+_SLOW_CALL = Plan(Metric.MEDIAN_MS, rounds=5, seconds=0.45)
 _THROUGHPUT = Plan(Metric.PER_SECOND, rounds=5, seconds=0.4)
 _SLOW_THROUGHPUT = Plan(Metric.PER_SECOND, rounds=3, seconds=0.8)
+_WRITE_THROUGHPUT = Plan(Metric.PER_SECOND, rounds=3, seconds=2.0, compacts=True)
+_OPEN_LOOP = Plan(Metric.P99_MS, rounds=3, seconds=3.0)
 _FAN_OUT = Plan(Metric.MEDIAN_MS, rounds=3, seconds=0.6)
 # A median would hide one slow node among three, and the checkpoints that large values cause.
-_WATCH = Plan(Metric.MEAN_MS, rounds=5, seconds=2.6)
+_WATCH = Plan(Metric.MEAN_MS, rounds=3, seconds=2.6)
 _LARGE_PUT = Plan(Metric.MEAN_MS, rounds=3, seconds=0.4)
 # These runs last as long as their single operation takes.
 _ONE_SHOT = Plan(Metric.MEDIAN_MS, rounds=3, seconds=0)
-_RENEWAL = Plan(Metric.CPU_PERCENT, rounds=3, seconds=0)
 
+_PUT = ClientWorkload("put", "one thread", _FAST_CALL, partial(calls, Caller.put))
+_GET = ClientWorkload("get", "one thread", _FAST_CALL, partial(calls, Caller.get))
+_LOCK = ClientWorkload("lock", "acquire and release", _SLOW_CALL, partial(calls, Caller.lock))
+_PUT_64 = ClientWorkload(
+    "put-64", "64 tasks", _WRITE_THROUGHPUT, partial(async_calls, AsyncCaller.put, tasks=64)
+)
+
+DELAYED_WORKLOADS = (
+    _PUT,
+    _GET,
+    _LOCK,
+    _PUT_64,
+    ClientWorkload(
+        "open", "300 puts and 300 gets a second", _OPEN_LOOP, partial(open_loop, per_second=300)
+    ),
+)
 CLIENT_WORKLOADS = (
-    ClientWorkload("put", "one thread", _FAST_CALL, partial(calls, Caller.put)),
-    ClientWorkload("get", "one thread", _FAST_CALL, partial(calls, Caller.get)),
+    _PUT,
+    _GET,
     ClientWorkload(
         "cas", "compare-and-swap, one thread", _FAST_CALL, partial(calls, Caller.compare_and_swap)
     ),
-    ClientWorkload("put-16", "16 threads", _THROUGHPUT, partial(calls, Caller.put, threads=16)),
     ClientWorkload("get-16", "16 threads", _THROUGHPUT, partial(calls, Caller.get, threads=16)),
-    ClientWorkload("put-async", "one task", _FAST_CALL, partial(async_calls, AsyncCaller.put)),
-    ClientWorkload("get-async", "one task", _FAST_CALL, partial(async_calls, AsyncCaller.get)),
-    ClientWorkload(
-        "put-64", "64 tasks", _THROUGHPUT, partial(async_calls, AsyncCaller.put, tasks=64)
-    ),
+    _PUT_64,
     ClientWorkload(
         "get-64", "64 tasks", _THROUGHPUT, partial(async_calls, AsyncCaller.get, tasks=64)
     ),
-    ClientWorkload(
-        "cas-64",
-        "64 tasks",
-        _THROUGHPUT,
-        partial(async_calls, AsyncCaller.compare_and_swap, tasks=64),
-    ),
     ClientWorkload("list", "1,000 keys", _SLOW_CALL, partial(calls, Caller.list_short)),
-    ClientWorkload("lock", "acquire and release", _SLOW_CALL, partial(calls, Caller.lock)),
-    ClientWorkload(
-        "handover-8", "8 clients share a lock", _THROUGHPUT, partial(handovers, clients=8)
-    ),
+    _LOCK,
     ClientWorkload(
         "handover-64", "64 clients share a lock", _SLOW_THROUGHPUT, partial(handovers, clients=64)
     ),
     ClientWorkload(
-        "lock-lease",
-        "etcd also takes a lease per lock",
-        _SLOW_CALL,
-        partial(calls, Caller.lock_with_new_lease),
-    ),
-    ClientWorkload(
-        "handover-64-lease",
-        "etcd also takes a lease per lock",
-        _SLOW_THROUGHPUT,
-        partial(handovers, clients=64, lease_per_lock=True),
-    ),
-    ClientWorkload(
         "watch", "from a put to its event", _WATCH, partial(events, clients=3, keys=3, pause_s=0.02)
-    ),
-    ClientWorkload(
-        "watch-follower",
-        "watchers pinned to followers",
-        _WATCH,
-        partial(events, clients=2, keys=2, pause_s=0.02, on_followers=True),
-    ),
-    ClientWorkload(
-        "put-watched",
-        "one task, idle watches on both followers",
-        _FAST_CALL,
-        partial(puts_with_idle_watches, watches_per_follower=10),
     ),
     ClientWorkload(
         "fan-1000",
@@ -114,17 +92,7 @@ CLIENT_WORKLOADS = (
         _FAN_OUT,
         partial(events, clients=100, keys=1, pause_s=0.05),
     ),
-    ClientWorkload(
-        "events",
-        "64 writers, 999 watched keys",
-        _SLOW_THROUGHPUT,
-        partial(events, clients=3, watches_per_client=333, keys=999, writers=64),
-    ),
-    ClientWorkload(
-        "leases", "keeping 2,000 leases alive", _RENEWAL, partial(renewals, leases=2_000)
-    ),
     ClientWorkload("put-100k", "100 KiB values", _LARGE_PUT, partial(calls, Caller.put_large)),
-    ClientWorkload("get-100k", "100 KiB values", _FAST_CALL, partial(calls, Caller.get_large)),
     ClientWorkload(
         "leader-killed", "outage after a crash", _ONE_SHOT, partial(failover, signal.SIGKILL)
     ),

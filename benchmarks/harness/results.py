@@ -4,7 +4,7 @@ Ratios are computed within each round before taking the median, so that a tempor
 machine cancels out. Every ratio is a cost: above 1 is worse than the baseline, also for throughput.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from statistics import median
@@ -23,7 +23,7 @@ class Metric(StrEnum):
     MEDIAN_MS = "ms"
     MEAN_MS = "ms (mean)"
     PER_SECOND = "ops/s"
-    CPU_PERCENT = "% CPU"
+    P99_MS = "ms (p99)"
 
 
 class Run(NamedTuple):
@@ -34,12 +34,14 @@ class Run(NamedTuple):
         latencies_ms: The latency of each operation.
         cpu_us: The CPU time of all nodes per operation, if it was measured.
         client_cpu_us: The same for the client.
+        latencies_ms_by_operation: The only result of a mixed load; see `Series.pool_p99`.
     """
 
     value: float
     latencies_ms: Sequence[float] = ()
     cpu_us: float | None = None
     client_cpu_us: float | None = None
+    latencies_ms_by_operation: Mapping[str, Sequence[float]] = {}
 
 
 @dataclass
@@ -54,6 +56,11 @@ class Series:
     def add(self, run: Run, idle_cpu_percent: float) -> None:
         self.runs.append(run)
         self.idle_cpu_percent = max(self.idle_cpu_percent, idle_cpu_percent)
+
+    def pool_p99(self, operation: str) -> Run:
+        """Merge the runs of a mixed load into one, whose value is the p99 of `operation`."""
+        latencies_ms = [ms for run in self.runs for ms in run.latencies_ms_by_operation[operation]]
+        return Run(percentile(sorted(latencies_ms), 0.99), latencies_ms)
 
 
 @dataclass(frozen=True)
@@ -142,23 +149,37 @@ def format_comparison(rows: Iterable[Row], system: str, baseline: str) -> str:
     header = ["Workload", "Unit", *labels, "Cost ratio", *(f"{label} p99 (ms)" for label in labels)]
     lines = []
     for row in rows:
-        if system not in row.systems:
-            continue
-        own = row.systems[system]
-        other = row.systems.get(baseline)
-        ratio = round(row.cost_ratio(system, baseline), 2) if other else None
-        lines.append(
-            [
-                f"`{row.name}`: {row.description}",
-                row.metric,
-                format_number(own.value),
-                format_number(other.value if other else None),
-                f"**{format_number(ratio)}**" if ratio and ratio > 1 else format_number(ratio),
-                format_number(own.p99_ms),
-                format_number(other.p99_ms if other else None),
-            ]
-        )
+        if system in row.systems:
+            summaries = [row.systems[system], row.systems.get(baseline)]
+            p99s = [format_number(summary.p99_ms if summary else None) for summary in summaries]
+            ratio = _format_ratio(row, system, baseline)
+            lines.append([*_format_values(row, [system, baseline]), ratio, *p99s])
     return format_markdown(header, lines)
+
+
+def format_side_by_side(rows: Iterable[Row], systems: list[str], baseline: str) -> str:
+    """Like `format_comparison`, but for several systems, and without the columns for p99."""
+    labels = [SYSTEM_LABELS[system] for system in systems]
+    header = ["Workload", "Unit", *labels, SYSTEM_LABELS[baseline]]
+    header += [f"Cost ratio, {label}" for label in labels]
+    lines = [
+        _format_values(row, [*systems, baseline])
+        + [_format_ratio(row, system, baseline) for system in systems]
+        for row in rows
+    ]
+    return format_markdown(header, lines)
+
+
+def _format_values(row: Row, systems: list[str]) -> list[str]:
+    values = [row.systems[system].value if system in row.systems else None for system in systems]
+    return [f"`{row.name}`: {row.description}", row.metric, *map(format_number, values)]
+
+
+def _format_ratio(row: Row, system: str, baseline: str) -> str:
+    if not {system, baseline} <= row.systems.keys():
+        return format_number(None)
+    ratio = round(row.cost_ratio(system, baseline), 2)
+    return f"**{format_number(ratio)}**" if ratio > 1 else format_number(ratio)
 
 
 def format_markdown(header: list[str], rows: list[list[str]]) -> str:

@@ -8,20 +8,25 @@ from benchmarks.harness.results import Metric, Run, Series
 
 
 class Plan(NamedTuple):
-    """What a row compares, its number of rounds, and the duration of each run."""
+    """What a row compares, its number of rounds, and the duration of each run.
+
+    With `compacts`, a run is extended by the same duration until it has included a compaction.
+    """
 
     metric: Metric
     rounds: int
     seconds: float
+    compacts: bool = False
 
 
 class Settings(NamedTuple):
-    """The options that both tables share. `rounds` and `seconds` override each row's default."""
+    """The options that all tables share. `rounds` and `seconds` override each row's default."""
 
     systems: list[str]
     rounds: int | None
     seconds: float | None
     max_idle_cpu_percent: float
+    history_versions: int
 
 
 class Contender(NamedTuple):

@@ -17,42 +17,33 @@ class Workload(NamedTuple):
     Attributes:
         operation: "put" or "get". With etcd's API, also Kubernetes' "update" or "list".
         outstanding: The number of requests in flight.
-        consistency: The consistency level of gets.
         pipelined: Whether operations that are ready at the same time share a message.
         connections: The number of connections, or 0 to derive it from `outstanding`.
-        at_follower: Whether clients connect to a follower instead of the leader.
     """
 
     operation: str
     outstanding: int
-    consistency: str = "linearizable"
     pipelined: bool = False
     connections: int = 0
-    at_follower: bool = False
 
     @property
     def name(self) -> str:
-        """The name in reports and on the command line, such as "put@64/follower"."""
+        """The name in reports and on the command line, such as "put@64"."""
         parts = [f"{self.operation}@{self.outstanding}"]
-        if self.consistency != "linearizable":
-            parts.append("serializable")
         if self.pipelined:
             parts.append("pipelined")
         if self.connections:
             parts.append(f"c{self.connections}")
-        if self.at_follower:
-            parts.append("follower")
         return "/".join(parts)
 
     @property
     def description(self) -> str:
         """What the name does not say, for the table."""
-        node = "a follower" if self.at_follower else "the leader"
         if self.operation == "list":
-            return f"{KEY_COUNT:,} keys in pages of {LIST_PAGE_KEYS}, via {node}"
+            return f"{KEY_COUNT:,} keys in pages of {LIST_PAGE_KEYS}"
         if self.outstanding == 1:
-            return f"one at a time, via {node}"
-        return f"{self.outstanding} in flight on {self.connection_count} connections to {node}"
+            return "one at a time"
+        return f"{self.outstanding} in flight on {self.connection_count} connections"
 
     @property
     def connection_count(self) -> int:
@@ -60,24 +51,13 @@ class Workload(NamedTuple):
         return self.connections or (1 if self.outstanding < _CONNECTIONS else _CONNECTIONS)
 
 
+KUBERNETES_WORKLOADS = (Workload("update", 1), Workload("update", 64), Workload("list", 1))
 WORKLOADS = (
     Workload("put", 1),
     Workload("get", 1),
-    Workload("put", 1, at_follower=True),
-    Workload("get", 1, at_follower=True),
     Workload("put", 64),
-    Workload("put", 256),
-    Workload("put", 64, connections=64),
     Workload("get", 64),
-)
-KUBERNETES_WORKLOADS = (Workload("list", 1), Workload("update", 1), Workload("update", 64))
-OPTIONAL_WORKLOADS = (  # These only run when selected on the command line.
-    Workload("get", 256),
-    Workload("get", 64, connections=64),
-    Workload("get", 64, "serializable"),
-    Workload("put", 64, at_follower=True),
-    Workload("put", 256, pipelined=True),
-    Workload("get", 256, pipelined=True),
+    *KUBERNETES_WORKLOADS,
 )
 
 

@@ -5,13 +5,9 @@ Each member reaches the others through a TUN device. A token bucket limits what 
 """
 
 import ctypes
-import fcntl
 import json
-import os
 import socket
-import struct
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -19,13 +15,11 @@ from contextlib import contextmanager, suppress
 from itertools import permutations
 from statistics import median
 
+from benchmarks.links import delay_line
 from benchmarks.links.plan import LinkCheck, Topology
 from tests.support.processes.network import Network, run_privileged
 
 _DEVICE = "members"
-_TUNSETIFF = 0x400454CA
-_IFF_TUN = 0x0001
-_IFF_NO_PI = 0x1000
 _PACKET_BYTES = 1_500
 _UDP_HEADER_BYTES = 28  # Includes the IP header.
 _QUEUE = "50ms"
@@ -40,20 +34,12 @@ class SlowNetwork(Network):
         super().__init__(topology.names)
         self._topology = topology
         devices = {self.addresses[name]: self._create_device(name) for name in topology.names}
-        arguments = [f"{address}={descriptor}" for address, descriptor in devices.items()]
-        delay_s = topology.round_trip_ms / 2 / 1_000
-        self._delay_line = subprocess.Popen(
-            [sys.executable, "-m", "benchmarks.links.delay_line", str(delay_s), *arguments],
-            pass_fds=list(devices.values()),
-            start_new_session=True,  # Ctrl-C would make it print a traceback.
-        )
+        self._delay_line = delay_line.start(topology.round_trip_ms, devices)
         self._change_routes("add")
 
     def _create_device(self, name: str) -> int:
         """Give a member its TUN device, and return the descriptor of the device's other end."""
-        descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
-        request = struct.pack("16sH22x", _DEVICE.encode(), _IFF_TUN | _IFF_NO_PI)
-        fcntl.ioctl(descriptor, _TUNSETIFF, request)
+        descriptor = delay_line.create_device(_DEVICE)
         run_privileged("ip", "link", "set", _DEVICE, "netns", name)
         # The long queue prevents losses while the delay line waits for a core.
         run_privileged("ip", "-n", name, "link", "set", _DEVICE, "txqueuelen", "10000", "up")

@@ -12,10 +12,10 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import grpc
 
-from benchmarks.clients.etcd import CHANNEL_OPTIONS, TLS_OPTIONS, Stubs, create_certificate
+from benchmarks.clients.etcd import CHANNEL_OPTIONS, TLS_OPTIONS, create_certificate
 from benchmarks.harness.processes import Processes
 from benchmarks.links.plan import Timeouts
-from benchmarks.systems.etcd import node_command
+from benchmarks.systems.etcd import Stubs, node_command
 from dkv.admin.monitoring.member_list import is_voter
 from dkv.client import AsyncClient, Do, If
 from dkv.errors import DkvError

@@ -15,11 +15,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack
 from itertools import cycle
 
-from benchmarks.clients.interface import LEASE_TTL_S, RENEWAL_INTERVAL_S
 from benchmarks.harness import cleanup, machine
 from dkv.client import AsyncClient
 from tests.support.processes.cluster import Cluster
 
+_LEASE_TTL_S = 10
+_RENEWAL_INTERVAL_S = _LEASE_TTL_S / 3  # The interval of dkv's client.
 _CONNECTS_AT_ONCE = 50
 _LONE_LEASES = 10
 _LONE_SECONDS = 2
@@ -35,11 +36,11 @@ async def _hold_lease(client: AsyncClient, lease: int) -> None:
     `client.lease` renews at multiples of the interval on its host's clock. These clients share a
     clock, so they would all renew at once, unlike clients on many hosts.
     """
-    due_s = time.monotonic() + random.uniform(0, RENEWAL_INTERVAL_S)
+    due_s = time.monotonic() + random.uniform(0, _RENEWAL_INTERVAL_S)
     while True:
         await asyncio.sleep(due_s - time.monotonic())
         await _renew(client, lease)
-        due_s += RENEWAL_INTERVAL_S
+        due_s += _RENEWAL_INTERVAL_S
 
 
 async def _measure_load(cluster: Cluster, client: AsyncClient, seconds: float) -> dict[str, float]:
@@ -73,7 +74,7 @@ async def _median_latency_ms(call: Callable[[], Awaitable[object]]) -> float:
 
 async def _measure_latency(client: AsyncClient) -> dict[str, float]:
     """Return the latency of one renewal after another, and that of puts for comparison."""
-    leases = cycle([await client.lease_grant(LEASE_TTL_S) for _ in range(_LONE_LEASES)])
+    leases = cycle([await client.lease_grant(_LEASE_TTL_S) for _ in range(_LONE_LEASES)])
     return {
         "one renewal at a time (ms)": await _median_latency_ms(
             lambda: _renew(client, next(leases))
@@ -102,13 +103,13 @@ async def _run(cluster: Cluster, client_count: int, seconds: float, rounds: int)
         group = await stack.enter_async_context(asyncio.TaskGroup())
 
         async def start_holding(client: AsyncClient) -> None:
-            lease = await client.lease_grant(LEASE_TTL_S)
+            lease = await client.lease_grant(_LEASE_TTL_S)
             stack.callback(group.create_task(_hold_lease(client, lease)).cancel)
 
         for first in range(0, client_count, _CONNECTS_AT_ONCE):
             await asyncio.gather(*map(start_holding, clients[first : first + _CONNECTS_AT_ONCE]))
-        await asyncio.sleep(RENEWAL_INTERVAL_S)
-        renewals_per_s = client_count / RENEWAL_INTERVAL_S
+        await asyncio.sleep(_RENEWAL_INTERVAL_S)
+        renewals_per_s = client_count / _RENEWAL_INTERVAL_S
         print(f"with {client_count:,} clients, {renewals_per_s:.0f} renewals/s", flush=True)
         _print_rounds([await _measure_load(cluster, observer, seconds) for _ in range(rounds)])
 

@@ -5,17 +5,20 @@ The load comes from the generator of `dkvctl bench`, running in this process.
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.harness import machine
 from benchmarks.harness.closed_loop import RunFailedError
+from benchmarks.harness.history import overwrite
 from benchmarks.harness.processes import StartupError
 from benchmarks.harness.workloads import (
     KEY_COUNT,
+    KUBERNETES_WORKLOADS,
     VALUE_BYTES,
     RunResult,
     Workload,
@@ -26,11 +29,11 @@ from benchmarks.harness.workloads import (
 from dkv.check.bench import connection
 from dkv.check.bench.generator import Concurrency, LoadGenerator, Target
 from dkv.check.bench.template import build_template
-from dkv.client import AsyncClient
+from dkv.client import AsyncClient, Client, Do
 from dkv.client.config.credentials import CredentialFiles
 from dkv.client.engine.grouping import MAX_GROUP_CALLS
 from dkv.errors import DkvError, RequestError
-from dkv.limits import SECOND
+from dkv.limits import DEFAULT_HISTORY_VERSIONS, SECOND
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.releases import use_source
 
@@ -47,15 +50,47 @@ class Load(NamedTuple):
     value_bytes: int = VALUE_BYTES
 
 
+class DkvHistory:
+    """Limits the history of a cluster that has yet to start. Implements `history.History`."""
+
+    def __init__(self, cluster: Cluster, versions: int) -> None:
+        self._cluster = cluster
+        self._versions = versions
+        cluster.options.append(f"--history-versions-max={versions}")
+
+    def fill(self, keys: Sequence[bytes]) -> None:
+        with self._cluster.client(self._cluster.leader()) as client:
+            overwrite(partial(put_all, client), keys, self._versions)
+
+    @contextmanager
+    def compacting(self) -> Iterator[Callable[[], bool]]:
+        with self._cluster.client(self._cluster.leader()) as client:
+
+            def count_purged() -> int:
+                """Return the versions written less those stored, with a constant offset."""
+                state = client.status().state_machine
+                return state.revision - state.keys - state.unpurged_versions
+
+            purged_before = count_purged()
+            yield lambda: count_purged() > purged_before
+
+
+def put_all(client: Client, items: dict[bytes, bytes]) -> None:
+    client.txn([], [Do.put(*item) for item in items.items()])
+
+
 class Dkv:
     """dkv over its native protocol. Implements `benchmarks.raw.System`."""
 
     name = "dkv"
 
-    def __init__(self, directory: Path, *, size: int = 3) -> None:
+    def __init__(
+        self, directory: Path, *, size: int = 3, history_versions: int = DEFAULT_HISTORY_VERSIONS
+    ) -> None:
         self.directory = directory
         self._request_numbers = count()
         self.cluster = Cluster(directory, size, options=["--quota=0"])
+        self.history = DkvHistory(self.cluster, history_versions)
         use_source(self.cluster, machine.ROOT)
 
     @staticmethod
@@ -66,8 +101,8 @@ class Dkv:
     def can_run() -> bool:
         return True
 
-    def clients(self, _workload: Workload) -> list[str]:
-        return ["python"]
+    def clients(self, workload: Workload) -> list[str]:
+        return [] if workload in KUBERNETES_WORKLOADS else ["python"]
 
     @property
     def pids(self) -> list[int]:
@@ -124,7 +159,6 @@ class Dkv:
         request_numbers = self._request_numbers
         leader = cluster.leader()
         is_put = workload.operation == "put"
-        name = next(name for name in cluster.names if (name != leader) == workload.at_follower)
         files = CredentialFiles(**cluster.client_options(), insecure=False, passphrase=None)
         keys, certificate = files.load(int(time.time()))
         connection_load = connection.Load(
@@ -133,12 +167,12 @@ class Dkv:
             ),
             on_failure=lambda _operation: None,
             put=build_template("put", key(0), value=bytes(load.value_bytes)),
-            get=build_template("get", key(0), serializable=workload.consistency == "serializable"),
+            get=build_template("get", key(0)),
             value_bytes=load.value_bytes,
             batch_size=MAX_GROUP_CALLS if workload.pipelined else 1,
             ttl_ms=_TTL_MS,
         )
-        target = Target({name: cluster.endpoints(name)[0]}, "", keys, certificate)
+        target = Target({leader: cluster.endpoints(leader)[0]}, "", keys, certificate)
         return LoadGenerator(
             target,
             Concurrency(workload.connection_count, workload.outstanding, in_session=is_put),

@@ -9,27 +9,39 @@ import http.client
 import json
 import shutil
 import subprocess
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import grpc
+
 from benchmarks.harness import machine
 from benchmarks.harness.closed_loop import ClosedLoop, RunFailedError
+from benchmarks.harness.history import FILL_BATCH_KEYS, History, overwrite
 from benchmarks.harness.processes import Processes, StartupError
 from benchmarks.harness.workloads import (
     KEY_COUNT,
-    KUBERNETES_WORKLOADS,
     RunResult,
     Workload,
     warmup_s,
 )
 from benchmarks.systems import h2load, http2, kubernetes
+from benchmarks.systems.dkv import DkvHistory
 from dkv.errors import DkvError
+from dkv.etcd.proto import etcd_pb2 as pb
+from dkv.etcd.proto.methods import METHODS
+from dkv.limits import DEFAULT_HISTORY_VERSIONS
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
 
 _NODES = 3
 _QUOTA_BYTES = 8 * 2**30
+_COMPACTIONS_PER_HISTORY = 16  # As in `dkv.kv.retention`.
+_COMPACTION_POLL_S = 0.1
 
 
 def installed_version() -> str:
@@ -48,13 +60,107 @@ def node_command(name: str, client_url: str, peer_urls: dict[str, str]) -> list[
     ]  # fmt: skip
 
 
+class Stubs:
+    """The methods of etcd's API on a blocking or an asyncio channel."""
+
+    def __init__(self, channel: grpc.Channel | grpc.aio.Channel) -> None:
+        def stub(name: str) -> Callable:
+            method = METHODS[name]
+            create = channel.stream_stream if method.streams_requests else channel.unary_unary
+            # Like generated stubs, register the method, which makes each call cheaper.
+            return create(
+                method.grpc_path,
+                method.request.SerializeToString,
+                method.response.FromString,
+                _registered_method=True,
+            )
+
+        self.put = stub("KV.Put")
+        self.range = stub("KV.Range")
+        self.txn = stub("KV.Txn")
+        self.compact = stub("KV.Compact")
+        self.watch = stub("Watch.Watch")
+        self.grant = stub("Lease.LeaseGrant")
+        self.keep_alive = stub("Lease.LeaseKeepAlive")
+        self.revoke = stub("Lease.LeaseRevoke")
+        self.lock = stub("Lock.Lock")
+        self.unlock = stub("Lock.Unlock")
+        self.status = stub("Maintenance.Status")
+
+
+def build_put(key: bytes, value: bytes) -> pb.RequestOp:
+    return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value))
+
+
+def put_all(stubs: Stubs, items: dict[bytes, bytes]) -> None:
+    stubs.txn(pb.TxnRequest(success=[build_put(*item) for item in items.items()]))
+
+
+class EtcdHistory:
+    """Makes etcd compact when dkv would, and as far. Implements `history.History`.
+
+    etcd's own automatic compaction by revision runs only every five minutes.
+
+    Args:
+        connect: Opens a connection to the leader.
+        versions: The number of old versions to keep.
+    """
+
+    def __init__(self, connect: Callable[[], AbstractContextManager[Stubs]], versions: int) -> None:
+        self._connect = connect
+        self._versions = versions
+        self._step = versions // _COMPACTIONS_PER_HISTORY
+        self._filled_revision = 0
+        self._due_revision = 0
+
+    def fill(self, keys: Sequence[bytes]) -> None:
+        with self._connect() as stubs:
+            overwrite(partial(put_all, stubs), keys, self._versions)
+            self._filled_revision = stubs.status(pb.StatusRequest()).header.revision
+        self._due_revision = self._filled_revision + 1
+
+    @contextmanager
+    def compacting(self) -> Iterator[Callable[[], bool]]:
+        stop = threading.Event()
+        compacted = threading.Event()
+
+        def compact_when_due() -> None:
+            while not stop.wait(_COMPACTION_POLL_S):
+                revision = stubs.status(pb.StatusRequest()).header.revision
+                if revision >= self._due_revision:
+                    self._due_revision = revision + self._step
+                    # With `physical`, etcd answers once it has removed the versions.
+                    target = self._find_target(revision)
+                    stubs.compact(pb.CompactionRequest(revision=target, physical=True))
+                    compacted.set()
+
+        with self._connect() as stubs, ThreadPoolExecutor(1) as pool:
+            compactor = pool.submit(compact_when_due)
+            try:
+                yield lambda: compacted.is_set() or compactor.done()
+            finally:
+                stop.set()
+            compactor.result()  # Raises the error that ended it early.
+
+    def _find_target(self, revision: int) -> int:
+        """Return the revision to compact to. Those of `fill` have many versions each."""
+        kept = self._versions - self._step
+        kept_from_fill = kept - (revision - self._filled_revision)
+        if kept_from_fill <= 0:
+            return revision - kept
+        return self._filled_revision - kept_from_fill // FILL_BATCH_KEYS
+
+
 class Etcd:
     """An etcd cluster. Implements `benchmarks.raw.System`."""
 
     name = "etcd"
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(
+        self, directory: Path, *, history_versions: int = DEFAULT_HISTORY_VERSIONS
+    ) -> None:
         self.directory = directory
+        self.history: History = EtcdHistory(self._connect, history_versions)
         self._processes = Processes(directory)
         ports = free_ports(2 * _NODES)
         self._client_ports = ports[:_NODES]
@@ -73,18 +179,11 @@ class Etcd:
     def clients(self, workload: Workload) -> list[str]:
         """Return the names of the load generators that can run this workload.
 
-        h2load only runs for whole seconds, which is too long for the latency rounds. Pipelined
-        workloads are skipped because HTTP/2 already multiplexes calls.
+        h2load only runs for whole seconds, which is too long for the latency rounds. It also uses
+        so few keys that compacting its puts would be unrealistically cheap.
         """
-        if workload.pipelined:
-            return []
-        if workload in KUBERNETES_WORKLOADS:
-            return ["python"]
-        return (
-            ["h2load", "python"]
-            if h2load.is_installed() and workload.outstanding > 1
-            else ["python"]
-        )
+        suits_h2load = workload.operation == "get" and workload.outstanding > 1
+        return ["h2load", "python"] if suits_h2load and h2load.is_installed() else ["python"]
 
     @property
     def pids(self) -> list[int]:
@@ -114,7 +213,7 @@ class Etcd:
 
     def run(self, client: str, workload: Workload, seconds: float) -> RunResult:
         before = self._revision()
-        port = self._port(workload.at_follower)
+        port = self._port()
         if workload.operation == "list":
             result = kubernetes.run_lists(port, seconds)
         elif client == "h2load":
@@ -140,12 +239,18 @@ class Etcd:
     def close(self) -> None:
         self._processes.kill()
 
-    def _port(self, at_follower: bool = False) -> int:
-        """Return the leader's port, or that of a follower."""
+    @contextmanager
+    def _connect(self) -> Iterator[Stubs]:
+        options = [("grpc.enable_http_proxy", 0)]
+        with grpc.insecure_channel(f"127.0.0.1:{self._port()}", options) as channel:
+            yield Stubs(channel)
+
+    def _port(self) -> int:
+        """Return the leader's port."""
         leader = self._leader_port()
         if leader is None:
             raise RunFailedError(f"{self.name} has lost its leader")
-        return next(port for port in self._client_ports if (port != leader) == at_follower)
+        return leader
 
     def _leader_port(self) -> int | None:
         for port in self._client_ports:
@@ -171,9 +276,12 @@ class EtcdPort(Etcd):
 
     name = "port"
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(
+        self, directory: Path, *, history_versions: int = DEFAULT_HISTORY_VERSIONS
+    ) -> None:
         self.directory = directory
         self.cluster = Cluster(directory, _NODES, etcd="http", options=["--etcd-open"])
+        self.history = DkvHistory(self.cluster, history_versions)
         self._client_ports = [node.etcd_port for node in self.cluster.nodes.values()]
 
     @staticmethod

@@ -43,8 +43,6 @@ def encode_request(workload: Workload, number: int) -> bytes:
     fields = _encode_field(1, key(number))
     if workload.operation == "put":
         fields += _encode_field(2, VALUE)
-    elif workload.consistency == "serializable":
-        fields += b"\x38\x01"  # Sets field 7, `serializable`, to true.
     return add_prefix(fields)
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -11,12 +12,17 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.clients.delays import find_obstacle
 from benchmarks.clients.etcd import EtcdStore
 from benchmarks.clients.workloads import CLIENT_WORKLOADS
 from benchmarks.harness import machine
+from tests.support.privileges import privileges
 from tests.support.waiting import wait_until
 
 ALL_ROWS = [workload.name for workload in CLIENT_WORKLOADS]
+NEEDS_ETCD = pytest.mark.skipif(
+    bool(EtcdStore.missing_packages()), reason="etcd or openssl is not installed"
+)
 
 
 @contextmanager
@@ -27,7 +33,7 @@ def benchmark(directory: Path, *options: str) -> Iterator[subprocess.Popen[str]]
         pytest.skip(str(error))
     command = [sys.executable, "-m", "benchmarks.compare", "--rounds=1", "--max-idle-cpu=1000"]
     with subprocess.Popen(
-        [*command, f"--out={directory / 'bench.json'}", *options],
+        [*command, "--history-versions=1600", f"--out={directory / 'bench.json'}", *options],
         cwd=machine.ROOT,
         env=os.environ | {"TMPDIR": str(directory)},
         stdout=subprocess.PIPE,
@@ -39,30 +45,53 @@ def benchmark(directory: Path, *options: str) -> Iterator[subprocess.Popen[str]]
             process.terminate()
 
 
+def measure(directory: Path, table: str, *options: str) -> tuple[dict[str, list[str]], str]:
+    """Run the benchmark, and return the systems in each row of a table, and the whole report."""
+    with benchmark(directory, *options) as process:
+        output, _ = process.communicate()
+    assert process.returncode == 0, output
+    rows = json.loads((directory / "bench.json").read_text())["tables"][table]
+    markdown = (directory / "bench.md").read_text()
+    assert markdown in output
+    assert all(f"| `{row['name']}`: " in markdown for row in rows)
+    return {row["name"]: list(row["systems"]) for row in rows}, markdown
+
+
 @pytest.mark.nightly
-@pytest.mark.skipif(bool(EtcdStore.missing_packages()), reason="etcd or openssl is not installed")
+@NEEDS_ETCD
 @pytest.mark.parametrize(
-    ("table", "rows", "seconds"),
+    ("table", "system", "rows", "seconds"),
     [
-        ("raw", ["get@1"], 0.5),
-        ("kubernetes", ["list@1", "update@64"], 1),
-        ("clients", ALL_ROWS, 0.01),
+        ("raw", "dkv", ["get@1", "put@64"], 0.5),
+        ("raw", "port", ["update@64", "list@1"], 1),
+        ("clients", "dkv", ALL_ROWS, 0.01),
     ],
 )
 def test_workloads_run_on_both_systems(
-    tmp_path: Path, table: str, rows: list[str], seconds: float
+    tmp_path: Path, table: str, system: str, rows: list[str], seconds: float
 ) -> None:
-    systems = ["port" if table == "kubernetes" else "dkv", "etcd"]
-    options = [f"--seconds={seconds}", "--only", *systems, "--rows", *rows]
-    with benchmark(tmp_path, *options) as process:
-        output, _ = process.communicate()
-    assert process.returncode == 0, output
-    measured = json.loads((tmp_path / "bench.json").read_text())["tables"][table]
-    assert [row["name"] for row in measured] == rows
-    assert all(list(row["systems"]) == systems for row in measured)
-    markdown = (tmp_path / "bench.md").read_text()
-    assert markdown in output
-    assert all(f"| `{name}`: " in markdown for name in rows)
+    options = [f"--tables={table}", f"--seconds={seconds}", "--only", system, "etcd"]
+    measured, _ = measure(tmp_path, table, *options, "--rows", *rows)
+    assert measured == {row: [system, "etcd"] for row in rows}
+
+
+@pytest.mark.nightly
+@NEEDS_ETCD
+def test_workloads_run_with_delays(tmp_path: Path) -> None:
+    if obstacle := find_obstacle():
+        pytest.skip(obstacle)
+    with privileges():
+        measured, _ = measure(tmp_path, "sync-1ms", "--tables=sync-1ms", "--seconds=0.05")
+    rows = ["put", "get", "lock", "put-64", "open/put", "open/get"]
+    assert measured == {row: ["dkv", "port", "etcd"] for row in rows}
+
+
+@pytest.mark.nightly
+def test_only_tables_with_delays_need_root(tmp_path: Path) -> None:
+    measured, markdown = measure(tmp_path, "clients", "--only=dkv", "--rows=put", "--seconds=0.01")
+    assert measured == {"put": ["dkv"]}
+    for table in ("sync-1ms", "sync-5ms"):
+        assert re.search(f"SKIPPED.* the {table} table .* needs .*root", markdown)
 
 
 @pytest.mark.parametrize(
@@ -74,7 +103,8 @@ def test_workloads_run_on_both_systems(
     ],
 )
 def test_nothing_is_left_running(tmp_path: Path, ending: str) -> None:
-    with benchmark(tmp_path, "--only=dkv", "--rows", "put", "watch", "leases") as process:
+    options = ["--tables=clients", "--only=dkv", "--rows", "put", "watch", "list-large"]
+    with benchmark(tmp_path, *options) as process:
         assert any(line.startswith("put ") for line in process.stdout)
         pids = machine.with_descendants([process.pid])
         (worker,) = [pid for pid in pids if os.getpgid(pid) == pid]

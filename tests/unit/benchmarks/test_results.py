@@ -9,6 +9,7 @@ from benchmarks.harness.results import (
     Series,
     build_row,
     format_comparison,
+    format_side_by_side,
 )
 
 
@@ -43,3 +44,16 @@ def test_table_marks_losses_and_omits_p99_of_few_samples() -> None:
     row = build_row("put", "one thread", Metric.MEDIAN_MS, [dkv, etcd])
     table = format_comparison([row], "dkv", "etcd")
     assert table.endswith("| `put`: one thread | ms | 3.00 | 2.00 | **1.50** | – | 2.00 |")
+
+
+def test_p99_of_a_mixed_load_covers_all_rounds_of_one_operation() -> None:
+    calm = Run(0, latencies_ms_by_operation={"put": [2] * 200, "get": [1] * 200})
+    stalled = Run(0, latencies_ms_by_operation={"put": [50] * 10, "get": [1] * 10})
+    mixed = Series("dkv", "python", [calm, stalled, calm])
+    assert (mixed.pool_p99("put").value, mixed.pool_p99("get").value) == (50, 1)
+
+
+def test_side_by_side_table_has_a_ratio_for_each_system_that_ran() -> None:
+    row = build_row("put", "", Metric.MEDIAN_MS, [series("port", 3), series("etcd", 2)])
+    table = format_side_by_side([row], ["dkv", "port"], "etcd")
+    assert table.endswith("| ms | – | 3.00 | 2.00 | – | **1.50** |")
