@@ -213,19 +213,24 @@ class AsyncLease:
 
     async def _renew_until_timely(self) -> float:
         """Renew until that takes at most half of the TTL. Return the time of the last request."""
-        clock = self._driver.clock
         retry_log = self._driver.create_retry_log(f"hold {self._purpose or f'lease {self.id:x}'}")
-        while True:
-            sent_at = clock()
-            ttl = await self._kv.lease_renew(self.id, timeout=self._grant_timeout)
-            if not ttl:
-                raise LeaseLost(f"lease {self.id:x} not found; it may have expired or been revoked")
-            self.ttl = ttl
-            if clock() - sent_at <= ttl / 2:
-                retry_log.record_success()
-                return sent_at
-            message = f"a renewal takes over half of the TTL of {ttl:g}s; use a longer TTL"
-            retry_log.record_failure(Uncertain(Code.TIMEOUT, message))
+        while (sent_at := await self._renew_once()) is None:
+            retry_log.record_failure(self._slow_renewal_error())
+        retry_log.record_success()
+        return sent_at
+
+    async def _renew_once(self) -> float | None:
+        """Renew, and return the time of the request, or None if it took over half of the TTL."""
+        sent_at = self._driver.clock()
+        ttl = await self._kv.lease_renew(self.id, timeout=self._grant_timeout)
+        if not ttl:
+            raise LeaseLost(f"lease {self.id:x} not found; it may have expired or been revoked")
+        self.ttl = ttl
+        return sent_at if self._driver.clock() - sent_at <= ttl / 2 else None
+
+    def _slow_renewal_error(self) -> Uncertain:
+        message = f"a renewal takes over half of the TTL of {self.ttl:g}s; use a longer TTL"
+        return Uncertain(Code.TIMEOUT, message)
 
     def _run_later(self, delay_s: float, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Call `_run_while_held` after a delay, which spares a briefly held lock the task."""
@@ -323,15 +328,10 @@ class TxnLease(AsyncLease):
 
         Raises:
             Rejected: Nothing was applied.
-            Uncertain: The lease may exist, so call `revoke`.
-            LeaseLost: The transaction was applied, but the lease was lost before this returned.
+            Uncertain: The transaction may have been applied, but the lease is not held. Undo the
+                writes, and call `revoke`.
         """
-        try:
-            return await self._grant(*then, when=when)
-        except Rejected as error:
-            if self._exists:
-                raise LeaseLost(f"lease {self.id:x} was not renewed in time ({error})") from error
-            raise
+        return await self._grant(*then, when=when)
 
     @contextmanager
     def revoking(self) -> Iterator[None]:
@@ -349,6 +349,18 @@ class TxnLease(AsyncLease):
     def mark_revoked(self) -> None:
         """Stop renewing the lease, because a transaction has revoked it."""
         self._stop("this client has already revoked it")
+
+    async def _renew_until_timely(self) -> float:
+        # Further attempts would keep the transaction's keys alive, for a holder that never starts.
+        try:
+            sent_at = await self._renew_once()
+        except (LeaseLost, Rejected) as error:
+            raise Uncertain(
+                Code.TIMEOUT, f"a new lease was not renewed in time: {error}"
+            ) from error
+        if sent_at is None:
+            raise self._slow_renewal_error()
+        return sent_at
 
     def _on_not_found(self) -> None:
         if not self._is_revoking:

@@ -10,7 +10,8 @@ A job's key stays in place until the job is acknowledged. A worker claims it by 
 key with a lease, so the job becomes available again by itself if the worker dies.
 
     keys           the layout of a queue's keys
-    queue          adding jobs, choosing the next ones, and waiting for them
+    queue          adding jobs, and waiting for the next ones
+    claimer        choosing which jobs to claim, and how many at once
     search         finding and reading the available jobs
     claim          claiming, releasing and moving a job; counting its crashes
     retry_policy   backoff, and the limit on attempts

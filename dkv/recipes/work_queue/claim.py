@@ -236,9 +236,6 @@ class Claim:
                 try:
                     await self._kv.txn([self._has_lease], [undo, Do.delete(keys.claim)])
                 except TRANSIENT_ERRORS as error:
-                    if not self.revision:
-                        # Retries for claims that may not even exist would pile up in an overload.
-                        return
                     await pause.after(error)
                 else:
                     pause.record_success()
@@ -261,7 +258,6 @@ async def acquire_all(kv: AsyncClient, claims: Sequence[Claim]) -> list[Claim]:
 
     Raises:
         RequestError: No claim has succeeded, and a request has failed.
-        LeaseLost: No claim has succeeded, and one has expired while it was being made.
     """
     try:
         errors = await asyncio.gather(*map(Claim.acquire, claims), return_exceptions=True)
@@ -279,6 +275,6 @@ async def acquire_all(kv: AsyncClient, claims: Sequence[Claim]) -> list[Claim]:
 async def release_all(kv: AsyncClient, claims: Iterable[Claim]) -> None:
     """Release several claims at once. That continues in an outage, or if this is cancelled."""
     if claims := [claim for claim in claims if not claim.has_ended and not claim.is_inherited]:
-        is_any_lost = any(claim.revision and not claim.remaining for claim in claims)
-        timeout = _LOST_RELEASE_TIMEOUT_S if is_any_lost else kv.timeout
+        are_held = all(claim.remaining for claim in claims)
+        timeout = kv.timeout if are_held else _LOST_RELEASE_TIMEOUT_S
         await asyncio.wait([claim.start_release() for claim in claims], timeout=timeout)

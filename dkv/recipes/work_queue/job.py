@@ -276,20 +276,26 @@ class AsyncJob(BaseJob):
             raise
 
     async def _read_outcome(self) -> bool | None:
-        """Return whether this claim acknowledged the job, or None if its history was compacted."""
-        async for event in self._kv.history(self._claim.keys.claim, consistency="linearizable"):
-            if event.lease == self._claim.lease.id:
-                # If the latest such event is the put, the key was not deleted with its lease.
-                return event.kind == "delete" and await self._ended_attempts_at(event.mod_revision)
+        """Return whether this claim acknowledged the job, or None if the history cannot tell."""
+        keys = self._claim.keys
+        end = 0
+        async for event in self._kv.history(keys.claim, consistency="linearizable"):
+            if event.lease != self._claim.lease.id:
+                end = event.mod_revision
+            elif event.kind == "delete":
+                return await self._was_deleted_at(keys.attempts, event.mod_revision)
+            else:
+                # The key did not end with its lease. A release does that and keeps the job. But so
+                # does an acknowledgement whose own operations delete the queue.
+                return False if await self._was_deleted_at(keys.job, end) is False else None
         return None
 
-    async def _ended_attempts_at(self, revision: int) -> bool | None:
-        """Return whether a revision deleted the attempts key, or None if that is unknown."""
-        async for event in self._kv.history(self._claim.keys.attempts, consistency="linearizable"):
+    async def _was_deleted_at(self, key: bytes, revision: int) -> bool | None:
+        """Return whether a revision deleted a key, or None if it was gone or that is unknown."""
+        async for event in self._kv.history(key, consistency="linearizable"):
             if event.mod_revision <= revision and event.kind == "put":
                 return False
             if event.mod_revision <= revision:
-                # If someone else has deleted the key earlier, an expiry looks just the same.
                 return True if event.mod_revision == revision else None
         return None
 

@@ -1,9 +1,5 @@
 """`AsyncWorkQueue`: adds jobs, and claims the oldest available ones.
 
-Every claim first tries the oldest available jobs, so no job starves, and a single worker stays in
-order. If another worker was faster, it tries a random choice of the next ones, so that the losers
-do not all collide again.
-
 A worker that finds no job waits for a lock. Only the lock's holder watches the queue, so a new job
 does not wake every idle worker (the herd effect; Hunt et al., "ZooKeeper", §2.4). The lock only
 saves work: it is the claim's transaction that gives each job to one worker at a time.
@@ -14,26 +10,18 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from itertools import takewhile
-from random import Random
 from typing import TypeVar, overload
 
-from dkv.client import AsyncClient, Compacted, Do, LeaseLost, Unavailable
+from dkv.client import AsyncClient, Compacted, Do, Unavailable
 from dkv.recipes.base import TRANSIENT_ERRORS, Key, RetryPause, require_async_client, to_bytes
-from dkv.recipes.work_queue.claim import Claim, acquire_all, release_all
+from dkv.recipes.work_queue.claim import Claim, release_all
+from dkv.recipes.work_queue.claimer import Claimer, FreeSlots
 from dkv.recipes.work_queue.job import AsyncJob
-from dkv.recipes.work_queue.keys import JobKeys, QueueKeys
+from dkv.recipes.work_queue.keys import QueueKeys
 from dkv.recipes.work_queue.retry_policy import RetryPolicy, check_count, check_delay, check_seconds
-from dkv.recipes.work_queue.search import find_available, max_batch_jobs, read_candidates
-from dkv.recipes.work_queue.worker import AsyncWorker, FreeSlots, JobSource
+from dkv.recipes.work_queue.worker import AsyncWorker, JobSource
 
 _QueueT = TypeVar("_QueueT")
-
-# As in TCP's congestion control, the spread reacts quickly to collisions, and recovers slowly.
-_MIN_SHARE_WON = 0.75
-_SPREAD_GROWTH = 2.0
-_SPREAD_DECAY = 0.8
-_MAX_SPREAD = 256.0
 
 
 class AsyncWorkQueue:
@@ -78,8 +66,7 @@ class AsyncWorkQueue:
             max_attempts, retry_delay, max_retry_delay, self._keys.dead_letters(dead_letter_queue)
         )
         self._pause = RetryPause(kv, f"claim a job from queue {self.name!r}")
-        # After a lost race, how many jobs there are to choose from for each one that is wanted.
-        self._spread = 1.0
+        self._claimer = Claimer(kv, self._keys, ttl, self._policy)
         self._keys.check_length()
         if max_attempts is not None:
             self._policy.dead_letter_queue.check_length()
@@ -203,18 +190,15 @@ class AsyncWorkQueue:
         return Do.put(self._keys.jobs, to_bytes(value), sequential=True, suffix=suffix)
 
     def _random_suffix(self) -> str:
-        return f"-{self._random_number() % 2**48:012x}"
-
-    def _random_number(self) -> int:
         # Lease ids come from the client's random generator, which simulations can seed.
-        return self._kv.lease().id
+        return f"-{self._kv.lease().id % 2**48:012x}"
 
     async def _reserve(self, free_slots: FreeSlots, deadline: float = math.inf) -> list[Claim]:
         """Claim jobs, or none at the deadline. It is up to the caller to start their attempts."""
         while True:
             try:
                 claims = await self._claim_before(free_slots, deadline)
-            except (Compacted, LeaseLost) as error:
+            except Compacted as error:
                 self._pause.record_failure(error)
             except TRANSIENT_ERRORS as error:
                 if _time_left(deadline) == 0:
@@ -228,7 +212,7 @@ class AsyncWorkQueue:
 
     async def _claim_before(self, free_slots: FreeSlots, deadline: float) -> list[Claim]:
         while True:
-            claims, _revision = await self._claim_available(free_slots)
+            claims, _revision = await self._claimer.claim_available(free_slots)
             if claims or _time_left(deadline) == 0:
                 return claims
             if claims := await self._claim_in_turn(free_slots, deadline):
@@ -252,7 +236,7 @@ class AsyncWorkQueue:
 
     async def _wait_and_claim(self, free_slots: FreeSlots, deadline: float) -> list[Claim]:
         while _time_left(deadline) != 0:
-            claims, revision = await self._claim_available(free_slots)
+            claims, revision = await self._claimer.claim_available(free_slots)
             if claims:
                 return claims
             await self._wait_for_change(revision, deadline)
@@ -266,43 +250,6 @@ class AsyncWorkQueue:
                 while events := await watch.batch(_time_left(deadline)):
                     if any(self._keys.may_offer_job(event) for event in events):
                         return
-
-    async def _claim_available(self, free_slots: FreeSlots) -> tuple[list[Claim], int]:
-        """Return claims and the revision of the search. There are none only if it found no job."""
-        while True:
-            count = min(free_slots(), max_batch_jobs(self._keys))
-            wanted = count + round(count * self._spread)
-            found, revision = await find_available(self._kv, self._keys, wanted)
-            if not found:
-                return [], revision
-            claims = await self._claim_some(found, count)
-            if claims and claims[0].is_exhausted:
-                await claims[0].move_to_dead_letters(claims[0].failures)
-            elif claims:
-                return claims, revision
-
-    async def _claim_some(self, jobs: list[JobKeys], count: int) -> list[Claim]:
-        """Claim up to `count` jobs: the first ones, or any others if those are taken."""
-        oldest, others = jobs[:count], jobs[count:]
-        tried = await self._prepare_claims(oldest)
-        won = await acquire_all(self._kv, tried)
-        if not won and others:
-            chosen = Random(self._random_number()).sample(others, min(count, len(others)))
-            tried = await self._prepare_claims(sorted(chosen, key=lambda keys: keys.job))
-            won = await acquire_all(self._kv, tried)
-        has_room = len(won) > _MIN_SHARE_WON * len(tried)
-        spread = self._spread * (_SPREAD_DECAY if has_room else _SPREAD_GROWTH)
-        self._spread = min(max(spread, 1.0), _MAX_SPREAD)
-        return won
-
-    async def _prepare_claims(self, jobs: list[JobKeys]) -> list[Claim]:
-        """Read some leading jobs. One that was interrupted or is exhausted is claimed alone."""
-        candidates = await read_candidates(self._kv, jobs)
-        claims = [Claim(self._kv, job, self._ttl, self._policy) for job in candidates]
-        ordinary = takewhile(
-            lambda claim: not (claim.was_interrupted or claim.is_exhausted), claims
-        )
-        return list(ordinary) or claims[:1]
 
 
 def _time_left(deadline: float) -> float | None:

@@ -1,7 +1,7 @@
 """Finds the jobs that nobody has claimed, and reads them.
 
 A worker reads a job before it claims it. A claim's transaction thus needs no reads, so many can
-share a message, and no lease runs while a large job crosses a slow link.
+share a message, and a job's own lease does not run while it crosses a slow link.
 """
 
 from collections.abc import Sequence
@@ -13,9 +13,6 @@ from dkv.recipes.work_queue.keys import JobKeys, QueueKeys
 # The first page has room for this many claimed jobs, in addition to the wanted ones.
 _CLAIMED_JOBS_IN_FIRST_PAGE = 64
 _MAX_PAGE_KEYS = 512  # A search that needs a second page may have many delayed jobs to skip.
-_MAX_BATCH_JOBS = 100  # A transaction can read this many, even if their keys are as long as can be.
-# Reading and claiming a job sends its queue's name ten times, which must not clog a slow link.
-_MAX_BATCH_NAME_BYTES = 16_384
 
 
 class Search(NamedTuple):
@@ -51,11 +48,6 @@ class Candidate(NamedTuple):
             if self.attempts is None
             else If.value(keys.attempts) == self.attempts,
         ]
-
-
-def max_batch_jobs(queue: QueueKeys) -> int:
-    """Return how many jobs a worker may read and claim at once."""
-    return min(_MAX_BATCH_JOBS, _MAX_BATCH_NAME_BYTES // len(queue.jobs))
 
 
 async def find_available(kv: AsyncClient, queue: QueueKeys, count: int) -> Search:
@@ -109,7 +101,8 @@ def _is_unclaimed(keys: JobKeys) -> Compare:
 
 
 def _build_read(keys: JobKeys) -> Do:
-    # Once the response is full, a `get` would fail, whereas a `list` returns nothing.
+    # Once the response is full, a `get` would fail, whereas a `list` returns nothing. The node runs
+    # all `get` operations first.
     read_job = Do.list(start=keys.job, end=keys.job + b"\0")
     return Do.txn([_is_unclaimed(keys)], [Do.get(keys.attempts), read_job])
 

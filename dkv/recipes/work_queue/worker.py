@@ -18,6 +18,7 @@ from dkv import lowlevel
 from dkv.client import AsyncClient, Code, Denied, DkvError, Rejected
 from dkv.recipes.base import AsyncBackgroundRecipe, RetryPause, invoke, logger
 from dkv.recipes.work_queue.claim import Claim, release_all
+from dkv.recipes.work_queue.claimer import FreeSlots
 from dkv.recipes.work_queue.job import AsyncJob
 from dkv.recipes.work_queue.retry_policy import check_count, check_seconds
 
@@ -27,9 +28,6 @@ _MAX_ISOLATION_DOUBLINGS = 10
 _isolation_locks: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = (
     WeakValueDictionary()
 )
-
-# Returns how many jobs may be claimed now. The number may grow while a worker waits for a job.
-FreeSlots = Callable[[], int]
 
 
 class JobSource(NamedTuple):

@@ -1,8 +1,10 @@
 """Mutants of the shortcuts that make the work queue fast."""
 
-from dkv.recipes import AsyncJob, AsyncWorker, AsyncWorkQueue
-from dkv.recipes.work_queue import claim, search
+from dkv.client.lease import TxnLease
+from dkv.recipes import AsyncJob, AsyncWorker
+from dkv.recipes.work_queue import claim, claimer, search
 from dkv.recipes.work_queue.claim import Claim
+from dkv.recipes.work_queue.claimer import Claimer
 from dkv.recipes.work_queue.search import Candidate
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.recipes import busy_queue
@@ -37,13 +39,13 @@ BUSY_QUEUE = (
         "expiry_is_an_acknowledgement",
         "A worker takes the expiry of its lease for the effect of an uncertain `ack`.",
         busy_queue.check_expiry_is_no_acknowledgement,
-        (Edit(AsyncJob, "_ended_attempts_at", "return False", "return True"),),
+        (Edit(AsyncJob, "_was_deleted_at", "return False", "return True"),),
     ),
     Mutant(
         "worker_claims_one_job_at_a_time",
         "A worker needs several round trips for each of its free slots.",
         busy_queue.check_worker_fills_its_slots_at_once,
-        (Edit(AsyncWorkQueue, "_claim_available", "free_slots()", "1"),),
+        (Edit(Claimer, "claim_available", "free_slots()", "1"),),
     ),
     Mutant(
         "worker_claims_without_a_slot",
@@ -55,7 +57,7 @@ BUSY_QUEUE = (
         "interrupted_job_joins_a_batch",
         "A job that may crash its process is claimed together with others.",
         busy_queue.check_interrupted_job_is_claimed_alone,
-        (Edit(AsyncWorkQueue, "_prepare_claims", "claim.was_interrupted or ", ""),),
+        (Edit(claimer, "_may_share_a_batch", "not claim.was_interrupted and ", ""),),
     ),
     Mutant(
         "cancelled_batch_keeps_its_jobs",
@@ -91,7 +93,7 @@ BUSY_QUEUE = (
         "losers_collide_again",
         "All workers that have lost a race try the same job next.",
         busy_queue.check_competing_workers_share_the_jobs,
-        (Edit(AsyncWorkQueue, "_claim_some", "sample(others,", "sample(others[:count],"),),
+        (Edit(Claimer, "_claim_some", "sample(others,", "sample(others[:count],"),),
     ),
     Mutant(
         "oldest_job_is_passed_over",
@@ -99,10 +101,10 @@ BUSY_QUEUE = (
         busy_queue.check_remaining_worker_is_in_order,
         (
             Edit(
-                AsyncWorkQueue,
+                Claimer,
                 "_claim_some",
-                "self._prepare_claims(oldest)",
-                "self._prepare_claims(jobs[-count:] if self._spread > 1 else oldest)",
+                "self._claim_leading(oldest)",
+                "self._claim_leading(jobs[-count:] if self._spread > 1 else oldest)",
             ),
         ),
     ),
@@ -125,12 +127,49 @@ BUSY_QUEUE = (
         "long_names_clog_a_slow_link",
         "A batch of claims with a long queue name takes longer to send than their TTL.",
         busy_queue.check_long_names_cross_a_slow_link,
-        (Edit(search, "max_batch_jobs", "len(queue.jobs)", "1"),),
+        (Edit(Claimer, "_claim_leading", "ordinary[: self._batch_jobs]", "ordinary"),),
     ),
     Mutant(
         "batch_exceeds_a_transaction",
         "A worker with many slots reads more jobs than a transaction has operations.",
         busy_queue.check_more_slots_than_a_transaction_has_operations,
-        (Edit(search, "max_batch_jobs", "_MAX_BATCH_JOBS", "1_000"),),
+        (Edit(Claimer, "claim_available", "min(free_slots(), self._batch_jobs)", "free_slots()"),),
+    ),
+    Mutant(
+        "batch_times_out_forever",
+        "A worker repeats a read that is too large for its link.",
+        busy_queue.check_batch_shrinks_after_a_timeout,
+        (Edit(Claimer, "claim_available", "self._batch_jobs = 1", "pass"),),
+    ),
+    Mutant(
+        "batch_holds_up_renewals",
+        "A worker's reads take so long that its jobs in progress expire.",
+        busy_queue.check_batch_lets_renewals_through,
+        (Edit(Claimer, "_adapt_batch_size", "_READ_SHARE_OF_TTL", "100"),),
+    ),
+    Mutant(
+        "interrupted_jobs_are_read_in_vain",
+        "A worker reads a whole batch for each interrupted job.",
+        busy_queue.check_interrupted_jobs_are_not_read_repeatedly,
+        (Edit(Claimer, "_claim_leading", "len(ordinary) < len(claims)", "False"),),
+    ),
+    Mutant(
+        "exhausted_job_joins_a_batch",
+        "A job without attempts left runs again.",
+        busy_queue.check_exhausted_job_does_not_run_with_a_batch,
+        (Edit(claimer, "_may_share_a_batch", " and not claim.is_exhausted", ""),),
+    ),
+    Mutant(
+        "distant_worker_holds_its_batch",
+        "A worker keeps renewing claims whose jobs it can never start.",
+        busy_queue.check_distant_worker_blocks_no_job,
+        (
+            Edit(
+                TxnLease,
+                "_renew_until_timely",
+                "await self._renew_once()",
+                "await AsyncLease._renew_until_timely(self)",
+            ),
+        ),
     ),
 )

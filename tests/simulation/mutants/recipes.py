@@ -14,6 +14,7 @@ from dkv.recipes.snapshot import StateBuilder
 from dkv.recipes.waiting_line import Contender, WaitingLine
 from dkv.recipes.work_queue import search
 from dkv.recipes.work_queue.claim import Claim
+from dkv.recipes.work_queue.claimer import Claimer
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.recipes.cache import CacheWorkload
 from tests.simulation.recipes.cancellation import cancel_clients
@@ -209,7 +210,7 @@ RECIPES = (
         "claim_ignores_its_ttl",
         "A dead worker's job does not return to the queue for an hour.",
         FaultTest(WorkQueueWorkload, kill_clients),
-        (Edit(AsyncWorkQueue, "_prepare_claims", "self._ttl", "3_600"),),
+        (Edit(Claimer, "_claim_leading", "self._ttl", "3_600"),),
     ),
     Mutant(
         "stale_worker_acknowledges",

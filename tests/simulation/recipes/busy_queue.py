@@ -39,12 +39,12 @@ class _Scene:
     def start_process(self, name: str) -> ClientProcess:
         return self._stack.enter_context(ClientProcess(self.world, name))
 
-    def open_queue(self, process: ClientProcess) -> AsyncWorkQueue:
-        return AsyncWorkQueue(process.kv, self._name)
+    def open_queue(self, process: ClientProcess, ttl: float = 10) -> AsyncWorkQueue:
+        return AsyncWorkQueue(process.kv, self._name, ttl=ttl)
 
-    def add_jobs(self, count: int) -> None:
-        """Add jobs whose values are their numbers."""
-        puts = [self.queue.put_operation(str(number)) for number in range(count)]
+    def add_jobs(self, count: int, size: int = 0) -> None:
+        """Add jobs whose values are their numbers, padded to `size` bytes."""
+        puts = [self.queue.put_operation(str(number).ljust(size)) for number in range(count)]
         for start in range(0, count, MAX_TXN_LIST_LENGTH):
             self.operator.run(self.operator.kv.txn(then=puts[start : start + MAX_TXN_LIST_LENGTH]))
 
@@ -56,9 +56,16 @@ class _Scene:
         process: ClientProcess,
         concurrency: int,
         handler: Callable[[AsyncJob], Awaitable[None]] | None = None,
+        ttl: float = 10,
     ) -> None:
-        worker = self.open_queue(process).worker(handler or self.record, concurrency=concurrency)
-        process.start(worker.start())
+        queue = self.open_queue(process, ttl)
+        process.start(queue.worker(handler or self.record, concurrency=concurrency).start())
+
+    def interrupt(self, positions: slice) -> None:
+        """Mark some jobs as interrupted."""
+        kv = self.operator.kv
+        for job in self.operator.run(kv.page("q/.jobs/", keys_only=True)).items[positions]:
+            self.operator.run(kv.put(job.key.replace(b".jobs", b".attempts"), "0000"))
 
     def count(self, prefix: str) -> int:
         return self.operator.run(self.operator.kv.count(f"{self._name}/{prefix}"))
@@ -188,7 +195,7 @@ def check_remaining_worker_is_in_order(seed: int) -> None:
         scene.world.run_until(lambda: all(task.done() for task in tasks))
         assert scene.numbers != sorted(scene.numbers), "the workers have not competed"
         left = sorted(set(range(200)) - set(scene.numbers))
-        last = max(range(8), key=lambda index: queues[index]._spread)
+        last = max(range(8), key=lambda index: queues[index]._claimer._spread)
         scene.started.clear()
         processes[last].run(take(queues[last], 20))
         assert scene.numbers == left[:20]
@@ -198,8 +205,7 @@ def check_interrupted_job_is_claimed_alone(seed: int) -> None:
     with _create_scene(seed) as scene:
         scene.add_jobs(6)
         kv = scene.operator.kv
-        for job in scene.operator.run(kv.page("q/.jobs/")).items[2:4]:
-            scene.operator.run(kv.put(job.key.replace(b".jobs", b".attempts"), "0000"))
+        scene.interrupt(slice(2, 4))
         claim_counts = []
 
         async def handle(job: AsyncJob) -> None:
@@ -209,7 +215,7 @@ def check_interrupted_job_is_claimed_alone(seed: int) -> None:
 
         scene.start_worker(scene.operator, 6, handle)
         scene.wait_until_drained(6)
-        assert (scene.numbers, claim_counts[2:]) == (list(range(6)), [1, 1, 2, 2])
+        assert (scene.numbers, claim_counts[2:4]) == (list(range(6)), [1, 1])
 
 
 def check_claim_notices_an_interruption_since_its_read(seed: int) -> None:
@@ -245,10 +251,10 @@ def check_claim_notices_a_rival_for_an_interrupted_job(seed: int) -> None:
 
 
 def check_uncertain_claims_interrupt_no_job(seed: int) -> None:
+    """The claims are applied, but an outage follows instead of their response."""
     with _create_scene(seed) as scene:
         scene.add_jobs(8)
         process = scene.start_process("worker")
-        process.kv.timeout = 0.5
         process.run(process.kv.put("open a session", ""))
 
         async def lose_replies() -> None:
@@ -256,9 +262,12 @@ def check_uncertain_claims_interrupt_no_job(seed: int) -> None:
 
         _before_claim(process, lose_replies)
         scene.start_worker(process, 8)
-        scene.world.run(700 * MS)
+        scene.world.run(SECOND)
+        scene.world.kill("n1")
         process.engine.reply_loss = 0.0
-        scene.wait_until_drained(8, within_us=5 * SECOND)
+        scene.world.run(15 * SECOND)
+        scene.world.start("n1")
+        scene.wait_until_drained(8)
         assert not any(job.interrupted for job in scene.started)
 
 
@@ -310,6 +319,64 @@ def check_large_jobs_cross_a_slow_link(seed: int) -> None:
         assert [len(job.value) for job in scene.started if not job.interrupted] == sizes
 
 
+def check_batch_shrinks_after_a_timeout(seed: int) -> None:
+    """Reading a full batch takes longer than the client's timeout."""
+    with _create_scene(seed) as scene:
+        scene.add_jobs(60, size=20 * KIB)
+        process = scene.start_process("worker")
+        process.engine.limit_link(_SLOW_LINK_BYTES_PER_S // 10)
+        scene.start_worker(process, 60)
+        scene.wait_until_drained(60, within_us=60 * SECOND)
+
+
+def check_batch_lets_renewals_through(seed: int) -> None:
+    """Reading a full batch takes longer than the TTL of the jobs in progress."""
+    with _create_scene(seed) as scene:
+        for _ in range(2):
+            scene.add_jobs(60, size=20 * KIB)
+        process = scene.start_process("worker")
+        process.engine.limit_link(400_000)
+
+        async def handle(job: AsyncJob) -> None:
+            await asyncio.sleep(3)
+            await scene.record(job)
+
+        scene.start_worker(process, 100, handle, ttl=2)
+        scene.wait_until_drained(120)
+        assert process.engine.received_bytes < 2 * 120 * 20 * KIB
+
+
+def check_interrupted_jobs_are_not_read_repeatedly(seed: int) -> None:
+    with _create_scene(seed) as scene:
+        scene.add_jobs(40, size=20 * KIB)
+        scene.interrupt(slice(40))
+        process = scene.start_process("worker")
+        scene.start_worker(process, 40)
+        scene.wait_until_drained(40)
+        assert process.engine.received_bytes < 4 * 40 * 20 * KIB
+
+
+def check_exhausted_job_does_not_run_with_a_batch(seed: int) -> None:
+    with _create_scene(seed) as scene:
+        scene.add_jobs(2)
+        scene.operator.run(scene.operator.kv.put(f"q/.jobs/{999:016x}.10-retry-id", "2"))
+        scene.start_worker(scene.operator, 3)
+        scene.wait_until_drained(2)
+        assert scene.operator.run(scene.queue.dead_letters.count()) == 1
+
+
+def check_distant_worker_blocks_no_job(seed: int) -> None:
+    """Its round trip is too long for its TTL, so it can claim jobs but never run them."""
+    with _create_scene(seed) as scene:
+        scene.add_jobs(8)
+        process = scene.start_process("distant")
+        process.engine.request_us = process.engine.reply_us = 600 * MS
+        scene.start_worker(process, 8, ttl=2)
+        scene.world.run(15 * SECOND)
+        scene.start_worker(scene.operator, 8)
+        scene.world.run_until(lambda: len(scene.started) == 8)
+
+
 def check_long_names_drain_at_the_quota(seed: int) -> None:
     """The quota's margin has room for only a few of these claims at a time."""
     with _create_scene(seed, LONGEST_NAME, quota=KIB) as scene:
@@ -323,11 +390,7 @@ def check_long_names_cross_a_slow_link(seed: int) -> None:
         scene.add_jobs(100)
         process = scene.start_process("worker")
         process.engine.limit_link(_SLOW_LINK_BYTES_PER_S)
-        process.run(
-            AsyncWorkQueue(process.kv, LONGEST_NAME, ttl=2)
-            .worker(scene.record, concurrency=100)
-            .start()
-        )
+        scene.start_worker(process, 100, ttl=2)
         scene.wait_until_drained(100)
         assert scene.numbers == list(range(100))
 

@@ -262,6 +262,16 @@ async def test_uncertain_ack_is_resolved(
     assert kv.count("q/.") == 0
 
 
+async def test_uncertain_ack_that_deletes_its_queue_is_not_called_lost(
+    async_kv: AsyncClient, async_queue: AsyncWorkQueue
+) -> None:
+    await async_queue.put("a")
+    job = await async_queue.claim()
+    time_out_next_txn(async_kv, applied=True)
+    with pytest.raises(Uncertain):
+        await job.ack(Do.delete_prefix("q/"))
+
+
 async def test_waiter_survives_compaction(
     cluster: MemoryCluster, queue: WorkQueue, async_kv: AsyncClient, async_queue: AsyncWorkQueue
 ) -> None:
