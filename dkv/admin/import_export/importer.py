@@ -238,20 +238,27 @@ class Importer:
 
     async def _find_writable(self, client: AsyncClient, batch: list[KeyValue]) -> list[KeyValue]:
         """Return the items that may be written, and record why the others may not."""
+        # This is the usual case when an import is repeated, and far cheaper than a check per key.
+        if self._if_absent and await _are_all_stored(client, batch):
+            self._count_unchanged(len(batch))
+            return []
         checks = await client.txn(then=map(self._build_check, batch), consistency="linearizable")
         writable = []
-        for item, has_no_lease in zip(batch, checks.results, strict=True):
-            if not has_no_lease:
+        for item, lease_check in zip(batch, checks.results, strict=True):
+            if not lease_check.succeeded:
                 self._skip(escape(item.key), _LEASED_REASON)
-            elif not self._if_absent or (is_absent := has_no_lease.results[0]):
+            elif not self._if_absent or (absence_check := lease_check.results[0]).succeeded:
                 writable.append(item)
-            elif is_absent.results[0]:  # The value is the same.
-                self.put_count += 1
-                self.unchanged_count += 1
+            elif absence_check.results[0].succeeded:  # The value is the same.
+                self._count_unchanged(1)
             else:
                 self.conflict_count += 1
                 self._skip(escape(item.key), _EXISTS_REASON)
         return writable
+
+    def _count_unchanged(self, count: int) -> None:
+        self.put_count += count
+        self.unchanged_count += count
 
     def _build_check(self, item: KeyValue) -> Do:
         has_no_lease = If.lease(item.key) == 0
@@ -275,6 +282,14 @@ class Importer:
     def _skip(self, name: str, reason: str) -> None:
         self.skipped_count += 1
         self._progress.note(f"skipped {name}: {reason}")
+
+
+async def _are_all_stored(client: AsyncClient, batch: list[KeyValue]) -> bool:
+    """Return whether every key already has its value, and no lease."""
+    have_values = Do.txn([If.value(key) == value for key, value in batch])
+    have_no_lease = Do.txn([If.lease(key) == 0 for key, _value in batch])
+    outcome = await client.txn(then=[have_values, have_no_lease], consistency="linearizable")
+    return all(outcome.results)
 
 
 def _may_be_due_to_one_key(error: RequestError) -> bool:

@@ -110,6 +110,17 @@ def test_result_equals_that_of_importing_one_key_at_a_time(
     assert progress.done == importer.put_count + importer.skipped_count == len(items)
 
 
+@pytest.mark.parametrize("change", [{}, {"value": b"other"}, {"ttl": 600}])
+def test_repeated_import_notices_one_key_that_differs(
+    app: ClientProcess, change: dict[str, Any]
+) -> None:
+    items = make_items(10)
+    app.run(run_import(app.kv, items))
+    app.run(app.kv.put(**(items[5]._asdict() | change)))
+    importer = app.run(run_import(app.kv, items, if_absent=True))
+    assert (importer.unchanged_count, importer.skipped_count) == (10 - len(change), len(change))
+
+
 def test_new_and_existing_keys_take_one_write_per_batch(app: ClientProcess) -> None:
     app.run(app.kv.put("app/0200", "leased", ttl=600))
     for _ in range(2):
