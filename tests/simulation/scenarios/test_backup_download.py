@@ -90,6 +90,9 @@ class _Workload:
         elif action == "restart":
             world.restart(self._rng.choice([str(world.leader()), *world.names]))
             world.run_until(world.is_serving)
+            # If the leader was re-elected, n1 may still address its previous run. A read is
+            # repeated then, but a write without a session would time out.
+            assert world.get("n1", b"a").ok
         return self._rng.choice(world.names)
 
     def write(self) -> None:
