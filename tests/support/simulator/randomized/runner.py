@@ -28,6 +28,7 @@ from tests.support.simulator.admin import FIRST_ADMIN_BATCH
 from tests.support.simulator.randomized.applications import APPLICATION_TYPES
 from tests.support.simulator.randomized.applications.application import Application
 from tests.support.simulator.randomized.checks.oracle import Oracle
+from tests.support.simulator.randomized.checks.space import purge_delay_us
 from tests.support.simulator.randomized.clients import Client, max_call_duration_us
 from tests.support.simulator.randomized.faults import Faults
 from tests.support.simulator.randomized.history_check import ClientHistory
@@ -291,8 +292,7 @@ class SeedRun:
         for name in self.healthy_members:
             reply = world.call(name, "list")
             self._require(reply.ok, name, "cannot be read:", reply.error)
-        # An entry may still be in flight.
-        world.run_until(self._has_converged, LIVENESS_TIMEOUT_US)
+        self._wait_until_converged()
         self._compare_replicas()
         for name, disk in self.faults.rolled_back.items():
             node = world.nodes[name]
@@ -327,6 +327,11 @@ class SeedRun:
     def _was_replaced(self, name: str, exit_code: str) -> bool:
         """Return whether the node exited because it was removed, or lost its disk before that."""
         return name in self.faults.churn.ever_removed and exit_code in (REMOVED, *LOST_DISK_EXITS)
+
+    def _wait_until_converged(self) -> None:
+        """Wait for the entries that are still in flight, and for the healthy members to purge."""
+        delay_us = max(purge_delay_us(self.world.nodes[name]) for name in self.healthy_members)
+        self.world.run_until(self._has_converged, LIVENESS_TIMEOUT_US + delay_us)
 
     def _has_converged(self) -> bool:
         """Return whether all nodes have applied the leader's log and finished compaction."""

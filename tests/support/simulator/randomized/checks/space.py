@@ -20,6 +20,7 @@ from typing import NamedTuple
 from dkv.kv.version import Version
 from dkv.limits import INT_MAX, KEY_OVERHEAD_BYTES, SECOND, TOMBSTONE_KEY_WEIGHT
 from dkv.messages.entries import Entry, read_batch
+from dkv_actors.raft.roles import Leader
 from dkv_actors.state_machine.compactor import TRANSFER_TIMEOUT_US
 from tests.support.model.interpreter import Item
 from tests.support.model.store import ModelStore
@@ -53,6 +54,17 @@ def _size(item: Item | Version) -> int:
     if item.value is None:
         return TOMBSTONE_KEY_WEIGHT * len(item.key)
     return len(item.key) + len(item.value)
+
+
+def purge_delay_us(node: Node) -> int:
+    """Return how long a node may keep compacted versions for a snapshot transfer that has stalled.
+
+    A leader cannot tell a dead member from one that is restarting, so it waits for a timeout. Any
+    other node knows that its transfers are over.
+    """
+    role = node.raft.role
+    is_sending = isinstance(role, Leader) and any(each.installing for each in role.followers)
+    return TRANSFER_TIMEOUT_US if is_sending else 0
 
 
 class SpaceCheck:
@@ -237,11 +249,9 @@ class SpaceCheck:
         def find_problem(node: Node) -> str:
             return self._find_excess(node, self._model.revision, 1) or self._find_leftovers(node)
 
-        # A node learns that a member has abandoned its snapshot only when the transfer times out.
-        nodes = self._world.nodes
-        senders = [name for name in names if nodes[name].raft.counters.get("snapshots_offered")]
-        self._wait_for_purges([name for name in names if name not in senders], find_problem)
-        self._wait_for_purges(senders, find_problem, TRANSFER_TIMEOUT_US)
+        delays_us = {name: purge_delay_us(self._world.nodes[name]) for name in names}
+        self._wait_for_purges([name for name in names if not delays_us[name]], find_problem)
+        self._wait_for_purges(names, find_problem, max(delays_us.values()))
 
     def _wait_for_purges(
         self, names: list[str], find_problem: Callable[[Node], str], delay_us: int = 0
