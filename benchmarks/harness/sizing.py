@@ -17,7 +17,7 @@ def memory_mib(limits: StorageLimits, keys: int, key_bytes: int, leased_keys: in
     """Return the most memory that a node needs for keys with a length of `key_bytes`."""
     live = keys * (220 + key_bytes) + leased_keys * 150
     deleted_keys = min(limits.history_versions * 2 * key_bytes, 0.8 * limits.history_bytes)
-    return 120 + 64 + (live + limits.history_versions * 350 + deleted_keys) / MIB
+    return 120 + 64 + (live + limits.history_versions * 370 + deleted_keys) / MIB
 
 
 def disk_mib(limits: StorageLimits) -> float:

@@ -6,41 +6,29 @@ spans `MAX_SUB_REVISIONS` ids, and `State.compacted_id` is the highest id of the
 The compacted revision is replicated state. Purging, the physical deletion of old versions, is
 local: every replica proceeds at its own pace, and no response depends on its progress.
 
-Up to the compacted revision, all superseded versions and all tombstones can be purged. Each round
-scans part of the store, finds superseded versions through the `previous_id` of their successors,
-deletes them, and then advances `State.purged_id`. A round that a crash interrupts is repeated, and
-skips the versions that are already gone.
+Up to the compacted revision, all superseded versions and all tombstones are garbage. The indexes in
+memory name them, so nothing is read from the store. A *round* deletes all garbage that exists when
+it starts, in ascending order of ids. This order has three effects:
 
-The tombstones of the compacted revision itself are kept, because a watch may start at that
-revision. They can be purged after the next compaction, but by then the scan has passed them. Each
-round therefore rescans the last revision of the previous round.
+- Each page of the store is written once, however scattered the writes were.
+- A key loses its oldest versions first. A crash therefore neither resurrects it nor breaks its
+  chain of versions, and the indexes that are rebuilt at startup name the garbage that is left.
+- A write can only replace a lower id. Once the round has passed an id, the garbage of all writes up
+  to that id is gone, so `State.purged_id` can follow the round.
+
+The tombstones of the compacted revision itself are kept until the next compaction, because a watch
+may start at that revision.
 """
 
-from collections.abc import Generator, Iterator
-from typing import NamedTuple
+from collections.abc import Iterator
+from heapq import merge
+from itertools import islice
 
-from dkv.kv.state import State
+from dkv.kv.keys import KeyLog
+from dkv.kv.state import PurgeRound, State
 from dkv.kv.steps import STEP_SIZES
-from dkv.limits import MAX_SUB_REVISIONS
-
-# A round collects many ids, so that versions that are adjacent on disk are deleted together.
-_IDS_PER_ROUND = 4_096
-# With large values, scanning for that many ids would free nothing for a long time.
-_SCANS_PER_ROUND = 64
-
-
-class _Garbage(NamedTuple):
-    """The result of one round's scan.
-
-    Attributes:
-        ids: The ids of the versions to delete.
-        tombstone_keys: The keys of the tombstones among those versions, by id.
-        last_scanned_id: The id at which the scan stopped.
-    """
-
-    ids: list[int]
-    tombstone_keys: dict[int, bytes]
-    last_scanned_id: int
+from dkv.kv.usage import Garbage, HistorySize
+from dkv.limits import MAX_SUB_REVISIONS, TOMBSTONE_KEY_WEIGHT
 
 
 def is_compaction_due(state: State) -> bool:
@@ -63,43 +51,41 @@ def compact(state: State, drops_per_step: int = STEP_SIZES.compaction_drops) -> 
 
 
 def _purge_round(state: State, drops_per_step: int) -> Iterator[int]:
-    garbage = yield from _find_garbage(state)
-    state.begin_purge(garbage.last_scanned_id)
-    # Pop the lowest ids first. If a tombstone were deleted before the older versions of its key, a
-    # crash in between would resurrect the key.
-    stack = sorted(garbage.ids, reverse=True)
-    while stack:
-        count = state.drop_versions(list(reversed(stack[-drops_per_step:])))
-        for _ in range(count):
-            version_id = stack.pop()
-            if version_id in garbage.tombstone_keys:
-                state.keys.purge_tombstone(garbage.tombstone_keys[version_id], version_id)
-        yield count
-    state.finish_purge(garbage.last_scanned_id)
+    keys = state.keys
+    through_id = state.compacted_id
+    last_tombstone_id = through_id - MAX_SUB_REVISIONS
+    runs = [_tombstones(keys.deletions, state.purged_id, last_tombstone_id)]
+    for run in keys.usage.replaced_values(through_id):
+        runs.append(run)
+        yield 0
+    yield from _drop(state, merge(*runs), through_id, drops_per_step)
+    while keys.creations.trim(through_id) or keys.deletions.trim(last_tombstone_id):
+        yield 0
+    state.finish_purge(through_id)
     yield 0
 
 
-def _find_garbage(state: State) -> Generator[int, None, _Garbage]:
-    # Use one bound for the whole round. If a new compaction raised it midway, the scan would move
-    # on past the tombstones that it had kept at the old bound, and no round would return to them.
-    compacted_id = state.compacted_id
-    position = max(state.purged_id - MAX_SUB_REVISIONS, 0)
-    ids: list[int] = []
-    tombstone_keys: dict[int, bytes] = {}
-    scans = 0
-    while position < compacted_id:
-        if position > state.purged_id and (len(ids) >= _IDS_PER_ROUND or scans >= _SCANS_PER_ROUND):
-            break
-        scans += 1
-        versions = state.store.scan(position, through=compacted_id)
-        for version in versions:
-            # As in etcd, `version` is 1 for the write that creates a key. Its predecessor can only
-            # be a tombstone, and tombstones are collected below.
-            if version.version != 1:
-                ids.append(version.previous_id)
-            if version.value is None and version.id <= compacted_id - MAX_SUB_REVISIONS:
-                ids.append(version.id)
-                tombstone_keys[version.id] = version.key
-        position = versions[-1].id if versions else compacted_id
-        yield 0
-    return _Garbage(ids, tombstone_keys, position)
+def _tombstones(deletions: KeyLog, purged_id: int, last_id: int) -> Iterator[Garbage]:
+    for version_id, key in zip(deletions.ids, deletions.keys, strict=True):
+        if version_id > last_id:
+            return
+        # The tombstones that an earlier round kept for watches already count as purged.
+        size = TOMBSTONE_KEY_WEIGHT * len(key) if version_id > purged_id else 0
+        yield Garbage(version_id, size, key)
+
+
+def _drop(
+    state: State, garbage: Iterator[Garbage], through_id: int, drops_per_step: int
+) -> Iterator[int]:
+    purged = HistorySize()
+    batch: list[Garbage] = []
+    while batch := [*batch, *islice(garbage, drops_per_step - len(batch))]:
+        count = state.drop_versions([version.id for version in batch])
+        dropped, batch = batch[:count], batch[count:]
+        for version in dropped:
+            if version.tombstone_key is not None:
+                state.keys.purge_tombstone(version.tombstone_key, version.id)
+        sizes = [version.size for version in dropped if version.size]
+        purged = HistorySize(purged.versions + len(sizes), purged.bytes + sum(sizes))
+        state.advance_purge(PurgeRound(through_id, dropped[-1].id), purged)
+        yield count

@@ -30,6 +30,8 @@ from dkv.kv.version import Version
 
 # Counting only compares keys, so one step can cover more keys than usual.
 _COUNTED_KEYS_PER_STEP = 10 * KEYS_PER_STEP
+# Trimming a log frees keys, and moves the remaining ones. Larger steps move them less often.
+_TRIMMED_KEYS_PER_STEP = 20 * KEYS_PER_STEP
 
 
 class VersionChainError(Exception):
@@ -53,11 +55,13 @@ class KeyLog:
         self.ids.append(version_id)
         self.keys.append(key)
 
-    def trim(self, through_id: int) -> None:
-        """Remove all versions up to and including `through_id`."""
-        count = bisect_right(self.ids, through_id)
+    def trim(self, through_id: int) -> bool:
+        """Remove one step's worth of the versions up to `through_id`. Return whether any remain."""
+        excess = bisect_right(self.ids, through_id)
+        count = min(excess, _TRIMMED_KEYS_PER_STEP)
         del self.ids[:count]
         del self.keys[:count]
+        return count < excess
 
 
 class Keys:
@@ -78,6 +82,7 @@ class Keys:
         deletions: The versions that deleted a key.
         usage: The size of the live data and of the history.
         last_loaded_id: The highest version id passed to `load`.
+        last_unlinked_id: The highest of those ids whose write replaced a value that is now purged.
         id_sum: The sum of the ids passed to `load`, modulo 2**64. Comparing it with the sum in the
             store's metadata reveals missing versions.
     """
@@ -92,6 +97,7 @@ class Keys:
         self.deletions = KeyLog()
         self.usage = Usage()
         self.last_loaded_id = 0
+        self.last_unlinked_id = 0
         self.id_sum = 0
 
     def load(self, versions: list[Version], compacted_id: int) -> None:
@@ -114,6 +120,8 @@ class Keys:
                     f"stored key version {version.id} has an invalid reference to the key's "
                     "previous version"
                 )
+            if previous == ABSENT and version.version != 1:
+                self.last_unlinked_id = version.id
             self.usage.add(version, previous)
             size = len(version.value or b"")
             latest = pack_latest(version.id, version.create_revision, version.version, size)

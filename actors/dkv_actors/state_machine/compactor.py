@@ -23,8 +23,8 @@ from dkv.kv.retention import (
 )
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US
-from dkv.kv.store import SLICE_BYTES, Stores
-from dkv.limits import MS, SECOND
+from dkv.kv.store import Stores
+from dkv.limits import KIB, MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.entries import pack_request
 from dkv.messages.messages import LogLine
@@ -42,8 +42,10 @@ _SPACE_CHECK_INTERVAL_US = 100 * MS
 _PURGE_JOB = "compaction"
 # Purging is behind when `purge_backlog` exceeds this.
 _BEHIND_BACKLOG = 0.25
-# The work of purging is measured in bytes scanned. Deleting a version counts as this many.
-_VERSION_WORK = SLICE_BYTES // 16
+# The work of purging is measured in bytes freed. Each version counts as this many more.
+_VERSION_WORK = 4 * KIB
+# A step that deletes nothing counts too, so that entries do not wait while a backlog is sorted.
+_EMPTY_STEP_WORK = 16 * _VERSION_WORK
 
 
 class _BackupId(NamedTuple):
@@ -128,7 +130,7 @@ class Compactor:
         backup_id = _BackupId(client, op.revision or state.revision)
         backup = self._backups.pop(backup_id, None)
         has_purged = backup is not None and backup.purged_count != self._purged_count
-        if op.revision and has_purged and state.purging_id > op.after:
+        if op.revision and has_purged and state.purged_id > op.after:
             return False
         if not is_past_last_part(state, op):
             deadline_us = self._runner.now_us + BACKUP_TIMEOUT_US
@@ -220,6 +222,7 @@ class Compactor:
             elif self._work_limit is None:
                 self._work_limit = self._total_work
 
+            unpurged_bytes = state.keys.usage.unpurged_bytes
             if self.is_paused:
                 yield runner.now_us + _SPACE_CHECK_INTERVAL_US
             elif not self._commits.has_capacity:
@@ -228,18 +231,20 @@ class Compactor:
                 self._work_limit = None
                 return
             else:
-                self._record_step(state, deleted_count)
+                freed_bytes = unpurged_bytes - state.keys.usage.unpurged_bytes
+                self._record_step(state, deleted_count, freed_bytes)
                 is_idle = state.applied_index == last_applied_index
                 last_applied_index = state.applied_index
                 yield None if is_behind else runner.now_us + (STEP_US if is_idle else TURN_WORK_US)
 
-    def _record_step(self, state: State, deleted_count: int) -> None:
+    def _record_step(self, state: State, deleted_count: int, freed_bytes: int) -> None:
         self._purged_count += deleted_count
         self._counters.add("versions_deleted", deleted_count)
         state.budget.charge(STEP_US + deleted_count * OPERATION_US)
         if self._work_limit is not None:
             # Entries may add half of the work that was done, so that the backlog shrinks.
-            self._work_limit += (deleted_count * _VERSION_WORK or SLICE_BYTES) // 2
+            work = freed_bytes + deleted_count * _VERSION_WORK
+            self._work_limit += (work or _EMPTY_STEP_WORK) // 2
         # A step that deletes nothing may still have advanced `purged_id`.
         changes = max(deleted_count, 1)
         # The state is committed to disk once enough writes have accumulated. For that purpose,

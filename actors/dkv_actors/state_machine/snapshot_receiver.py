@@ -260,7 +260,7 @@ class SnapshotReceiver:
         if not chunk.meta:
             return None
         meta = unpack_meta(chunk.meta, self._disk_id)
-        convert([meta.applied_index, meta.term, meta.cluster_time_ms], list[Uint])
+        convert([meta.applied_index, meta.term, meta.cluster_time_ms, meta.purged_id], list[Uint])
         convert([meta.checksum, meta.configuration], list[bytes], builtin_types=[bytes])
         self._copy_index = meta.applied_index
         return None if chunk.has_more else self._verify_complete(meta)
@@ -272,9 +272,8 @@ class SnapshotReceiver:
         unpack_gaps(records.get(GAPS_RECORD))  # The revisions that restores from backups skipped.
         if (self.keys.id_sum, records.checksum()) != (meta.id_sum, meta.record_sum):
             raise ValueError("snapshot checksum mismatch")
-        # `purged_id` is how far the sender has got with deleting compacted versions. It may have
-        # sent some of them before it deleted them, so this node must start from the beginning.
-        return meta._replace(purged_id=0)
+        # This node has the same versions as the sender, so the sender's `purged_id` is true of it.
+        return meta
 
     def activate(self, meta: Meta) -> Generator[int, None, State]:
         """Activate the staging store, and return its state.

@@ -139,13 +139,14 @@ class SnapshotSender:
         candidates = state.store.scan(request.version_id, self._chunk_bytes)
         versions = take_within_size(self._chunk_bytes, candidates, version_bytes)
         last_id = versions[-1].id if versions else request.version_id
+        purged_id = state.purge_round.position
         if len(versions) < len(candidates) or state.store.scan(last_id, 1):
-            return _build_chunk(request, state.purged_id, versions, has_more=True), last_id
+            return _build_chunk(request, purged_id, versions, has_more=True), last_id
 
         copy = _StateCopy(
             state.applied_index,
             request.configuration,
-            state.purged_id,
+            purged_id,
             pack_meta(state, request.configuration),
             state.records.packed(),
         )

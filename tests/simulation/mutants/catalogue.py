@@ -48,6 +48,7 @@ from tests.simulation.mutants.lost_revisions import LOST_REVISIONS
 from tests.simulation.mutants.permissions import PERMISSIONS
 from tests.simulation.mutants.production import PRODUCTION
 from tests.simulation.mutants.progress import PROGRESS
+from tests.simulation.mutants.purging import PURGING
 from tests.simulation.mutants.pushes import PUSHES
 from tests.simulation.mutants.read_cache import READ_CACHE
 from tests.simulation.mutants.recipes import RECIPES
@@ -924,7 +925,7 @@ CATALOGUE = (
         "tombstone_purged_first",
         "A tombstone is purged before the versions that it hides, so a crash resurrects them.",
         fault_profiles.COMPACTION,
-        (Edit(compaction, "_purge_round", ", reverse=True", ""),),
+        (Edit(compaction, "_purge_round", "merge(*runs)", "(v for run in runs for v in run)"),),
     ),
     Mutant(
         "list_truncated_by_compaction",
@@ -953,17 +954,11 @@ CATALOGUE = (
         "Compaction saves its progress before it has deleted the versions: after a crash the rest "
         "stays for ever.",
         fault_profiles.COMPACTION,
-        (
-            Edit(
-                compaction,
-                "_purge_round",
-                "    stack = ",
-                "    state.purged_id = garbage.last_scanned_id\n    stack = ",
-            ),
-        ),
+        (Edit(state.State, "advance_purge", "purge_round.position", "purge_round.through_id"),),
     ),
     # Further mutants, from one module per feature.
     *DATA_MODEL,
+    *PURGING,
     *LOCK_QUEUES,
     *FAILOVER,
     *HEALTH,

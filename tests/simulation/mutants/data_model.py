@@ -213,9 +213,9 @@ DATA_MODEL = (
         (
             Edit(
                 compaction,
-                "_find_garbage",
-                " and version.id <= compacted_id - MAX_SUB_REVISIONS",
-                "",
+                "_purge_round",
+                "through_id - MAX_SUB_REVISIONS",
+                "through_id",
             ),
         ),
     ),

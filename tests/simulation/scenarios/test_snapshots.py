@@ -12,6 +12,8 @@ of the state machine that receives it, and its `last_id` is the last version rec
 
 import pytest
 
+from dkv.backup.download import SnapshotDownload
+from dkv.kv.compaction import compact, is_compaction_due
 from dkv.kv.retention import StorageLimits
 from dkv.kv.steps import StepSizes
 from dkv.limits import MS, SECOND
@@ -21,9 +23,11 @@ from dkv.messages.messages import AppendEntries, Chunk, DiskPressure, InstallSna
 from dkv.protocol.status import NodeStatus
 from dkv_actors.raft.progress import MAX_INFLIGHT_MESSAGES
 from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, is_purged, put_values
+from tests.simulation.scenarios.test_backup_download import connect
 from tests.support.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.node_specs import update_spec
+from tests.support.simulator.randomized.checks.space import purge_delay_us
 from tests.support.simulator.world import World, accept_all
 from tests.support.stores import FaultInjector
 
@@ -511,6 +515,82 @@ def test_purging_waits_for_a_lost_last_chunk(seed: int) -> None:
     world.message_filter = drop_last_chunk_once
     world.run_until(lambda: count_installs(world, lagging) == 1, 120 * SECOND)
     assert {msg.purged_id for msg in payloads if isinstance(msg, Chunk)} == {0}
+
+
+def abandon_transfer_and_compact(world: World) -> tuple[str, str]:
+    """Crash a member in mid-transfer. Return the leader, which cannot purge yet, and the member."""
+    leader, lagging = start_with_lagging_follower(world)
+    start_storing(world, lagging)
+    world.crash(lagging)
+    assert world.call(leader, "compact").ok
+    world.run(20 * SECOND)
+    assert is_compaction_due(world.nodes[leader].state)
+    return leader, lagging
+
+
+def former_leader_purges_at_once(seed: int) -> None:
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    leader, _lagging = abandon_transfer_and_compact(world)
+    node = world.nodes[leader]
+    world.partition(leader)
+    world.run(5 * SECOND)
+    assert purge_delay_us(node) == 0
+    assert not is_compaction_due(node.state), "a former leader keeps history for a transfer"
+
+
+def test_former_leader_does_not_wait_for_its_transfers() -> None:
+    former_leader_purges_at_once(1)
+
+
+def test_leader_waits_for_a_dead_receiver_as_long_as_the_final_checks_allow() -> None:
+    world = World(1, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    leader, _lagging = abandon_transfer_and_compact(world)
+    node = world.nodes[leader]
+    world.run(purge_delay_us(node))
+    assert not is_compaction_due(node.state)
+
+
+def transfer_restarts_if_a_round_has_begun(seed: int) -> None:
+    """The round deletes versions below `purged_id`, which therefore does not change."""
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    leader, lagging = start_with_lagging_follower(world)
+    state = world.nodes[leader].state
+    assert world.call(leader, "compact").ok
+    world.run_until(lambda: not is_compaction_due(state))
+    put_values(world, leader, 20)
+    start_storing(world, lagging)
+    world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, Chunk)
+    assert world.call(leader, "compact").ok
+    world.run(SECOND)
+    next(filter(None, compact(state, drops_per_step=1)))
+    world.peer_filter = accept_all
+    world.run_until(lambda: count_installs(world, lagging) > 0)
+    reasons = [line.reason for line in world.nodes[lagging].log_lines if "snapshot" in line.reason]
+    assert reasons == ["snapshot_expired"]
+
+
+def test_transfer_restarts_at_the_first_deletion_of_a_round() -> None:
+    transfer_restarts_if_a_round_has_begun(1)
+
+
+def snapshot_from_the_middle_of_a_round_is_purged(seed: int) -> None:
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS._replace(compaction_drops=1))
+    leader, lagging = start_with_lagging_follower(world, values=100)
+    sender = world.nodes[leader].state
+    assert world.call(leader, "compact").ok
+    world.run_until(lambda: sender.purged_id > 0)
+    SnapshotDownload(connect(world, lambda: leader))  # This pauses the round.
+    world.heal()
+    world.run_until(lambda: count_installs(world, lagging) > 0)
+    receiver = world.nodes[lagging].state
+    # Watches and backups rely on this to notice that versions are missing.
+    assert 0 < sender.purged_id <= receiver.purged_id < receiver.compacted_id
+    world.run_until(lambda: not is_compaction_due(receiver))
+    assert len(world.nodes[lagging].disk.versions) == receiver.keys.usage.live_keys
+
+
+def test_snapshot_from_the_middle_of_a_round_is_purged() -> None:
+    snapshot_from_the_middle_of_a_round_is_purged(1)
 
 
 @pytest.mark.parametrize("seed", seeds(6))

@@ -11,20 +11,25 @@ A baseline is an intact data directory, with an older copy and a record of its e
 
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from random import Random
 
 import pytest
 
 from dkv.errors import FatalError
+from dkv.kv.state import State
 from dkv.kv.steps import run_to_completion
+from dkv.kv.version import id_at
+from dkv.limits import StateLimits
 from dkv.packing import pack
 from dkv.protocol.ops import operation
+from dkv_actors.state_machine.state_check import load_state
 from dkv_actors.storage.state_db import SqliteStateStore
 from tests.storage.corruption.baseline import Baseline, Files, create_baseline, write_files
 from tests.storage.corruption.checker import READS, Node
 from tests.storage.corruption.injection import CONTENT_CORRUPTIONS, Target
+from tests.support.replica import Replica
 from tests.support.scratch import scratch_directory
 from tests.support.seeds import seed_ranges
 
@@ -109,3 +114,55 @@ def test_reads_from_corrupt_files_are_correct_or_fail(
     # Both outcomes must be common, or the corruptions are too mild or too severe.
     if len(seeds) >= 100:
         assert min(outcomes["correct"], outcomes["refused"]) > len(seeds) // 20, outcomes
+
+
+def damage_row_and_purge(path: Path, statement: str, revision: int) -> State:
+    """Write a key in revisions 2 and 3, damage one of those rows, and purge the first."""
+    replica = Replica()
+    store = SqliteStateStore(path, 1)
+    replica.state = state = State(store, StateLimits())
+    replica.put(b"k", b"old")
+    replica.put(b"k", b"new")
+    state.commit()
+    store.poll_commit(wait=True)
+    assert store._db.execute(f"{statement} WHERE id = ?", (id_at(revision, 0),)).rowcount == 1
+    replica.execute("compact")
+    assert replica.run_compaction() == 1
+    state.commit()
+    return state
+
+
+def load_file(path: Path) -> None:
+    with closing(SqliteStateStore(path, 1)) as store:
+        run_to_completion(load_state(State(store, StateLimits())))
+
+
+LOSE_ROW = "DELETE FROM versions"
+GARBLE_ROW = "UPDATE versions SET body = zeroblob(length(body))"
+
+
+@pytest.mark.parametrize("statement", [LOSE_ROW, GARBLE_ROW])
+def test_damage_to_a_live_version_is_detected_after_a_purge(tmp_path: Path, statement: str) -> None:
+    """Purging reads no versions, but reads, backups, snapshots and the next start all do."""
+    with closing(damage_row_and_purge(tmp_path / "state.db", statement, 3).store) as store:
+        store.poll_commit(wait=True)
+        for read in lambda: store.version(id_at(3, 0)), lambda: store.scan(0):
+            with pytest.raises(FatalError, match="is corrupt"):
+                read()
+    with pytest.raises(FatalError, match="is corrupt"):
+        load_file(tmp_path / "state.db")
+
+
+def test_purge_detects_that_its_garbage_is_missing(tmp_path: Path) -> None:
+    with (
+        closing(damage_row_and_purge(tmp_path / "state.db", LOSE_ROW, 2).store) as store,
+        pytest.raises(store.errors, match="is missing"),
+    ):
+        store.poll_commit(wait=True)
+
+
+def test_garbled_garbage_is_purged_without_harm(tmp_path: Path) -> None:
+    with closing(damage_row_and_purge(tmp_path / "state.db", GARBLE_ROW, 2).store) as store:
+        store.poll_commit(wait=True)
+        assert [version.value for version in store.scan(0)] == [b"new"]
+    load_file(tmp_path / "state.db")

@@ -6,13 +6,15 @@ its own pace, and no response may depend on its progress.
 
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import msgpack
 import pytest
 
 from dkv.errors import Code
-from dkv.kv.compaction import compact
+from dkv.kv.compaction import compact, is_compaction_due
 from dkv.kv.state import State
+from dkv.kv.version import id_at
 from dkv.limits import StateLimits
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
@@ -137,8 +139,7 @@ def test_crash_during_compaction_does_not_resurrect_keys(steps: int) -> None:
     compaction = compact(replica.state, drops_per_step=16)
     for _ in range(steps):
         next(compaction)
-    # `purged_id`, the version up to which history is deleted, advances only at the end.
-    assert replica.state.purged_id == 0
+    assert is_compaction_due(replica.state)
     replica.state.commit()
     restarted_replica = replica.restart()
     assert _list_keys(restarted_replica) == [b"c"]
@@ -174,6 +175,80 @@ def test_compaction_is_done_in_small_steps() -> None:
     deletions_per_step = list(compact(replica.state))
     assert sum(deletions_per_step) == 1_999
     assert max(deletions_per_step) <= 256
+
+
+def test_purging_reads_nothing_and_deletes_in_ascending_order() -> None:
+    replica = create_replica("a", "b", "c", "c", "-b", "a", "d")
+    replica.execute("compact")
+    with patch.object(replica.state, "store", spec=["drop"]) as store:
+        store.drop.side_effect = lambda ids: (1, ids[0])  # A store on a low disk takes a prefix.
+        assert replica.run_compaction() == 4
+    assert [call.args[0][0] for call in store.drop.mock_calls] == [
+        id_at(n, 0) for n in (2, 3, 4, 6)
+    ]
+
+
+@patch("dkv.kv.usage._BLOCK_ENTRIES", 10)
+@patch("dkv.kv.keys._TRIMMED_KEYS_PER_STEP", 10)
+def test_sorting_and_trimming_are_done_in_steps() -> None:
+    keys = [str(number) for number in range(100)]
+    replica = create_replica(*keys, *[f"-{key}" for key in reversed(keys)], "last")
+    replica.execute("compact")
+    state = replica.state
+    logs = state.keys.creations, state.keys.deletions
+    counts = []
+    lengths = [len(log.keys) for log in logs]
+    for count in compact(state):
+        counts.append(count)
+        old_lengths, lengths = lengths, [len(log.keys) for log in logs]
+        assert all(old - new <= 10 for old, new in zip(old_lengths, lengths, strict=True))
+    assert counts[:21] == [0] * 20 + [200]
+    assert lengths == [0, 0]
+    assert indexed_keys(replica) == [b"last"]
+
+
+def test_purged_id_follows_a_round() -> None:
+    replica = create_replica("a", "b", "b", "a", "a")
+    replica.execute("compact")
+    state = replica.state
+    purged_ids = [state.purged_id for count in compact(state, drops_per_step=1) if count]
+    assert purged_ids == [id_at(revision, 0) for revision in (2, 3, 5)]
+
+
+def test_backup_fails_only_once_it_has_lost_a_version() -> None:
+    """The backup began on another node, so purging has not waited for it."""
+    replica = create_replica("a", "b", "c", "d")
+    replica.execute("compact")
+    replica.run_compaction()
+
+    def continue_backup(after_revision: int) -> Code:
+        replica.state.commit()
+        codes = {
+            each.read(
+                "snapshot", revision=5, compact_revision=5, after=id_at(after_revision, 0)
+            ).code
+            for each in (replica, replica.restart())
+        }
+        assert len(codes) == 1, "a restart changes the outcome"
+        return codes.pop()
+
+    replica.put(b"c", b"")
+    replica.execute("compact")
+    assert continue_backup(after_revision=3) is Code.OK
+    next(filter(None, compact(replica.state)))
+    assert is_compaction_due(replica.state)
+    assert continue_backup(after_revision=3) is Code.COMPACTED
+
+
+def test_backup_that_is_ahead_of_a_round_continues() -> None:
+    replica = create_replica("a", "b", "c", "d", "c", "a")
+    replica.execute("compact")
+    request = {"revision": 5, "after": id_at(3, 0)}
+    steps = filter(None, compact(replica.state, drops_per_step=1))
+    next(steps)
+    assert replica.read("snapshot", **request).code is Code.OK
+    next(steps)
+    assert replica.read("snapshot", **request).code is Code.COMPACTED
 
 
 @pytest.mark.ci

@@ -1,6 +1,7 @@
 """The accounting of live data and history, and the limits that are applied to it."""
 
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -25,6 +26,7 @@ def replica_with_history(versions: int) -> Replica:
     return replica
 
 
+@patch("dkv.kv.usage._BLOCK_ENTRIES", 3)
 @pytest.mark.parametrize("seed", seeds(4))
 def test_usage_matches_a_model_across_compactions_and_restarts(seed: int) -> None:
     rng = Random(seed)
