@@ -14,6 +14,8 @@ from collections.abc import Iterator
 from operator import attrgetter
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from dkv.kv.key_index import is_live, latest_id, value_size
 from dkv.kv.steps import KEYS_PER_STEP
 from dkv.kv.version import Version, last_compacted_id
@@ -30,8 +32,8 @@ class HistorySize(NamedTuple):
     bytes: int = 0
 
 
-class Garbage(NamedTuple):
-    """A version to purge.
+class Garbage(Struct, frozen=True, order=True, gc=False):
+    """A version to purge. These sort by id.
 
     Attributes:
         id: The version's id.

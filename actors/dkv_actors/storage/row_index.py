@@ -8,6 +8,8 @@ items are deleted.
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
+from functools import partial
+from itertools import groupby
 
 _BLOCK_ROWS = 1_024
 
@@ -36,19 +38,16 @@ class RowIndex:
         offset = bisect_left(ids, row_id)
         return self._sizes[block][offset] if offset < len(ids) and ids[offset] == row_id else 0
 
-    def remove(self, row_id: int) -> None:
-        """Remove a row, which must exist."""
-        block = bisect_right(self._boundaries, row_id)
-        offset = bisect_left(self._ids[block], row_id)
-        del self._ids[block][offset]
-        del self._sizes[block][offset]
-        for right in block + 1, block:
-            left = right - 1
-            is_pair = 0 < right < len(self._ids)
-            if is_pair and len(self._ids[left]) + len(self._ids[right]) <= _BLOCK_ROWS:
-                self._ids[left] += self._ids.pop(right)
-                self._sizes[left] += self._sizes.pop(right)
-                del self._boundaries[left]
+    def remove(self, row_ids: list[int]) -> None:
+        """Remove rows, which must exist. Their ids must be in ascending order."""
+        # Merging renumbers only the later blocks, so begin with the last.
+        for block, group in groupby(reversed(row_ids), partial(bisect_right, self._boundaries)):
+            ids, sizes = self._ids[block], self._sizes[block]
+            for row_id in group:
+                offset = bisect_left(ids, row_id)
+                del ids[offset]
+                del sizes[offset]
+            self._merge_with_neighbours(block)
 
     def select(self, after: int, through: int, size: int) -> list[int]:
         """Return the ids with `after < id <= through`, until their sizes add up to `size`."""
@@ -72,6 +71,15 @@ class RowIndex:
             if total >= limit:
                 return limit
         return total
+
+    def _merge_with_neighbours(self, block: int) -> None:
+        for right in block + 1, block:
+            left = right - 1
+            is_pair = 0 < right < len(self._ids)
+            if is_pair and len(self._ids[left]) + len(self._ids[right]) <= _BLOCK_ROWS:
+                self._ids[left] += self._ids.pop(right)
+                self._sizes[left] += self._sizes.pop(right)
+                del self._boundaries[left]
 
     def _slices(self, after: int, through: int) -> Iterator[tuple[int, slice]]:
         first_block = bisect_right(self._boundaries, after)

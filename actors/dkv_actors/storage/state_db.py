@@ -240,19 +240,19 @@ class SqliteStateStore:
         Returns:
             The number of ids that were processed, and the sum of the ids that were deleted.
         """
-        existing = sorted({version_id for version_id in ids if self._rows.size(version_id)})
-        written = [version_id for version_id in existing if version_id not in self._new.versions]
-        pages = self._pages_to_delete(written)
+        sizes = {version_id: size for version_id in ids if (size := self._rows.size(version_id))}
+        written = [version_id for version_id in sizes if version_id not in self._new.versions]
+        pages = self._pages_to_delete(written, sum(map(sizes.__getitem__, written)))
         if len(ids) > 1 and pages > self._max_purge_pages():
             return self.drop(ids[: len(ids) // 2])
         self._new.deleted_ids += written
         self._new.purge_pages += pages
-        for version_id in existing:
-            self._rows.remove(version_id)
-            self._new.versions.pop(version_id, None)
-        return len(ids), sum(existing)
+        self._rows.remove(list(sizes))
+        for version_id in sizes.keys() - written:
+            del self._new.versions[version_id]
+        return len(ids), sum(sizes.keys())
 
-    def _pages_to_delete(self, ids: list[int]) -> int:
+    def _pages_to_delete(self, ids: list[int], freed_bytes: int) -> int:
         """Estimate the most pages that deleting these ascending rows writes to the WAL.
 
         Scattered rows dirty several pages each. Nearby rows dirty at most the pages between them.
@@ -262,7 +262,7 @@ class SqliteStateStore:
         min_page_bytes = PAGE_BYTES // _MIN_FILL_DIVISOR
         scattered_bytes = (len(ids) - 1) * _PAGES_PER_DELETE * min_page_bytes
         span_bytes = self._rows.total_size(ids[0], ids[-1], _ROW_OVERHEAD_BYTES, scattered_bytes)
-        bookkeeping_pages = sum(map(self._rows.size, ids)) // _FREED_BYTES_PER_DIRTY_PAGE
+        bookkeeping_pages = freed_bytes // _FREED_BYTES_PER_DIRTY_PAGE
         return _PAGES_PER_DELETE + span_bytes // min_page_bytes + bookkeeping_pages
 
     def _max_purge_pages(self) -> int:

@@ -15,10 +15,10 @@ def test_index_matches_a_dictionary(monkeypatch: pytest.MonkeyPatch) -> None:
     model: dict[int, int] = {}
     for step in range(1, 800):
         # The index grows for 100 steps, and then shrinks for as many.
-        if model and rng.random() < (0.9 if step // 100 % 2 else 0.2):
-            row_id = rng.choice(list(model))
-            index.remove(row_id)
-            del model[row_id]
+        if model and rng.random() < (0.4 if step // 100 % 2 else 0.05):
+            row_ids = sorted(rng.sample(list(model), min(rng.choice((1, 1, 12)), len(model))))
+            index.remove(row_ids)
+            model = {row_id: size for row_id, size in model.items() if row_id not in row_ids}
         else:
             model[step] = rng.randint(1, 9)
             index.append(step, model[step])
