@@ -424,10 +424,9 @@ class Watches:
             for change in changes
             if start <= change.key and (not end or change.key < end)
         ]
-        # A compacted change can be delivered as long as the store has the versions for its event.
-        # A round of purging deletes the value that a change replaced before it reaches the change.
-        incomplete_id = state.purge_round.through_id if poll.op.prev_kv else state.purged_id
-        if ids and ids[0] <= incomplete_id and poll.is_compacted(state, ids[0]):
+        # A compacted change can be delivered as long as its version is still in the store. Versions
+        # up to `purged_id` may already have been deleted.
+        if ids and ids[0] <= state.purged_id and poll.is_compacted(state, ids[0]):
             raise poll.compacted_error(state)
         return ids, through_id
 

@@ -181,6 +181,9 @@ class WatchPoll:
 
         Returns:
             The events that pass the filter, and the number of bytes read from the store.
+
+        Raises:
+            OperationRejectedError: An event needs a previous value that has been purged.
         """
         events: list[Raw] = []
         size = 0
@@ -190,18 +193,26 @@ class WatchPoll:
             for version in state.cache.get_many(batch, WATCH_RESPONSE_BYTES - size):
                 count += 1
                 size += version_bytes(version)
-                previous = None
-                # The field `version` is etcd's per-key counter, which is 1 for a new key.
-                if self.op.prev_kv and version.version != 1:
-                    previous = state.cache.get(version.previous_id)
-                    size += version_bytes(previous)
                 if self.op.only in ("", "deletes" if version.value is None else "puts"):
+                    previous = None
+                    # The field `version` is etcd's per-key counter, which is 1 for a new key.
+                    if self.op.prev_kv and version.version != 1:
+                        previous = self._read_previous(state, version)
+                        size += version_bytes(previous)
                     events.append(_encode_event(version, previous))
                 if size >= WATCH_RESPONSE_BYTES:
                     break
         state.budget.charge(count * _EVENT_US)
         self.advance(ids[count] - 1 if count < len(ids) else through_id)
         return events, size
+
+    def _read_previous(self, state: State, version: Version) -> Version:
+        previous_id = version.previous_id
+        # Purging deletes the value that a change replaced before it reaches the change itself.
+        may_be_purged = self.is_compacted(state, version.id)
+        if may_be_purged and not state.store.scan(previous_id - 1, through=previous_id):
+            raise self.compacted_error(state)
+        return state.cache.get(previous_id)
 
     def expects_same_response(self, other: "WatchPoll") -> bool:
         """Return whether the next response of another poll is also valid for this one."""

@@ -2,6 +2,7 @@
 
 from dkv.kv import compaction
 from dkv.kv.keys import Keys
+from dkv.kv.reads.watch_poll import WatchPoll
 from dkv.kv.state import State
 from dkv.kv.usage import Usage, _Block
 from dkv_actors.raft import snapshots
@@ -53,13 +54,13 @@ PURGING = (
         "watch_reads_a_purged_value",
         "A watch with `prev_kv` reads a value that a round has purged, which stops the node.",
         test_purging.watch_continues_until_it_lacks_a_version,
-        (Edit(Watches, "_find_changes", "poll.op.prev_kv", "False"),),
+        (Edit(WatchPoll, "_read_previous", "if may_be_purged", "if False"),),
     ),
     Mutant(
         "watch_ends_when_a_round_begins",
         "A watch fails although the round has not reached its events.",
         test_purging.watch_continues_until_it_lacks_a_version,
-        (Edit(Watches, "_find_changes", "poll.op.prev_kv", "True"),),
+        (Edit(Watches, "_find_changes", "state.purged_id", "state.purge_round.through_id"),),
     ),
     Mutant(
         "transfer_misses_a_round",

@@ -89,12 +89,16 @@ def test_progress_is_exact_after_every_step(seed: int) -> None:
     progress_is_exact_after_every_step(seed)
 
 
-def _watch_during_round(seed: int, deletions: int, *, prev_kv: bool) -> Outcome:
-    """Return a poll's outcome if its events are compacted and partly purged before its turn."""
+def _watch_during_round(seed: int, deletions: int, **arguments: Any) -> Outcome:
+    """Return a poll's outcome if its events are compacted and partly purged before its turn.
+
+    The round deletes a value of `a`, which is not watched, then the value that the second event
+    replaced, and then that event's own version.
+    """
     world = single_node(seed)
-    put = ("put", b"k", b"")
-    world.call_many("n1", put)
-    request = poll(world, "n1", revision=3, prev_kv=prev_kv)
+    a, j, k = [("put", key, b"") for key in (b"a", b"j", b"k")]
+    world.call_many("n1", a, k, a)
+    request = poll(world, "n1", start=b"j", revision=5, wait_ms=5_000, **arguments)
     SnapshotDownload(connect(world))  # The node pauses purging, so that the test can run its steps.
     world.run(SECOND)
     steps = islice(filter(None, compact(world.nodes["n1"].state, drops_per_step=1)), deletions)
@@ -105,15 +109,17 @@ def _watch_during_round(seed: int, deletions: int, *, prev_kv: bool) -> Outcome:
         sync_step(*args)
 
     with patch.object(Watches, "_sync_step", purge_first):
-        world.call_many("n1", put, put, ("compact",))
+        world.call_many("n1", j, k, k, ("compact",))
         return world.wait_for_outcome(request)
 
 
 def watch_continues_until_it_lacks_a_version(seed: int) -> None:
-    assert event_keys(_watch_during_round(seed, 0, prev_kv=True)) == [b"k", b"k"]
-    assert _watch_during_round(seed, 1, prev_kv=True).code == "compacted"
-    assert event_keys(_watch_during_round(seed, 1, prev_kv=False)) == [b"k", b"k"]
-    assert _watch_during_round(seed, 2, prev_kv=False).code == "compacted"
+    keys = [b"j", b"k", b"k"]
+    assert event_keys(_watch_during_round(seed, 1, prev_kv=True)) == keys
+    assert _watch_during_round(seed, 2, prev_kv=True).code == "compacted"
+    assert event_keys(_watch_during_round(seed, 2, prev_kv=True, only="deletes")) == []
+    assert event_keys(_watch_during_round(seed, 2)) == keys
+    assert _watch_during_round(seed, 3).code == "compacted"
 
 
 def test_watch_continues_until_it_lacks_a_version() -> None:
