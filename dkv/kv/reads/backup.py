@@ -75,8 +75,7 @@ def read_backup_part(state: State, op: ops.Snapshot) -> Steps[bytes]:
         return _read_changes(state, op, op.since)
     if not revision:
         return (yield from _read_first_part(state))
-    is_purging_newer = state.purge_round.through_id > last_compacted_id(op.compact_revision)
-    if is_purging_newer and state.purged_id > op.after:
+    if state.highest_purged_since(last_compacted_id(op.compact_revision)) > op.after:
         # A compaction since the backup began may have deleted versions that are not sent yet.
         raise InvalidRequestError(Code.COMPACTED, _EXPIRED_MESSAGE)
     versions = _scan_part(state, op.after, last_id_in(revision), _MAX_PART_BYTES)

@@ -251,6 +251,41 @@ def test_backup_that_is_ahead_of_a_round_continues() -> None:
     assert replica.read("snapshot", **request).code is Code.COMPACTED
 
 
+def test_backup_continues_while_a_round_deletes_only_what_it_has() -> None:
+    """An earlier round has passed the backup's position, but the backup began after that one."""
+    replica = create_replica("a", "b", "c", "d")
+    replica.execute("compact")
+    replica.run_compaction()
+    request = {"revision": 5, "compact_revision": 5, "after": id_at(3, 0)}
+    for key in b"a", b"b", b"c":
+        replica.put(key, b"")
+    replica.execute("compact")
+    steps = filter(None, compact(replica.state, drops_per_step=1))
+    codes = [replica.read("snapshot", **request).code for _ in steps]
+    assert codes == [Code.OK, Code.OK, Code.COMPACTED]
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_next_round_does_not_hide_what_a_backup_has_lost(is_interrupted: bool) -> None:
+    replica = create_replica("a", "b", "c", "d")
+    replica.execute("compact")
+    replica.run_compaction()
+    request = {"revision": 5, "compact_revision": 5, "after": id_at(3, 0)}
+    replica.put(b"c", b"")
+    replica.execute("compact")
+    if is_interrupted:
+        next(filter(None, compact(replica.state)))
+        replica.state.commit()
+        replica = replica.restart()
+    else:
+        replica.run_compaction()
+    for key in b"a", b"b":
+        replica.put(key, b"")
+    replica.execute("compact")
+    steps = compact(replica.state, drops_per_step=1)
+    assert {replica.read("snapshot", **request).code for _ in steps} == {Code.COMPACTED}
+
+
 @pytest.mark.ci
 def test_sqlite_reuses_deleted_space_and_returns_it_when_idle(tmp_path: Path) -> None:
     store = SqliteStateStore(tmp_path / "state.db", 7)
