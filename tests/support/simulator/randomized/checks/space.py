@@ -18,7 +18,13 @@ from types import FunctionType, MethodType
 from typing import NamedTuple
 
 from dkv.kv.version import Version
-from dkv.limits import INT_MAX, KEY_OVERHEAD_BYTES, SECOND, TOMBSTONE_KEY_WEIGHT
+from dkv.limits import (
+    INT_MAX,
+    KEY_OVERHEAD_BYTES,
+    SECOND,
+    TOMBSTONE_KEY_WEIGHT,
+    VERSION_METADATA_BYTES,
+)
 from dkv.messages.entries import Entry, read_batch
 from dkv_actors.raft.roles import Leader
 from dkv_actors.state_machine.compactor import TRANSFER_TIMEOUT_US
@@ -31,6 +37,8 @@ from tests.support.simulator.world import Node
 _MIN_KEPT_FRACTION = 0.9
 # With what readers hold back, a node stores at most this multiple of a bound.
 _READER_FACTOR = 2
+# A leader that sends a snapshot may instead hold back this multiple of the snapshot's size.
+_TRANSFER_FACTOR = 2
 # The time to compact and purge. It covers several slow commits of state.db.
 _GRACE_SECONDS = 10
 # How long history may use the space that a deletion has freed, including the time to purge it.
@@ -41,6 +49,10 @@ class _Amount(NamedTuple):
     versions: int
     size: int  # The bytes of their keys and values.
 
+    @property
+    def stored_bytes(self) -> int:
+        return self.size + self.versions * VERSION_METADATA_BYTES
+
     def __str__(self) -> str:
         return f"{self.versions} versions of {self.size} bytes"
 
@@ -48,6 +60,7 @@ class _Amount(NamedTuple):
 class _Sample(NamedTuple):
     revision: int
     is_disk_low: bool
+    transfer_bytes: int  # The dead versions that it may store because it is sending a snapshot.
 
 
 def _size(item: Item | Version) -> int:
@@ -174,11 +187,14 @@ class SpaceCheck:
             if not (can_compact and self._is_keeping_up(node)):
                 samples.clear()
                 continue
-            samples.append(_Sample(self._model.revision, node.disk.room_bytes < 0))
+            is_disk_low = node.disk.room_bytes < 0
+            samples.append(_Sample(self._model.revision, is_disk_low, self._transfer_bytes(node)))
             self._counts["disks_filled"] += samples[-1].is_disk_low
             if len(samples) > _GRACE_SECONDS:
                 self._counts["bounds_checked"] += 1
-                excess = self._find_excess(node, samples[0].revision, _READER_FACTOR + self._loan())
+                factor = _READER_FACTOR + self._loan()
+                transfer_bytes = max(sample.transfer_bytes for sample in samples)
+                excess = self._find_excess(node, samples[0].revision, factor, transfer_bytes)
                 assert not excess, f"for {_GRACE_SECONDS} s, {excess}"
                 assert not all(sample.is_disk_low for sample in samples), (
                     f"{name} has not freed space on its full disk for {_GRACE_SECONDS} s"
@@ -186,6 +202,12 @@ class SpaceCheck:
         if raft is not None:
             self._last_term = raft.term
             self._last_index = raft.log.last.index
+
+    def _transfer_bytes(self, node: Node) -> int:
+        if not purge_delay_us(node):
+            return 0
+        history_bytes = self._history_from(self._compacted).stored_bytes
+        return history_bytes + _TRANSFER_FACTOR * (self._live_bytes[-1] + history_bytes)
 
     def _loan(self) -> float:
         """Return the most that the live data has recently shrunk, as a multiple of the bounds."""
@@ -211,7 +233,9 @@ class SpaceCheck:
             and node.state.applied_index >= self._last_index
         )
 
-    def _find_excess(self, node: Node, revision: int, factor: float) -> str:
+    def _find_excess(
+        self, node: Node, revision: int, factor: float, transfer_bytes: int = 0
+    ) -> str:
         """Describe the versions that died before `revision`, if the node has too many of them."""
         max_versions = factor * self._limits.history_versions
         max_bytes = factor * self._limits.history_bytes
@@ -232,6 +256,8 @@ class SpaceCheck:
         deleted_keys = len(node.state.key_index) - len(recent_keys | self._model.keys.keys())
         if max(len(sizes), deleted_keys) <= max_versions and sum(sizes) <= max_bytes:
             return ""
+        if transfer_bytes and _Amount(len(sizes), sum(sizes)).stored_bytes <= transfer_bytes:
+            return ""
         return (
             f"{node.name} keeps {deleted_keys} deleted keys in memory, and {len(sizes)} dead "
             f"versions of {sum(sizes)} bytes on disk, under {self._limits}"
@@ -239,9 +265,12 @@ class SpaceCheck:
 
     def wait_until_bounded(self, names: list[str]) -> None:
         """Check that these nodes of an idle cluster soon give up on readers that hold too much."""
-        self._wait_for_purges(
-            names, lambda node: self._find_excess(node, self._model.revision, _READER_FACTOR)
-        )
+
+        def find_problem(node: Node) -> str:
+            revision = self._model.revision
+            return self._find_excess(node, revision, _READER_FACTOR, self._transfer_bytes(node))
+
+        self._wait_for_purges(names, find_problem)
 
     def wait_until_settled(self, names: list[str]) -> None:
         """Check that these nodes soon purge all that they should, now that no reader is left."""
