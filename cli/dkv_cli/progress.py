@@ -15,10 +15,14 @@ if TYPE_CHECKING:
 
 
 class ProgressBar:
-    """A context manager that shows a progress bar, and erases it on exit."""
+    """A context manager that shows a progress bar, and erases it on exit.
 
-    def __init__(self) -> None:
-        self.is_shown = sys.stderr.isatty()
+    Args:
+        is_enabled: Whether to show the bar on a terminal.
+    """
+
+    def __init__(self, is_enabled: bool = True) -> None:
+        self.is_shown = is_enabled and sys.stderr.isatty()
         self._progress: Progress | None = None
 
     def __enter__(self) -> "ProgressBar":

@@ -219,6 +219,16 @@ def test_import_from_a_stalled_pipe_writes_its_keys_and_can_be_interrupted(shell
         assert b"interrupted after importing" in process.stderr.read()
 
 
+@pytest.mark.parametrize(("path", "draws_bar"), [("-", False), ("shown", True)])
+def test_export_to_standard_output_leaves_the_terminal_to_its_reader(
+    shell: Shell, path: str, draws_bar: bool
+) -> None:
+    screen, terminal = os.openpty()
+    with open(screen, "rb", buffering=0) as shown, open(terminal, "wb") as stderr:
+        shell.ctl("export", path, "--prefix=nothing/", stderr=stderr, env={"TERM": "xterm"})
+        assert (b"\x1b[" in shown.read(65_536)) == draws_bar
+
+
 def test_restore_that_fails_leaves_no_data(shell: Shell) -> None:
     backup = shell.ctl("snapshot", "save", "-").stdout
     restore = ("restore", "-", "--name=n1", "--initial-cluster=n1=127.0.0.1:9", "--insecure")

@@ -42,7 +42,8 @@ def export_keys(
     with (
         global_options.client() as client,
         open_output(path, replace=force, exists_hint="use --force to overwrite it") as file,
-        ProgressBar() as bar,
+        # The next command of a pipeline, such as `import`, may draw its own bar on the same line.
+        ProgressBar(is_enabled=str(path) != "-") as bar,
     ):
         result = write_export(client, file, prefix, revision, bar)
     print_export_summary(result)
