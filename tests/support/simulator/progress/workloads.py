@@ -16,6 +16,7 @@ from dkv.limits import (
     MAX_TXN_LIST_LENGTH,
     MIB,
     MS,
+    PROGRESS_NOTICE_INTERVAL_US,
     SECOND,
     LogRetention,
     RequestLimits,
@@ -251,9 +252,10 @@ def leave_broken_node(conditions: Conditions) -> None:
         client = cluster.connect(broken, working)
         client.run(client.kv.put("k", "the session is open"))
         FAULTS[fault](world, broken)
+        # A node sees that it lags only once the write is committed, so it may send one notice.
+        limit_us = PROGRESS_NOTICE_INTERVAL_US + 1_600 * MS + 10 * conditions.round_trip_us
         # The client cannot tell which of the two is broken, and takes them in turn.
         for _ in range(2):
-            limit_us = 1_600 * MS + 10 * conditions.round_trip_us
             client.run(client.kv.put("k", "v"), limit_us)
 
 
