@@ -1,9 +1,7 @@
 """Full and incremental backups, downloaded by the real client code from a simulated cluster."""
 
 import io
-from collections.abc import Callable
 from random import Random
-from typing import Any, cast
 from unittest.mock import patch
 
 import pytest
@@ -17,51 +15,21 @@ from dkv.backup.download import (
 )
 from dkv.backup.file_format import BackupReader
 from dkv.client import Client
-from dkv.client.results import Response
-from dkv.errors import Compacted, RequestError, parse_error
+from dkv.errors import Compacted, RequestError
 from dkv.kv.retention import StorageLimits
 from dkv.kv.version import Version
 from dkv.limits import MS, SECOND
 from dkv.messages.messages import DiskPressure
-from dkv.protocol import ops
 from dkv_actors.state_machine.compactor import BACKUP_TIMEOUT_US
+from tests.simulation.scenarios.backup_client import connect, single_node
 from tests.support.requests import txn
 from tests.support.seeds import seeds
 from tests.support.simulator.backups import restore_node, take_backup
-from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World
 
 KEY_COUNT = 8
 # With two versions per part, even small backups have many parts, which end inside revisions.
 with_tiny_parts = patch("tests.support.stores.state_store._MAX_VERSIONS_PER_SCAN", 2)
-
-
-class _SimulatedClient:
-    consistency = "linearizable"
-
-    def __init__(self, world: World, choose_node: Callable[[], str]) -> None:
-        self._world = world
-        self._choose_node = choose_node
-
-    def execute(self, op: ops.Snapshot, timeout: float = 2) -> Response:
-        fields = ops.explicit_arguments(op.to_wire())
-        header = {"ttl_ms": int(timeout * 1_000)}
-        outcome = self._world.call(self._choose_node(), "snapshot", header, **fields)
-        if outcome.error:
-            raise parse_error(outcome.error)
-        return Response(outcome.result, outcome.revision)
-
-
-def connect(world: World, choose_node: Callable[[], str] = lambda: "n1") -> Client:
-    """Return a client that calls `choose_node` before each request."""
-    return cast(Client, _SimulatedClient(world, choose_node))
-
-
-def single_node(seed: int = 1, **spec: Any) -> World:
-    world = World(seed=seed, names=["n1"])
-    world.nodes["n1"].spec = update_spec(world.nodes["n1"].spec, **spec)
-    world.serve()
-    return world
 
 
 def is_purged(world: World) -> bool:

@@ -12,7 +12,7 @@ from dkv.kv.compaction import compact
 from dkv.kv.version import Version
 from dkv.limits import SECOND, TOMBSTONE_KEY_WEIGHT
 from dkv_actors.state_machine.watches import Watches
-from tests.simulation.scenarios.test_backup_download import connect, single_node
+from tests.simulation.scenarios.backup_client import connect, single_node
 from tests.support.outcome import Outcome
 from tests.support.replica import Replica, create_bootstrapped_replica
 from tests.support.requests import event_keys, poll

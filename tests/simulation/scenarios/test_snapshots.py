@@ -22,8 +22,8 @@ from dkv.messages.codec import decode_frame
 from dkv.messages.messages import AppendEntries, Chunk, DiskPressure, InstallSnapshot, ReadChunk
 from dkv.protocol.status import NodeStatus
 from dkv_actors.raft.progress import MAX_INFLIGHT_MESSAGES
+from tests.simulation.scenarios.backup_client import connect
 from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, is_purged, put_values
-from tests.simulation.scenarios.test_backup_download import connect
 from tests.support.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.node_specs import update_spec

@@ -1,0 +1,39 @@
+"""A client with which the real download code takes a backup of a simulated cluster."""
+
+from collections.abc import Callable
+from typing import Any, cast
+
+from dkv.client import Client
+from dkv.client.results import Response
+from dkv.errors import parse_error
+from dkv.protocol import ops
+from tests.support.simulator.node_specs import update_spec
+from tests.support.simulator.world import World
+
+
+class _SimulatedClient:
+    consistency = "linearizable"
+
+    def __init__(self, world: World, choose_node: Callable[[], str]) -> None:
+        self._world = world
+        self._choose_node = choose_node
+
+    def execute(self, op: ops.Snapshot, timeout: float = 2) -> Response:
+        fields = ops.explicit_arguments(op.to_wire())
+        header = {"ttl_ms": int(timeout * 1_000)}
+        outcome = self._world.call(self._choose_node(), "snapshot", header, **fields)
+        if outcome.error:
+            raise parse_error(outcome.error)
+        return Response(outcome.result, outcome.revision)
+
+
+def connect(world: World, choose_node: Callable[[], str] = lambda: "n1") -> Client:
+    """Return a client that calls `choose_node` before each request."""
+    return cast(Client, _SimulatedClient(world, choose_node))
+
+
+def single_node(seed: int = 1, **spec: Any) -> World:
+    world = World(seed=seed, names=["n1"])
+    world.nodes["n1"].spec = update_spec(world.nodes["n1"].spec, **spec)
+    world.serve()
+    return world
