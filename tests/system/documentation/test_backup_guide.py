@@ -1,5 +1,6 @@
 """Follows the backup and restore guides on a `dkv local` cluster."""
 
+import json
 import shlex
 from pathlib import Path
 
@@ -39,7 +40,9 @@ def test_continuous_backup_guide(tmp_path: Path) -> None:
         terminal.run_until("dkvctl backup log")
         wait_for_backup(local, 4)
         terminal.run_until("mv ")
-        wait_for_backup(local, 6)
+        # An import from a pipe may write its two keys in one revision or in two.
+        listing = local.ctl("get", "config/workers", "-o", "json")
+        wait_for_backup(local, json.loads(listing.stdout)["mod_revision"])
         assert local.stop() == 0
         terminal.run_until("dkv local")
         command, _output = terminal.steps.pop(0)
