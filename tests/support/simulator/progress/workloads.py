@@ -153,7 +153,8 @@ def rejoin(conditions: Conditions) -> None:
     limits = StorageLimits(history_bytes=live_bytes // 8, history_versions=20)
     # The chunks are scaled down too, so that a window holds only a quarter of the data.
     count = 4 * MAX_CHUNKS_IN_FLIGHT
-    sizes = StepSizes(chunk_bytes=live_bytes // count)
+    # A chunk has room for a tombstone beside a value, or tombstones would take half of the window.
+    sizes = StepSizes(chunk_bytes=max(live_bytes // count, value_bytes + KIB))
     with Cluster(conditions, limits, LogRetention(catch_up_entries=2, step=1), sizes) as cluster:
         world = cluster.world
         kv = cluster.client.kv
