@@ -27,10 +27,10 @@ class ReportingClient(AsyncClient):
 
     last_lease = 0
 
-    async def txn(self, *args: Any, **kwargs: Any) -> Outcome:
+    async def txn(self, when: Any = (), then: Any = (), *args: Any, **kwargs: Any) -> Outcome:
         sent_at = time.monotonic()
-        outcome = await super().txn(*args, **kwargs)
-        for step in kwargs.get("then", ()):
+        outcome = await super().txn(when, then, *args, **kwargs)
+        for step in then:
             if isinstance(step._op, ops.LeaseGrant):
                 self.last_lease = step._op.lease
                 report("on_renewal", step._op.lease, sent_at)
