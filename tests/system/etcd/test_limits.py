@@ -7,6 +7,7 @@ of 0 leaves the stream open. `fresh_node` is a single-node cluster that no other
 import json
 import socket
 import ssl
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from itertools import islice
@@ -19,6 +20,7 @@ from dkv.etcd.errors import EtcdError
 from dkv.limits import (
     ETCD_MAX_ABANDONED_BYTES,
     ETCD_MAX_HEADER_BYTES,
+    ETCD_MAX_LAG_S,
     ETCD_MAX_REQUEST_PARTS,
     ETCD_MIN_MEMORY_BYTES,
     MAX_REQUEST_BYTES,
@@ -339,6 +341,8 @@ def test_partial_requests_use_bounded_memory_and_block_no_client(node: Cluster) 
             last = stack.enter_context(raw.connect(node.etcd.address(), partial_grpc + PING))
             # The ping's acknowledgement shows that the server has read the partial request.
             assert any(reply.kind == raw.PING for reply in raw.read_frames(last))
+        # Until the senders count as slow, a full port refuses the newest large request instead.
+        time.sleep(ETCD_MAX_LAG_S)
         largest = {"key": "bGFyZ2U=", "value": "A" * 1_360_000}
         assert bystander("/v3/kv/put", largest)[0] == 200
     assert memory.peak_growth_mib < 1.4 * ETCD_MIN_MEMORY_BYTES / MIB
