@@ -7,7 +7,7 @@ share a message, and a job's own lease does not run while it crosses a slow link
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dkv.client import AsyncClient, Compare, Do, If, Outcome, Page
+from dkv.client import AsyncClient, Code, Compare, Do, If, Invalid, Outcome, Page
 from dkv.recipes.work_queue.keys import JobKeys, QueueKeys
 
 # The first page has room for this many claimed jobs, in addition to the wanted ones.
@@ -71,8 +71,18 @@ async def read_candidates(kv: AsyncClient, jobs: Sequence[JobKeys]) -> list[Cand
     """Read as many leading jobs as fit into one response, but at least one.
 
     Jobs that have been claimed or removed meanwhile are left out.
+
+    Raises:
+        Invalid: The attempts keys are so large that the response has no room for any job.
     """
     outcome = await kv.txn(then=map(_build_read, jobs), consistency="linearizable")
+    if (first := outcome.results[0]) and first.results[1].token:
+        # This would look like a lost race, and be repeated forever.
+        raise Invalid(
+            Code.TOO_LARGE,
+            f"cannot read {jobs[0].description}, because a key under the queue's '.attempts/' has "
+            "a huge value instead of a counter; delete that key",
+        )
     return [
         candidate
         for keys, result in zip(jobs, outcome.results, strict=True)

@@ -198,6 +198,15 @@ def test_failed_job_is_delayed_and_moves_to_the_back(
     assert queue.claim(timeout=0).id == job_id
 
 
+def test_huge_attempts_key_is_reported(kv: Client, queue: WorkQueue) -> None:
+    key = f"q/.attempts/{queue.put('a')}"
+    kv.put(key, bytes(2**20))
+    with pytest.raises(Invalid, match="delete that key"):
+        queue.claim(timeout=0)
+    kv.delete(key)
+    assert drain(queue) == ["a"]
+
+
 def test_retry_does_not_restore_a_deleted_job(kv: Client, queue: WorkQueue) -> None:
     queue.put("a")
     job = queue.claim()
