@@ -71,7 +71,8 @@ class Worker:
             compileall.compile_dir(source / package, quiet=1)
         self._process = subprocess.Popen(
             [sys.executable, "-P", _WORKER_SCRIPT],
-            env=os.environ | {"PYTHONPATH": f"{source}:{source}/actors:{source}/cli"},
+            env=os.environ
+            | {"PYTHONPATH": f"{source}:{source}/actors:{source}/services:{source}/cli"},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

@@ -16,12 +16,13 @@ RUN python3 -m venv /opt/dkv \
 COPY pyproject.toml README.md LICENSE /src/
 COPY dkv /src/dkv
 COPY actors /src/actors
+COPY services /src/services
 COPY cli /src/cli
 # Use hash-based .pyc files, because storing a layer can shift source timestamps by a second.
 RUN /opt/dkv/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" --no-deps /src \
     && /opt/dkv/bin/pip uninstall --yes --quiet setuptools pip \
     && python3 -m compileall -q -f --invalidation-mode checked-hash /opt/dkv/lib \
-    && /opt/dkv/bin/python -c 'import dkv_actors.process.node, dkv.etcd.main, obstore, pyrage' \
+    && /opt/dkv/bin/python -c 'import dkv_actors.process.node, dkv_services.etcd.main, obstore, pyrage' \
     && /opt/dkv/bin/dkv --version
 
 FROM ${BASE_IMAGE}

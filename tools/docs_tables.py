@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import get_args
 
 from bindings.conformance import rules
-from dkv.backup.agent.metrics import BACKUP_METRICS
 from dkv.errors import RULES, Code
-from dkv.etcd.metrics import ETCD_METRICS
 from dkv.messages.messages import LogLine, Reason
-from dkv.metric_families import MetricDescription
 from dkv_actors.process import metrics
+from dkv_actors.process.etcd_metrics import ETCD_METRICS
+from dkv_actors.process.metric_families import MetricDescription
+from dkv_services.backup.agent.metrics import BACKUP_METRICS
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"
 PAGES = (DOCS / "operations" / "reference.md", DOCS / "protocol.md")

@@ -14,8 +14,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
-PROTO_FILE = Path("dkv/etcd/proto/etcd.proto")
+ROOT = Path(__file__).resolve().parents[1] / "services"
+PROTO_FILE = Path("dkv_services/etcd/proto/etcd.proto")
 GENERATED_FILES = (PROTO_FILE.with_name("etcd_pb2.py"), PROTO_FILE.with_name("etcd_pb2.pyi"))
 
 

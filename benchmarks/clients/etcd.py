@@ -30,8 +30,8 @@ from benchmarks.systems.etcd import (
     node_command,
     put_all,
 )
-from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.limits import DEFAULT_HISTORY_VERSIONS
+from dkv_services.etcd.proto import etcd_pb2 as pb
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 

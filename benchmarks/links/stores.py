@@ -16,13 +16,13 @@ from benchmarks.clients.etcd import CHANNEL_OPTIONS, TLS_OPTIONS, create_certifi
 from benchmarks.harness.processes import Processes
 from benchmarks.links.plan import Timeouts
 from benchmarks.systems.etcd import Stubs, node_command
-from dkv.admin.monitoring.member_list import is_voter
 from dkv.client import AsyncClient, Do, If
 from dkv.errors import DkvError
-from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.limits import MAX_REQUEST_TTL_MS, MIB
 from dkv.protocol import ops
 from dkv.protocol.status import MemberList
+from dkv_services.admin.monitoring.member_list import is_voter
+from dkv_services.etcd.proto import etcd_pb2 as pb
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.network import Network
 

@@ -26,14 +26,14 @@ from benchmarks.harness.workloads import (
     scatter,
     warmup_s,
 )
-from dkv.check.bench import connection
-from dkv.check.bench.generator import Concurrency, LoadGenerator, Target
-from dkv.check.bench.template import build_template
 from dkv.client import AsyncClient, Client, Do
 from dkv.client.config.credentials import CredentialFiles
 from dkv.client.engine.grouping import MAX_GROUP_CALLS
 from dkv.errors import DkvError, RequestError
 from dkv.limits import DEFAULT_HISTORY_VERSIONS, SECOND
+from dkv_services.check.bench import connection
+from dkv_services.check.bench.generator import Concurrency, LoadGenerator, Target
+from dkv_services.check.bench.template import build_template
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.releases import use_source
 

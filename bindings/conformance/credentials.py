@@ -13,10 +13,10 @@ from nacl.signing import SigningKey
 from dkv.packing import pack
 from dkv.security.certificate import NO_ROLE, Certificate
 from dkv.security.identity import CURVE_KEY_KIND
-from dkv.security.issuing.authority import Authority
-from dkv.security.issuing.writing import create_file, generate_curve_pair, write_secret
 from dkv.security.secrets import CurvePair
 from dkv.security.trust_file import AuthorityCertificate
+from dkv_services.certs.authority import Authority
+from dkv_services.certs.writing import create_file, generate_curve_pair, write_secret
 
 _VALIDITY_DAYS = 2
 _EXPIRED_DAYS = -1

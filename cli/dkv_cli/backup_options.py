@@ -11,13 +11,18 @@ from typing import Any, TypeVar, cast
 
 import click
 
-from dkv.backup.encryption import Identity, parse_recipient, read_identities, read_recipients
-from dkv.backup.object_store import parse_url
-from dkv.backup.restore_point import AfterLastWriteError
-from dkv.backup.snapshot_files import has_encrypted_snapshots
 from dkv.errors import Misconfigured
 from dkv.host.clock import now_ms
 from dkv_cli.parameter_types import DURATION, FILE, FILE_OR_DIRECTORY, IDENTIFIER, Integer
+from dkv_services.backup.encryption import (
+    Identity,
+    parse_recipient,
+    read_identities,
+    read_recipients,
+)
+from dkv_services.backup.object_store import parse_url
+from dkv_services.backup.restore_point import AfterLastWriteError
+from dkv_services.backup.snapshot_files import has_encrypted_snapshots
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 

@@ -4,7 +4,6 @@ from enum import IntEnum
 
 import click
 
-from dkv import tool_errors
 from dkv.errors import (
     Code,
     ConditionFailed,
@@ -17,7 +16,8 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
-from dkv.formatting.text import join_sentences
+from dkv_services import tool_errors
+from dkv_services.formatting.text import join_sentences
 
 
 class Exit(IntEnum):

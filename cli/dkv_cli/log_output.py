@@ -4,9 +4,9 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from dkv.formatting.text import format_timestamp_ms
 from dkv.host.text import printable
 from dkv_cli.output import print_note
+from dkv_services.formatting.text import format_timestamp_ms
 
 
 class _NoteHandler(logging.Handler):

@@ -12,10 +12,10 @@ from typing import Any
 
 import click
 
-from dkv.formatting.json_values import JsonObject, dump_json
-from dkv.formatting.text import escape
 from dkv.host.output_files import is_stdout
 from dkv.redaction import redact
+from dkv_services.formatting.json_values import JsonObject, dump_json
+from dkv_services.formatting.text import escape
 
 FORMATS = ("table", "json", "jsonl", "raw")
 _MIN_LAST_COLUMN_WIDTH = 16

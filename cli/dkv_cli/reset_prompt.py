@@ -11,7 +11,7 @@ from dkv_cli.parameter_types import FILE
 from dkv_cli.prompts import confirm
 
 if TYPE_CHECKING:
-    from dkv.admin.access_reset import ResetPlan
+    from dkv_services.admin.access_reset import ResetPlan
 
 revocations_option = click.option(
     "--revocations",

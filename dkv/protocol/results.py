@@ -332,7 +332,7 @@ def ungroup_leases(groups: list[LeaseGroup]) -> list[BackupLease]:
 
 
 class BackupMetadata(MapResult, frozen=True):
-    """The header of a full backup. `dkv.backup.file_format` documents the fields."""
+    """The header of a full backup. `dkv_services.backup.file_format` documents the fields."""
 
     cluster_id: bytes
     applied_index: int

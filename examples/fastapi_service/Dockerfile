@@ -8,6 +8,7 @@ RUN python3 -m venv /opt/greeter \
 COPY pyproject.toml README.md LICENSE /src/
 COPY dkv /src/dkv
 COPY actors /src/actors
+COPY services /src/services
 COPY cli /src/cli
 RUN /opt/greeter/bin/pip install --no-cache-dir -c /src/runtime.txt /src
 WORKDIR /app

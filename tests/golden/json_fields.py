@@ -20,13 +20,13 @@ from unittest.mock import patch
 
 from click.testing import CliRunner
 
-from dkv.backup import forks
-from dkv.backup.repository import Repository
-from dkv.backup.stores import open_store
 from dkv.client import Do
 from dkv.protocol import ops
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
+from dkv_services.backup import forks
+from dkv_services.backup.repository import Repository
+from dkv_services.backup.stores import open_store
 from tests.support.processes.cluster import Cluster
 
 TYPE_NAMES = {str: "string", bytes: "binary", bool: "boolean", int: "number", float: "number"}

@@ -19,17 +19,17 @@ from msgspec import Struct
 import dkv.client
 import dkv.recipes
 import dkv.testing
-from dkv.backup.agent.metrics import BACKUP_METRICS
 from dkv.errors import RULES, Code, DkvError, ExitCode
-from dkv.etcd.metrics import ETCD_METRICS
 from dkv.messages.messages import Reason
 from dkv.missing_attribute import MissingAttribute
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import OperationKind, Role
 from dkv.protocol.status import NodeStatus
 from dkv_actors.process import metrics
+from dkv_actors.process.etcd_metrics import ETCD_METRICS
 from dkv_actors.process.logger import configure_logging, log_event
 from dkv_cli.exit_codes import Exit
+from dkv_services.backup.agent.metrics import BACKUP_METRICS
 from tests.support.cli_commands import COMMANDS
 from tests.support.results import result_fields, wire_type
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from dkv.security.certificate import Certificate
 from dkv.security.identity import load_identity
-from dkv.security.issuing.directory import CertificateDirectory, ensure_cluster_certificates
 from dkv.security.trust_file import Trust, load_trust
+from dkv_services.certs.directory import CertificateDirectory, ensure_cluster_certificates
 
 NOW_S = 1_800_000_000
 NODES = ("n1", "n2")

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.formatting.json_values import JsonObject
+from dkv_services.formatting.json_values import JsonObject
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S
 

@@ -10,7 +10,7 @@ Each mutation function yields (original, replacement) for every operation that i
 from collections.abc import Callable, Iterator
 from random import Random
 
-from dkv.check.linearizability import Operation
+from dkv_services.check.linearizability import Operation
 
 # The operations of each kind of history. "cas" (compare-and-set) is conditional on the key's value,
 # and "cap" (compare-and-put) on its revision.

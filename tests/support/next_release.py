@@ -103,7 +103,7 @@ def write(directory: Path) -> None:
 
 def copy_source(directory: Path) -> Path:
     """Put the packages of the next release into `directory`, and return it."""
-    for package in ("dkv", "actors", "cli"):
+    for package in ("dkv", "actors", "services", "cli"):
         shutil.copytree(ROOT / package, directory / package)
     write(directory)
     return directory

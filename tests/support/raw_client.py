@@ -17,8 +17,8 @@ from dkv.ids import parse_address
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.ops import operation
 from dkv.security.identity import Identity
-from dkv.security.issuing.writing import generate_curve_pair
 from dkv.security.secrets import CurvePair
+from dkv_services.certs.writing import generate_curve_pair
 
 Error = dict[str, Any]
 

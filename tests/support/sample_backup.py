@@ -6,20 +6,20 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from random import Random
 
-from dkv.backup.file_format import (
-    BackupReader,
-    BackupSummary,
-    header_from_metadata,
-    save_backup,
-    verify_backup,
-)
 from dkv.ids import ClusterSeed
 from dkv.kv.reads.backup import backup_metadata
 from dkv.kv.version import Version
 from dkv.messages.entries import Entry
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.interfaces import HardState
-from dkv_actors.storage.restore import restore
+from dkv_services.backup.file_format import (
+    BackupReader,
+    BackupSummary,
+    header_from_metadata,
+    save_backup,
+    verify_backup,
+)
+from dkv_services.restore.new_directory import restore
 from tests.support.replica import Replica
 
 # A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members, and a

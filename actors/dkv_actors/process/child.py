@@ -21,8 +21,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from dkv.etcd.call_stats import REPORT_PREFIX, MethodStats
-from dkv.etcd.version import DEFAULT_VERSION
 from dkv.host.child_start import HEARTBEAT, HEARTBEAT_S
 from dkv.host.parent_death import ParentWatchdog
 from dkv.ids import Address
@@ -30,6 +28,8 @@ from dkv.limits import SECOND
 from dkv.messages.messages import LogLine, Stopped
 from dkv.security.certificate_usage import MAX_REPORT_BYTES, UsageReport
 from dkv_actors.net.credentials import NodeCredentials
+from dkv_actors.process.etcd_call_stats import REPORT_PREFIX, MethodStats
+from dkv_actors.process.etcd_version import DEFAULT_VERSION
 from dkv_actors.process.logger import LEVELS
 
 CHILD_NAME = "the etcd port"  # Used in error messages and in the `Stopped` message.

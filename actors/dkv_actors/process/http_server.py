@@ -6,9 +6,9 @@ writer. All parts are vital except the child process for the etcd API, which the
     /metrics   Prometheus metrics.
     /livez     Succeeds if no vital part is stalled (see `dkv.health`), and throughout startup.
     /readyz    Succeeds if no part is stalled and a linearizable read works.
-    /health    Like /readyz, but with etcd's parameters and format (see `dkv.etcd.probes`).
-    ?exclude=  Skips a check.
-    ?verbose   Lists the individual checks even if all of them pass.
+    /health    Like /readyz, but with etcd's parameters and format (see
+    `dkv_actors.process.etcd_probes`). ?exclude=  Skips a check. ?verbose   Lists the individual
+    checks even if all of them pass.
 
 The port is unauthenticated, so a client must not be able to slow down the node or other clients.
 One thread serves all connections without blocking. Each connection carries a single GET request,
@@ -30,12 +30,12 @@ from http.server import BaseHTTPRequestHandler
 from io import BytesIO
 from typing import NamedTuple
 
-from dkv.etcd.probes import LINEARIZABLE_READ, ProbeQuery, health_response
 from dkv.health import PARTS, PROBE_CACHE_S, VITAL_PARTS, lacks_space
 from dkv.host.tcp_port import drop_stalled_clients, listen, try_set_option
 from dkv.ids import Address
 from dkv.limits import KIB
 from dkv.protocol.status import NodeStatus
+from dkv_actors.process.etcd_probes import LINEARIZABLE_READ, ProbeQuery, health_response
 from dkv_actors.process.health_check import HealthCheck, StartupHealthCheck
 
 _MAX_REQUEST_BYTES = 8_192

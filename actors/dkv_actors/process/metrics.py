@@ -19,13 +19,18 @@ from prometheus_client.registry import Collector
 
 from dkv import __version__
 from dkv.counters import Counters, Histogram
-from dkv.etcd.metrics import EtcdCollector, Measurements
 from dkv.health import PARTS
 from dkv.limits import MAX_LEASES, RESERVED_LEASES, SECOND
 from dkv.messages.address import ACTOR_NAMES
-from dkv.metric_families import MetricDescription, NodeProcessCollector, create_family, to_buckets
 from dkv.protocol.status import NodeStatus, StateMachineStatus, actor_counters
 from dkv_actors.gateway.request_stats import RequestStats
+from dkv_actors.process.etcd_metrics import EtcdCollector, Measurements
+from dkv_actors.process.metric_families import (
+    MetricDescription,
+    NodeProcessCollector,
+    create_family,
+    to_buckets,
+)
 
 _STORAGE_TIMEOUT_S = 0.5
 

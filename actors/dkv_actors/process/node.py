@@ -308,7 +308,7 @@ class Node:
         return server
 
     def _create_collector(self, actors: Actors) -> "MetricsCollector":
-        from dkv.etcd.metrics import Measurements
+        from dkv_actors.process.etcd_metrics import Measurements
         from dkv_actors.process.metrics import MetricsCollector, MetricSources
 
         def measure_etcd() -> Measurements:

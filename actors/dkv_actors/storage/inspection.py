@@ -9,9 +9,9 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Any
 
 from dkv.errors import ExitCode, FatalError, Misconfigured, ObsoleteDirectoryError
-from dkv.formatting.json_values import JsonObject
 from dkv.host.file_lock import lock_file
 from dkv.kv.access import access_summary
 from dkv.kv.incarnation import Incarnation
@@ -86,13 +86,13 @@ def _check_not_in_use(directory: Path) -> None:
         os.close(lock)
 
 
-def inspect_directory(directory: Path) -> tuple[JsonObject, FatalError | None]:
+def inspect_directory(directory: Path) -> tuple[dict[str, Any], FatalError | None]:
     """Run a node's start-up checks on a copy from `copy_data_directory`.
 
     Returns:
         A JSON report of everything that could be read, and the first error, if any.
     """
-    report: JsonObject = {}
+    report: dict[str, Any] = {}
     try:
         with storage_errors(directory):
             _fill_report(directory, SqliteLogStore(directory / "log.db"), report)
@@ -101,7 +101,7 @@ def inspect_directory(directory: Path) -> tuple[JsonObject, FatalError | None]:
     return report, None
 
 
-def _fill_report(directory: Path, log_store: SqliteLogStore, report: JsonObject) -> None:
+def _fill_report(directory: Path, log_store: SqliteLogStore, report: dict[str, Any]) -> None:
     """Fill in `report` step by step, raising `FatalError` at the first problem."""
     hard_state = _read_hard_state(log_store)
     report |= {
@@ -134,7 +134,7 @@ def _fill_report(directory: Path, log_store: SqliteLogStore, report: JsonObject)
     run_to_completion(load_state(State(store, StateLimits())))
 
 
-def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> JsonObject:
+def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> dict[str, Any]:
     """Return the report's fields for the last log entry and the cluster."""
     # A cluster can be recreated with the same bootstrap settings (the seed). Each such incarnation
     # needs its own id, so the id also depends on a random nonce that the first leader chose.

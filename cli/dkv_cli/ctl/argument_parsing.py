@@ -4,10 +4,10 @@ import re
 
 import click
 
-from dkv.admin.supervisor.programs import check_program
-from dkv.formatting.text import join_sentences
 from dkv.host.platforms import require_posix
 from dkv_cli.ctl.options import CtlCommand
+from dkv_services.admin.supervisor.programs import check_program
+from dkv_services.formatting.text import join_sentences
 
 
 class NegativeNumberCommand(CtlCommand):

@@ -2,20 +2,20 @@
 
 import click
 
-from dkv.backup.audit_trail import event_kind
-from dkv.backup.catalog import RestorableRange, Timeline
-from dkv.backup.coverage import Problem, Span, find_missing_objects, find_spans
-from dkv.backup.verification import Verification
-from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import (
+from dkv.kv.version import Version
+from dkv_cli.output import print_rows
+from dkv_services.backup.audit_trail import event_kind
+from dkv_services.backup.catalog import RestorableRange, Timeline
+from dkv_services.backup.coverage import Problem, Span, find_missing_objects, find_spans
+from dkv_services.backup.verification import Verification
+from dkv_services.formatting.json_values import JsonObject
+from dkv_services.formatting.text import (
     escape,
     format_count,
     format_lease_id,
     format_size,
     format_timestamp_ms,
 )
-from dkv.kv.version import Version
-from dkv_cli.output import print_rows
 
 
 def timeline_to_json(timeline: Timeline) -> JsonObject:

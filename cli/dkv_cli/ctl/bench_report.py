@@ -5,14 +5,14 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from dkv.check.bench.costs import STAGES as THREAD_GROUPS
-from dkv.check.bench.costs import NodeCost, highest_revision
-from dkv.check.bench.latency import LatencyHistogram
-from dkv.check.bench.runner import Measurement
-from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import format_duration
 from dkv.messages.address import ACTOR_NAMES
 from dkv_cli.output import format_bar
+from dkv_services.check.bench.costs import STAGES as THREAD_GROUPS
+from dkv_services.check.bench.costs import NodeCost, highest_revision
+from dkv_services.check.bench.latency import LatencyHistogram
+from dkv_services.check.bench.runner import Measurement
+from dkv_services.formatting.json_values import JsonObject
+from dkv_services.formatting.text import format_duration
 
 _MAX_BARS = 16
 _BAR_WIDTH = 40

@@ -9,7 +9,7 @@ from itertools import takewhile
 
 import click
 
-from dkv.formatting.text import join_sentences
+from dkv_services.formatting.text import join_sentences
 
 # A pattern is either a command name plus arguments that may follow in any order, or a single
 # option, which matches in any command.

@@ -13,10 +13,10 @@ from typing import NamedTuple
 import click
 
 from dkv.client import Compare, Do, If
-from dkv.formatting.text import escape
 from dkv.limits import MAX_LIST_LIMIT
 from dkv.protocol.txn import RELATIONS, TARGETS
 from dkv_cli.parameter_types import INTEGER, LEASE
+from dkv_services.formatting.text import escape
 
 _QUOTED = rb""""(?:[^"\\]|\\.)*"|'[^']*'"""
 _TOKEN = re.compile(rb"""(%b|[^\s"']\S*)(?:\s+|$)""" % _QUOTED, re.DOTALL)

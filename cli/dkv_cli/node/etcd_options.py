@@ -9,8 +9,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dkv.errors import Misconfigured
-from dkv.etcd.settings import CurveKeys, PortSettings
-from dkv.etcd.version import check_version
 from dkv.host.extras import require_etcd_extra
 from dkv.host.files import open_input
 from dkv.ids import (
@@ -26,7 +24,9 @@ from dkv.limits import DEFAULT_REQUEST_TTL_MS, ETCD_MIN_MEMORY_BYTES, MIB
 from dkv.security.errors import CertificateError
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.child import ChildSpec
+from dkv_actors.process.etcd_version import check_version
 from dkv_actors.settings import Settings
+from dkv_services.etcd.settings import CurveKeys, PortSettings
 
 
 class _TlsFiles(NamedTuple):
@@ -95,7 +95,7 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
         f"{' or '.join(map(str, addresses))} can read and write every key, {abilities}"
     )
     return ChildSpec(
-        "dkv.etcd.main",
+        "dkv_services.etcd.main",
         encode_config,
         addresses,
         warning if is_open else "",

@@ -1,4 +1,4 @@
-"""`dkv local`: run a three-node cluster for development. See `dkv_actors.local`."""
+"""`dkv local`: run a three-node cluster for development. See `dkv_services.local`."""
 
 import sys
 from functools import partial
@@ -8,12 +8,8 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from dkv.backup.object_store import is_bucket
-from dkv.backup.restore_point import Target
 from dkv.ids import check_name
 from dkv.limits import DEFAULT_VALUE_BYTES
-from dkv_actors.local.console import Console
-from dkv_actors.storage.restore_source import RestoreSource
 from dkv_cli.backup_options import (
     URL,
     check_target,
@@ -29,6 +25,10 @@ from dkv_cli.node.quota_option import quota_option
 from dkv_cli.node.restore_output import print_result, show_progress
 from dkv_cli.parameter_types import DIRECTORY, IDENTIFIER, SIZE
 from dkv_cli.prompts import prompt_passphrase
+from dkv_services.backup.object_store import is_bucket
+from dkv_services.backup.restore_point import Target
+from dkv_services.local.console import Console
+from dkv_services.restore.source import RestoreSource
 
 # -P keeps modules in the working directory from shadowing dkv's.
 _NODE_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.node.main")
@@ -123,7 +123,7 @@ def local(
     Each node logs to logs/NAME.log in --dir. Warnings and errors are also printed.
     """
     # Windows cannot import this module, but must be able to show the help.
-    from dkv_actors.local.cluster import LocalCluster
+    from dkv_services.local.cluster import LocalCluster
 
     check_name(context, "--context")
     check_target(to_time, to_revision)

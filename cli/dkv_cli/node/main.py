@@ -15,7 +15,6 @@ import click
 
 from dkv import __version__
 from dkv.errors import DkvError, ExitCode, Misconfigured
-from dkv.etcd.version import DEFAULT_VERSION
 from dkv.host.files import open_input
 from dkv.host.platforms import require_posix
 from dkv.host.text import printable_lines
@@ -31,6 +30,7 @@ from dkv.limits import (
     Timing,
 )
 from dkv.redaction import redact
+from dkv_actors.process.etcd_version import DEFAULT_VERSION
 from dkv_cli.entry_point import LazyCommand, restore_default_signals, run
 from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.node.help_sections import NodeProgram

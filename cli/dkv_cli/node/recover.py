@@ -1,6 +1,6 @@
 """`dkv recover`: salvage the data of the surviving nodes after a permanent loss of quorum.
 
-The surviving data directories are never modified. See `dkv_actors.storage.quorum_loss`.
+The surviving data directories are never modified. See `dkv_services.restore.quorum_loss`.
 """
 
 import tempfile
@@ -10,23 +10,23 @@ from typing import Any
 import click
 
 from dkv.errors import FatalError, Misconfigured
-from dkv.formatting.text import format_count
 from dkv.host.output_files import is_stdout
-from dkv_actors.storage.quorum_loss import (
-    Loss,
-    Survivor,
-    compute_loss,
-)
-from dkv_actors.storage.restore import begin_restore
-from dkv_actors.storage.restore_file import generate_restore_id
-from dkv_actors.storage.restore_source import RestoreSource
-from dkv_actors.storage.survivors import back_up_directory, compare_directories
 from dkv_cli.entry_point import PosixCommand
 from dkv_cli.node.quota_option import quota_option
 from dkv_cli.node.reset_options import pop_reset_options, reset_options
 from dkv_cli.node.restore import cluster_options, parse_restore_options, restore_member
 from dkv_cli.output import reserve_stdout_for
 from dkv_cli.parameter_types import DIRECTORY, FILE
+from dkv_services.formatting.text import format_count
+from dkv_services.restore.member import generate_restore_id
+from dkv_services.restore.new_directory import begin_restore
+from dkv_services.restore.quorum_loss import (
+    Loss,
+    Survivor,
+    compute_loss,
+)
+from dkv_services.restore.source import RestoreSource
+from dkv_services.restore.survivors import back_up_directory, compare_directories
 
 
 @click.command(cls=PosixCommand)

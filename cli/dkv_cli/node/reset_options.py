@@ -9,13 +9,13 @@ import click
 from dkv.errors import Misconfigured
 from dkv.kv.access import unpack_access
 from dkv.security.identity import AUTHORITY_KEY_FILE
-from dkv.security.issuing.revocation_file import (
+from dkv_cli.reset_prompt import confirm_reset, revocations_option, yes_option
+from dkv_services.certs.revocation_file import (
     RevocationRecord,
     read_revocation_file,
     read_revocations,
 )
-from dkv_actors.storage.restore_source import VerifiedBackup
-from dkv_cli.reset_prompt import confirm_reset, revocations_option, yes_option
+from dkv_services.restore.source import VerifiedBackup
 
 
 def reset_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -42,7 +42,7 @@ class AccessReset(NamedTuple):
     def confirm_and_apply(self, backup: VerifiedBackup) -> VerifiedBackup:
         """Return the backup with its rules reset. Raise `CommandError` if the user declines."""
         # This loads the client, which would slow down --help.
-        from dkv.admin.access_reset import build_reset_rules, plan_reset
+        from dkv_services.admin.access_reset import build_reset_rules, plan_reset
 
         plan = plan_reset(unpack_access(backup.summary.header.access), self.records)
         confirm_reset(plan, yes=self.yes)

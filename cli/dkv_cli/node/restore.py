@@ -8,23 +8,12 @@ from typing import Any, NamedTuple
 
 import click
 
-from dkv.backup.newer_timelines import TimelineCheck
-from dkv.backup.restore_point import Target
-from dkv.backup.snapshot_files import snapshot_name
 from dkv.errors import Misconfigured
-from dkv.formatting.text import format_timestamp_ms
 from dkv.ids import Address, ClusterSeed, check_name, parse_address, parse_members
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS
 from dkv.security.identity import load_node_certificates
 from dkv.security.trust_file import load_trust
 from dkv_actors.process.join_client import PeerCredentials
-from dkv_actors.process.unattended_restore import UnattendedRestore, resolve_all
-from dkv_actors.storage.restore import begin_restore
-from dkv_actors.storage.restore_file import (
-    generate_restore_id,
-    restore_verified,
-)
-from dkv_actors.storage.restore_source import RestoreSource, open_verified
 from dkv_cli.backup_options import (
     URL,
     RelativeTime,
@@ -41,6 +30,17 @@ from dkv_cli.node.quota_option import quota_option
 from dkv_cli.node.reset_options import AccessReset, pop_reset_options, reset_options
 from dkv_cli.node.restore_output import print_result, show_progress
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER
+from dkv_services.backup.newer_timelines import TimelineCheck
+from dkv_services.backup.restore_point import Target
+from dkv_services.backup.snapshot_files import snapshot_name
+from dkv_services.formatting.text import format_timestamp_ms
+from dkv_services.restore.member import (
+    generate_restore_id,
+    restore_verified,
+)
+from dkv_services.restore.new_directory import begin_restore
+from dkv_services.restore.source import RestoreSource, open_verified
+from dkv_services.restore.unattended import UnattendedRestore, resolve_all
 
 Command = Callable[..., None]
 

@@ -6,18 +6,18 @@ from pathlib import Path
 
 import click
 
-from dkv.backup.file_format import BackupSummary
-from dkv.backup.legacy import WidenedAccess, is_converted_access, read_widened_access
-from dkv.formatting.text import format_count, format_size, format_timestamp_ms
 from dkv.host.clock import now_ms
 from dkv.host.text import printable
 from dkv.kv.access import ADMIN, Access, format_range, unpack_access
 from dkv.kv.revision_gaps import LONG_REVISION, clock_revision
 from dkv.limits import DEFAULT_VALUE_BYTES
-from dkv_actors.storage.restore_file import RestoreResult, recommend_quota_mib
-from dkv_actors.storage.restore_source import Reporter, RestoreSource
 from dkv_cli.output import print_note
 from dkv_cli.progress import ProgressBar
+from dkv_services.backup.file_format import BackupSummary
+from dkv_services.backup.legacy import WidenedAccess, is_converted_access, read_widened_access
+from dkv_services.formatting.text import format_count, format_size, format_timestamp_ms
+from dkv_services.restore.member import RestoreResult, recommend_quota_mib
+from dkv_services.restore.source import Reporter, RestoreSource
 
 
 @contextmanager

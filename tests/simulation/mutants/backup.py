@@ -1,9 +1,9 @@
 """Mutants that break the download of full and incremental backups."""
 
-from dkv.backup import download
 from dkv.kv.reads import backup
 from dkv_actors.state_machine.compactor import Compactor
 from dkv_actors.state_machine.snapshot_receiver import SnapshotReceiver
+from dkv_services.backup import download
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_backup_download as scenarios
 from tests.simulation.scenarios import test_compaction, test_snapshots

@@ -9,7 +9,7 @@ edits of the form (module or class, function, old source, new source).
 
 from dkv.kv.apply import Applier
 from dkv.kv.reads.watch_poll import WatchPoll
-from dkv_actors.storage import restore
+from dkv_services.restore import new_directory
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.lost_revisions import check_lost_revisions
 
@@ -30,6 +30,6 @@ LOST_REVISIONS = (
         "restore_forgets_earlier_gaps",
         "A restore keeps only its own gap, so revisions that an earlier one lost are accepted.",
         check_lost_revisions,
-        (Edit(restore, "_provisional_gaps", "*summary.gaps, jump", "jump,"),),
+        (Edit(new_directory, "_provisional_gaps", "*summary.gaps, jump", "jump,"),),
     ),
 )

@@ -12,7 +12,7 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-from dkv.check.linearizability import Operation
+from dkv_services.check.linearizability import Operation
 from tests.simulation.random.pool import Failure, run_one
 from tests.support.simulator.randomized.history_check import ClientHistory, SerializableRead
 from tests.support.simulator.randomized.plan import generate_plan

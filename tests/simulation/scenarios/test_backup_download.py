@@ -6,14 +6,6 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.backup.download import (
-    ClusterChangedError,
-    RolledBackError,
-    SnapshotDownload,
-    fetch_changes,
-    fetch_head,
-)
-from dkv.backup.file_format import BackupReader
 from dkv.client import Client
 from dkv.errors import Compacted, RequestError
 from dkv.kv.retention import StorageLimits
@@ -21,6 +13,14 @@ from dkv.kv.version import Version
 from dkv.limits import MS, SECOND
 from dkv.messages.messages import DiskPressure
 from dkv_actors.state_machine.compactor import BACKUP_TIMEOUT_US
+from dkv_services.backup.download import (
+    ClusterChangedError,
+    RolledBackError,
+    SnapshotDownload,
+    fetch_changes,
+    fetch_head,
+)
+from dkv_services.backup.file_format import BackupReader
 from tests.simulation.scenarios.backup_client import connect, single_node
 from tests.support.requests import txn
 from tests.support.seeds import seeds

@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 
-from dkv.admin.membership import preview
-from dkv.admin.monitoring.health_checks import check_may_stop
-from dkv.admin.monitoring.member_list import get_voters
-from dkv.admin.monitoring.member_probe import poll_member_list
 from dkv.errors import Code
 from dkv.health import STATE
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import CheckDisk, DiskPressure, StallChanged
 from dkv.protocol.status import MemberList
+from dkv_services.admin.membership import preview
+from dkv_services.admin.monitoring.health_checks import check_may_stop
+from dkv_services.admin.monitoring.member_list import get_voters
+from dkv_services.admin.monitoring.member_probe import poll_member_list
 from tests.support.simulator.world import World
 
 

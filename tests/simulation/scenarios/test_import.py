@@ -7,8 +7,6 @@ from typing import Any
 
 import pytest
 
-from dkv.admin.import_export.export_format import KeyValue, SkippedItem
-from dkv.admin.import_export.importer import Importer
 from dkv.client import AsyncClient, Do
 from dkv.errors import Code
 from dkv.kv.retention import StorageLimits
@@ -21,6 +19,8 @@ from dkv.limits import (
     SECOND,
     RequestLimits,
 )
+from dkv_services.admin.import_export.export_format import KeyValue, SkippedItem
+from dkv_services.admin.import_export.importer import Importer
 from tests.support.memory_cluster import with_memory_cluster
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.progress.cluster import MBIT, Cluster, Conditions

@@ -11,13 +11,13 @@ from random import Random
 import msgpack
 import pytest
 
-from dkv.admin.membership.reconciler import MembershipReconciler
 from dkv.client.results import Response
 from dkv.errors import Code, request_error
 from dkv.limits import MAX_MEMBERS, MS, SECOND
 from dkv.messages.messages import DiskPressure
 from dkv.protocol import ops
-from dkv.tool_errors import PreconditionError, UnreachableError
+from dkv_services.admin.membership.reconciler import MembershipReconciler
+from dkv_services.tool_errors import PreconditionError, UnreachableError
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 

@@ -7,11 +7,11 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.backup.download import SnapshotDownload
 from dkv.kv.compaction import compact
 from dkv.kv.version import Version
 from dkv.limits import SECOND, TOMBSTONE_KEY_WEIGHT
 from dkv_actors.state_machine.watches import Watches
+from dkv_services.backup.download import SnapshotDownload
 from tests.simulation.scenarios.backup_client import connect, single_node
 from tests.support.outcome import Outcome
 from tests.support.replica import Replica, create_bootstrapped_replica

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from dkv.backup.file_format import save_backup
 from dkv.limits import INT_MAX, SECOND
 from dkv.protocol.schema import Role
 from dkv_actors.gateway.principal import Principal
+from dkv_services.backup.file_format import save_backup
 from tests.simulation.scenarios import interrupted_restore
 from tests.simulation.scenarios.secured_world import SecuredWorld, parse_certificate
 from tests.support.requests import leased_put, session_header

@@ -12,7 +12,6 @@ of the state machine that receives it, and its `last_id` is the last version rec
 
 import pytest
 
-from dkv.backup.download import SnapshotDownload
 from dkv.kv.compaction import compact, is_compaction_due
 from dkv.kv.retention import StorageLimits
 from dkv.kv.steps import StepSizes
@@ -22,6 +21,7 @@ from dkv.messages.codec import decode_frame
 from dkv.messages.messages import AppendEntries, Chunk, DiskPressure, InstallSnapshot, ReadChunk
 from dkv.protocol.status import NodeStatus
 from dkv_actors.raft.progress import MAX_INFLIGHT_MESSAGES
+from dkv_services.backup.download import SnapshotDownload
 from tests.simulation.scenarios.backup_client import connect
 from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, is_purged, put_values
 from tests.support.requests import session_header

@@ -7,13 +7,6 @@ from typing import Any
 
 import pytest
 
-from dkv.backup.file_format import BackupHeader, BackupSummary
-from dkv.backup.legacy import (
-    WidenedAccess,
-    convert_segment_header,
-    is_converted_access,
-    read_widened_access,
-)
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.access import unpack_access
@@ -21,7 +14,14 @@ from dkv.limits import MAX_USERS
 from dkv.messages.entries import Caller
 from dkv.packing import pack
 from dkv.protocol.ranges import end_of_prefix
-from dkv_actors.storage.restore import restore
+from dkv_services.backup.file_format import BackupHeader, BackupSummary
+from dkv_services.backup.legacy import (
+    WidenedAccess,
+    convert_segment_header,
+    is_converted_access,
+    read_widened_access,
+)
+from dkv_services.restore.new_directory import restore
 
 _PERMISSIONS = list(product((b"", b"a", b"ab", b"b"), (False, True)))
 _ROLE_NAMES = ("admin", "admin-custom", "backup", "reader", "team", "writer")

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from dkv.backup.agent.agent import MAINTENANCE_INTERVAL_S
-from dkv.backup.encryption import read_identities
-from dkv.backup.repository import Repository
-from dkv.backup.restore_point import Target, plan_restore
-from dkv.backup.stores import open_store
-from dkv.backup.verification import verify_timeline
+from dkv_services.backup.agent.agent import MAINTENANCE_INTERVAL_S
+from dkv_services.backup.encryption import read_identities
+from dkv_services.backup.repository import Repository
+from dkv_services.backup.restore_point import Target, plan_restore
+from dkv_services.backup.stores import open_store
+from dkv_services.backup.verification import verify_timeline
 from tests.support.backup.agent_harness import agent_harness
 from tests.support.backup.version_0_5 import IDENTITY_FILE, extract, recorded_states
 

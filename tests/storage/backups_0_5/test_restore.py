@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from dkv.backup.encryption import read_identities
-from dkv.backup.restore_point import Target
 from dkv.client import Client
 from dkv.kv.access import Access, password_id, unpack_access
 from dkv.kv.key_index import is_live
 from dkv.limits import MS, SECOND
 from dkv.messages.entries import Caller, Credential
 from dkv.protocol import ops
-from dkv_actors.storage.restore_source import Reporter, RestoreSource, open_verified
+from dkv_services.backup.encryption import read_identities
+from dkv_services.backup.restore_point import Target
+from dkv_services.restore.source import Reporter, RestoreSource, open_verified
 from tests.support.backup.version_0_5 import (
     IDENTITY_FILE,
     Recorded,

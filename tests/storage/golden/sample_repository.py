@@ -4,9 +4,9 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from dkv.backup.encryption import Identity
 from dkv.client import Client
 from dkv.protocol import ops
+from dkv_services.backup.encryption import Identity
 from tests.storage.golden import sample_node
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl

@@ -9,16 +9,16 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.backup.agent.agent import AgentSettings, BackupAgent
-from dkv.backup.agent.status import Clock
-from dkv.backup.catalog import Timeline, find_timelines
-from dkv.backup.chain import read_versions, verify_chain
-from dkv.backup.encryption import Identity
-from dkv.backup.repository import Repository
-from dkv.backup.restore_point import Target, read_point
 from dkv.errors import DkvError
 from dkv.messages.address import Instant
 from dkv.testing import MemoryCluster, node
+from dkv_services.backup.agent.agent import AgentSettings, BackupAgent
+from dkv_services.backup.agent.status import Clock
+from dkv_services.backup.catalog import Timeline, find_timelines
+from dkv_services.backup.chain import read_versions, verify_chain
+from dkv_services.backup.encryption import Identity
+from dkv_services.backup.repository import Repository
+from dkv_services.backup.restore_point import Target, read_point
 from tests.support.backup.memory_store import MemoryStore
 
 _START_MS = 1_800_000_000_000

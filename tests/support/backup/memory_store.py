@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import IO
 
-from dkv.backup.object_store import (
+from dkv_services.backup.object_store import (
     ObjectNotFoundError,
     StorageDeniedError,
     StorageFullError,
     StorageUnreachableError,
     StoredObject,
 )
-from dkv.backup.streams import reader_from
+from dkv_services.backup.streams import reader_from
 
 
 class MemoryStore:

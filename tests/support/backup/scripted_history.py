@@ -2,14 +2,14 @@
 
 from collections.abc import Iterable
 
-from dkv.backup.catalog import BackupObject, Kind, tag_recipients
-from dkv.backup.encryption import encrypting
-from dkv.backup.file_format import BackupHeader, pack_backup
-from dkv.backup.object_store import ObjectStore
-from dkv.backup.segments import SegmentHeader, pack_segment
 from dkv.kv.reads.backup import access_rules_tag
 from dkv.kv.version import Version, id_at
 from dkv.protocol.results import BackupLease
+from dkv_services.backup.catalog import BackupObject, Kind, tag_recipients
+from dkv_services.backup.encryption import encrypting
+from dkv_services.backup.file_format import BackupHeader, pack_backup
+from dkv_services.backup.object_store import ObjectStore
+from dkv_services.backup.segments import SegmentHeader, pack_segment
 
 
 class ScriptedHistory:

@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from dkv.backup.object_store import ObjectNotFoundError, ObjectStore
-from dkv.backup.streams import CHUNK_BYTES
+from dkv_services.backup.object_store import ObjectNotFoundError, ObjectStore
+from dkv_services.backup.streams import CHUNK_BYTES
 
 # An object of this size is uploaded to a bucket in two parts.
 LARGE_BYTES = 9 * 2**20

@@ -11,8 +11,8 @@ from typing import Any
 
 import grpc
 
-from dkv.etcd.errors import EtcdError
-from dkv.etcd.proto.methods import METHODS
+from dkv_services.etcd.errors import EtcdError
+from dkv_services.etcd.proto.methods import METHODS
 from tests.support.etcd.messages import MessageDict, decode, encode
 from tests.support.waiting import WAIT_TIMEOUT_S
 

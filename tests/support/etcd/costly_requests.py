@@ -2,10 +2,10 @@
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
-from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.proto.reflection import is_repeated
 from dkv.limits import MAX_TXN_LIST_LENGTH
 from dkv.protocol.ranges import end_of_prefix
+from dkv_services.etcd.proto import etcd_pb2 as pb
+from dkv_services.etcd.proto.reflection import is_repeated
 from tests.support.etcd.messages import MessageDict
 
 ADMIN = "root"

@@ -12,17 +12,17 @@ import pytest
 from google.protobuf.message import Message
 
 from dkv.client import AsyncClient, RequestError
-from dkv.etcd.budgets import Budgets, ResourceAccount
-from dkv.etcd.call import Call
-from dkv.etcd.errors import NOT_FOUND, PERMISSION_DENIED, EtcdError, to_etcd_error
-from dkv.etcd.node_view import NodeView
-from dkv.etcd.port_client import PortClient
-from dkv.etcd.scheduler import FairLoop
-from dkv.etcd.settings import PortSettings
-from dkv.etcd.transport.connection import Connections
-from dkv.etcd.transport.response_body import ResponseBody
 from dkv.ids import Address
 from dkv.testing import MemoryCluster
+from dkv_services.etcd.budgets import Budgets, ResourceAccount
+from dkv_services.etcd.call import Call
+from dkv_services.etcd.errors import NOT_FOUND, PERMISSION_DENIED, EtcdError, to_etcd_error
+from dkv_services.etcd.node_view import NodeView
+from dkv_services.etcd.port_client import PortClient
+from dkv_services.etcd.scheduler import FairLoop
+from dkv_services.etcd.settings import PortSettings
+from dkv_services.etcd.transport.connection import Connections
+from dkv_services.etcd.transport.response_body import ResponseBody
 
 
 class CallError(NamedTuple):

@@ -4,7 +4,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from dkv.etcd.proto.reflection import is_repeated
+from dkv_services.etcd.proto.reflection import is_repeated
 
 MessageDict = dict[str, Any]
 

@@ -17,16 +17,16 @@ from h2.settings import SettingCodes
 
 from dkv.client import ClusterInfo
 from dkv.client.results import Response
-from dkv.etcd.dispatcher import Dispatcher
-from dkv.etcd.node_view import NodeView
-from dkv.etcd.proto.methods import METHODS
-from dkv.etcd.scheduler import FairLoop
-from dkv.etcd.settings import PortSettings
-from dkv.etcd.transport.connection import IO_CHUNK_BYTES, Connection
-from dkv.etcd.transport.port import Port
 from dkv.ids import Address
 from dkv.limits import KIB, RequestLimits
 from dkv.protocol import ops
+from dkv_services.etcd.dispatcher import Dispatcher
+from dkv_services.etcd.node_view import NodeView
+from dkv_services.etcd.proto.methods import METHODS
+from dkv_services.etcd.scheduler import FairLoop
+from dkv_services.etcd.settings import PortSettings
+from dkv_services.etcd.transport.connection import IO_CHUNK_BYTES, Connection
+from dkv_services.etcd.transport.port import Port
 from tests.support.etcd import raw
 
 TICK_S = 0.1

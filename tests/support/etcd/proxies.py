@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.security.issuing.provisioning import provision_cluster
+from dkv_services.certs.provisioning import provision_cluster
 from tests.support.etcd.clients import Endpoint
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
 
-from dkv.etcd.proto.methods import METHODS
+from dkv_services.etcd.proto.methods import METHODS
 from tests.support.etcd.messages import MessageDict, encode
 from tests.support.waiting import WAIT_TIMEOUT_S
 

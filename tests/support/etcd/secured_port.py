@@ -9,14 +9,14 @@ from unittest.mock import patch
 from google.protobuf.message import Message
 
 from dkv.client import AsyncClient
-from dkv.etcd.budgets import Budgets, ResourceAccount
-from dkv.etcd.dispatcher import CallMetadata, Dispatcher
-from dkv.etcd.node_view import NodeView
-from dkv.etcd.port_client import PortClient
-from dkv.etcd.proto.methods import METHODS
-from dkv.etcd.settings import CurveKeys
-from dkv.etcd.transport.connection import Connection
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
+from dkv_services.etcd.budgets import Budgets, ResourceAccount
+from dkv_services.etcd.dispatcher import CallMetadata, Dispatcher
+from dkv_services.etcd.node_view import NodeView
+from dkv_services.etcd.port_client import PortClient
+from dkv_services.etcd.proto.methods import METHODS
+from dkv_services.etcd.settings import CurveKeys
+from dkv_services.etcd.transport.connection import Connection
 from tests.support.etcd.handlers import FakeExchange, PortFixture, make_connections
 
 EXPIRY = "Jan  1 00:00:00 2200 GMT"

@@ -11,17 +11,17 @@ from functools import wraps
 from typing import Any
 
 from dkv.client.results import Response
-from dkv.etcd.budgets import Budgets
-from dkv.etcd.call import Call
-from dkv.etcd.node_view import NodeView
-from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.services.watch import watch
-from dkv.etcd.services.watch_feed import Feed
-from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
 from dkv.protocol import ops
 from dkv.protocol.txn import TxnBody
 from dkv.testing import MemoryCluster
+from dkv_services.etcd.budgets import Budgets
+from dkv_services.etcd.call import Call
+from dkv_services.etcd.node_view import NodeView
+from dkv_services.etcd.proto import etcd_pb2 as pb
+from dkv_services.etcd.services.watch import watch
+from dkv_services.etcd.services.watch_feed import Feed
+from dkv_services.etcd.settings import PortSettings
 from tests.support.etcd.handlers import as_port_client
 from tests.support.etcd.messages import MessageDict, to_dict
 

@@ -25,8 +25,8 @@ from dkv.protocol.frames import Reply, pack_message, read_replies
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from dkv.security.identity import CURVE_KEY_KIND
-from dkv.security.issuing.writing import generate_curve_pair
 from dkv.security.secrets import CurvePair, derive_curve_pair, read_secret
+from dkv_services.certs.writing import generate_curve_pair
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 

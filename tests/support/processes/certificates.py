@@ -5,9 +5,9 @@ from pathlib import Path
 
 from dkv.security.certificate import Certificate
 from dkv.security.identity import CURVE_KEY_KIND
-from dkv.security.issuing.authority import DAY_S, load_authority
-from dkv.security.issuing.writing import replace_file
 from dkv.security.secrets import derive_curve_pair, read_secret
+from dkv_services.certs.authority import DAY_S, load_authority
+from dkv_services.certs.writing import replace_file
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.waiting import wait_until
 

@@ -20,10 +20,10 @@ from dkv.host.clock import now_ms
 from dkv.host.platforms import IS_WINDOWS
 from dkv.security.certificate import Certificate
 from dkv.security.identity import CURVE_KEY_KIND
-from dkv.security.issuing.authority import Authority
-from dkv.security.issuing.directory import CertificateDirectory
-from dkv.security.issuing.writing import create_file, generate_curve_pair, write_secret
 from dkv_cli.ctl.main import cli
+from dkv_services.certs.authority import Authority
+from dkv_services.certs.directory import CertificateDirectory
+from dkv_services.certs.writing import create_file, generate_curve_pair, write_secret
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 

@@ -24,7 +24,7 @@ from tests.support.processes.namespaces import sandbox_skip_reason
 _PRIVATE_DIRECTORIES = ("etc", "opt", "root", "var/backups", "var/lib")
 _PATH = "/opt/bin:/opt/dkv/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _RUN_MODULE = (
-    "PYTHONPATH=/opt/source:/opt/source/actors:/opt/source/cli:/opt/packages "
+    "PYTHONPATH=/opt/source:/opt/source/actors:/opt/source/services:/opt/source/cli:/opt/packages "
     f"exec /opt/python/bin/python3.{sys.version_info.minor} -B -P -m"
 )
 _SCRIPTS = {

@@ -3,11 +3,11 @@
 import shutil
 from contextlib import suppress
 
-from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.client import Client, RequestError
 from dkv.errors import Code, ExitCode
 from dkv.protocol import ops
 from dkv.protocol.status import MemberReport
+from dkv_services.admin.monitoring.member_list import fetch_member_list
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 

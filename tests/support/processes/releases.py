@@ -16,7 +16,7 @@ def use_source(cluster: Cluster, source: Path | None, *names: str) -> None:
 
 def node_command_for(source: Path) -> list[str]:
     """Return the command that runs `dkv` from another source tree instead of the installed one."""
-    python_path = f"{source}:{source}/actors:{source}/cli"
+    python_path = f"{source}:{source}/actors:{source}/services:{source}/cli"
     return ["env", f"PYTHONPATH={python_path}", "PYTHONSAFEPATH=1", *NODE_COMMAND]
 
 
@@ -33,7 +33,18 @@ def extract_commit(commit: str, directory: Path, *extra_paths: str) -> Path:
     """Extract the packages and `extra_paths` of a commit into a new directory, and return it."""
     directory.mkdir()
     archive = subprocess.run(
-        ["git", "-C", str(ROOT), "archive", commit, "dkv", "actors", "cli", *extra_paths],
+        [
+            "git",
+            "-C",
+            str(ROOT),
+            "archive",
+            commit,
+            "dkv",
+            "actors",
+            "services",
+            "cli",
+            *extra_paths,
+        ],
         check=True,
         capture_output=True,
     )

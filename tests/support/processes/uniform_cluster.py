@@ -7,7 +7,7 @@ import shutil
 from http.client import HTTPException
 from pathlib import Path
 
-from dkv.admin.monitoring.member_list import fetch_member_list
+from dkv_services.admin.monitoring.member_list import fetch_member_list
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
 from tests.support.processes.metrics import probe

@@ -3,17 +3,17 @@
 import io
 from collections.abc import Callable
 
-from dkv.backup.file_format import (
+from dkv.ids import ClusterSeed, generate_id
+from dkv.kv.version import Version
+from dkv.protocol.results import BackupMetadata
+from dkv_services.backup.file_format import (
     BackupReader,
     BackupSummary,
     header_from_metadata,
     save_backup,
     verify_backup,
 )
-from dkv.ids import ClusterSeed, generate_id
-from dkv.kv.version import Version
-from dkv.protocol.results import BackupMetadata
-from dkv_actors.storage.restore import create_log, write_state
+from dkv_services.restore.new_directory import create_log, write_state
 from tests.support.simulator.world import World
 from tests.support.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore
 

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from dkv.check.linearizability import KeyVerdict, Operation, check
+from dkv_services.check.linearizability import KeyVerdict, Operation, check
 
 
 class Change(NamedTuple):

@@ -6,8 +6,8 @@ from contextlib import contextmanager, suppress
 from random import Random
 from typing import Any
 
-from dkv.check.linearizability import Operation
-from dkv.etcd.errors import NOT_FOUND, EtcdError
+from dkv_services.check.linearizability import Operation
+from dkv_services.etcd.errors import NOT_FOUND, EtcdError
 from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.messages import MessageDict
 from tests.support.waiting import WAIT_TIMEOUT_S
@@ -53,7 +53,7 @@ class FailoverClient:
 
 # -- reads and writes ----------------------------------------------------------------------------
 class EtcdRecorder:
-    """Like `dkv.check.linearizability.recorder.Recorder`, but for etcd's API."""
+    """Like `dkv_services.check.linearizability.recorder.Recorder`, but for etcd's API."""
 
     def __init__(self, etcd: FailoverClient) -> None:
         self.history: list[Operation] = []

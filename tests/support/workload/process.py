@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
-from dkv.check.linearizability.recorder import Recorder
 from dkv.client import Client, Do
+from dkv_services.check.linearizability.recorder import Recorder
 from tests.support.workload import native
 from tests.support.workload.checks import Hold
 from tests.support.workload.runner import LOCK_TTL_S, TIMEOUT_S, Workload

@@ -11,8 +11,8 @@ from secrets import token_hex
 from threading import Event, Thread
 from typing import Protocol, Self
 
-from dkv.check.linearizability import Operation
 from dkv.errors import ConditionFailed, Unavailable
+from dkv_services.check.linearizability import Operation
 from tests.support.waiting import wait_until
 from tests.support.workload.checks import (
     Change,
@@ -38,7 +38,7 @@ Contender = Callable[[], AbstractContextManager[float | None]]
 
 
 class RecordingClient(Protocol):
-    """The interface of `dkv.check.linearizability.recorder.Recorder`."""
+    """The interface of `dkv_services.check.linearizability.recorder.Recorder`."""
 
     history: list[Operation]
     errors: list[Exception]

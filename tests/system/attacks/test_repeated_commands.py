@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import ExitCode
-from dkv.formatting.json_values import JsonObject
 from dkv_cli.exit_codes import Exit
+from dkv_services.formatting.json_values import JsonObject
 from tests.support.processes.admin_shell import AdminShell
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until

@@ -4,8 +4,8 @@ from typing import Any
 
 from zmq.utils import z85
 
-from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.release import CURRENT_RELEASE
+from dkv_services.admin.monitoring.member_list import fetch_member_list
 from tests.support.processes.attackers import (
     ProtocolClient,
     read_certificate_file,

@@ -5,8 +5,8 @@ import sys
 from pathlib import Path
 from urllib.request import urlopen
 
-from dkv.backup.catalog import find_timelines
-from dkv.backup.stores import open_store
+from dkv_services.backup.catalog import find_timelines
+from dkv_services.backup.stores import open_store
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until

@@ -14,8 +14,9 @@ from random import Random
 
 import pytest
 
-from dkv.backup.bucket_store import BucketStore
-from dkv.backup.object_store import (
+from dkv.errors import Misconfigured
+from dkv_services.backup.bucket_store import BucketStore
+from dkv_services.backup.object_store import (
     BucketUrl,
     ObjectNotFoundError,
     StorageDeniedError,
@@ -23,9 +24,8 @@ from dkv.backup.object_store import (
     StorageFullError,
     StorageUnreachableError,
 )
-from dkv.backup.stores import open_store
-from dkv.backup.streams import CHUNK_BYTES
-from dkv.errors import Misconfigured
+from dkv_services.backup.stores import open_store
+from dkv_services.backup.streams import CHUNK_BYTES
 from tests.support.backup.store_contract import (
     LARGE_BYTES,
     fail_to_write,

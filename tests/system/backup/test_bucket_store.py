@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from dkv.backup.encryption import AGE_MAGIC
-from dkv.backup.object_store import ObjectStore, StorageDeniedError, StorageError
-from dkv.backup.stores import open_store
 from dkv_cli.exit_codes import Exit
+from dkv_services.backup.encryption import AGE_MAGIC
+from dkv_services.backup.object_store import ObjectStore, StorageDeniedError, StorageError
+from dkv_services.backup.stores import open_store
 from tests.support.backup.s3_server import READ_ONLY_ACCESS_KEY, S3Server
 from tests.support.backup.store_contract import (
     LARGE_BYTES,

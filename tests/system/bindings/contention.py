@@ -19,7 +19,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.security.issuing.writing import create_file
+from dkv_services.certs.writing import create_file
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 from tests.system.bindings.contention_check import ContenderLog, Put, find_violations

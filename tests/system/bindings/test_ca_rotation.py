@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from bindings.conformance.driver import DriverProcess
-from dkv.etcd.errors import EtcdError
+from dkv_services.etcd.errors import EtcdError
 from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.ports import CertFiles
 from tests.support.processes.attackers import (

@@ -19,13 +19,13 @@ from collections import Counter, defaultdict
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.check.linearizability import Operation
 from dkv.kv.apply import Applier
 from dkv.kv.state import State
 from dkv.kv.version import Version
 from dkv.limits import StateLimits
 from dkv.messages.entries import NO_CHECKSUM, Entry, is_intact
 from dkv_actors.storage.log_db import SqliteLogStore
+from dkv_services.check.linearizability import Operation
 from tests.support.stores import MemoryStateStore, SimDisk
 
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from dkv.check.linearizability import write_line
-from dkv.check.linearizability.recorder import Recorder
+from dkv_services.check.linearizability import write_line
+from dkv_services.check.linearizability.recorder import Recorder
 from tests.support.processes.cluster import Cluster
 from tests.support.workload.runner import Workload
 from tests.system.chaos.cluster import CLIENT_COUNT, ChaosError, ChaosHosts

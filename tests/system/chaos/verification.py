@@ -9,8 +9,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.check.linearizability import Operation
 from dkv.errors import DkvError
+from dkv_services.check.linearizability import Operation
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 from tests.support.workload.checks import check_linearizable

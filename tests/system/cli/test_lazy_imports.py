@@ -29,11 +29,11 @@ SLOW_MODULES = {
     "subprocess",
     "tempfile",
     "dkv_actors",
-    "dkv.admin.import_export.export_format",
+    "dkv_services.admin.import_export.export_format",
     "dkv_cli.progress",
-    "dkv.check.linearizability",
+    "dkv_services.check.linearizability",
     "dkv.kv",
-    "dkv.check.bench",
+    "dkv_services.check.bench",
     "dkv_actors.raft",
 }
 CLIENT_MODULES = {"dkv.client", "dkv.security.identity", "nacl", "zmq"}

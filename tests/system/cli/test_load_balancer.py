@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.client import Client
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
+from dkv_services.admin.monitoring.member_list import fetch_member_list
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 from tests.system.cli.proxy import run_proxy

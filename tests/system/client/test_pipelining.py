@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from dkv.check.linearizability import KeyVerdict, Operation, check
-from dkv.check.linearizability.recorder import AsyncRecorder, merge_histories
 from dkv.client import ConditionFailed, RequestError, Written
+from dkv_services.check.linearizability import KeyVerdict, Operation, check
+from dkv_services.check.linearizability.recorder import AsyncRecorder, merge_histories
 from tests.support.processes.cluster import Cluster
 
 PUT_COUNT = 10_000

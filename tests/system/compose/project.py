@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
-from dkv.admin.monitoring.member_list import fetch_member_list
-from dkv.check.linearizability.recorder import Recorder
 from dkv.client import Client
 from dkv.errors import DkvError
 from dkv.security.identity import load_identity
+from dkv_services.admin.monitoring.member_list import fetch_member_list
+from dkv_services.check.linearizability.recorder import Recorder
 from tests.support import next_release
 from tests.support.docker import COMPOSE_DIRECTORY, find_compose_command
 from tests.support.external_commands import run

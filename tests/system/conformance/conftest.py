@@ -6,10 +6,10 @@ from contextlib import closing
 
 import pytest
 
-from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.protocol.status import MemberList
 from dkv.release import CURRENT_RELEASE
 from dkv.security.identity import load_identity
+from dkv_services.admin.monitoring.member_list import fetch_member_list
 from tests.support.processes.cluster import Cluster
 from tests.support.raw_client import RawClient, RawConnection
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until

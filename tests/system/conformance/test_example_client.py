@@ -9,8 +9,8 @@ import pytest
 from click.testing import CliRunner
 
 from bindings.conformance.__main__ import main
-from dkv.admin.bundles import write_bundle
 from dkv.client.config.target import TargetOptions
+from dkv_services.admin.bundles import write_bundle
 from tests.support.processes.cluster import Cluster
 
 PAGE = (Path(__file__).parents[3] / "docs" / "protocol.md").read_text()

@@ -12,13 +12,13 @@ pytest.importorskip("playwright", reason="playwright is not installed")
 
 from playwright.sync_api import Browser, Locator, Page, expect
 
-from dkv.admin.monitoring.rates import Sample, compute_rates
 from dkv.client import NodeStatus
-from dkv.dashboard.feed import Feed
-from dkv.dashboard.model import ClusterModel, NodeView
-from dkv.dashboard.recent_log import EntryFilter
 from dkv.host.clock import now_ms
 from dkv.protocol.status import CertificateInfo
+from dkv_services.admin.monitoring.rates import Sample, compute_rates
+from dkv_services.dashboard.feed import Feed
+from dkv_services.dashboard.model import ClusterModel, NodeView
+from dkv_services.dashboard.recent_log import EntryFilter
 from tests.support.dashboard.browser import assert_no_console_errors, log_in, new_page, show_view
 from tests.support.dashboard.process import Dashboard
 from tests.support.processes.cluster import Cluster

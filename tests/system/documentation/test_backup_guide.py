@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.backup.catalog import find_timelines
-from dkv.backup.stores import open_store
+from dkv_services.backup.catalog import find_timelines
+from dkv_services.backup.stores import open_store
 from tests.support.processes.local import Local
 from tests.support.waiting import wait_until
 

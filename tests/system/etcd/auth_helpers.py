@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from dkv.etcd.errors import EtcdError
+from dkv_services.etcd.errors import EtcdError
 from tests.support.etcd.clients import GrpcClient, JsonClient, Stream
 from tests.support.waiting import WAIT_TIMEOUT_S
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import grpc
 
-from dkv.etcd.errors import EtcdError
+from dkv_services.etcd.errors import EtcdError
 from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.programs import require_etcd
 from tests.support.processes.ports import free_ports

@@ -7,7 +7,7 @@ from ssl import SSLError
 
 import pytest
 
-from dkv.etcd.errors import EtcdError
+from dkv_services.etcd.errors import EtcdError
 from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.ports import CertFiles
 from tests.support.processes.cluster import Cluster

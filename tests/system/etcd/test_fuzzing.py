@@ -14,8 +14,8 @@ from random import Random
 import pytest
 
 from dkv.client import AsyncClient
-from dkv.etcd.proto.methods import METHODS
-from dkv.etcd.transport.json_codec import to_json
+from dkv_services.etcd.proto.methods import METHODS
+from dkv_services.etcd.transport.json_codec import to_json
 from tests.support.etcd import raw
 from tests.support.etcd.raw import mutate
 from tests.support.processes.cluster import Cluster

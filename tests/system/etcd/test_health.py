@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from dkv.admin.monitoring.member_list import fetch_member_list
-from dkv.etcd.proto.etcd_pb2 import HealthCheckResponse
 from dkv_cli.exit_codes import Exit
+from dkv_services.admin.monitoring.member_list import fetch_member_list
+from dkv_services.etcd.proto.etcd_pb2 import HealthCheckResponse
 from tests.support.c_compiler import NEEDS_PRELOAD, build_library
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.metrics import probe

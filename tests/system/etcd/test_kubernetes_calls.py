@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-from dkv.etcd.errors import EtcdError
+from dkv_services.etcd.errors import EtcdError
 from tests.support.etcd.clients import GrpcClient, Stream
 from tests.support.etcd.messages import MessageDict
 from tests.support.processes.cluster import StartCluster

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from dkv.backup.file_format import header_from_metadata, pack_backup
-from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from dkv.kv.leases import NO_OWNER
 from dkv.kv.reads.backup import backup_metadata
 from dkv.limits import MAX_LEASES, RESERVED_LEASES
 from dkv.protocol.results import BackupLease
+from dkv_services.backup.file_format import header_from_metadata, pack_backup
+from dkv_services.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from tests.support.etcd.ports import CertFiles
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.metrics import read_metric

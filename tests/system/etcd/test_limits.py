@@ -16,7 +16,6 @@ from pathlib import Path
 import pytest
 
 from dkv.client import Do
-from dkv.etcd.errors import EtcdError
 from dkv.limits import (
     ETCD_MAX_ABANDONED_BYTES,
     ETCD_MAX_HEADER_BYTES,
@@ -27,7 +26,8 @@ from dkv.limits import (
     MIB,
     RequestLimits,
 )
-from dkv.security.issuing.provisioning import provision_cluster
+from dkv_services.certs.provisioning import provision_cluster
+from dkv_services.etcd.errors import EtcdError
 from tests.support.etcd import raw
 from tests.support.etcd.clients import JsonClient
 from tests.support.etcd.raw import PREFACE, frame

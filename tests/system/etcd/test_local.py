@@ -14,7 +14,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from dkv_actors.local.etcd_ports import LocalEtcd
+from dkv_services.local.etcd_ports import LocalEtcd
 from tests.support.processes.local import Local
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until

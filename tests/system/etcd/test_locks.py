@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from dkv.client import Do
-from dkv.etcd.errors import EtcdError
 from dkv.protocol import ops
+from dkv_services.etcd.errors import EtcdError
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 from tests.system.etcd.etcdctl import Etcdctl, run_in_background

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from dkv.admin.monitoring.member_list import fetch_member_list
-from dkv.etcd.errors import EtcdError
 from dkv.protocol import ops
+from dkv_services.admin.monitoring.member_list import fetch_member_list
+from dkv_services.etcd.errors import EtcdError
 from tests.support.etcd.clients import GrpcClient
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from dkv.etcd.errors import EtcdError
-from dkv.etcd.proto.etcd_pb2 import HealthCheckResponse
 from dkv.limits import MIB
+from dkv_services.etcd.errors import EtcdError
+from dkv_services.etcd.proto.etcd_pb2 import HealthCheckResponse
 from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.ports import CertFiles
 from tests.support.platforms import IS_LINUX

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.etcd.errors import EtcdError
+from dkv_services.etcd.errors import EtcdError
 from tests.support.etcd.clients import Endpoint
 from tests.support.etcd.proxies import run_proxy
 from tests.support.processes.cluster import Cluster

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import bcrypt
 import pytest
 
-from dkv.etcd.errors import EtcdError
 from dkv_cli.exit_codes import Exit
+from dkv_services.etcd.errors import EtcdError
 from tests.support.etcd.clients import GrpcClient
 from tests.support.processes.cluster import Cluster
 from tests.system.etcd.auth_helpers import (

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import ExitCode
-from dkv.security.issuing.writing import replace_file
 from dkv.security.trust_file import load_trust
+from dkv_services.certs.writing import replace_file
 from tests.support.processes.certificates import (
     install_staged_certificate,
     reload_certificates,

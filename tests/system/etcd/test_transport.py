@@ -15,10 +15,10 @@ from pathlib import Path
 import grpc
 import pytest
 
-from dkv.etcd.errors import EtcdError
-from dkv.etcd.proto.methods import METHODS
-from dkv.etcd.services.registry import HANDLERS
-from dkv.security.issuing.provisioning import provision_cluster
+from dkv_services.certs.provisioning import provision_cluster
+from dkv_services.etcd.errors import EtcdError
+from dkv_services.etcd.proto.methods import METHODS
+from dkv_services.etcd.services.registry import HANDLERS
 from tests.support.etcd import raw
 from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.proxies import also_through_proxies

@@ -18,10 +18,10 @@ from pathlib import Path
 import pytest
 from nacl.pwhash import argon2id
 
-from dkv.etcd.errors import EtcdError
-from dkv.etcd.services.registry import HANDLERS
 from dkv.limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
 from dkv_cli.exit_codes import Exit
+from dkv_services.etcd.errors import EtcdError
+from dkv_services.etcd.services.registry import HANDLERS
 from tests.support.etcd.clients import GrpcClient
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until

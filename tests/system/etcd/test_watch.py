@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.etcd.errors import UNAVAILABLE, EtcdError
+from dkv_services.etcd.errors import UNAVAILABLE, EtcdError
 from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.proxies import also_through_proxies
 from tests.support.processes.cluster import Cluster

@@ -10,7 +10,7 @@ import json
 import sys
 from typing import Any, NamedTuple
 
-from dkv.etcd.errors import EtcdError
+from dkv_services.etcd.errors import EtcdError
 from tests.support.etcd.clients import GrpcClient, JsonClient, Stream
 from tests.support.etcd.messages import MessageDict
 

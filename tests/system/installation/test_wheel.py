@@ -50,7 +50,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """
     source = tmp_path_factory.mktemp("source")
     directory = tmp_path_factory.mktemp("user")
-    for name in ("dkv", "actors", "cli"):
+    for name in ("dkv", "actors", "services", "cli"):
         shutil.copytree(_ROOT / name, source / name)
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(_ROOT / name, source)
@@ -58,7 +58,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     _run(directory, sys.executable, "-m", "build", "--outdir", directory, source)
     _run(directory, sys.executable, "-m", "venv", "--without-pip", "env")
     _run(directory, *pip, "--python", "env/bin/python", "install", *directory.glob("*.whl"))
-    for name in ("actors", "cli"):
+    for name in ("actors", "services", "cli"):
         (directory / f"{name}.py").write_text(
             "raise SystemExit('dkv has loaded a file of the user')"
         )
@@ -68,8 +68,13 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_wheel_contains_three_packages_and_their_data_files(project: Path) -> None:
     (wheel,) = project.glob("*.whl")
     names = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
-    assert {name.partition("/")[0] for name in names} == {"dkv", "dkv_actors", "dkv_cli"}
-    assert {"dkv/py.typed", "dkv/dashboard/page/index.html"} <= names
+    assert {name.partition("/")[0] for name in names} == {
+        "dkv",
+        "dkv_actors",
+        "dkv_services",
+        "dkv_cli",
+    }
+    assert {"dkv/py.typed", "dkv_services/dashboard/page/index.html"} <= names
 
 
 def test_memory_cluster_works_when_installed(project: Path) -> None:

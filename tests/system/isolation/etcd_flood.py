@@ -16,10 +16,10 @@ from typing import NamedTuple
 
 from google.protobuf.descriptor import Descriptor
 
-from dkv.etcd.proto.methods import Method
-from dkv.etcd.proto.reflection import is_repeated
-from dkv.etcd.transport.json_codec import dump, to_json
 from dkv.limits import ETCD_MAX_REQUEST_PARTS
+from dkv_services.etcd.proto.methods import Method
+from dkv_services.etcd.proto.reflection import is_repeated
+from dkv_services.etcd.transport.json_codec import dump, to_json
 from tests.support.etcd import raw
 from tests.support.etcd.costly_requests import costly_request
 from tests.support.etcd.messages import MessageDict

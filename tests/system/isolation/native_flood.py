@@ -21,7 +21,7 @@ from dkv.limits import (
 )
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
-from dkv.security.issuing.writing import generate_curve_pair
+from dkv_services.certs.writing import generate_curve_pair
 from tests.support.costly_operations import build_operation, build_setup, fill_message
 from tests.support.processes.attackers import (
     ProtocolClient,

@@ -9,9 +9,9 @@ from itertools import chain, count, cycle, product, repeat
 
 import pytest
 
-from dkv.etcd.auth.passwords import hash_password
-from dkv.etcd.proto.methods import METHODS
 from dkv.protocol import ops
+from dkv_services.etcd.auth.passwords import hash_password
+from dkv_services.etcd.proto.methods import METHODS
 from tests.support.etcd import raw
 from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.costly_requests import ADMIN, ATTACKER_LEASE, LARGE_PREFIX

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from dkv.admin.monitoring.member_list import fetch_member_list
-from dkv.check.linearizability.recorder import Recorder
 from dkv.client import RequestError
 from dkv.errors import Code, ExitCode
 from dkv.protocol import ops
 from dkv.release import CURRENT_RELEASE
+from dkv_services.admin.monitoring.member_list import fetch_member_list
+from dkv_services.check.linearizability.recorder import Recorder
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
 from tests.support.waiting import wait_until

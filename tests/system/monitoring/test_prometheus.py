@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from dkv.backup.agent.metrics import serving_metrics
-from dkv.backup.agent.status import AgentStatus, Clock
 from dkv.client import ConditionFailed, Denied
 from dkv.ids import Address
+from dkv_services.backup.agent.metrics import serving_metrics
+from dkv_services.backup.agent.status import AgentStatus, Clock
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
 from tests.support.prometheus import Prometheus

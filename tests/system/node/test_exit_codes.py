@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv.errors import ExitCode
+from dkv_services.admin.monitoring.member_list import fetch_member_list
 from tests.support.processes.cluster import Cluster
 
 

@@ -11,9 +11,9 @@ import sys
 
 import pytest
 
-from dkv.check.linearizability.recorder import Recorder
 from dkv.client import AsyncClient
 from dkv.errors import ExitCode
+from dkv_services.check.linearizability.recorder import Recorder
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import async_wait_until
 from tests.support.workload.runner import TIMEOUT_S, Workload

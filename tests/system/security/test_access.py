@@ -21,8 +21,8 @@ import pytest
 from dkv.client import Client, Denied, Invalid, LeaseLost
 from dkv.client.sync_client import NodeClient
 from dkv.protocol import ops
-from dkv.security.issuing.authority import AUTHORITY_DAYS
 from dkv_cli.exit_codes import Exit
+from dkv_services.certs.authority import AUTHORITY_DAYS
 from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.processes.ports import free_ports

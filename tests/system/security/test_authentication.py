@@ -31,19 +31,19 @@ from dkv.release import CURRENT_RELEASE
 from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
 from dkv.security.identity import CURVE_KEY_KIND
-from dkv.security.issuing.authority import DAY_S, Authority, create_authority
-from dkv.security.issuing.writing import (
-    create_file,
-    generate_curve_pair,
-    replace_file,
-    write_secret,
-)
 from dkv.security.secrets import CurvePair
 from dkv.security.trust_file import load_trust
 from dkv_actors.net.connections import Connections
 from dkv_actors.net.mailbox import Context
 from dkv_actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, KeyPair, Port
 from dkv_cli.exit_codes import Exit
+from dkv_services.certs.authority import DAY_S, Authority, create_authority
+from dkv_services.certs.writing import (
+    create_file,
+    generate_curve_pair,
+    replace_file,
+    write_secret,
+)
 from tests.support.processes.attackers import (
     Dealer,
     ProtocolClient,

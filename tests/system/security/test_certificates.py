@@ -16,12 +16,12 @@ from pathlib import Path
 
 import pytest
 
-from dkv.admin.bundles import write_bundle
 from dkv.client import Client, Code, Denied
 from dkv.client.config.target import TargetOptions
 from dkv.security.identity import CURVE_KEY_KIND
-from dkv.security.issuing.authority import DAY_S
-from dkv.security.issuing.writing import generate_curve_pair, write_secret
+from dkv_services.admin.bundles import write_bundle
+from dkv_services.certs.authority import DAY_S
+from dkv_services.certs.writing import generate_curve_pair, write_secret
 from tests.support.processes.certificates import reissue_certificate
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.local import Local

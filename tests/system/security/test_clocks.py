@@ -3,7 +3,7 @@
 import time
 from pathlib import Path
 
-from dkv.security.issuing.authority import DAY_S
+from dkv_services.certs.authority import DAY_S
 from tests.support.processes.certificates import reissue_certificate
 from tests.support.processes.cluster import Cluster
 

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from dkv.client import Denied
-from dkv.etcd.auth.passwords import hash_password
 from dkv.protocol import ops
 from dkv_cli.exit_codes import Exit
+from dkv_services.etcd.auth.passwords import hash_password
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.restore import restore
 from tests.system.security.in_process_ctl import InProcessCtl

@@ -11,7 +11,7 @@ from benchmarks.harness.closed_loop import RunFailedError
 from benchmarks.harness.history import FILL_BATCH_KEYS, History, repeat_until_compacted
 from benchmarks.harness.results import Run
 from benchmarks.systems import etcd
-from dkv.etcd.proto import etcd_pb2 as pb
+from dkv_services.etcd.proto import etcd_pb2 as pb
 
 
 def history(has_compacted: Callable[[], bool]) -> History:

@@ -3,9 +3,9 @@
 import click
 import pytest
 
-from dkv.backup.encryption import Identity
 from dkv.errors import Misconfigured
 from dkv_cli.backup_options import TIME, resolve_recipients
+from dkv_services.backup.encryption import Identity
 
 
 @pytest.mark.parametrize(

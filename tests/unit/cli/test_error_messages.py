@@ -13,9 +13,9 @@ import zmq
 
 from dkv.client.engine.connections import describe_socket_error
 from dkv.errors import RULES, Applied, Code, Misconfigured, request_error
-from dkv.formatting.text import join_sentences
 from dkv.host import platforms
 from dkv_cli.exit_codes import to_command_error
+from dkv_services.formatting.text import join_sentences
 
 
 @pytest.mark.parametrize("code", RULES)

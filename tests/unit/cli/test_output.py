@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.formatting.json_values import bytes_from_json, dump_json, to_json_value
-from dkv.formatting.text import escape
 from dkv_cli.output import Table
+from dkv_services.formatting.json_values import bytes_from_json, dump_json, to_json_value
+from dkv_services.formatting.text import escape
 
 BYTE_STRINGS = st.one_of(st.binary(), st.text().map(str.encode))
 

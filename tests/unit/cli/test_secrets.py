@@ -21,9 +21,6 @@ from dkv.client import Client
 from dkv.client.config.bundle import load_bundle
 from dkv.client.config.credentials import CredentialFiles
 from dkv.client.config.target import VARIABLES, find_target
-from dkv.dashboard.server import DashboardOptions
-from dkv.etcd.dispatcher import CallMetadata
-from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
 from dkv.messages.entries import Entry, EntryKind
 from dkv.packing import pack
@@ -34,6 +31,9 @@ from dkv_actors.process.logger import configure_logging, log_event
 from dkv_cli.ctl.main import cli as dkvctl
 from dkv_cli.exit_codes import Exit
 from dkv_cli.node.main import dkv
+from dkv_services.dashboard.server import DashboardOptions
+from dkv_services.etcd.dispatcher import CallMetadata
+from dkv_services.etcd.settings import PortSettings
 from tests.support.cli_commands import walk_commands
 
 PASSWORD = "swordfish"

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from dkv.backup.agent.metrics import BACKUP_METRICS
-from dkv.etcd.metrics import ETCD_METRICS
+from dkv_actors.process.etcd_metrics import ETCD_METRICS
 from dkv_actors.process.metrics import METRICS
 from dkv_cli.node.main import dkv
+from dkv_services.backup.agent.metrics import BACKUP_METRICS
 from tests.support.alerts import RULES
 from tests.support.docker import COMPOSE_DIRECTORY, find_compose_command
 from tests.support.external_commands import MissingPrerequisiteError

@@ -82,7 +82,7 @@ def test_no_module_assigns_private_attributes_of_another() -> None:
     within_their_module = {("cache", "self._inner._invoke"), ("core", "other._files")}
     assert not [
         f"{path}:{node.lineno} assigns {ast.unparse(node)}"
-        for package in ("dkv", "actors", "cli")
+        for package in ("dkv", "actors", "services", "cli")
         for path in (TESTS.parent / package).rglob("*.py")
         if not path.stem.endswith("_pb2")
         for node in ast.walk(ast.parse(path.read_bytes()))

@@ -156,7 +156,9 @@ def test_architecture_tree_lists_existing_paths_and_every_package() -> None:
         directories.append(directories[-1] / names)
     assert [path for path in listed_paths if not path.exists()] == []
     inits = [
-        init for top in ("dkv", "actors/*", "cli/*") for init in ROOT.glob(f"{top}/*/__init__.py")
+        init
+        for top in ("dkv", "actors/*", "services/*", "cli/*")
+        for init in ROOT.glob(f"{top}/*/__init__.py")
     ]
     assert {init.resolve().parent for init in inits} <= listed_paths
 

@@ -83,6 +83,10 @@ def test_all_images_use_the_same_pinned_base() -> None:
 def test_nothing_tells_users_to_install_dkv_from_pypi() -> None:
     """The project is not on PyPI, so that name could install somebody else's code."""
     by_name = re.compile(r"""install\s+(?:(?:-U|--upgrade|--user)\s+)?['"`]?dkv(?:\[|['"`\n])""")
-    patterns = ("*.md", "docs/**/*.md", "actors/**/*.py", "cli/**/*.py", "dkv/**/*.py")
+    patterns = (
+        "*.md",
+        "docs/**/*.md",
+        *(f"{top}/**/*.py" for top in ("dkv", "actors", "services", "cli")),
+    )
     files = [file for pattern in patterns for file in ROOT.glob(pattern)]
     assert [file for file in files if by_name.search(file.read_text())] == []

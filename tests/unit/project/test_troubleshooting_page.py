@@ -16,7 +16,7 @@ PAGE = (ROOT / "docs/troubleshooting.md").read_text()
 def read_string_literals() -> str:
     """Return the source's strings without docstrings, one per line. Placeholders become "…"."""
     literals = []
-    for package in ("dkv", "actors", "cli"):
+    for package in ("dkv", "actors", "services", "cli"):
         for path in (ROOT / package).rglob("*.py"):
             nodes = list(ast.walk(ast.parse(path.read_text())))
             docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}

@@ -9,7 +9,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[3]
 
 PROGRAM = """
-from dkv.etcd.proto.etcd_pb2 import PutRequest
+from dkv_services.etcd.proto.etcd_pb2 import PutRequest
 from dkv.messages.messages import AppendAccepted
 
 AppendAccepted(term=1, index=2, checksum=b"")

@@ -7,10 +7,10 @@ from functools import partial
 
 import pytest
 
-from dkv.check.linearizability import Operation
-from dkv.check.linearizability.recorder import Recorder
 from dkv.client import Client
 from dkv.testing import MemoryCluster
+from dkv_services.check.linearizability import Operation
+from dkv_services.check.linearizability.recorder import Recorder
 from tests.support.workload import native
 from tests.support.workload.checks import Change
 from tests.support.workload.runner import TIMEOUT_S, Workload

@@ -3,18 +3,9 @@
 import click
 from msgspec.structs import asdict, replace
 
-from dkv.admin.access_check import COMMAND_SPECS, AccessDecision, check_access
-from dkv.admin.access_rules import (
-    assigned_roles,
-    describe_permission,
-    find_wider_roles,
-    role_permissions,
-)
 from dkv.client import AccessList, RangePermission, Revocation, User
 from dkv.client.config.caller_identity import load_caller_identity
 from dkv.errors import after_change
-from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import format_timestamp
 from dkv.host.text import quote_key
 from dkv.ids import personal_role
 from dkv.kv.access import BUILT_IN_ROLES
@@ -35,6 +26,15 @@ from dkv_cli.entry_point import LazyCommand
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows
 from dkv_cli.parameter_types import BYTES
+from dkv_services.admin.access_check import COMMAND_SPECS, AccessDecision, check_access
+from dkv_services.admin.access_rules import (
+    assigned_roles,
+    describe_permission,
+    find_wider_roles,
+    role_permissions,
+)
+from dkv_services.formatting.json_values import JsonObject
+from dkv_services.formatting.text import format_timestamp
 
 Prefixes = tuple[bytes, ...]
 

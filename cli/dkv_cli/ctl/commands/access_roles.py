@@ -2,7 +2,6 @@
 
 import click
 
-from dkv.admin.access_rules import find_user, role_permissions
 from dkv.client.config.caller_identity import load_caller_identity
 from dkv.errors import after_change
 from dkv.ids import check_user_name
@@ -17,6 +16,7 @@ from dkv_cli.ctl.options import CtlCommand, CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import BYTES
+from dkv_services.admin.access_rules import find_user, role_permissions
 
 _role_argument = click.argument("role")
 _key_argument = click.argument("key", type=BYTES)

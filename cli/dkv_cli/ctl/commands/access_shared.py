@@ -6,18 +6,18 @@ from pathlib import Path
 
 import click
 
-from dkv.admin.access_rules import (
-    assigned_roles,
-    describe_role,
-    find_certificate_role,
-    role_permissions,
-)
 from dkv.client import AccessList, Client
 from dkv.ids import check_user_name
 from dkv.kv.access import BUILT_IN_ROLES
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result
+from dkv_services.admin.access_rules import (
+    assigned_roles,
+    describe_role,
+    find_certificate_role,
+    role_permissions,
+)
 
 name_argument = click.argument(
     "name", callback=lambda _context, _parameter, name: check_user_name(name, "NAME")

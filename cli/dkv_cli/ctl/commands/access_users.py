@@ -4,7 +4,6 @@ import sys
 
 import click
 
-from dkv.admin.access_rules import find_user
 from dkv.client import AccessList
 from dkv.errors import after_change
 from dkv.limits import MAX_PASSWORD_BYTES
@@ -18,6 +17,7 @@ from dkv_cli.ctl.commands.access_shared import (
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result
+from dkv_services.admin.access_rules import find_user
 
 
 @click.group(name="user", cls=CtlGroup)
@@ -128,7 +128,9 @@ def _warn_if_insecure(global_options: GlobalOptions) -> None:
 
 def _read_and_hash_password() -> str:
     """Read a new password from the terminal or standard input, and return its hash."""
-    from dkv.etcd.auth.passwords import hash_password  # Imported lazily, because it loads asyncio.
+    from dkv_services.etcd.auth.passwords import (
+        hash_password,  # Imported lazily, because it loads asyncio.
+    )
 
     if sys.stdin.isatty():
         user_input = click.prompt(

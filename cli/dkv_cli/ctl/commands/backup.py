@@ -4,12 +4,6 @@ from pathlib import Path
 
 import click
 
-from dkv.backup import forks
-from dkv.backup.encryption import Identity
-from dkv.backup.repository import Repository
-from dkv.backup.restore_point import Target, select_timeline
-from dkv.backup.stores import open_store
-from dkv.formatting.text import format_count
 from dkv.host.output_files import is_stdout
 from dkv_cli.backup_options import timeline_option, url_argument
 from dkv_cli.ctl.commands.backup_inspect import export, list_timelines, log, verify
@@ -18,6 +12,12 @@ from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_note, print_result, reserve_stdout_for
 from dkv_cli.parameter_types import FILE
 from dkv_cli.prompts import confirm
+from dkv_services.backup import forks
+from dkv_services.backup.encryption import Identity
+from dkv_services.backup.repository import Repository
+from dkv_services.backup.restore_point import Target, select_timeline
+from dkv_services.backup.stores import open_store
+from dkv_services.formatting.text import format_count
 
 
 @click.group(cls=CtlGroup)

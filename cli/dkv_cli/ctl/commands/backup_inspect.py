@@ -9,18 +9,6 @@ from typing import Any
 
 import click
 
-from dkv.admin.import_export.backup_exporter import read_prefix
-from dkv.backup.audit_trail import AuditTrail, ChangeFilter, EventKind
-from dkv.backup.catalog import Timeline
-from dkv.backup.coverage import Span, Status
-from dkv.backup.encryption import Identity
-from dkv.backup.forks import FORK_ADVICE, FORK_PROBLEM, describe_branches
-from dkv.backup.repository import Repository
-from dkv.backup.restore_point import Target, select_timeline
-from dkv.backup.stores import open_store
-from dkv.backup.verification import verify_timeline
-from dkv.formatting.json_values import dump_json
-from dkv.formatting.text import format_count
 from dkv.host.output_files import open_output
 from dkv_cli.backup_options import (
     TIME,
@@ -43,6 +31,18 @@ from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_warning, write_raw
 from dkv_cli.parameter_types import BYTES, FILE
 from dkv_cli.progress import ProgressBar
+from dkv_services.admin.import_export.backup_exporter import read_prefix
+from dkv_services.backup.audit_trail import AuditTrail, ChangeFilter, EventKind
+from dkv_services.backup.catalog import Timeline
+from dkv_services.backup.coverage import Span, Status
+from dkv_services.backup.encryption import Identity
+from dkv_services.backup.forks import FORK_ADVICE, FORK_PROBLEM, describe_branches
+from dkv_services.backup.repository import Repository
+from dkv_services.backup.restore_point import Target, select_timeline
+from dkv_services.backup.stores import open_store
+from dkv_services.backup.verification import verify_timeline
+from dkv_services.formatting.json_values import dump_json
+from dkv_services.formatting.text import format_count
 
 
 def _select_timelines(repository: Repository, abbreviation: str | None) -> list[Timeline]:

@@ -1,4 +1,4 @@
-"""`dkvctl backup run`: the backup agent. See `dkv.backup.agent`."""
+"""`dkvctl backup run`: the backup agent. See `dkv_services.backup.agent`."""
 
 import logging
 from collections.abc import Iterator
@@ -9,10 +9,6 @@ from threading import Event
 
 import click
 
-from dkv.backup.agent.agent import AgentSettings, BackupAgent
-from dkv.backup.download import ProgressCallback
-from dkv.backup.stores import open_store
-from dkv.formatting.text import format_count
 from dkv.ids import parse_address
 from dkv_cli.backup_options import encryption_options, resolve_recipients, url_argument
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
@@ -20,6 +16,10 @@ from dkv_cli.log_output import logging_to_stderr
 from dkv_cli.output import print_result
 from dkv_cli.parameter_types import Duration
 from dkv_cli.progress import ProgressBar
+from dkv_services.backup.agent.agent import AgentSettings, BackupAgent
+from dkv_services.backup.download import ProgressCallback
+from dkv_services.backup.stores import open_store
+from dkv_services.formatting.text import format_count
 
 
 @click.command(cls=CtlCommand)
@@ -84,11 +84,11 @@ def run(
     store = open_store(url)
     with ExitStack() as stack:
         kv = stack.enter_context(global_options.client())
-        logger = stack.enter_context(logging_to_stderr("dkv.backup.agent", logging.INFO))
+        logger = stack.enter_context(logging_to_stderr("dkv_services.backup.agent", logging.INFO))
         executor = stack.enter_context(ThreadPoolExecutor(1))
         agent = BackupAgent(kv, store, settings, executor, show_progress=_show_progress)
         if metrics_address:
-            from dkv.backup.agent.metrics import serving_metrics  # This import is slow.
+            from dkv_services.backup.agent.metrics import serving_metrics  # This import is slow.
 
             address = parse_address(metrics_address, "--metrics-address", needs_host=False)
             stack.enter_context(serving_metrics(address, agent.status))

@@ -4,15 +4,15 @@ from typing import Any
 
 import click
 
-from dkv.check.bench.generator import max_in_flight
-from dkv.check.bench.runner import Benchmark, BenchPlan, Measurement
-from dkv.check.bench.template import MAX_KEYS
 from dkv.limits import KIB, MAX_REQUESTS_IN_FLIGHT, MIB
 from dkv_cli.ctl.bench_report import format_report, report_to_json
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import BYTES, Duration, Size
+from dkv_services.check.bench.generator import max_in_flight
+from dkv_services.check.bench.runner import Benchmark, BenchPlan, Measurement
+from dkv_services.check.bench.template import MAX_KEYS
 
 _MAX_IN_FLIGHT_BYTES = 64 * MIB
 _MAX_PRELOAD_BYTES = 4096 * MIB

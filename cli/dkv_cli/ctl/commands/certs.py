@@ -1,4 +1,4 @@
-"""`dkvctl certs`: issue, renew and verify certificates. See `dkv.security.issuing`.
+"""`dkvctl certs`: issue, renew and verify certificates. See `dkv_services.certs`.
 
 The commands in this module work offline. Those that contact a cluster have their own modules.
 
@@ -17,8 +17,6 @@ from pathlib import Path
 
 import click
 
-from dkv.admin.bundles import write_bundle
-from dkv.admin.certificate_check import KeyStatus, find_trust_file, verify_file
 from dkv.client.config.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
 from dkv.host.clock import now_ms
 from dkv.host.output_files import is_stdout
@@ -26,15 +24,23 @@ from dkv.security.certificate import CLIENT_ROLES, NO_ROLE, fingerprint, read_ce
 from dkv.security.dates import describe_expiry
 from dkv.security.files import read_file
 from dkv.security.identity import load_trust_for
-from dkv.security.issuing.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS
-from dkv.security.issuing.directory import (
+from dkv.security.secrets import is_encrypted
+from dkv.security.trust_file import Trust, describe_key, load_trust
+from dkv_cli.ctl.options import GlobalOptions
+from dkv_cli.entry_point import CommandGroup, LazyCommand
+from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER
+from dkv_cli.prompts import prompt_passphrase
+from dkv_services.admin.bundles import write_bundle
+from dkv_services.admin.certificate_check import KeyStatus, find_trust_file, verify_file
+from dkv_services.certs.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS
+from dkv_services.certs.directory import (
     ADMIN,
     SERVER,
     CertificateDirectory,
     IssueResult,
     ensure_cluster_certificates,
 )
-from dkv.security.issuing.kubernetes import (
+from dkv_services.certs.kubernetes import (
     BACKUP_AGENT,
     check_dns_label,
     pod_names,
@@ -43,20 +49,14 @@ from dkv.security.issuing.kubernetes import (
     render_etcd_secret,
     service_hosts,
 )
-from dkv.security.issuing.provisioning import (
+from dkv_services.certs.provisioning import (
     create_x509_issuer,
     describe_certificate,
     describe_result,
     describe_revoked,
     renew_certificates,
 )
-from dkv.security.issuing.revocation_file import describe_skipped
-from dkv.security.secrets import is_encrypted
-from dkv.security.trust_file import Trust, describe_key, load_trust
-from dkv_cli.ctl.options import GlobalOptions
-from dkv_cli.entry_point import CommandGroup, LazyCommand
-from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER
-from dkv_cli.prompts import prompt_passphrase
+from dkv_services.certs.revocation_file import describe_skipped
 
 _KEY_STATUS_TEXT = {
     KeyStatus.MATCHES: "private key matches",

@@ -13,8 +13,17 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-from dkv.admin.access_reset import fetch_reset_plan, reset_cluster
-from dkv.admin.revocations import (
+from dkv.client import Client, RequestError, User
+from dkv.client.config.caller_identity import CallerIdentity, load_caller_identity
+from dkv.ids import check_user_name
+from dkv.security.identity import AUTHORITY_KEY_FILE
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
+from dkv_cli.output import print_note, print_result
+from dkv_cli.parameter_types import DIRECTORY, FILE
+from dkv_cli.reset_prompt import confirm_reset, revocations_option, yes_option
+from dkv_services.admin.access_reset import fetch_reset_plan, reset_cluster
+from dkv_services.admin.revocations import (
     NotRevocableError,
     RevocationFailedError,
     RevocationResult,
@@ -22,18 +31,9 @@ from dkv.admin.revocations import (
     fetch_principal_status,
     revoke_certificates,
 )
-from dkv.client import Client, RequestError, User
-from dkv.client.config.caller_identity import CallerIdentity, load_caller_identity
-from dkv.formatting.text import format_timestamp
-from dkv.ids import check_user_name
-from dkv.security.identity import AUTHORITY_KEY_FILE
-from dkv.security.issuing.directory import ADMIN
-from dkv.security.issuing.revocation_file import read_revocation_file, read_revocations
-from dkv_cli.ctl.options import CtlCommand, GlobalOptions
-from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
-from dkv_cli.output import print_note, print_result
-from dkv_cli.parameter_types import DIRECTORY, FILE
-from dkv_cli.reset_prompt import confirm_reset, revocations_option, yes_option
+from dkv_services.certs.directory import ADMIN
+from dkv_services.certs.revocation_file import read_revocation_file, read_revocations
+from dkv_services.formatting.text import format_timestamp
 
 _dir_option = click.option(
     "--dir",

@@ -1,24 +1,29 @@
-"""`dkvctl certs rotate`. See `dkv.security.issuing.rotation`."""
+"""`dkvctl certs rotate`. See `dkv_services.certs.rotation`."""
 
 from pathlib import Path
 
 import click
 
-from dkv.admin.bundles import rebuild_bundles
-from dkv.admin.certificate_status import CertificateStatus, fetch_certificate_status
-from dkv.admin.rotation_check import check_status, find_blockers, parse_status, revoked_serials
 from dkv.errors import DkvError
 from dkv.host.clock import now_ms
 from dkv.host.files import open_input
 from dkv.security.identity import AUTHORITY_KEY_FILE
-from dkv.security.issuing import rotation
-from dkv.security.issuing.directory import CertificateDirectory
-from dkv.security.issuing.rotation_file import STEPS, Progress
-from dkv.tool_errors import PreconditionError
 from dkv_cli.ctl.commands.certs import dir_option, open_ca, prompt_replacement_passphrase
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note
 from dkv_cli.parameter_types import FILE
+from dkv_services.admin.bundles import rebuild_bundles
+from dkv_services.admin.certificate_status import CertificateStatus, fetch_certificate_status
+from dkv_services.admin.rotation_check import (
+    check_status,
+    find_blockers,
+    parse_status,
+    revoked_serials,
+)
+from dkv_services.certs import rotation
+from dkv_services.certs.directory import CertificateDirectory
+from dkv_services.certs.rotation_file import STEPS, Progress
+from dkv_services.tool_errors import PreconditionError
 
 _OTHER_BUNDLES = (
     "Rebuild bundles that are kept elsewhere with `dkvctl certs client NAME --bundle FILE`."

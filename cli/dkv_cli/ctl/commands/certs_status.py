@@ -1,20 +1,20 @@
-"""`dkvctl certs status`. See `dkv.admin.certificate_status`."""
+"""`dkvctl certs status`. See `dkv_services.admin.certificate_status`."""
 
 from collections import defaultdict
 
 import click
 import msgspec
 
-from dkv.admin.certificate_status import (
-    CertificateStatus,
-    fetch_certificate_status,
-    find_old_authorities,
-)
-from dkv.formatting.json_values import JsonObject
 from dkv.protocol.status import CERTIFICATE_KINDS, CertificateInfo
 from dkv.security.dates import format_date
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note, print_result, print_rows, print_warning
+from dkv_services.admin.certificate_status import (
+    CertificateStatus,
+    fetch_certificate_status,
+    find_old_authorities,
+)
+from dkv_services.formatting.json_values import JsonObject
 
 _COLUMNS = ("kind", "name", "ca", "expires", "nodes")
 

@@ -11,22 +11,22 @@ from secrets import token_hex
 
 import click
 
-from dkv.admin.monitoring.state_hashes import (
-    collect_hashes,
-    compare_with_majority,
-    require_agreement,
-)
-from dkv.check.linearizability import KeyVerdict, Operation, Report, read_history
-from dkv.check.linearizability import check as check_history
-from dkv.check.linearizability.workload import Workload, WorkloadResult
 from dkv.errors import Misconfigured
-from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import escape, format_count
 from dkv.host.files import input_name, open_input
 from dkv_cli.ctl.options import CtlCommand, CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows, reserve_stdout_for
 from dkv_cli.parameter_types import FILE, Duration
+from dkv_services.admin.monitoring.state_hashes import (
+    collect_hashes,
+    compare_with_majority,
+    require_agreement,
+)
+from dkv_services.check.linearizability import KeyVerdict, Operation, Report, read_history
+from dkv_services.check.linearizability import check as check_history
+from dkv_services.check.linearizability.workload import Workload, WorkloadResult
+from dkv_services.formatting.json_values import JsonObject
+from dkv_services.formatting.text import escape, format_count
 
 _HASH_COLUMNS = ("node", "address", "index", "state_hash", "verdict")
 _SUCCESS_EXPLANATION = (

@@ -1,21 +1,22 @@
 """`dkvctl context`: manage named connection settings, like kubectl's contexts.
 
 A context refers either to separate credential files or to a bundle: a single file with a client's
-credentials and, optionally, the cluster's endpoints. `dkv.admin.contexts` stores the contexts.
+credentials and, optionally, the cluster's endpoints. `dkv_services.admin.contexts` stores the
+contexts.
 """
 
 from pathlib import Path
 
 import click
 
-from dkv.admin.contexts import delete_context, save_context, use_context
 from dkv.client.config.bundle import load_bundle
 from dkv.client.config.contexts import Context, all_contexts, current_context, find_context
 from dkv.errors import Misconfigured
-from dkv.formatting.json_values import JsonObject
 from dkv.host.output_files import is_stream
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_result, print_rows
+from dkv_services.admin.contexts import delete_context, save_context, use_context
+from dkv_services.formatting.json_values import JsonObject
 
 
 @click.group(cls=CtlGroup)

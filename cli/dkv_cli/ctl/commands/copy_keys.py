@@ -2,11 +2,11 @@
 
 import click
 
-from dkv.formatting.text import escape, format_count
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_result
 from dkv_cli.parameter_types import KEY
+from dkv_services.formatting.text import escape, format_count
 
 
 @click.command(cls=CtlCommand)

@@ -23,7 +23,7 @@ from dkv_cli.output import print_note
 from dkv_cli.parameter_types import FILE, IDENTIFIER
 
 if TYPE_CHECKING:
-    from dkv.dashboard.server import DashboardOptions
+    from dkv_services.dashboard.server import DashboardOptions
 
 _DEFAULT_LISTEN_ADDRESS = "127.0.0.1:8080"
 _MIN_SECRET_LENGTH = 16
@@ -84,7 +84,7 @@ def dashboard(
         raise click.UsageError(message)
     client_options = global_options.client_options()
     try:
-        from dkv.dashboard.server import DashboardOptions, serve
+        from dkv_services.dashboard.server import DashboardOptions, serve
     except ModuleNotFoundError as error:
         if error.name != "aiohttp":
             raise

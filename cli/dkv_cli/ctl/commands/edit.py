@@ -17,10 +17,8 @@ from pathlib import Path
 
 import click
 
-from dkv.admin.supervisor.programs import check_program, make_start_error
 from dkv.client import Client, ConditionFailed, Item
 from dkv.errors import DkvError
-from dkv.formatting.text import escape, join_sentences
 from dkv.host.platforms import DEFAULT_EDITOR, IS_WINDOWS, split_command
 from dkv.host.signals import existing_signals
 from dkv.host.variables import read_variable
@@ -29,6 +27,8 @@ from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit, to_command_error
 from dkv_cli.output import print_result
 from dkv_cli.parameter_types import KEY
+from dkv_services.admin.supervisor.programs import check_program, make_start_error
+from dkv_services.formatting.text import escape, join_sentences
 
 # Well below the file system's limit, because editors append suffixes for their own files.
 _MAX_FILE_NAME_BYTES = 100

@@ -1,16 +1,16 @@
-"""`dkvctl export`: write keys and values as JSON lines, using `dkv.admin.import_export`."""
+"""`dkvctl export`: write keys and values as JSON lines, using `dkv_services.admin.import_export`."""
 
 from pathlib import Path
 
 import click
 
-from dkv.admin.import_export.exporter import ExportResult, write_export
-from dkv.formatting.text import format_count
 from dkv.host.output_files import open_output
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note
 from dkv_cli.parameter_types import BYTES, FILE
 from dkv_cli.progress import ProgressBar
+from dkv_services.admin.import_export.exporter import ExportResult, write_export
+from dkv_services.formatting.text import format_count
 
 
 @click.command(name="export", cls=CtlCommand)

@@ -1,16 +1,16 @@
-"""`dkvctl health`: run a check from `dkv.admin.monitoring.health_checks`, and set the exit code."""
+"""`dkvctl health`: run a check from `dkv_services.admin.monitoring.health_checks`, and set the exit code."""
 
 from typing import Any
 
 import click
 
-from dkv.admin.monitoring import health_checks
-from dkv.admin.monitoring.member_probe import probe_members
 from dkv.client import Client, RequestError
 from dkv.protocol.status import MemberList
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result
+from dkv_services.admin.monitoring import health_checks
+from dkv_services.admin.monitoring.member_probe import probe_members
 
 
 @click.command(cls=CtlCommand)

@@ -6,16 +6,16 @@ from itertools import islice
 
 import click
 
-from dkv.admin.revert import plan_key_revert, plan_prefix_revert
 from dkv.client import Client, Item
-from dkv.formatting.items import event_to_json, format_event_value, item_to_json
-from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import escape, format_count, format_lease_id
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows
 from dkv_cli.parameter_types import BYTES, COUNT, KEY, REVISION
 from dkv_cli.prompts import confirm
+from dkv_services.admin.revert import plan_key_revert, plan_prefix_revert
+from dkv_services.formatting.items import event_to_json, format_event_value, item_to_json
+from dkv_services.formatting.json_values import JsonObject
+from dkv_services.formatting.text import escape, format_count, format_lease_id
 
 
 # -- history -------------------------------------------------------------------------------------

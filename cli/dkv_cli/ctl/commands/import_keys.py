@@ -1,12 +1,10 @@
-"""`dkvctl import`: put keys from a directory or JSON lines, using `dkv.admin.import_export`."""
+"""`dkvctl import`: put keys from a directory or JSON lines, using `dkv_services.admin.import_export`."""
 
 import asyncio
 from pathlib import Path
 
 import click
 
-from dkv.admin.import_export.importer import Importer
-from dkv.formatting.text import format_count, join_sentences
 from dkv.host.files import input_name
 from dkv.host.text import quote_key
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
@@ -14,6 +12,8 @@ from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
 from dkv_cli.output import print_result
 from dkv_cli.parameter_types import BYTES, FILE_OR_DIRECTORY
 from dkv_cli.progress import ProgressBar
+from dkv_services.admin.import_export.importer import Importer
+from dkv_services.formatting.text import format_count, join_sentences
 
 _MAX_LISTED_KEYS = 3  # An error message lists at most this many keys.
 

@@ -10,8 +10,6 @@ import click
 from dkv.client import Client
 from dkv.client.locks.contenders import parse_lock_name
 from dkv.errors import RequestError
-from dkv.formatting.items import item_to_json
-from dkv.formatting.text import escape, format_count, format_lease_id
 from dkv.host.files import input_name, open_input
 from dkv.limits import MIB
 from dkv_cli.ctl.argument_parsing import NegativeNumberCommand
@@ -20,6 +18,8 @@ from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, write_raw
 from dkv_cli.parameter_types import BYTES, FILE, INTEGER, KEY, LEASE, REVISION, TTL
 from dkv_cli.prompts import confirm
+from dkv_services.formatting.items import item_to_json
+from dkv_services.formatting.text import escape, format_count, format_lease_id
 
 _MAX_VALUE_BYTES = 16 * MIB  # No cluster can be configured with a higher limit.
 _SIZE_CHECK_THRESHOLD = MIB // 2  # Smaller values are sent without fetching the limit.

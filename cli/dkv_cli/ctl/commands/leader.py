@@ -2,10 +2,10 @@
 
 import click
 
-from dkv.admin.membership.changes import transfer_leadership
-from dkv.admin.monitoring.member_list import fetch_member_list
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_result
+from dkv_services.admin.membership.changes import transfer_leadership
+from dkv_services.admin.monitoring.member_list import fetch_member_list
 
 
 @click.group(cls=CtlGroup)

@@ -4,14 +4,14 @@ from itertools import starmap
 
 import click
 
-from dkv.admin.lock_holders import Contender, with_contenders
 from dkv.client import LeaseInfo
-from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import escape, format_count, format_lease_id, shorten
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_result, print_rows
 from dkv_cli.parameter_types import LEASE, TTL
+from dkv_services.admin.lock_holders import Contender, with_contenders
+from dkv_services.formatting.json_values import JsonObject
+from dkv_services.formatting.text import escape, format_count, format_lease_id, shorten
 
 _lease_id_argument = click.argument("lease_id", metavar="ID", type=LEASE)
 

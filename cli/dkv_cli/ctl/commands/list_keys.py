@@ -8,12 +8,12 @@ from typing import Any
 import click
 
 from dkv.client import Client, Page
-from dkv.formatting.items import item_summary_to_json
-from dkv.formatting.json_values import JsonObject, dump_json
 from dkv.limits import DEFAULT_LIST_LIMIT
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import Table, print_note, print_result, write_raw
 from dkv_cli.parameter_types import BYTES, REVISION
+from dkv_services.formatting.items import item_summary_to_json
+from dkv_services.formatting.json_values import JsonObject, dump_json
 
 
 @click.command(name="list", cls=CtlCommand)

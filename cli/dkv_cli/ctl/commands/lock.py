@@ -1,4 +1,7 @@
-"""`dkvctl lock` and `dkvctl elect`. The locking and supervision are in `dkv.admin.supervisor`."""
+"""`dkvctl lock` and `dkvctl elect`.
+
+The locking and supervision are in `dkv_services.admin.supervisor`.
+"""
 
 import asyncio
 import os
@@ -10,19 +13,19 @@ from typing import Any
 
 import click
 
-from dkv.admin.supervisor.with_lock import (
-    TTL_SAFETY_MARGIN,
-    LockKind,
-    LockRequest,
-    LockRunner,
-)
-from dkv.formatting.text import escape, format_lease_id
 from dkv_cli.ctl.argument_parsing import WrapperCommand
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.ctl.streaming_output import RowStream
 from dkv_cli.log_output import logging_to_stderr
 from dkv_cli.output import print_note, print_result
 from dkv_cli.parameter_types import BYTES, COUNT, DURATION, KEY, TTL
+from dkv_services.admin.supervisor.with_lock import (
+    TTL_SAFETY_MARGIN,
+    LockKind,
+    LockRequest,
+    LockRunner,
+)
+from dkv_services.formatting.text import escape, format_lease_id
 
 _DEFAULT_TTL_S = 10.0
 _ttl_option = click.option(

@@ -1,4 +1,4 @@
-"""`dkvctl member`: list, add, replace and remove members, using `dkv.admin.membership`.
+"""`dkvctl member`: list, add, replace and remove members, using `dkv_services.admin.membership`.
 
 Every command is safe to rerun after an interruption: it resumes, or finds nothing left to do.
 
@@ -17,22 +17,8 @@ from pathlib import Path
 import click
 from msgspec.structs import asdict
 
-from dkv.admin.membership import changes, preview
-from dkv.admin.membership.changes import DiskReplacement
-from dkv.admin.membership.preview import Step
-from dkv.admin.membership.reconciler import MembershipReconciler
-from dkv.admin.monitoring.member_list import (
-    fetch_member_list,
-    get_voters,
-    is_voter,
-    unknown_member_problem,
-    was_removed,
-)
-from dkv.admin.monitoring.member_probe import probe_members, send_probe_write
 from dkv.client import Client, RequestError
 from dkv.errors import after_change
-from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import format_count
 from dkv.ids import check_name, parse_address
 from dkv.limits import MAX_MEMBERS
 from dkv.protocol import ops
@@ -44,6 +30,20 @@ from dkv_cli.output import print_note, print_rows
 from dkv_cli.parameter_types import FILE, Duration
 from dkv_cli.progress import ProgressBar
 from dkv_cli.prompts import confirm
+from dkv_services.admin.membership import changes, preview
+from dkv_services.admin.membership.changes import DiskReplacement
+from dkv_services.admin.membership.preview import Step
+from dkv_services.admin.membership.reconciler import MembershipReconciler
+from dkv_services.admin.monitoring.member_list import (
+    fetch_member_list,
+    get_voters,
+    is_voter,
+    unknown_member_problem,
+    was_removed,
+)
+from dkv_services.admin.monitoring.member_probe import probe_members, send_probe_write
+from dkv_services.formatting.json_values import JsonObject
+from dkv_services.formatting.text import format_count
 
 _MEMBER_COLUMNS = (
     "name",

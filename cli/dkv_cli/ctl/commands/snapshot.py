@@ -1,4 +1,4 @@
-"""`dkvctl snapshot`: save and verify backups. See `dkv.backup`.
+"""`dkvctl snapshot`: save and verify backups. See `dkv_services.backup`.
 
 A backup contains every retained version of every key.
 """
@@ -10,24 +10,29 @@ from pathlib import Path
 import click
 from rich.filesize import decimal
 
-from dkv.backup.download import download_backup
-from dkv.backup.encryption import Identity, encrypting
-from dkv.backup.file_format import (
-    BackupSummary,
-    verify_backup,
-)
-from dkv.backup.object_store import parse_url
-from dkv.backup.snapshot_files import create_snapshot, is_snapshot, open_snapshot, snapshot_name
 from dkv.errors import Misconfigured
-from dkv.etcd.snapshot.detection import open_backup
-from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import format_count, format_timestamp
 from dkv.host.output_files import is_stdout
 from dkv.kv.access import access_summary
 from dkv_cli.backup_options import URL, encryption_options, identity_option, resolve_recipients
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_note, print_result, print_warning, reserve_stdout_for
 from dkv_cli.progress import ProgressBar
+from dkv_services.backup.download import download_backup
+from dkv_services.backup.encryption import Identity, encrypting
+from dkv_services.backup.file_format import (
+    BackupSummary,
+    verify_backup,
+)
+from dkv_services.backup.object_store import parse_url
+from dkv_services.backup.snapshot_files import (
+    create_snapshot,
+    is_snapshot,
+    open_snapshot,
+    snapshot_name,
+)
+from dkv_services.etcd.snapshot.detection import open_backup
+from dkv_services.formatting.json_values import JsonObject
+from dkv_services.formatting.text import format_count, format_timestamp
 
 
 @click.group(cls=CtlGroup)

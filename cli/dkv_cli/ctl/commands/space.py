@@ -3,13 +3,13 @@
 import click
 
 from dkv.client import Denied, NodeStatus
-from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import format_count, format_size
 from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.limits import INT_MAX, KEY_OVERHEAD_BYTES, MAX_SPACE_DEPTH
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note, print_result, print_rows
 from dkv_cli.parameter_types import BYTES
+from dkv_services.formatting.json_values import JsonObject
+from dkv_services.formatting.text import format_count, format_size
 
 _COLUMNS = ("prefix", "keys", "live", "quota_used", "history")
 

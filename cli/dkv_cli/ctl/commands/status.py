@@ -1,4 +1,4 @@
-"""`dkvctl status`: print the state of every node, from `dkv.admin.monitoring.cluster_status`."""
+"""`dkvctl status`: print the state of every node, from `dkv_services.admin.monitoring.cluster_status`."""
 
 import asyncio
 import time
@@ -6,19 +6,19 @@ import time
 import click
 import msgspec
 
-from dkv.admin.certificate_status import expiry_warnings, rotation_warning
-from dkv.admin.monitoring.cluster_status import (
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.exit_codes import CommandError, Exit
+from dkv_cli.output import print_note, print_rows, print_warning
+from dkv_services.admin.certificate_status import expiry_warnings, rotation_warning
+from dkv_services.admin.monitoring.cluster_status import (
     NodeReport,
     collect_cluster_status,
     find_stale_endpoints,
     settings_warnings,
     summarize_actors,
 )
-from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import format_size
-from dkv_cli.ctl.options import CtlCommand, GlobalOptions
-from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import print_note, print_rows, print_warning
+from dkv_services.formatting.json_values import JsonObject
+from dkv_services.formatting.text import format_size
 
 _NODE_COLUMNS = (
     "node",

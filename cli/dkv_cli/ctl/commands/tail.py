@@ -6,14 +6,14 @@ import time
 
 import click
 
-from dkv.admin.monitoring.log_tail import AppliedCommand, apply_latency_us, follow_log
 from dkv.client import Denied, RequestError
-from dkv.formatting.json_values import JsonObject, dump_json
-from dkv.formatting.text import escape, format_duration
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import Table, print_note
 from dkv_cli.parameter_types import BYTES, IDENTIFIER
+from dkv_services.admin.monitoring.log_tail import AppliedCommand, apply_latency_us, follow_log
+from dkv_services.formatting.json_values import JsonObject, dump_json
+from dkv_services.formatting.text import escape, format_duration
 
 # The table hides these operations, because they occur every second while leases exist.
 _HIDDEN_OPS = ("noop", "lease_renew")

@@ -1,4 +1,4 @@
-"""`dkvctl top`: a live view of every node's load, as measured by `dkv.admin.monitoring.load`."""
+"""`dkvctl top`: a live view of every node's load, as measured by `dkv_services.admin.monitoring.load`."""
 
 import asyncio
 import sys
@@ -10,16 +10,16 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from dkv.admin.monitoring.load import NodeFailure, NodeLoad, monitor_load
-from dkv.admin.monitoring.node_set import NodeSet, select_nodes
-from dkv.formatting.json_values import dump_json
-from dkv.formatting.text import format_duration
 from dkv.health import lag_problem
 from dkv.host.clock import now_ms
 from dkv.messages.address import ACTOR_NAMES
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import format_bar
 from dkv_cli.parameter_types import IDENTIFIER, Duration
+from dkv_services.admin.monitoring.load import NodeFailure, NodeLoad, monitor_load
+from dkv_services.admin.monitoring.node_set import NodeSet, select_nodes
+from dkv_services.formatting.json_values import dump_json
+from dkv_services.formatting.text import format_duration
 
 _MIN_TIMEOUT_S = 1.0
 _BAR_WIDTH = 10

@@ -12,15 +12,15 @@ from typing import Any, TypeVar
 import click
 
 from dkv.client import Deleted, Outcome, Rejected
-from dkv.formatting.items import item_to_json
-from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import escape, format_count
 from dkv_cli.ctl.commands.list_keys import format_token
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.ctl.txn_parser import ParsedOperation, parse_compare, parse_operation
 from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
 from dkv_cli.output import print_result
 from dkv_cli.parameter_types import BYTES
+from dkv_services.formatting.items import item_to_json
+from dkv_services.formatting.json_values import JsonObject
+from dkv_services.formatting.text import escape, format_count
 
 T = TypeVar("T")
 Lines = Sequence[bytes]

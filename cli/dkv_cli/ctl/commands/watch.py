@@ -6,10 +6,7 @@ from typing import Any
 
 import click
 
-from dkv.admin.supervisor.on_change import WatchRunner
 from dkv.client import AsyncClient, Compacted, Event
-from dkv.formatting.items import format_event_value, watch_event_to_json
-from dkv.formatting.text import escape
 from dkv_cli.ctl.argument_parsing import WrapperCommand
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.ctl.streaming_output import RowStream
@@ -17,6 +14,9 @@ from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.log_output import logging_to_stderr
 from dkv_cli.output import print_note
 from dkv_cli.parameter_types import BYTES, COUNT, REVISION
+from dkv_services.admin.supervisor.on_change import WatchRunner
+from dkv_services.formatting.items import format_event_value, watch_event_to_json
+from dkv_services.formatting.text import escape
 
 
 @click.command(cls=WrapperCommand)

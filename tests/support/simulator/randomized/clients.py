@@ -10,11 +10,11 @@ simulated cluster.
 
 from random import Random
 
-from dkv.check.linearizability import Operation
 from dkv.limits import MS, SECOND
 from dkv.protocol.ops import Put, named_arguments, operation
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import RawOp
+from dkv_services.check.linearizability import Operation
 from tests.support.outcome import Outcome
 from tests.support.simulator.randomized.history_check import ClientHistory, SerializableRead
 from tests.support.simulator.world import World

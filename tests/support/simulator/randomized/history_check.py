@@ -8,8 +8,8 @@ their own check in `tests.support.simulator.scripting.history_check`.
 from bisect import bisect_right
 from typing import NamedTuple
 
-from dkv.check.linearizability import KeyVerdict, Operation
-from dkv.check.linearizability import check as check_history
+from dkv_services.check.linearizability import KeyVerdict, Operation
+from dkv_services.check.linearizability import check as check_history
 from tests.support.stores import SimDisk
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from random import Random
 
-from dkv.etcd.proto import etcd_pb2 as pb
+from dkv_services.etcd.proto import etcd_pb2 as pb
 from tests.support.etcd.messages import MessageDict
 from tests.system.etcd.differential.kv_requests import LEASES, KvRequests
 from tests.system.etcd.differential.state import ROOT, USERS, Call, State

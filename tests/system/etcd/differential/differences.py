@@ -15,8 +15,8 @@ from copy import deepcopy
 from itertools import permutations
 from typing import Any, NamedTuple, TypeVar
 
-from dkv.etcd.errors import INVALID_ARGUMENT
-from dkv.etcd.proto import etcd_pb2 as pb
+from dkv_services.etcd.errors import INVALID_ARGUMENT
+from dkv_services.etcd.proto import etcd_pb2 as pb
 from tests.support.etcd.messages import MessageDict
 from tests.support.etcd.programs import etcd_version
 from tests.system.etcd.auth_helpers import BAD_TOKEN, DENIED, Status

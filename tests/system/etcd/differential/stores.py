@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from dkv.etcd.errors import EtcdError
-from dkv.etcd.proto.methods import METHODS
+from dkv_services.etcd.errors import EtcdError
+from dkv_services.etcd.proto.methods import METHODS
 from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.messages import MessageDict
 from tests.support.processes.cluster import Cluster

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.etcd.proto import etcd_pb2 as pb
+from dkv_services.etcd.proto import etcd_pb2 as pb
 from tests.system.etcd.differential.comparison import Comparison
 from tests.system.etcd.differential.differences import DIFFERENCES
 from tests.system.etcd.differential.state import ROOT, Call

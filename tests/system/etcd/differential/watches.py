@@ -8,7 +8,7 @@ from collections import Counter, defaultdict, deque
 from queue import Empty, SimpleQueue
 from threading import Thread
 
-from dkv.etcd.errors import EtcdError
+from dkv_services.etcd.errors import EtcdError
 from tests.support.etcd.messages import MessageDict
 from tests.support.waiting import WAIT_TIMEOUT_S
 from tests.system.etcd.auth_helpers import DENIED

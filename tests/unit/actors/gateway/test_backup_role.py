@@ -4,9 +4,9 @@ import io
 
 import pytest
 
-from dkv.backup.download import SnapshotDownload, fetch_changes, fetch_head
 from dkv.errors import Denied
 from dkv.testing import MemoryCluster
+from dkv_services.backup.download import SnapshotDownload, fetch_changes, fetch_head
 
 
 def test_backup_role_takes_backups_until_it_is_revoked() -> None:

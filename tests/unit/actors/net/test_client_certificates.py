@@ -5,16 +5,16 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dkv.etcd.certificates import describe_clients
 from dkv.messages.messages import LogLine
 from dkv.protocol.schema import Role
 from dkv.protocol.status import CertificateInfo
 from dkv.security.certificate_usage import MAX_REPORTED_CLIENTS, UsageReport
-from dkv.security.issuing.authority import create_authority
 from dkv_actors.gateway.principal import Principal
 from dkv_actors.net.client_certificates import ClientCertificates
 from dkv_actors.process.certificate_monitor import CertificateMonitor
 from dkv_actors.process.child import OutputForwarder
+from dkv_services.certs.authority import create_authority
+from dkv_services.etcd.certificates import describe_clients
 
 NOW_S = 1_800_000_000
 DAY_MS = 86_400_000

@@ -14,12 +14,12 @@ from zmq.utils import z85
 from dkv.protocol.errors import InvalidRequestError
 from dkv.security.errors import CertificateError
 from dkv.security.identity import load_certificate
-from dkv.security.issuing.authority import DAY_S
-from dkv.security.issuing.directory import CertificateDirectory, ensure_cluster_certificates
-from dkv.security.issuing.rotation import rotate
 from dkv.security.trust_file import load_trust
 from dkv_actors.net.credentials import LoadedCredentials, NodeCredentials
 from dkv_actors.settings import CertificateFiles, Settings
+from dkv_services.certs.authority import DAY_S
+from dkv_services.certs.directory import CertificateDirectory, ensure_cluster_certificates
+from dkv_services.certs.rotation import rotate
 from tests.support.processes.cluster import issue
 
 NOW_S = int(time.time())

@@ -8,7 +8,6 @@ from queue import SimpleQueue
 
 import pytest
 
-from dkv.etcd.call_stats import CallStats, MethodStats
 from dkv.host.child_start import HEARTBEAT
 from dkv.messages.messages import LogLine, Stopped
 from dkv_actors.process.child import (
@@ -18,6 +17,7 @@ from dkv_actors.process.child import (
     ChildSupervisor,
     OutputForwarder,
 )
+from dkv_actors.process.etcd_call_stats import CallStats, MethodStats
 from tests.support.platforms import linux_only
 
 WAIT_TIMEOUT_S = 30

@@ -17,7 +17,7 @@ from dkv_actors.storage.local_settings import LocalSettings
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.sqlite import Database
 from dkv_actors.storage.state_db import SqliteStateStore
-from dkv_actors.storage.survivors import compare_directories
+from dkv_services.restore.survivors import compare_directories
 from tests.support.stores import DiskError
 
 

@@ -11,17 +11,17 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.admin.import_export.exporter import write_export
-from dkv.backup.agent.agent import AgentSettings, BackupAgent
-from dkv.backup.catalog import BackupObject, Timeline
-from dkv.backup.repository import Repository
-from dkv.backup.segments import SegmentHeader, pack_segment
 from dkv.kv.version import Version, id_at
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.commands import backup_inspect
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from dkv_cli.progress import ProgressBar
+from dkv_services.admin.import_export.exporter import write_export
+from dkv_services.backup.agent.agent import AgentSettings, BackupAgent
+from dkv_services.backup.catalog import BackupObject, Timeline
+from dkv_services.backup.repository import Repository
+from dkv_services.backup.segments import SegmentHeader, pack_segment
 from tests.support.backup.memory_store import MemoryStore
 
 

@@ -12,7 +12,6 @@ from unittest.mock import patch
 import click
 import pytest
 
-from dkv.admin.revocations import NotRevocableError, _check_revocable
 from dkv.host.files import HAS_FILE_MODES
 from dkv.security.certificate import read_certificate
 from dkv.security.errors import CertificateError
@@ -22,6 +21,7 @@ from dkv.security.secrets import is_encrypted, read_secret
 from dkv.security.trust_file import load_trust
 from dkv_cli.ctl.commands.certs_revoke import _missing_authority_warning
 from dkv_cli.exit_codes import Exit
+from dkv_services.admin.revocations import NotRevocableError, _check_revocable
 from tests.support.certs_cli import CertsCli
 
 

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from dkv.admin.contexts import save_context, use_context
 from dkv.client import CertificateError, Client, Code, Misconfigured
 from dkv.client.config.bundle import MAX_BUNDLE_BYTES, load_bundle
 from dkv.client.config.caller_identity import load_caller_identity
@@ -24,6 +23,7 @@ from dkv.security.identity import load_certificate
 from dkv.security.secrets import derive_encryption_key
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.exit_codes import Exit
+from dkv_services.admin.contexts import save_context, use_context
 from tests.support.certs_cli import CertsCli
 
 WRITE_BUNDLE = ("client", "web", "--bundle=web.dkvkey")

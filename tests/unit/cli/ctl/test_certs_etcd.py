@@ -20,11 +20,11 @@ from cryptography import x509
 
 from dkv.host.files import HAS_FILE_MODES
 from dkv.security.errors import CertificateError
-from dkv.security.issuing.authority import DAY_S
-from dkv.security.issuing.directory import CertificateDirectory
-from dkv.security.issuing.revocation_file import RevocationRecord, append_revocations
-from dkv.security.issuing.x509_files import X509Issuer
 from dkv_cli.exit_codes import Exit
+from dkv_services.certs.authority import DAY_S
+from dkv_services.certs.directory import CertificateDirectory
+from dkv_services.certs.revocation_file import RevocationRecord, append_revocations
+from dkv_services.certs.x509_files import X509Issuer
 from tests.support.certs_cli import CertsCli, parse_secrets
 
 

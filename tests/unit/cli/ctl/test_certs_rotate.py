@@ -5,16 +5,16 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dkv.admin.certificate_status import CertificateStatus, MemberCertificates
-from dkv.admin.rotation_check import find_blockers
 from dkv.client.config.bundle import load_bundle
 from dkv.host.clock import now_ms
 from dkv.protocol.status import CertificateInfo
 from dkv.security.certificate import fingerprint
-from dkv.security.issuing.authority import DAY_S, Authority
 from dkv.security.secrets import is_encrypted
 from dkv.security.trust_file import Trust, load_trust
 from dkv_cli.exit_codes import Exit
+from dkv_services.admin.certificate_status import CertificateStatus, MemberCertificates
+from dkv_services.admin.rotation_check import find_blockers
+from dkv_services.certs.authority import DAY_S, Authority
 from tests.support.ca_directory import CaFixture
 from tests.support.certs_cli import CertsCli, CommandResult
 

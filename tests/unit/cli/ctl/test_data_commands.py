@@ -15,8 +15,6 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.admin.import_export.export_format import KeyValue
-from dkv.admin.import_export.importer import Importer
 from dkv.client import Client, ConditionFailed, Unavailable, Uncertain
 from dkv.client.results import Response
 from dkv.errors import Code, request_error
@@ -26,6 +24,8 @@ from dkv.protocol.status import NodeStatus, StateMachineStatus
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
+from dkv_services.admin.import_export.export_format import KeyValue
+from dkv_services.admin.import_export.importer import Importer
 from tests.support.sample_backup import BACKUP
 
 
@@ -135,7 +135,9 @@ def test_import_reports_its_progress_after_a_read_error(ctl: Ctl, tmp_path: Path
     file = tmp_path / "lines"
     assert "does not exist" in ctl.run(f"import {file}", Exit.USAGE).stderr
     file.touch()
-    with patch("dkv.admin.import_export.importer.read_lines", side_effect=[[], fail_midway()]):
+    with patch(
+        "dkv_services.admin.import_export.importer.read_lines", side_effect=[[], fail_midway()]
+    ):
         error = ctl.run(f"import {file}", Exit.FAILED).stderr
     assert "Input/output error. Imported 1 key before" in error
 
@@ -474,7 +476,7 @@ def test_impossible_request_is_explained(ctl: Ctl, line: str, code: Exit, messag
 
 
 def test_lock_timeout_is_explained(ctl: Ctl, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dkv.admin.supervisor.with_lock.receive_signals", lambda *_: None)
+    monkeypatch.setattr("dkv_services.admin.supervisor.with_lock.receive_signals", lambda *_: None)
     with ctl.kv.lock("job", ttl=600):
         error = ctl.run("lock job --timeout 0", Exit.FAILED).stderr
     assert 'could not acquire lock "job" within 0s' in error

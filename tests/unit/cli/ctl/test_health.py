@@ -6,9 +6,6 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner
 
-from dkv.admin.monitoring import health_checks
-from dkv.admin.monitoring.cluster_status import NodeReport
-from dkv.admin.monitoring.member_list import Quorum
 from dkv.health import space_problem
 from dkv.protocol.status import (
     MemberList,
@@ -20,6 +17,9 @@ from dkv.protocol.status import (
 from dkv_cli.ctl.commands.health import _report_cluster
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
+from dkv_services.admin.monitoring import health_checks
+from dkv_services.admin.monitoring.cluster_status import NodeReport
+from dkv_services.admin.monitoring.member_list import Quorum
 
 
 @pytest.mark.parametrize(("healthy", "tolerance"), [(3, 1), (2, 0), (1, 0)])

@@ -2,9 +2,9 @@
 
 import pytest
 
-from dkv.admin.monitoring.cluster_status import summarize_actors
 from dkv.protocol.status import LogStatus, NodeStatus, ProcessStatus
 from dkv_cli.ctl.commands.status import _format_actor_cells, _print_feature_level_caps
+from dkv_services.admin.monitoring.cluster_status import summarize_actors
 
 COUNTERS = {"busy_us": 250_000, "turn_us_max": 1_500}
 

@@ -11,9 +11,6 @@ import pytest
 from msgspec.structs import replace
 from rich.console import Console
 
-from dkv.admin.monitoring.load import compute_load
-from dkv.admin.monitoring.log_tail import IndexRange, LogMerger, apply_latency_us
-from dkv.admin.monitoring.rates import Sample
 from dkv.errors import Unavailable
 from dkv.protocol.results import CommandSummary, EntrySummary, TailResult
 from dkv.protocol.status import (
@@ -27,6 +24,9 @@ from dkv.protocol.status import (
 )
 from dkv_cli.ctl.commands import top
 from dkv_cli.ctl.commands.tail import TailPrinter
+from dkv_services.admin.monitoring.load import compute_load
+from dkv_services.admin.monitoring.log_tail import IndexRange, LogMerger, apply_latency_us
+from dkv_services.admin.monitoring.rates import Sample
 
 
 def make_entry(index: int, *keys: bytes, applied_us: int | None = 1_500, delay_ms: int = 0) -> Any:

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dkv.client import Compare, Do, If
-from dkv.formatting.text import escape
 from dkv_cli.ctl.txn_parser import parse_compare, parse_operation
+from dkv_services.formatting.text import escape
 
 
 @pytest.mark.parametrize(

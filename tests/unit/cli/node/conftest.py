@@ -3,13 +3,13 @@
 import pytest
 
 from dkv_actors.cluster.discovery import NodeInfo
-from dkv_actors.process import unattended_restore
 from dkv_actors.process.joining import Answers
+from dkv_services.restore import unattended
 
 
 @pytest.fixture(autouse=True)
 def peers(monkeypatch: pytest.MonkeyPatch) -> list[NodeInfo]:
     """The answers of the other members, to which a test may add."""
     peers: list[NodeInfo] = []
-    monkeypatch.setattr(unattended_restore, "ask_peers", lambda *_: Answers(peers, []))
+    monkeypatch.setattr(unattended, "ask_peers", lambda *_: Answers(peers, []))
     return peers

@@ -4,7 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from dkv.backup.directory_store import DirectoryStore
+from dkv_services.backup.directory_store import DirectoryStore
 from tests.support.backup.scripted_history import ScriptedHistory
 
 

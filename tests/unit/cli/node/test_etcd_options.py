@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import DkvError
-from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.child import ChildSpec
 from dkv_actors.settings import Settings
 from dkv_cli.node.main import dkv
 from dkv_cli.node.settings import build_etcd_spec, build_settings, explicit_options
+from dkv_services.etcd.settings import PortSettings
 from tests.support.processes.cluster import make_certificates
 
 DEFAULT_TLS_FILES = ("n1.etcd.crt", "n1.etcd.key", "etcd-ca.crt")

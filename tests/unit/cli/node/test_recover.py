@@ -18,7 +18,6 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.backup.file_format import verify_backup
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.apply import Applier
@@ -44,10 +43,11 @@ from dkv_actors.storage import interfaces, start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.inspection import copy_data_directory
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
-from dkv_actors.storage.quorum_loss import Loss, compute_loss, most_up_to_date, replay_directory
 from dkv_cli.ctl.main import cli
 from dkv_cli.node.inspect import inspect
 from dkv_cli.node.recover import describe_loss, recover
+from dkv_services.backup.file_format import verify_backup
+from dkv_services.restore.quorum_loss import Loss, compute_loss, most_up_to_date, replay_directory
 from tests.support.sample_backup import open_backup
 
 LIMITS = StateLimits()

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dkv.backup.file_format import BackupError
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS
@@ -21,6 +20,7 @@ from dkv.messages.entries import read_genesis
 from dkv_actors.cluster.discovery import NodeInfo, Stage
 from dkv_actors.storage.data_dir import DataDirectory, list_node_files
 from dkv_cli.node.restore import restore
+from dkv_services.backup.file_format import BackupError
 from tests.support.processes.cluster import make_certificates
 from tests.support.replica import Replica
 from tests.support.sample_backup import (

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dkv.backup.directory_store import DirectoryStore
-from dkv.backup.file_format import BackupReader, pack_backup
-from dkv.backup.object_store import StorageError
 from dkv.errors import Misconfigured
 from dkv.kv.revision_gaps import Gap
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_cli.node.restore import restore
+from dkv_services.backup.directory_store import DirectoryStore
+from dkv_services.backup.file_format import BackupReader, pack_backup
+from dkv_services.backup.object_store import StorageError
 from tests.support.backup.scripted_history import ScriptedHistory
 from tests.support.sample_backup import read_disk_id, until_option
 

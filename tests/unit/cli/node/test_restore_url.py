@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dkv.backup.directory_store import DirectoryStore
-from dkv.backup.encryption import Identity
 from dkv.errors import Misconfigured
 from dkv_cli.node.local import local
 from dkv_cli.node.restore import restore
+from dkv_services.backup.directory_store import DirectoryStore
+from dkv_services.backup.encryption import Identity
 from tests.support.backup.scripted_history import ScriptedHistory
 from tests.support.sample_backup import until_option
 

@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from dkv.admin.bundles import write_bundle
-from dkv.admin.contexts import save_context, use_context
 from dkv.client import AsyncClient, Client, Misconfigured
 from dkv.client.config.contexts import Context
 from dkv.client.config.target import VARIABLES, TargetOptions, find_target
 from dkv_cli.ctl.main import cli
 from dkv_cli.ctl.options import GlobalOptions
+from dkv_services.admin.bundles import write_bundle
+from dkv_services.admin.contexts import save_context, use_context
 from tests.support.processes.cluster import make_certificates
 
 

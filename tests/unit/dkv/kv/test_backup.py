@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from dkv.backup.file_format import header_from_metadata, save_backup
 from dkv.errors import Code
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.state import State
@@ -22,6 +21,7 @@ from dkv.kv.version import Version, id_at, version_bytes
 from dkv.limits import INT_MAX, KIB, StateLimits
 from dkv.protocol.results import BackupMetadata, ListResult
 from dkv_actors.storage.state_db import SqliteStateStore
+from dkv_services.backup.file_format import header_from_metadata, save_backup
 from tests.support.replica import (
     Replica,
     SteppedRead,

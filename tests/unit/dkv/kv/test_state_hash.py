@@ -6,13 +6,17 @@ for index 0 returns the latest hash.
 
 import pytest
 
-from dkv.admin.monitoring.state_hashes import NodeHash, compare_with_majority, require_agreement
 from dkv.errors import Code
 from dkv.kv.state import MAX_RECENT_HASHES
 from dkv.messages.entries import EntryKind
 from dkv.protocol.results import HashResult
-from dkv.tool_errors import ToolError
 from dkv_cli.exit_codes import Exit, exit_code_for
+from dkv_services.admin.monitoring.state_hashes import (
+    NodeHash,
+    compare_with_majority,
+    require_agreement,
+)
+from dkv_services.tool_errors import ToolError
 from tests.support.replica import OpResponse, Replica
 
 

@@ -8,8 +8,6 @@ import pytest
 from dkv.client import Do, If
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.services import txn as etcd_txn
 from dkv.kv import txn as evaluator
 from dkv.limits import RequestLimits
 from dkv.protocol import ops
@@ -20,6 +18,8 @@ from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE, MIN_SUPPORTED_LEVEL
 from dkv_actors.gateway.admission import Admission
 from dkv_cli.ctl.txn_parser import parse_compare
+from dkv_services.etcd.proto import etcd_pb2 as pb
+from dkv_services.etcd.services import txn as etcd_txn
 from tests.support.model.generator import TxnGenerator
 from tests.support.model.interpreter import UNMODELLED_ARGUMENTS, Interpreter
 from tests.support.model.store import ModelStore

@@ -34,8 +34,6 @@ from dkv.security.certificate import (
 from dkv.security.dates import describe_expiry
 from dkv.security.errors import CertificateError
 from dkv.security.identity import CURVE_KEY_KIND, load_identity, load_node_certificates
-from dkv.security.issuing.authority import DAY_S, Authority
-from dkv.security.issuing.writing import generate_curve_pair, write_secret
 from dkv.security.secrets import CurvePair, derive_curve_pair
 from dkv.security.trust_file import (
     AUTHORITY_PEM_LABEL,
@@ -43,6 +41,8 @@ from dkv.security.trust_file import (
     Trust,
     read_trust,
 )
+from dkv_services.certs.authority import DAY_S, Authority
+from dkv_services.certs.writing import generate_curve_pair, write_secret
 
 NOW_S = 1_800_000_000
 CA_SECRET_KEY = bytes(range(32))

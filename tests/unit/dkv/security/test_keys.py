@@ -21,8 +21,8 @@ from dkv.security.armor import decode_pem, encode_pem
 from dkv.security.errors import CertificateError
 from dkv.security.files import MAX_FILE_BYTES, is_exposed
 from dkv.security.identity import CURVE_KEY_KIND
-from dkv.security.issuing.writing import create_file, write_secret
 from dkv.security.secrets import KeyRecord, is_encrypted, read_secret
+from dkv_services.certs.writing import create_file, write_secret
 
 SECRET = bytes(range(32))
 PASSPHRASE = "correct horse"

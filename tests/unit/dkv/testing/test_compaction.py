@@ -2,9 +2,9 @@
 
 import io
 
-from dkv.backup.download import SnapshotDownload, fetch_head
 from dkv.messages.messages import CHUNK_BYTES
 from dkv.testing import MemoryCluster
+from dkv_services.backup.download import SnapshotDownload, fetch_head
 
 
 def test_compaction_does_not_wait_for_a_backup_to_time_out() -> None:

@@ -1,9 +1,9 @@
 """The monitoring tools can read the status of a `MemoryCluster`."""
 
 from dkv import __version__
-from dkv.admin.monitoring.rates import Sample, compute_rates
-from dkv.dashboard.model import NodeView
 from dkv.testing import MemoryCluster
+from dkv_services.admin.monitoring.rates import Sample, compute_rates
+from dkv_services.dashboard.model import NodeView
 
 
 def test_dashboard_shows_a_healthy_node() -> None:

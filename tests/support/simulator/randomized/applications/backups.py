@@ -9,20 +9,20 @@ from collections.abc import Iterable
 from functools import partial
 from typing import cast
 
-from dkv.backup.agent.agent import AgentSettings, BackupAgent
-from dkv.backup.agent.status import Clock
-from dkv.backup.catalog import Kind, Timeline, find_timelines, parse_name
-from dkv.backup.chain import read_versions, verify_chain
-from dkv.backup.download import SnapshotDownload
-from dkv.backup.file_format import BackupError, BackupReader
-from dkv.backup.repository import Repository
-from dkv.backup.restore_point import Target, read_point
 from dkv.client import Client
 from dkv.client.results import Response
 from dkv.errors import Compacted
 from dkv.kv.version import Version
 from dkv.limits import MS, SECOND
 from dkv.protocol import ops
+from dkv_services.backup.agent.agent import AgentSettings, BackupAgent
+from dkv_services.backup.agent.status import Clock
+from dkv_services.backup.catalog import Kind, Timeline, find_timelines, parse_name
+from dkv_services.backup.chain import read_versions, verify_chain
+from dkv_services.backup.download import SnapshotDownload
+from dkv_services.backup.file_format import BackupError, BackupReader
+from dkv_services.backup.repository import Repository
+from dkv_services.backup.restore_point import Target, read_point
 from tests.support.backup.memory_store import MemoryStore
 from tests.support.simulator.blocking import SimulatedExecutor, run_blocking, wait
 from tests.support.simulator.client_process import ClientProcess

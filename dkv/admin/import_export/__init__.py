@@ -1,1 +1,0 @@
-"""Bulk export and import of keys and values. For full backups, see `dkv.backup`."""

@@ -1,0 +1,321 @@
+"""Import keys from a directory or a file of JSON lines.
+
+Inputs that cannot be imported are reported and skipped. A key with a lease is never overwritten.
+An import is not atomic, but it is safe to repeat.
+
+Keys are written in batches. Each is one transaction, with the condition that all its keys may be
+written. Only if that fails does a read-only transaction find out which of them may not.
+"""
+
+import asyncio
+import os
+from collections.abc import AsyncIterable, Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+from dkv.client import AsyncClient, Do, If, Invalid, RequestError, Uncertain
+from dkv.errors import Code
+from dkv.host.files import open_input
+from dkv.limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH, MIB
+from dkv_services.admin.import_export.directory_source import read_directory
+from dkv_services.admin.import_export.export_format import (
+    ExportProblem,
+    KeyValue,
+    SizeLimits,
+    SkippedItem,
+    read_lines,
+)
+from dkv_services.admin.import_export.progress import ProgressReporter
+from dkv_services.admin.import_export.read_ahead import ReadAhead
+from dkv_services.formatting.text import escape, format_count
+
+Input = KeyValue | SkippedItem | ExportProblem
+
+# No member's value limit is lower, so a value that a member may reject is a batch of its own.
+_MAX_BATCH_BYTES = MAX_MESSAGE_BYTES
+# Each batch's timeout must cover those ahead of it. At 10 Mbit/s, a leader sends this much to four
+# followers within the default timeout.
+_MAX_BYTES_IN_FLIGHT = 1 * MIB
+# Every input counts this much more than its size, so the limits on bytes also bound the number of
+# keys: a batch has no more than any member allows in a transaction.
+_OVERHEAD_BYTES = _MAX_BATCH_BYTES // MAX_TXN_LIST_LENGTH
+_LEASED_REASON = (
+    "key already exists and is attached to a lease; to overwrite it, delete the key first"
+)
+_EXISTS_REASON = "key already exists with a different value, and --if-absent is set"
+_CHANGED_REASON = "key was changed or deleted during the import; run the import again"
+
+
+class Importer:
+    """Runs one import. The attributes hold its result, even after an interruption.
+
+    Args:
+        progress: Receives progress updates, and a note for each skipped input.
+        prefix: Prepended to every key.
+        dry_run: Count and check the keys without writing them.
+        if_absent: Keep the values of existing keys.
+
+    Attributes:
+        put_count: The number of keys that were imported, or would be in a dry run.
+        unchanged_count: How many of those `if_absent` found to have the same value already.
+        skipped_count: The number of inputs that were skipped.
+        conflict_count: How many of those `if_absent` skipped because the value differs.
+        uncertain_keys: The keys whose writes have an unknown outcome, or were interrupted.
+        error: The request error that stopped the import, if any.
+        source_problem: Why the source is empty or could not be read to its end, or "".
+    """
+
+    def __init__(
+        self,
+        progress: ProgressReporter,
+        *,
+        prefix: bytes = b"",
+        dry_run: bool = False,
+        if_absent: bool = False,
+    ) -> None:
+        self.put_count = 0
+        self.unchanged_count = 0
+        self.skipped_count = 0
+        self.conflict_count = 0
+        self.uncertain_keys: list[bytes] = []
+        self.error: RequestError | None = None
+        self.source_problem = ""
+        self._progress = progress
+        self._prefix = prefix
+        self._dry_run = dry_run
+        self._if_absent = if_absent
+        self._total_keys: int | None = None
+        self._keys_in_flight: set[bytes] = set()
+        self._bytes_in_flight = 0
+        self._batch_finished = asyncio.Event()
+        self._dispatcher: asyncio.Task[None]
+
+    @property
+    def written_count(self) -> int:
+        """The number of keys that were written, or would be in a dry run."""
+        return self.put_count - self.unchanged_count
+
+    async def run(self, client_options: dict[str, Any], source: Path) -> None:
+        """Import all keys from a source. Failed writes are recorded in the attributes.
+
+        Args:
+            client_options: Keyword arguments for `AsyncClient`.
+            source: A directory, a file of JSON lines, or `-` for standard input.
+
+        Raises:
+            DkvError: The source cannot be opened, or the cluster's limits cannot be fetched.
+        """
+        self._progress.show("connecting", 0, None)
+        async with AsyncClient(**client_options) as client:
+            cluster_limits = (await client.members()).limits
+            limits = SizeLimits(cluster_limits["key_bytes_max"], cluster_limits["value_bytes_max"])
+            self._progress.show("reading the input", 0, None)
+            read = self._read_directory if source.is_dir() else self._read_file
+            with ReadAhead(read(source, limits), _size_of, _MAX_BYTES_IN_FLIGHT) as chunks:
+                await self.put_all(client, chunks)
+
+    async def put_all(self, client: AsyncClient, chunks: AsyncIterable[Iterable[Input]]) -> None:
+        """Write batches concurrently, but keep the writes of any one key in order.
+
+        An error that would affect later keys too, such as a missing leader, stops the import.
+
+        Args:
+            client: The client to write with.
+            chunks: The inputs. Those of one chunk are sent without waiting for the next.
+
+        Raises:
+            DkvError: `chunks` has raised it.
+        """
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                # This is a task, so that an error can cancel it while it waits for input.
+                self._dispatcher = tasks.create_task(self._dispatch(client, chunks, tasks))
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+
+    # -- reading, in the thread of `ReadAhead` ---------------------------------------------------
+    def _read_directory(self, path: Path, limits: SizeLimits) -> Iterator[Input]:
+        self._total_keys = sum(len(files) for _, _, files in os.walk(path))
+        yield from read_directory(path, self._prefix, limits)
+        if not self._total_keys:
+            yield ExportProblem("the directory contains no files")
+
+    def _read_file(self, path: Path, limits: SizeLimits) -> Iterator[Input]:
+        with open_input(path) as file:
+            if file.seekable():
+                # Verify the whole file first, so that a truncated export writes nothing.
+                start = file.tell()
+                self._total_keys = 0
+                for item in read_lines(file, b"", limits):
+                    if isinstance(item, ExportProblem):
+                        yield item
+                        return
+                    self._total_keys += 1
+                file.seek(start)
+            try:
+                yield from read_lines(file, self._prefix, limits)
+            except OSError as error:
+                # Keys may have been written by now, so the import must end with its summary.
+                yield ExportProblem(f"cannot read the input: {error.strerror}")
+
+    # -- batching --------------------------------------------------------------------------------
+    async def _dispatch(
+        self, client: AsyncClient, chunks: AsyncIterable[Iterable[Input]], tasks: asyncio.TaskGroup
+    ) -> None:
+        async for chunk in chunks:
+            for batch in _split_into_batches(await self._take_keys(chunk)):
+                keys = {item.key for item in batch}
+                size = sum(map(_size_of, batch))
+                while self._keys_in_flight and not self._has_room_for(keys, size):
+                    self._batch_finished.clear()
+                    await self._batch_finished.wait()
+                self._keys_in_flight |= keys
+                self._bytes_in_flight += size
+                tasks.create_task(self._run_batch(client, batch, keys, size))
+
+    async def _take_keys(self, chunk: Iterable[Input]) -> list[KeyValue]:
+        """Return the keys to import, and record the other inputs."""
+        items = []
+        for item in chunk:
+            if isinstance(item, KeyValue):
+                items.append(item)
+            elif isinstance(item, SkippedItem):
+                self._skip(item.name, item.reason)
+                # Printing is slower than reading, so a run of skipped inputs never waits for the
+                # source. It would hold up the batches in flight, and Ctrl-C.
+                await asyncio.sleep(0)
+            else:
+                self.source_problem = item.reason
+        return items
+
+    def _has_room_for(self, keys: set[bytes], size: int) -> bool:
+        is_repeated = not self._keys_in_flight.isdisjoint(keys)
+        return not is_repeated and self._bytes_in_flight + size <= _MAX_BYTES_IN_FLIGHT
+
+    async def _run_batch(
+        self, client: AsyncClient, batch: list[KeyValue], keys: set[bytes], size: int
+    ) -> None:
+        await self._import(client, batch)
+        self._keys_in_flight -= keys
+        self._bytes_in_flight -= size
+        self._batch_finished.set()
+        action = "checking" if self._dry_run else "importing"
+        label = f"{action}: {format_count(self.put_count, 'key')}"
+        self._progress.show(label, self.put_count + self.skipped_count, self._total_keys)
+
+    # -- writing ---------------------------------------------------------------------------------
+    async def _import(self, client: AsyncClient, batch: list[KeyValue]) -> None:
+        """Import distinct keys. Every further attempt has fewer of them, so this always ends."""
+        try:
+            if not self._dry_run and await self._put(client, batch):
+                self.put_count += len(batch)
+                return
+            writable = await self._find_writable(client, batch)
+        except RequestError as error:
+            await self._handle_error(client, batch, error)
+            return
+        if self._dry_run or not writable:
+            self.put_count += len(writable)
+        elif len(writable) < len(batch):
+            await self._import(client, writable)
+        elif len(batch) > 1:  # The key that failed its condition has changed since.
+            await self._import_each(client, batch)
+        else:
+            self._skip(escape(batch[0].key), _CHANGED_REASON)
+
+    async def _import_each(self, client: AsyncClient, batch: list[KeyValue]) -> None:
+        await asyncio.gather(*(self._import(client, [item]) for item in batch))
+
+    async def _put(self, client: AsyncClient, batch: list[KeyValue]) -> bool:
+        """Write all keys and return True, or write none because one of them must be kept."""
+        when = [If.absent(key) if self._if_absent else If.lease(key) == 0 for key, _value in batch]
+        try:
+            outcome = await client.txn(when, [Do.put(key, value) for key, value in batch])
+        except (Uncertain, asyncio.CancelledError):
+            self.uncertain_keys += [item.key for item in batch]
+            raise
+        return outcome.succeeded
+
+    async def _find_writable(self, client: AsyncClient, batch: list[KeyValue]) -> list[KeyValue]:
+        """Return the items that may be written, and record why the others may not."""
+        # This is the usual case when an import is repeated, and far cheaper than a check per key.
+        if self._if_absent and await _are_all_stored(client, batch):
+            self._count_unchanged(len(batch))
+            return []
+        checks = await client.txn(then=map(self._build_check, batch), consistency="linearizable")
+        writable = []
+        for item, lease_check in zip(batch, checks.results, strict=True):
+            if not lease_check.succeeded:
+                self._skip(escape(item.key), _LEASED_REASON)
+            elif not self._if_absent or (absence_check := lease_check.results[0]).succeeded:
+                writable.append(item)
+            elif absence_check.results[0].succeeded:  # The value is the same.
+                self._count_unchanged(1)
+            else:
+                self.conflict_count += 1
+                self._skip(escape(item.key), _EXISTS_REASON)
+        return writable
+
+    def _count_unchanged(self, count: int) -> None:
+        self.put_count += count
+        self.unchanged_count += count
+
+    def _build_check(self, item: KeyValue) -> Do:
+        has_no_lease = If.lease(item.key) == 0
+        if not self._if_absent:
+            return Do.txn([has_no_lease])
+        # The node compares the values, because the existing ones may be far larger than the batch.
+        is_same = Do.txn([If.value(item.key) == item.value])
+        return Do.txn([has_no_lease], [Do.txn([If.absent(item.key)], otherwise=[is_same])])
+
+    async def _handle_error(
+        self, client: AsyncClient, batch: list[KeyValue], error: RequestError
+    ) -> None:
+        if len(batch) > 1 and _may_be_due_to_one_key(error):
+            await self._import_each(client, batch)
+        elif isinstance(error, Invalid):
+            self._skip(escape(batch[0].key), str(error))
+        else:
+            self.error = self.error or error
+            self._dispatcher.cancel()
+
+    def _skip(self, name: str, reason: str) -> None:
+        self.skipped_count += 1
+        self._progress.note(f"skipped {name}: {reason}")
+
+
+async def _are_all_stored(client: AsyncClient, batch: list[KeyValue]) -> bool:
+    """Return whether every key already has its value, and no lease."""
+    have_values = Do.txn([If.value(key) == value for key, value in batch])
+    have_no_lease = Do.txn([If.lease(key) == 0 for key, _value in batch])
+    outcome = await client.txn(then=[have_values, have_no_lease], consistency="linearizable")
+    return all(outcome.results)
+
+
+def _may_be_due_to_one_key(error: RequestError) -> bool:
+    """Return whether a batch had no effect, for a reason that need not apply to all its keys."""
+    is_forbidden = error.code in (Code.DENIED, Code.QUOTA_EXCEEDED) and error.applied == "no"
+    return is_forbidden or isinstance(error, Invalid)
+
+
+def _size_of(item: Input) -> int:
+    """Return how much an input counts towards the limits. A key is also in its condition."""
+    if isinstance(item, KeyValue):
+        return _OVERHEAD_BYTES + 2 * len(item.key) + len(item.value)
+    return _OVERHEAD_BYTES
+
+
+def _split_into_batches(items: Iterable[KeyValue]) -> Iterator[list[KeyValue]]:
+    """Group consecutive items. A transaction cannot write a key twice, so a repeat ends a batch."""
+    batch: dict[bytes, KeyValue] = {}
+    batch_bytes = 0
+    for item in items:
+        size = _size_of(item)
+        if batch and (batch_bytes + size > _MAX_BATCH_BYTES or item.key in batch):
+            yield list(batch.values())
+            batch = {}
+            batch_bytes = 0
+        batch[item.key] = item
+        batch_bytes += size
+    if batch:
+        yield list(batch.values())

@@ -1,0 +1,124 @@
+"""An `ObjectStore` in a local directory. It needs no optional packages."""
+
+import errno
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import IO
+
+from dkv.host.output_files import (
+    TEMP_SUFFIX,
+    create_private_directory,
+    is_disk_full,
+    remove_abandoned_temp_files,
+    write_atomically,
+)
+from dkv_services.backup.object_store import (
+    ObjectNotFoundError,
+    StorageDeniedError,
+    StorageError,
+    StorageFullError,
+    StoredObject,
+)
+from dkv_services.backup.streams import CHUNK_BYTES, reader_from, writer_to
+
+
+class DirectoryStore:
+    """Stores each object in a file that only its owner can read.
+
+    Args:
+        root: The directory. The first write creates it; until then the store is empty.
+    """
+
+    def __init__(self, root: Path) -> None:
+        self.url = str(root)
+        self._root = root
+        # The root may be shared with other programs, so its temporary files are left alone.
+        self._directories_to_skip = {root}
+
+    def list(self, prefix: str = "") -> Iterator[StoredObject]:
+        """Yield the complete files whose names start with `prefix`."""
+        parent, slash, start = prefix.rpartition("/")
+        directory = self._root / parent
+        with (
+            _storage_errors("list", directory),
+            suppress(FileNotFoundError),
+            os.scandir(directory) as entries,
+        ):
+            for entry in entries:
+                if entry.name.startswith(start):
+                    yield from self._list_entry(entry, parent + slash + entry.name)
+
+    def _list_entry(self, entry: os.DirEntry[str], name: str) -> Iterator[StoredObject]:
+        # A timeline may have been moved to another disk. Deeper links could form a loop.
+        if entry.is_dir(follow_symlinks="/" not in name):
+            if entry.name != "lost+found":  # Most volumes have one, and only root can read it.
+                yield from self.list(f"{name}/")
+        elif entry.is_file() and not name.endswith(TEMP_SUFFIX):
+            with suppress(FileNotFoundError):  # Another process has just deleted the file.
+                yield StoredObject(name, entry.stat().st_size)
+
+    @contextmanager
+    def open_read(self, name: str) -> Iterator[IO[bytes]]:
+        """Open a file for sequential reading."""
+        path = self._root / name
+        with _storage_errors("read", path):
+            try:
+                file = path.open("rb", buffering=0)
+            except FileNotFoundError:
+                raise ObjectNotFoundError(f"{path} does not exist") from None
+
+        def read_chunk() -> bytes:
+            with _storage_errors("read", path):
+                return file.read(CHUNK_BYTES)
+
+        with file:
+            yield reader_from(iter(read_chunk, b""))
+
+    @contextmanager
+    def open_write(self, name: str) -> Iterator[IO[bytes]]:
+        """Open a temporary file that gets its name when the `with` block succeeds."""
+        path = self._root / name
+        with ExitStack() as pending_file:
+            with _storage_errors("write", path):
+                self._prepare(path.parent)
+                file = pending_file.enter_context(write_atomically(str(path), replace=True))
+
+            def write_chunk(data: bytes, is_last: bool) -> None:
+                with _storage_errors("write", path):
+                    file.write(data)
+                    if is_last:
+                        pending_file.close()
+
+            with writer_to(write_chunk) as stream:
+                yield stream
+
+    def delete(self, names: Iterable[str]) -> None:
+        """Delete files. Directories remain, because another process may be about to use them."""
+        for name in names:
+            path = self._root / name
+            with _storage_errors("delete", path):
+                path.unlink(missing_ok=True)
+
+    def _prepare(self, directory: Path) -> None:
+        create_private_directory(directory)
+        # Scanning for every write would be slow. Once is enough, as a killed writer is restarted.
+        if directory not in self._directories_to_skip:
+            remove_abandoned_temp_files(str(directory), lambda _name: True)
+            self._directories_to_skip.add(directory)
+
+
+@contextmanager
+def _storage_errors(action: str, path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        message = f"cannot {action} {path}: {error.strerror}"
+        if is_disk_full(error):
+            raise StorageFullError(f"{message}; enlarge the volume or keep fewer backups") from None
+        if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
+            raise StorageDeniedError(
+                f"{message}; check the directory's owner, mode and mount options"
+            ) from None
+        raise StorageError(message) from None

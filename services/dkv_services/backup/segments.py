@@ -1,0 +1,98 @@
+"""Write and read a repository's segments and access rules.
+
+Both consist of the line `dkv-changes FORMAT` and the records of `dkv_services.backup.file_format`.
+An object with access rules has no versions. The header repeats the object's name, which reveals an
+object that has been renamed or copied from another cluster.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import IO
+
+import msgspec
+
+from dkv.kv.access import unpack_access
+from dkv.kv.reads.backup import access_rules_tag
+from dkv.kv.version import Version
+from dkv.packing import unpack
+from dkv.protocol.results import BackupLease
+from dkv_services.backup import legacy
+from dkv_services.backup.catalog import BackupObject
+from dkv_services.backup.file_format import (
+    FORMAT,
+    BackupError,
+    RecordReader,
+    pack_records,
+    parse_lease,
+)
+
+_MAGIC = b"dkv-changes "
+_FIRST_LINE = _MAGIC + b"%d\n" % FORMAT
+_LEGACY_FIRST_LINE = _MAGIC + b"%d\n" % legacy.SEGMENT_FORMAT
+
+
+class SegmentHeader(msgspec.Struct, frozen=True):
+    """Everything in an object other than key versions. The field names are part of the format.
+
+    Attributes:
+        name: The name under which the object was stored.
+        compact_revision: The cluster's compacted revision when the segment was read.
+        leases: The leases that the versions use, except for those that had already ended.
+        access: The serialized access rules, in an object of the kind `access`.
+        previous_write_ms: The Unix time of the write that a segment continues, or 0 if unknown.
+    """
+
+    name: str
+    compact_revision: int = 0
+    leases: tuple[BackupLease, ...] = ()
+    access: bytes = b""
+    previous_write_ms: int = 0
+
+
+def pack_segment(header: SegmentHeader, parts: Sequence[list[Version]] = ()) -> Iterator[bytes]:
+    """Yield the bytes of an object. `parts` are non-empty batches of versions, in order."""
+    return pack_records(_FIRST_LINE, msgspec.msgpack.encode(header), parts)
+
+
+class SegmentReader(RecordReader):
+    """Reads a segment or access rules. The constructor and `versions` may raise `BackupError`.
+
+    Args:
+        file: The decrypted content.
+        item: What the object should contain, according to its name.
+
+    Attributes:
+        header: The object's header.
+        access_tag: The fingerprint of the access rules as they are stored, before any conversion.
+    """
+
+    def __init__(self, file: IO[bytes], item: BackupObject) -> None:
+        super().__init__(file, item.name)
+        self._item = item
+        line = self._read_line()
+        if line not in (_FIRST_LINE, _LEGACY_FIRST_LINE):
+            if line.startswith(_MAGIC):
+                raise self._error("unknown format; use the version of dkv that wrote it")
+            raise self._error("the object is corrupt, or was not written by the backup agent")
+        content = self._read_header()
+        try:
+            stored = unpack(content)
+            fields = stored if line == _FIRST_LINE else legacy.convert_segment_header(stored)
+            self.header = msgspec.convert(fields, SegmentHeader, builtin_types=[bytes])
+            self.access_tag = access_rules_tag(stored["access"])
+            unpack_access(self.header.access)
+            for lease in self.header.leases:
+                parse_lease(*lease)
+        except (ValueError, TypeError, KeyError, RecursionError) as error:
+            raise self._error(f"cannot parse the header ({error})") from error
+        if self.header.name != item.name:
+            raise self._error(f"the object was stored as {self.header.name!r} and later renamed")
+
+    def versions(self) -> Iterator[list[Version]]:
+        """Yield the versions in batches, and verify the trailer after the last batch."""
+        for batch in super().versions():
+            if batch[0].revision <= self._item.after or batch[-1].revision > self._item.revision:
+                raise self._error("the object contains revisions outside the range in its name")
+            yield batch
+
+    def _error(self, message: str) -> BackupError:
+        return BackupError(f"{self._name}: {message}")

@@ -1,0 +1,583 @@
+"""The directory in which a certificate authority (CA) keeps certificates and keys.
+
+    authority.key            The CA's secret key.
+    trust                    The public keys of the CA and the server.
+    server.cert, server.key  The credentials that all nodes present to clients.
+    NAME.cert, NAME.key      The credentials of a node or client.
+    revoked                  The revocations made with `dkvctl certs revoke`.
+    rotation, *.key.next     The progress of a CA rotation, and the keys that it has yet to install.
+    retired/                 The files of earlier CAs, which nothing reads.
+
+The certificates are in dkv's own format, not X.509. Each binds a name and a role to a CurveZMQ
+public key (`curve_key`).
+
+The files are the only state. Every step is idempotent and writes the file that marks its
+completion last: `trust` after authority.key, and NAME.cert after NAME.key. An interrupted run is
+therefore completed by the next run.
+
+Keys are never overwritten. A renewal keeps the key, so only the new certificate has to be
+distributed. A revoked key is never certified again: it is renamed and a new key is generated. The
+same goes for a key that the previous CA has certified.
+"""
+
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import count
+from pathlib import Path
+from types import TracebackType
+from typing import NamedTuple
+
+from dkv.host.file_lock import lock_directory
+from dkv.security.certificate import (
+    CLIENT_ROLES,
+    NO_ROLE,
+    Certificate,
+    check_subject,
+    fingerprint,
+    read_certificate,
+)
+from dkv.security.dates import expires_soon, format_date
+from dkv.security.errors import CertificateError, CorruptFileError
+from dkv.security.files import file_stem, read_file
+from dkv.security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND, renewal_hint
+from dkv.security.secrets import derive_curve_pair, is_encrypted, read_secret
+from dkv.security.trust_file import AuthorityCertificate, Trust, load_trust
+from dkv_services.certs.authority import (
+    AUTHORITY_DAYS,
+    CERTIFICATE_DAYS,
+    DAY_S,
+    Authority,
+    create_authority,
+    load_authority,
+)
+from dkv_services.certs.revocation_file import (
+    RevocationRecord,
+    append_revocations,
+    read_revocations,
+)
+from dkv_services.certs.rotation_file import Progress, read_progress, write_progress
+from dkv_services.certs.writing import generate_curve_pair, replace_file, write_secret
+
+SERVER = "server"
+ADMIN = "admin"
+_TRUST_FILE = "trust"
+
+GetPassphrase = Callable[[Path], str | None]
+
+
+class IssueResult(NamedTuple):
+    """The outcome of issuing or renewing a certificate.
+
+    Attributes:
+        certificate: The current certificate.
+        action: What was done, for display. Empty if nothing was changed.
+    """
+
+    certificate: Certificate
+    action: str
+
+
+class CertificateDirectory:
+    """A context manager for a CA's directory, which it locks against other processes.
+
+    The methods raise `CertificateError` if a file is missing, inconsistent or not writable.
+
+    Args:
+        path: The directory.
+        now_ms: The current Unix time.
+        get_passphrase: Returns the passphrase of an encrypted key file.
+        create: Whether to create the directory if it does not exist.
+    """
+
+    def __init__(
+        self, path: Path, now_ms: int, get_passphrase: GetPassphrase, *, create: bool = False
+    ) -> None:
+        self.path = path
+        self._create = create
+        self._now_ms = now_ms
+        self.now_s = now_ms // 1_000
+        self._get_passphrase = get_passphrase
+        self._authority: Authority | None = None
+        self._is_in_step = False
+
+    def __enter__(self) -> "CertificateDirectory":
+        try:
+            if self._create:
+                self.path.mkdir(mode=0o755, parents=True, exist_ok=True)
+            elif not self.path.exists():
+                raise CertificateError(self._missing_authority_message())
+            self._lock_fd = lock_directory(self.path)
+        except OSError as error:
+            raise CertificateError(
+                f"cannot open CA directory {self.path}: {error.strerror}"
+            ) from error
+        return self
+
+    def __exit__(
+        self,
+        _type: type[BaseException] | None,
+        _error: BaseException | None,
+        _trace: TracebackType | None,
+    ) -> None:
+        os.close(self._lock_fd)
+
+    def ensure_authority(
+        self, days: int = AUTHORITY_DAYS, new_passphrase: Callable[[], str | None] = lambda: None
+    ) -> str:
+        """Create the CA's key and trust file if they are missing, or renew an expiring CA.
+
+        Args:
+            days: The lifetime of a new CA.
+            new_passphrase: Returns the passphrase for a new key, or None for no encryption.
+
+        Returns:
+            "created", "completed" (only the trust file was missing), "renewed", or "" if unchanged.
+        """
+        trust = self._read_trust()
+        if trust is None:
+            action = self._ensure_authority_key(new_passphrase)
+            self.write_trust(self.authority().create_trust(self.now_s, days))
+            return action
+        self.require_step("start")
+        current, *previous = trust.authorities
+        if self._expires_soon(current) and self._can_renew(current, self.path / _TRUST_FILE):
+            renewed = self.authority().self_sign(self.now_s, lifetime_days(current))
+            self.write_trust(trust._replace(authorities=(renewed, *previous)))
+            return "renewed"
+        return ""
+
+    def _ensure_authority_key(self, new_passphrase: Callable[[], str | None]) -> str:
+        """Generate the CA's key unless it exists, and return the action for display."""
+        # After a rotation, the trust domain cannot be derived from the CA's key.
+        if any(self.path.glob("*.cert")):
+            raise CertificateError(self._missing_authority_message())
+        path = self.path / AUTHORITY_KEY_FILE
+        if path.exists() and not _is_corrupt(path, "authority"):
+            return "completed"
+        _archive_corrupt_key(path)
+        self._authority = create_authority(path, new_passphrase())
+        return "created"
+
+    def authority(self) -> Authority:
+        """Return the CA, loading its key on first use."""
+        if self._authority is None:
+            path = self.path / AUTHORITY_KEY_FILE
+            if not path.exists():
+                raise CertificateError(self._missing_authority_message())
+            self._authority = load_authority(path, self.passphrase_if_needed(path))
+            trust = self._read_trust()
+            if trust is not None and trust.authority_keys[0] != self._authority.public:
+                message = f"trust file {self.path / _TRUST_FILE} does not match the CA key {path}"
+                raise CertificateError(message)
+        return self._authority
+
+    def trust(self) -> Trust:
+        """Return the trust file, which must exist."""
+        trust = self._read_trust()
+        if trust is None:
+            raise CertificateError(self._missing_authority_message())
+        return trust
+
+    def write_trust(self, trust: Trust) -> None:
+        """Replace the trust file."""
+        replace_file(self.path / _TRUST_FILE, trust.text, 0o644)
+
+    def use_authority(self, authority: Authority) -> None:
+        """Sign with a CA that a rotation has just installed."""
+        self._authority = authority
+
+    @contextmanager
+    def rotation_step(self, step: str) -> Iterator[None]:
+        """Record that a step has begun and, unless the block fails, that it is done."""
+        write_progress(self.path, Progress(step, is_done=False))
+        self._is_in_step = True
+        try:
+            yield
+        finally:
+            self._is_in_step = False
+        write_progress(self.path, Progress(step))
+
+    def has_reached(self, step: str) -> bool:
+        """Return False if a rotation is in progress, and has yet to begin `step`."""
+        return read_progress(self.path).has_reached(step)
+
+    def require_step(self, step: str) -> None:
+        """Raise `CertificateError` if a rotation is not yet at `step`, or was interrupted."""
+        progress = read_progress(self.path)
+        if not progress.has_reached(step) or not (progress.is_done or self._is_in_step):
+            raise CertificateError(
+                "cannot issue this certificate at this point of the CA rotation; continue with "
+                f"`dkvctl certs rotate {progress.next_step} --dir {self.path}`"
+            )
+
+    def retire(self, path: Path) -> None:
+        """Move a file, if it exists, to the previous CA's subdirectory of retired/."""
+        if path.exists():
+            archive = self.path / "retired" / fingerprint(self.trust().authority_keys[-1])
+            archive.mkdir(parents=True, exist_ok=True)
+            targets = (archive / (f"{path.name}.{n}" if n else path.name) for n in count())
+            path.replace(next(target for target in targets if not target.exists()))
+
+    def _missing_authority_message(self) -> str:
+        path = self.path / AUTHORITY_KEY_FILE
+        if self._read_trust() is not None:
+            return (
+                f"cannot sign certificates: CA key {path} does not exist; run this command on the "
+                "machine that has the CA key, and set --dir to its directory"
+            )
+        if any(self.path.glob("*.cert")):
+            return (
+                f"{self.path / _TRUST_FILE} is missing or corrupt; copy it from a node, or use "
+                "another directory to create a new cluster"
+            )
+        return (
+            f"no CA found in {self.path}; set --dir to the CA directory (.local/certs for `make "
+            f"run`), or create a CA for a new cluster with `dkvctl certs init --dir {self.path}`"
+        )
+
+    def certify(
+        self,
+        name: str,
+        role: str,
+        days: int | None = None,
+        new_passphrase: Callable[[], str | None] = lambda: None,
+        *,
+        renew: bool = False,
+    ) -> IssueResult:
+        """Ensure that `name` has a valid certificate.
+
+        Missing files are created, an expiring certificate is renewed, and a revoked key is
+        replaced. During a rotation, the old CA's certificates are kept until their step.
+
+        Args:
+            name: The name of the node or client.
+            role: The certificate's role.
+            days: The lifetime. Defaults to that of the previous certificate, or else to a year.
+            new_passphrase: Returns the passphrase for a new key, or None for no encryption.
+            renew: Whether to renew even a certificate that does not expire soon.
+        """
+        check_subject(name, role)
+        if self.key_path(name).name.lower() == AUTHORITY_KEY_FILE:
+            raise CertificateError(f"the name {name} is reserved for the CA; choose another name")
+        self.require_step("start")
+        old = self.current(name)
+        if old is None:
+            return self._create_certificate(name, role, days, new_passphrase)
+        self._check_existing(old, name, role)
+        if self.is_revoked(old):
+            result = self._replace_key(old._replace(role=role), days, new_passphrase)
+            return result._replace(action=f"previously revoked; {result.action}")
+        if self.has_old_issuer(old):
+            step = "clients" if role in CLIENT_ROLES else "nodes"
+            if renew or self.has_reached(step):
+                self.require_step(step)
+                return self._replace_key(old, days, new_passphrase)
+        elif renew or (self._expires_soon(old) and self._can_renew(old, self.cert_path(name))):
+            renewed = self._sign(name, role, old.curve_key, days or lifetime_days(old))
+            return IssueResult(renewed, "renewed with the same key")
+        elif role == SERVER:
+            self._pin_server(old)
+        return IssueResult(old, "")
+
+    def _create_certificate(
+        self, name: str, role: str, days: int | None, new_passphrase: Callable[[], str | None]
+    ) -> IssueResult:
+        # Before the step `clients`, some nodes may not trust the new CA.
+        self.require_step("nodes" if role == SERVER else "clients")
+        self.authority()  # If the CA is unavailable, fail before generating a key.
+        if role != SERVER and not self.has_reached("finish"):
+            self.retire(self.key_path(name))  # The old CA may have certified it.
+        key = self._find_reusable_key(name)
+        if role == SERVER:
+            self._check_server_key(key)
+        action = "created" if key is None else "created for the existing key"
+        if key is None:
+            pair = generate_curve_pair()
+            key = pair.public
+            write_secret(self.key_path(name), CURVE_KEY_KIND, pair.secret, new_passphrase())
+        return IssueResult(self._sign(name, role, key, days or CERTIFICATE_DAYS), action)
+
+    def client_role(self, name: str) -> str:
+        """Return the role of a client's newest certificate, or `NO_ROLE` for a new client."""
+        newest = self.newest(name)
+        return newest.role if newest and newest.role in CLIENT_ROLES else NO_ROLE
+
+    def is_revoked(self, certificate: Certificate) -> bool:
+        """Return whether the directory records a revocation of the certificate."""
+        return any(record.covers(certificate) for record in read_revocations(self.path))
+
+    def is_name_revoked(self, name: str) -> bool:
+        """Return whether `name` was revoked, and has been issued no certificate since.
+
+        This holds even if the revoked certificate is gone, as it is after a CA rotation.
+        """
+        if newest := self.newest(name):
+            return self.is_revoked(newest)
+        return any(record.name == name for record in read_revocations(self.path))
+
+    def has_old_issuer(self, certificate: Certificate) -> bool:
+        """Return whether the certificate's CA is being replaced."""
+        return certificate.issuer != self.trust().authority_keys[0]
+
+    def replacement_passphrase(self, old: Certificate, ask: GetPassphrase) -> str | None:
+        """Ask for a new key's passphrase if the old key, renamed or not, is encrypted."""
+        paths = (self.key_path(old.name), self.key_path(f"{old.name}-{old.serial}"))
+        return ask(paths[0]) if any(map(is_encrypted, paths)) else None
+
+    def rekey(
+        self,
+        name: str,
+        days: int | None = None,
+        new_passphrase: Callable[[], str | None] = lambda: None,
+    ) -> IssueResult:
+        """Replace a key and its certificate. The old files are renamed to NAME-SERIAL.*."""
+        old = self.require_newest(name)
+        return self._replace_key(old, days, new_passphrase)
+
+    def _replace_key(
+        self, old: Certificate, days: int | None, new_passphrase: Callable[[], str | None]
+    ) -> IssueResult:
+        name = old.name
+        if old.role == SERVER:
+            raise CertificateError(
+                "cannot replace the server key alone, because clients must learn the new key "
+                "first; use `dkvctl certs rotate`"
+            )
+        self.require_step("clients")
+        self.authority()  # If the CA is unavailable, fail before renaming any file.
+        passphrase = new_passphrase()  # Likewise if the user aborts the prompt.
+        if self.cert_path(name).exists():
+            self.cert_path(name).replace(self.cert_path(f"{name}-{old.serial}"))
+            self._rename_key(name, old.serial)
+        # If an earlier run was interrupted between the two renames, `certify` moves the old key.
+        result = self.certify(name, old.role, days or lifetime_days(old), lambda: passphrase)
+        return result._replace(
+            action=f"created with a new key (old files renamed to {file_stem(name)}-{old.serial}.*)"
+        )
+
+    def _rename_key(self, name: str, serial: int) -> None:
+        """Rename NAME.key to NAME-SERIAL.key. This works without the key's passphrase."""
+        path = self.key_path(name)
+        retired = self.key_path(f"{name}-{serial}")
+        if path.exists() and not retired.exists() and path.name.lower() != AUTHORITY_KEY_FILE:
+            path.replace(retired)
+
+    def revoke(self, records: Sequence[RevocationRecord]) -> None:
+        """Record revocations, so that the revoked keys are never certified again."""
+        for record in records:
+            # If NAME.cert is missing, the record may not say which public key was revoked. A later
+            # `certify` would then take NAME.key for an unused key and certify it again. Rename the
+            # key file now to prevent that.
+            if self.current(record.name) is None:
+                self._rename_key(record.name, record.serial)
+        append_revocations(self.path, records)
+
+    def has_x509(self, name: str) -> bool:
+        """Return whether `name` has an X.509 certificate for the etcd-compatible API."""
+        return (self.path / f"{file_stem(name)}.etcd.crt").exists()
+
+    def newest_by_name(self) -> dict[str, Certificate]:
+        """Return each name's newest certificate, even if `rekey` has renamed its file."""
+        certificates = sorted(self._read_all_certificates(), key=lambda cert: cert.serial)
+        return {cert.name: cert for cert in certificates}
+
+    def newest(self, name: str) -> Certificate | None:
+        """Return the entry of `newest_by_name` for one name, if there is one."""
+        certificates = self._read_all_certificates(name)
+        return max(certificates, key=lambda cert: cert.serial, default=None)
+
+    def require_newest(self, name: str) -> Certificate:
+        """Like `newest`, but raise `CertificateError` if there is no certificate."""
+        certificate = self.newest(name)
+        if certificate is None:
+            raise CertificateError(
+                f"{self.cert_path(name)} does not exist or is not a certificate from this CA"
+            )
+        return certificate
+
+    def expiring(self) -> list[Certificate]:
+        """Return the certificates in use that have expired or expire soon, unless revoked."""
+        current = (
+            cert for cert in self._read_all_certificates() if cert == self.current(cert.name)
+        )
+        return [cert for cert in current if self._expires_soon(cert) and not self.is_revoked(cert)]
+
+    def next_serial(self, name: str) -> int:
+        """Return the serial for a name's next certificate."""
+        trust = self.trust()
+        history: list[Certificate | RevocationRecord] = [
+            *self._read_all_certificates(name),
+            *trust.server_certificates,
+            *trust.node_certificates,
+            *read_revocations(self.path),
+        ]
+        # A serial is the time of issue, in Unix milliseconds.
+        last_serial = max((item.serial for item in history if item.name == name), default=0)
+        # Serials must increase even if the clock has gone backwards.
+        return max(self._now_ms, last_serial + 1)
+
+    def _sign(self, name: str, role: str, key: bytes, days: int) -> Certificate:
+        """Sign a certificate and write it to NAME.cert."""
+        certificate = self.authority().certify(name, key, role, self.next_serial(name), days)
+        if role == SERVER:
+            self._pin_server(certificate)
+        replace_file(self.cert_path(name), certificate.text, 0o644)
+        return certificate
+
+    def _check_existing(self, certificate: Certificate, name: str, role: str) -> None:
+        """Check that the certificate has this name and role, and matches the key file."""
+        path = self.cert_path(name)
+        key = self.key_path(name)
+        if certificate.name == name and {certificate.role, role} <= set(CLIENT_ROLES):
+            if certificate.role != role and not self.is_revoked(certificate):
+                raise CertificateError(
+                    f"{path} already exists (name {name}, role {certificate.role}); to change "
+                    f"its role, run `dkvctl certs revoke {name}` first"
+                )
+        elif (certificate.name, certificate.role) != (name, role):
+            raise CertificateError(
+                f"{path} already exists (name {certificate.name}, role {certificate.role}); to "
+                f"issue a certificate with role {role}, choose another name, or move the existing "
+                "certificate and key out of the directory"
+            )
+        if not key.exists() or is_encrypted(key):
+            return  # A key that is stored elsewhere or encrypted cannot be compared.
+        if derive_curve_pair(read_secret(key, CURVE_KEY_KIND)).public != certificate.curve_key:
+            raise CertificateError(
+                f"private key {key} does not match certificate {path}; restore the matching key, "
+                "or move both files out of the directory and rerun this command"
+            )
+
+    def _find_reusable_key(self, name: str) -> bytes | None:
+        """Return the public key of an existing NAME.key, or None if a new key is needed.
+
+        A key file that is corrupt, revoked or superseded by `rekey` is renamed.
+        """
+        path = self.key_path(name)
+        if path.exists() and _is_corrupt(path, CURVE_KEY_KIND):
+            _archive_corrupt_key(path)
+        if not path.exists():
+            return None
+        public = derive_curve_pair(
+            read_secret(path, CURVE_KEY_KIND, self.passphrase_if_needed(path))
+        ).public
+        for old in self._read_all_certificates(name):
+            if old.curve_key == public:  # `rekey` was interrupted.
+                path.replace(self.key_path(f"{name}-{old.serial}"))
+                return None
+        for record in read_revocations(self.path):
+            if record.key == public:  # The key was revoked and its certificate deleted.
+                path.replace(self.key_path(f"{name}-{record.serial}"))
+                return None
+        return public
+
+    def _read_trust(self) -> Trust | None:
+        """Return the trust file, or None if it is missing or corrupt."""
+        path = self.path / _TRUST_FILE
+        try:
+            return load_trust(path) if path.exists() else None
+        except CorruptFileError:
+            return None
+
+    def _pin_server(self, certificate: Certificate) -> None:
+        """Add the first server key to the trust file. Only a rotation adds another."""
+        self._check_server_key(certificate.curve_key)
+        trust = self.trust()
+        if not trust.server_certificates:
+            self.write_trust(trust._replace(server_certificates=(certificate,)))
+
+    def _check_server_key(self, key: bytes | None) -> None:
+        pinned = self.trust().server_keys
+        if pinned and key != pinned[0]:
+            raise CertificateError(
+                f"{self.key_path(SERVER)} is missing, or is not the key that clients expect; copy "
+                "server.cert and server.key from a node, or replace them with `dkvctl certs rotate`"
+            )
+
+    def cert_path(self, name: str) -> Path:
+        """Return the path of NAME.cert."""
+        return self.path / f"{file_stem(name)}.cert"
+
+    def key_path(self, name: str) -> Path:
+        """Return the path of NAME.key."""
+        return self.path / f"{file_stem(name)}.key"
+
+    def current(self, name: str) -> Certificate | None:
+        """Return the certificate in NAME.cert, or None if it is missing or corrupt."""
+        authorities = self.trust().authority_keys
+        path = self.cert_path(name)
+        if not path.exists():
+            return None
+        try:
+            return read_certificate(read_file(path), authorities, str(path))
+        except CorruptFileError:
+            return None
+
+    def _read_all_certificates(self, name: str = "") -> Iterator[Certificate]:
+        """Yield the certificates of one name or of all, including superseded ones."""
+        authorities = self.trust().authority_keys
+        for path in sorted(self.path.glob("*.cert")):
+            if path.name.startswith(file_stem(name)):
+                with suppress(CertificateError):
+                    certificate = read_certificate(read_file(path), authorities, str(path))
+                    if name in ("", certificate.name):
+                        yield certificate
+
+    def passphrase_if_needed(self, path: Path) -> str | None:
+        """Ask for the passphrase of a key file, if it is encrypted."""
+        return self._get_passphrase(path) if is_encrypted(path) else None
+
+    def _expires_soon(self, certificate: Certificate | AuthorityCertificate) -> bool:
+        return expires_soon(certificate.not_before, certificate.not_after, self.now_s)
+
+    def _can_renew(self, certificate: Certificate | AuthorityCertificate, path: Path) -> bool:
+        """Return whether the CA's key is available for a renewal.
+
+        Raises:
+            CertificateError: The key is not available, and the certificate has already expired.
+        """
+        if (self.path / AUTHORITY_KEY_FILE).exists():
+            return True
+        if certificate.not_after < self.now_s:
+            message = f"{path} expired on {format_date(certificate.not_after)}"
+            raise CertificateError(f"{message}; {renewal_hint(self.path)}")
+        return False
+
+
+def lifetime_days(certificate: Certificate | AuthorityCertificate) -> int:
+    """Return the number of days for which a certificate was issued."""
+    return max((certificate.not_after - certificate.not_before) // DAY_S, 1)
+
+
+def ensure_cluster_certificates(
+    directory: CertificateDirectory, nodes: Iterable[str], days: int | None = None
+) -> Iterator[IssueResult]:
+    """Ensure that the CA, server, node and admin certificates exist, yielding each result.
+
+    Revoked names are skipped. Deployments run this routinely, and would deliver the new key to
+    the holder of the revoked one.
+    """
+    directory.ensure_authority()
+    yield directory.certify(SERVER, SERVER, days)
+    for name in nodes:
+        if not directory.is_name_revoked(name):
+            yield directory.certify(name, "node", days)
+    if not directory.is_name_revoked(ADMIN):
+        yield directory.certify(ADMIN, ADMIN, days)
+
+
+def _is_corrupt(key: Path, kind: str) -> bool:
+    """Return whether a key file is corrupt. An encrypted key is assumed to be intact."""
+    try:
+        if not is_encrypted(key):
+            read_secret(key, kind)
+    except CorruptFileError:
+        return True
+    return False
+
+
+def _archive_corrupt_key(key: Path) -> None:
+    """Rename a corrupt key file that has no certificate, if the file exists."""
+    if key.exists():
+        key.replace(key.with_suffix(".key.damaged"))

@@ -1,0 +1,154 @@
+"""Present the flat key space as a tree of keys and folders, like a file browser.
+
+A folder is a key prefix that ends in a slash. After finding one key in a folder, the scan skips the
+rest of that folder. The cost of a listing thus depends on how many rows it shows, and not on how
+many keys the folders contain.
+"""
+
+import asyncio
+import time
+from base64 import b64encode
+from contextlib import suppress
+from typing import NamedTuple
+
+from dkv.client import AsyncClient, Item, RequestError
+from dkv.errors import Code, Compacted
+from dkv.protocol.ranges import end_of_prefix
+from dkv_services.admin.access_rules import caller_permissions
+from dkv_services.dashboard.payloads import FolderRow, KeyRow, TreeListing
+
+MAX_ROWS_PER_PAGE = 100
+_SCAN_BATCH_SIZE = 32  # Small, because only the first key of each folder is useful.
+_MIN_REFRESH_INTERVAL_S = 0.1
+_MAX_REFRESH_INTERVAL_S = 30.0  # New permissions can reveal keys without triggering a watch.
+_UNWATCHED_REFRESH_INTERVAL_S = 2.0  # The client can watch only keys and prefixes.
+_RETRY_DELAY_S = 1.0
+
+
+class KeyRange(NamedTuple):
+    """The keys in [start, end). An empty `end` means unbounded."""
+
+    start: bytes
+    end: bytes
+
+
+class Tree:
+    """One page of the keys and folders under `prefix`, starting at the key `prefix + start`.
+
+    Attributes:
+        listing: The result of the last refresh.
+    """
+
+    def __init__(self, kv: AsyncClient, prefix: bytes, start: bytes) -> None:
+        self._kv = kv
+        self._prefix = prefix
+        self._range = KeyRange(prefix, end_of_prefix(prefix))
+        self._start = prefix + start
+        # Set once a scan has been denied. Repeating that scan would fill the node's log with
+        # denials, so later scans cover only the ranges that the client may read.
+        self._is_restricted = False
+        self._watch_revision = 0  # The first revision that the listing may not reflect.
+        self.listing: TreeListing = {}
+
+    async def follow(self) -> None:
+        """Keep `listing` up to date until cancelled."""
+        while True:
+            try:
+                start_s = time.monotonic()
+                ranges = await self.refresh()
+                duration_s = time.monotonic() - start_s
+                await asyncio.sleep(_MIN_REFRESH_INTERVAL_S + duration_s)
+                await self._wait_for_change(ranges)
+            except RequestError as error:
+                self.listing = {"problem": str(error)}  # The frontend displays this error.
+                await asyncio.sleep(_RETRY_DELAY_S)
+
+    async def refresh(self) -> list[KeyRange]:
+        """Update `listing`, and return the key ranges that it covers.
+
+        Raises:
+            RequestError: The keys could not be read.
+        """
+        ranges = await self._fetch_readable_ranges() if self._is_restricted else [self._range]
+        try:
+            children = await self._scan(ranges)
+        except RequestError as error:
+            if error.code is not Code.DENIED or self._is_restricted:
+                raise
+            self._is_restricted = True
+            return await self.refresh()
+        rows = [_build_row(name, item) for name, item in children.items()]
+        next_name = rows.pop().name if len(rows) > MAX_ROWS_PER_PAGE else None
+        # "partial" tells the frontend that missing permissions may hide some keys.
+        self.listing = {"rows": rows, "next": next_name, "partial": ranges != [self._range]}
+        return ranges
+
+    async def _fetch_readable_ranges(self) -> list[KeyRange]:
+        """Return the sorted ranges within the tree that the client may read. They may overlap."""
+        ranges: list[KeyRange] = []
+        for permission in sorted(caller_permissions(await self._kv.access.rules())):
+            start = max(permission.start, self._range.start)
+            end = min(filter(None, (permission.end, self._range.end)), default=b"")
+            if (start, end) == self._range:
+                return [self._range]
+            if not end or start < end:
+                ranges.append(KeyRange(start, end))
+        return ranges
+
+    async def _scan(self, ranges: list[KeyRange]) -> dict[bytes, Item | None]:
+        """Return a page of rows plus the next page's first row, by name. Folders map to None."""
+        self._watch_revision = 0
+        children: dict[bytes, Item | None] = {}
+        for first_key, end in ranges:
+            start = max(first_key, self._start)
+            while not end or start < end:
+                page = await self._kv.page(
+                    start=start, end=end, limit=_SCAN_BATCH_SIZE, keys_only=True
+                )
+                self._watch_revision = self._watch_revision or page.store_revision + 1
+                for item in page.items:
+                    folder = self._containing_folder(item.key)
+                    children[folder or item.key] = None if folder else item
+                    if len(children) > MAX_ROWS_PER_PAGE:
+                        return children
+                if not page.token:  # The last page has no continuation token.
+                    break
+                # If the last key is in a folder, continue after that folder. Otherwise, continue at
+                # the last key itself. Starting just after it would require appending a zero byte,
+                # which might exceed the key size limit.
+                start = end_of_prefix(folder) if folder else item.key
+        return children
+
+    def _containing_folder(self, key: bytes) -> bytes:
+        """Return the key up to the first slash after the prefix, or b"" without such a slash."""
+        return key[: key.find(b"/", len(self._prefix)) + 1]
+
+    async def _wait_for_change(self, ranges: list[KeyRange]) -> None:
+        watches = []
+        interval_s = _MAX_REFRESH_INTERVAL_S
+        for start, end in ranges:
+            if end == end_of_prefix(start):
+                watches.append(self._kv.watch(prefix=start, revision=self._watch_revision))
+            elif end == start + b"\0":
+                watches.append(self._kv.watch(start, revision=self._watch_revision))
+            else:
+                interval_s = _UNWATCHED_REFRESH_INTERVAL_S
+        tasks = [asyncio.create_task(watch.next()) for watch in watches]
+        tasks.append(asyncio.create_task(asyncio.sleep(interval_s)))
+        try:
+            done, _pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            with suppress(Compacted):  # Changes may have been missed, so a refresh is due.
+                done.pop().result()
+        finally:
+            for task in tasks:
+                task.cancel()
+            for watch in watches:
+                await watch.close()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _build_row(name: bytes, item: Item | None) -> KeyRow | FolderRow:
+    encoded_name = b64encode(name).decode()
+    if item is None:
+        return FolderRow(encoded_name)
+    return KeyRow(encoded_name, item.mod_revision, has_lease=item.lease != 0)

@@ -1,0 +1,247 @@
+"""Hash and check the passwords of etcd API users.
+
+`dkvctl` hashes with argon2id. Passwords that are set through etcd's API, or restored from etcd's
+snapshots, have bcrypt hashes. etcd knows only those, so they still work after a move back to etcd.
+"""
+
+import asyncio
+import re
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+from functools import partial
+from hmac import compare_digest
+from typing import Any, NamedTuple, TypeVar
+
+from nacl.exceptions import CryptoError
+from nacl.pwhash import argon2id
+from nacl.signing import SigningKey
+
+from dkv.kv.access import password_id
+from dkv.limits import (
+    ETCD_MAX_LOGINS,
+    MAX_BCRYPT_COST,
+    MAX_PASSWORD_BYTES,
+    MAX_PASSWORD_MEMORY_BYTES,
+    MAX_PASSWORD_PASSES,
+    MIB,
+)
+from dkv.protocol.access import User
+from dkv_services.etcd.errors import too_many_requests
+
+# OWASP's recommended minimum. Higher costs would slow etcdctl, which logs in for every command.
+_PASSES = 2
+_MEMORY_BYTES = 19 * MIB
+_BCRYPT_COST = 10  # etcd's default, and OWASP's recommended minimum.
+_BCRYPT_MIN_COST = 4
+_BCRYPT_MAX_BYTES = 72  # bcrypt ignores the rest of a password.
+_BCRYPT_FORMAT = re.compile(r"\$2[aby]\$(?P<cost>[0-9]{2})\$[A-Za-z0-9./]{53}")
+_THREADS = 2
+_SEED_BYTES = 32
+T = TypeVar("T")
+_HASH_FORMAT = re.compile(
+    r"\$argon2id\$v=19\$m=(?P<kib>[0-9]+),t=(?P<passes>[0-9]+),p=1\$[A-Za-z0-9+/$]+"
+)
+# This hash matches no password, but takes as long to check as a real hash.
+_DUMMY_HASH = f"$argon2id$v=19$m={_MEMORY_BYTES // 1_024},t={_PASSES},p=1${'A' * 22}${'A' * 43}"
+
+
+def hash_password(password: str) -> str:
+    """Return a salted argon2id hash of `password`, in PHC string format."""
+    return argon2id.str(password.encode(), _PASSES, _MEMORY_BYTES).decode()
+
+
+def is_bcrypt_hash(password_hash: str) -> bool:
+    """Return whether this is a bcrypt hash whose cost is low enough to be checked."""
+    parts = _BCRYPT_FORMAT.fullmatch(password_hash)
+    return parts is not None and _BCRYPT_MIN_COST <= int(parts["cost"]) <= MAX_BCRYPT_COST
+
+
+class Login(NamedTuple):
+    """The origin of a login, which determines its priority.
+
+    Attributes:
+        host: The client's IP address.
+        name: The user name that the client sent.
+        attempts: The number of failed or pending logins on the client's connection.
+    """
+
+    host: str = ""
+    name: str = ""
+    attempts: int = 0
+
+
+class _Job(NamedTuple):
+    login: Login
+    check: Callable[[], object]
+
+
+_DEFAULT_LOGIN = Login()
+
+
+class PasswordChecker:
+    """Checks passwords on a small thread pool, in an order that a login flood cannot monopolize.
+
+    Hosts are served round-robin. Within a host, which may be a proxy, the connection with the
+    fewest attempts goes first, and then the user name with the fewest pending logins.
+    """
+
+    def __init__(self) -> None:
+        self._threads = ThreadPoolExecutor(_THREADS, "passwords")
+        self._running = 0
+        # Jobs by host, in round-robin order, and then by the future for the job's result.
+        self._waiting: dict[str, dict[asyncio.Future[Any], _Job]] = {}
+
+    async def hash_for_etcd(self, password: str, login: Login = _DEFAULT_LOGIN) -> str | None:
+        """Hash a new password, or return None if it exceeds `MAX_PASSWORD_BYTES`."""
+        return await self._run(_hash_for_etcd, password, login)
+
+    async def verify(
+        self, password: str, password_hash: str, login: Login = _DEFAULT_LOGIN
+    ) -> bool:
+        """Return whether a password matches a hash.
+
+        An empty or excessively expensive hash never matches, but takes the usual time to check.
+
+        Raises:
+            EtcdError: Too many logins are waiting.
+        """
+        return bool(
+            await self._run(
+                lambda password_bytes: _verify(password_bytes, password_hash), password, login
+            )
+        )
+
+    async def derive_signing_key(
+        self, password: str, user: User, login: Login = _DEFAULT_LOGIN
+    ) -> SigningKey | None:
+        """Check a user's password, and derive from it the key that signs the user's tokens.
+
+        Args:
+            password: What the client has sent.
+            user: The user as which the client logs in.
+            login: Determines the position in the queue.
+
+        Returns:
+            The signing key, or None if the password is wrong.
+
+        Raises:
+            EtcdError: Too many logins are waiting.
+        """
+        return await self._run(
+            lambda password_bytes: _derive_signing_key(password_bytes, user),
+            password,
+            login,
+        )
+
+    async def _run(self, check: Callable[[bytes], T], password: str, login: Login) -> T | None:
+        password_bytes = password.encode(errors="surrogatepass")
+        if len(password_bytes) > MAX_PASSWORD_BYTES:
+            return None
+        jobs = self._waiting.setdefault(login.host, {})
+        # A connection's first attempt is never rejected. Such attempts cannot grow the queue
+        # without bound, because the number of connections is limited.
+        if login.attempts and len(jobs) >= ETCD_MAX_LOGINS:
+            raise too_many_requests()
+        result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        jobs[result] = _Job(login, partial(check, password_bytes))
+        self._start_jobs()
+        try:
+            return await result
+        finally:
+            jobs.pop(result, None)
+
+    def _start_jobs(self) -> None:
+        while self._waiting and self._running < _THREADS:
+            host = next(iter(self._waiting))
+            jobs = self._waiting.pop(host)
+            if jobs:
+                self._waiting[host] = jobs
+                result = _pick_next_job(jobs)
+                self._running += 1
+                check = result.get_loop().run_in_executor(self._threads, jobs.pop(result).check)
+                # For fairness, the event loop has one queue of callbacks per user, selected by a
+                # context variable (`dkv_services.etcd.scheduler`). An empty context bypasses those
+                # queues, so that the next job does not wait behind this caller's other work.
+                check.add_done_callback(partial(self._finish, result), context=Context())
+
+    def _finish(self, result: asyncio.Future[Any], check: asyncio.Future[Any]) -> None:
+        self._running -= 1
+        if not result.done():
+            if error := check.exception():
+                result.set_exception(error)
+            else:
+                result.set_result(check.result())
+        self._start_jobs()
+
+
+def _pick_next_job(jobs: dict[asyncio.Future[Any], _Job]) -> asyncio.Future[Any]:
+    name_counts = Counter(job.login.name for job in jobs.values())
+    return min(
+        jobs, key=lambda future: (jobs[future].login.attempts, name_counts[jobs[future].login.name])
+    )
+
+
+def _hash_for_etcd(password_bytes: bytes) -> str:
+    import bcrypt  # Imported lazily, because dkvctl uses this module only for Argon2.
+
+    if len(password_bytes) > _BCRYPT_MAX_BYTES:
+        return hash_password(password_bytes.decode())
+    return bcrypt.hashpw(password_bytes, bcrypt.gensalt(_BCRYPT_COST, b"2a")).decode()
+
+
+def _is_usable(password_hash: str) -> bool:
+    costs = _HASH_FORMAT.fullmatch(password_hash)
+    if costs is None:
+        return False
+    memory_bytes = int(costs["kib"]) * 1_024
+    passes = int(costs["passes"])
+    return memory_bytes <= MAX_PASSWORD_MEMORY_BYTES and passes <= MAX_PASSWORD_PASSES
+
+
+def _verify(password_bytes: bytes, password_hash: str) -> bool:
+    if is_bcrypt_hash(password_hash):
+        import bcrypt  # Imported lazily, because dkvctl uses this module only for Argon2.
+
+        try:
+            return bcrypt.checkpw(password_bytes[:_BCRYPT_MAX_BYTES], password_hash.encode())
+        except ValueError:  # The salt is malformed.
+            return False
+    if not _is_usable(password_hash):
+        password_hash = _DUMMY_HASH
+    try:
+        return argon2id.verify(password_hash.encode(), password_bytes)
+    except CryptoError:
+        return False
+
+
+def _derive_signing_key(password_bytes: bytes, user: User) -> SigningKey | None:
+    """Derive the signing key from the password, or return None if the password is wrong.
+
+    The key is derived with argon2id, like the stored password hash `user.password`. It uses a
+    different salt, so the hash reveals nothing about the key.
+
+    The key's public half is stored too, as `token_key`, so an attacker could test guessed passwords
+    against it. The derivation uses the hash's cost parameters, to make that no cheaper than
+    attacking the hash. Once `token_key` is stored, deriving a matching key proves that the password
+    is right, so the hash check is skipped. For a bcrypt hash, the default costs apply.
+    """
+    if not user.token_key and not _verify(password_bytes, user.password):
+        return None
+    if is_bcrypt_hash(user.password):
+        password_bytes = password_bytes[:_BCRYPT_MAX_BYTES]
+        passes = _PASSES
+        memory_bytes = _MEMORY_BYTES
+    elif (costs := _HASH_FORMAT.fullmatch(user.password)) and _is_usable(user.password):
+        passes = int(costs["passes"])
+        memory_bytes = int(costs["kib"]) * 1_024
+    else:
+        return None
+    # The password id changes whenever the password is set.
+    salt = password_id(user)[: argon2id.SALTBYTES]
+    seed = argon2id.kdf(_SEED_BYTES, password_bytes, salt, passes, memory_bytes)
+    key = SigningKey(seed)
+    return (
+        key if not user.token_key or compare_digest(bytes(key.verify_key), user.token_key) else None
+    )

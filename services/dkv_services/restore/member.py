@@ -1,0 +1,76 @@
+"""Restore a member from a verified backup.
+
+`dkv_services.restore.new_directory` writes the directory.
+"""
+
+import secrets
+from collections.abc import Iterator
+from pathlib import Path
+from random import SystemRandom
+from typing import NamedTuple
+
+from dkv.ids import ClusterSeed
+from dkv.kv.version import Version
+from dkv.limits import MIB
+from dkv_services.backup.file_format import BackupSummary
+from dkv_services.restore.new_directory import restore
+from dkv_services.restore.source import Reporter, VerifiedBackup
+
+_RESTORE_ID_BYTES = 16
+
+
+class RestoreResult(NamedTuple):
+    """The outcome of `restore_verified`.
+
+    Attributes:
+        backup: What was restored.
+        seed: The new cluster's identity.
+    """
+
+    backup: VerifiedBackup
+    seed: ClusterSeed
+
+
+def restore_verified(
+    backup: VerifiedBackup,
+    directory: Path,
+    name: str,
+    seed: ClusterSeed,
+    reporter: Reporter,
+) -> RestoreResult:
+    """Create a data directory from a backup.
+
+    Args:
+        backup: The result of `open_verified`.
+        directory: The data directory to create.
+        name: The member's name.
+        seed: The new cluster's identity.
+        reporter: Receives the progress.
+
+    Raises:
+        Misconfigured: The directory contains other data.
+    """
+    summary = backup.summary
+    parts = _read_with_progress(backup, f"Writing {name}", reporter)
+    restore(directory, name, seed, summary, parts, SystemRandom())
+    return RestoreResult(backup, seed)
+
+
+def _read_with_progress(
+    backup: VerifiedBackup, step: str, reporter: Reporter
+) -> Iterator[list[Version]]:
+    count = 0
+    for batch in backup.read_versions():
+        yield batch
+        count += len(batch)
+        reporter.progress(step, count, backup.summary.versions)
+
+
+def recommend_quota_mib(summary: BackupSummary) -> int:
+    """Return a quota that the backup fills to three quarters, which raises no alert."""
+    return summary.live_bytes * 4 // 3 // MIB + 1
+
+
+def generate_restore_id() -> bytes:
+    """Generate the random value that makes the id of a restored cluster unique."""
+    return secrets.token_bytes(_RESTORE_ID_BYTES)

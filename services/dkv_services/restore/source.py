@@ -1,0 +1,212 @@
+"""Open and verify what a restore reads: a snapshot, or a point in a continuous backup.
+
+A restore reads its source twice: first to verify it, then to write the data directory. Whatever
+cannot be read twice is kept in an anonymous temporary file. That file is on the data volume,
+because a container often has little or no other writable space.
+"""
+
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO, NamedTuple
+
+from dkv.errors import ExitCode, FatalError, Misconfigured
+from dkv.kv.access import Access
+from dkv.kv.revision_gaps import RevisionGaps
+from dkv.kv.version import Version
+from dkv_services.backup.chain import RestorePoint, read_versions, verify_chain
+from dkv_services.backup.download_cache import DownloadCache
+from dkv_services.backup.encryption import Identity
+from dkv_services.backup.file_format import BackupSummary, verify_backup
+from dkv_services.backup.newer_timelines import (
+    TimelineCheck,
+    require_newest_timeline,
+    require_single_timeline,
+)
+from dkv_services.backup.repository import Repository
+from dkv_services.backup.restore_point import RestorePlan, Target, read_point, select_timeline
+from dkv_services.backup.snapshot_files import is_snapshot, open_snapshot, snapshot_name
+from dkv_services.backup.stores import open_store
+from dkv_services.etcd.snapshot.detection import open_backup
+
+
+class RestoreSource(NamedTuple):
+    """What to restore.
+
+    Attributes:
+        url: A repository, a snapshot, or "-" for standard input.
+        identities: The private keys, if the backup is encrypted.
+        target: The point in a repository.
+        timeline: The abbreviated cluster id in a repository.
+        skip_hash_check: Accept an etcd database that has no hash.
+        keep_revision: Continue at the snapshot's revision, because no write has followed it.
+        timeline_check: Protects newer writes from an unattended restore. None for an attended one.
+    """
+
+    url: str
+    identities: Sequence[Identity] = ()
+    target: Target = Target()
+    timeline: str | None = None
+    skip_hash_check: bool = False
+    keep_revision: bool = False
+    timeline_check: TimelineCheck | None = None
+
+
+class Reporter(NamedTuple):
+    """Callbacks for the output of a running restore. The defaults discard it.
+
+    Attributes:
+        warn: Shows a warning.
+        progress: Shows the current step, the amount of its work that is done, and the total.
+    """
+
+    warn: Callable[[str], None] = lambda _message: None
+    progress: Callable[[str, int, int | None], None] = lambda _step, _done, _total: None
+
+
+class VerifiedBackup(NamedTuple):
+    """A backup that is ready to be restored, any number of times.
+
+    Attributes:
+        url: The snapshot or repository that was read.
+        summary: The state that it restores.
+        read_versions: Returns its key versions in batches.
+        point: The restore point, or None for a snapshot.
+        timeline: The id of the point's timeline.
+    """
+
+    url: str
+    summary: BackupSummary
+    read_versions: Callable[[], Iterator[list[Version]]]
+    point: RestorePoint | None = None
+    timeline: str = ""
+
+    def with_access(self, access: Access) -> "VerifiedBackup":
+        """Return a copy that restores other access rules."""
+        header = self.summary.header._replace(access=access.pack())
+        return self._replace(summary=self.summary._replace(header=header))
+
+
+@contextmanager
+def open_verified(
+    source: RestoreSource,
+    directory: Path,
+    reporter: Reporter,
+) -> Iterator[VerifiedBackup]:
+    """Download and verify a backup.
+
+    Args:
+        source: What to read.
+        directory: A path on the volume for temporary data. It need not exist.
+        reporter: Receives warnings and progress.
+
+    Raises:
+        Misconfigured: The backup is invalid, cannot be decrypted, or does not reach the target.
+        StorageError: The backup cannot be downloaded.
+        FatalError: The volume cannot be written.
+    """
+    if source.keep_revision and not is_snapshot(source.url):
+        raise Misconfigured(
+            "--keep-revision needs a single snapshot, because a continuous backup may lack the "
+            "last writes; stop the applications and take a snapshot, or omit the option"
+        )
+    if not is_snapshot(source.url):
+        with _open_temporary_file(directory) as file:
+            cache = DownloadCache(file, partial(reporter.progress, "Downloading"))
+            repository = Repository(open_store(source.url), source.identities, cache, reporter.warn)
+            yield _verify_point(repository, source, reporter)
+        return
+    with ExitStack() as exit_stack:
+        stream = exit_stack.enter_context(
+            open_snapshot(source.url, source.identities, reporter.warn)
+        )
+        # Open it first, because a mistyped directory also counts as a snapshot.
+        if source.target != Target() or source.timeline:
+            raise Misconfigured(
+                f"{snapshot_name(source.url)} is a single snapshot; --to-time, --to-revision and "
+                "--timeline need the URL that `dkvctl backup run` was given"
+            )
+        if not stream.seekable():
+            reporter.progress("Reading", 0, None)
+            copy = exit_stack.enter_context(_open_temporary_file(directory))
+            shutil.copyfileobj(stream, copy)
+            copy.seek(0)
+            stream = copy
+        reporter.progress("Verifying", 0, None)
+        backup = _verify_snapshot(stream, source.url, source.skip_hash_check)
+        if check := source.timeline_check:
+            later_revision = check.run(backup.summary.header.revision, {})
+            backup = backup._replace(summary=backup.summary._replace(later_revision=later_revision))
+        yield _mark_final(backup) if source.keep_revision else backup
+
+
+def _mark_final(backup: VerifiedBackup) -> VerifiedBackup:
+    summary = backup.summary
+    if RevisionGaps(summary.gaps).is_lost(summary.header.revision):
+        raise Misconfigured(
+            f"{snapshot_name(backup.url)} was saved by `dkv recover`, and may lack the last "
+            "writes; omit --keep-revision"
+        )
+    return backup._replace(summary=summary._replace(is_final=True))
+
+
+@contextmanager
+def _open_temporary_file(directory: Path) -> Iterator[IO[bytes]]:
+    parent = next(path for path in (directory, *directory.absolute().parents) if path.exists())
+    try:
+        with TemporaryFile(prefix="dkv-restore-", dir=parent) as file:
+            yield file
+    except OSError as error:
+        raise FatalError(
+            ExitCode.DISK_UNWRITABLE,
+            f"cannot restore into {directory}: {error.strerror}; check its permissions, and that "
+            "its volume has room for both the data and a temporary copy of the backup",
+        ) from error
+
+
+def _verify_snapshot(stream: IO[bytes], url: str, skip_hash_check: bool) -> VerifiedBackup:
+    start = stream.tell()
+    summary = verify_backup(open_backup(stream, snapshot_name(url), skip_hash_check))
+
+    def read_again() -> Iterator[list[Version]]:
+        stream.seek(start)
+        return open_backup(stream, snapshot_name(url), skip_hash_check).versions()
+
+    return VerifiedBackup(url, summary, read_again)
+
+
+def _verify_point(
+    repository: Repository, source: RestoreSource, reporter: Reporter
+) -> VerifiedBackup:
+    def verify(plan: RestorePlan) -> RestorePoint:
+        return verify_chain(repository, plan, partial(reporter.progress, "Verifying"))
+
+    reporter.progress("Listing", 0, None)
+    timelines = repository.timelines()
+    if source.timeline_check and not source.timeline:
+        require_single_timeline(timelines)
+    timeline = select_timeline(timelines, source.timeline, source.target)
+    if check := source.timeline_check:
+        later_revision = check.run(timeline.revision, {source.url: timelines}, timeline)
+    else:
+        if source.target == Target():
+            require_newest_timeline(timelines, timeline)
+        later_revision = max(item.revision for item in timelines)
+    point = read_point(repository, timeline, source.target, verify, reporter.warn)
+    newest = max(timelines, key=lambda item: item.revision)
+    if newest.cluster != timeline.cluster and newest.revision >= timeline.revision:
+        reporter.warn(
+            f"timeline {newest.id} is newer than the one being restored, so its writes and "
+            f"access rules are not included; restore it instead with --timeline {newest.id}, or "
+            "reapply any revocations that were made in it"
+        )
+    return VerifiedBackup(
+        url=source.url,
+        summary=point.summary._replace(later_revision=later_revision),
+        read_versions=partial(read_versions, repository, point.plan),
+        point=point,
+        timeline=timeline.id,
+    )

@@ -1,0 +1,78 @@
+"""Compare and back up the data directories that survive a loss of quorum.
+
+Replaying a directory applies its whole log to its state, and yields a summary called a `Survivor`.
+These functions replay temporary copies, so the originals stay unmodified.
+"""
+
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+from dkv.errors import ExitCode, FatalError
+from dkv.host.output_files import open_output
+from dkv_actors.storage.inspection import copy_data_directory
+from dkv_services.restore.quorum_loss import (
+    Survivor,
+    most_up_to_date,
+    replay_directory,
+    save,
+)
+
+# A directory with such a problem may be intact and hold the newest data, so it must not be skipped.
+_CURABLE_EXIT_CODES = (ExitCode.LOCKED, ExitCode.WRONG_DIRECTORY, ExitCode.DISK_UNWRITABLE)
+
+
+class Comparison(NamedTuple):
+    """The result of `compare_directories`.
+
+    Attributes:
+        intact: A summary of each usable directory.
+        unusable: The error for each other directory.
+        best: The usable directory with the most up-to-date log, if any.
+    """
+
+    intact: dict[Path, Survivor]
+    unusable: dict[Path, FatalError]
+    best: Path | None
+
+
+def compare_directories(directories: Iterable[Path]) -> Comparison:
+    """Replay the log of each directory, and find the most up-to-date one.
+
+    Raises:
+        FatalError: A directory is locked by a running node, or cannot be read or copied.
+        Misconfigured: The paths are not all data directories of the same cluster.
+    """
+    intact: dict[Path, Survivor] = {}
+    unusable: dict[Path, FatalError] = {}
+    for directory in directories:
+        try:
+            with (
+                copy_data_directory(directory) as copy,
+                replay_directory(copy) as (survivor, _state),
+            ):
+                intact[directory] = survivor
+        except FatalError as error:
+            if error.exit_code in _CURABLE_EXIT_CODES:
+                raise
+            unusable[directory] = error
+    best = list(intact)[most_up_to_date(list(intact.values()))] if intact else None
+    return Comparison(intact, unusable, best)
+
+
+def back_up_directory(directory: Path, file: Path) -> Survivor:
+    """Replay a directory's whole log, write the state to the backup `file`, and summarize it.
+
+    Raises:
+        FatalError: The directory is locked or corrupt.
+        Misconfigured: The backup cannot be written.
+    """
+    with (
+        copy_data_directory(directory) as copy,
+        replay_directory(copy) as (survivor, state),
+        open_output(file) as stream,
+    ):
+        # `unconfirmed` is the range of revisions that this node did not know to be committed.
+        save(state, stream, time.time_ns() // 1_000_000, survivor.unconfirmed)
+    return survivor

@@ -1,0 +1,249 @@
+"""Passwords, auth tokens, and the pool of per-user clients.
+
+The etcd API forwards each user's calls to the node through a dkv client, which is pooled by user
+name and certificate serial number. A token is signed with a key that is derived from the user's
+password. `Access` holds the access control rules.
+"""
+
+import asyncio
+import threading
+from base64 import b64encode
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+from nacl.signing import SigningKey
+
+from dkv.client import AsyncClient
+from dkv.kv.access import Access, apply_change
+from dkv.limits import (
+    ETCD_MAX_LOGINS,
+    ETCD_MAX_TOKENS_IN_USE,
+    ETCD_MAX_USER_CLIENTS,
+    ETCD_SPARE_CLIENTS,
+    ETCD_TOKEN_IDLE_S,
+    ETCD_TOKEN_TTL_S,
+    KIB,
+    MAX_PASSWORD_BYTES,
+    MAX_PASSWORD_MEMORY_BYTES,
+    MAX_PASSWORD_PASSES,
+)
+from dkv.messages.entries import TRUSTED_CALLER
+from dkv.protocol import ops
+from dkv.protocol.access import User
+from dkv_services.etcd.auth.authenticator import Authenticator
+from dkv_services.etcd.auth.caller import Identity
+from dkv_services.etcd.auth.passwords import _THREADS, Login, PasswordChecker, hash_password
+from dkv_services.etcd.auth.tokens import Tokens
+from dkv_services.etcd.auth.user_clients import UserClients
+from dkv_services.etcd.errors import UNAUTHENTICATED, EtcdError
+from dkv_services.etcd.port_client import PortClient
+from tests.support.etcd.handlers import PortFixture, expect_error, with_port
+from tests.support.etcd.passwords import cheap_hash
+from tests.support.etcd.secured_port import connect
+
+KEY = SigningKey(bytes(32))
+PUBLIC_KEY = bytes(KEY.verify_key)
+WEB_USER = User("web.1", ("writer",), "a hash", 7, "admin", 7, PUBLIC_KEY)
+ACCESS = Access([WEB_USER, replace(WEB_USER, name="root")])
+
+
+def password_matches(password: str, password_hash: str) -> bool:
+    return asyncio.run(PasswordChecker().verify(password, password_hash))
+
+
+@pytest.mark.ci
+def test_only_correct_password_matches_hash() -> None:
+    password_hash = hash_password("sésame")
+    assert password_matches("sésame", password_hash)
+    assert not any(
+        password_matches(password, password_hash) for password in ("sesame", "", "\ud800")
+    )
+    assert not any(
+        password_matches(text, text) for text in ("", "plain", password_hash[:-9], password_hash)
+    )
+
+
+@pytest.mark.ci
+def test_overlong_password_or_expensive_hash_never_matches() -> None:
+    longest = "x" * MAX_PASSWORD_BYTES
+    assert password_matches(longest, cheap_hash(longest, MAX_PASSWORD_PASSES))
+    assert not password_matches(longest + "x", cheap_hash(longest + "x"))
+    assert not password_matches("x", cheap_hash("x", MAX_PASSWORD_PASSES + 1))
+    assert not password_matches("x", cheap_hash("x", 1, MAX_PASSWORD_MEMORY_BYTES + KIB))
+
+
+def test_too_many_concurrent_logins_are_rejected() -> None:
+    async def log_in() -> None:
+        checker = PasswordChecker()
+        password_hash = cheap_hash("x")
+        # Keep the threads busy. Since Python 3.14, a login whose check finishes immediately does
+        # not yield to the other logins, and would free a queue slot for the last login.
+        release_threads = threading.Event()
+        for _ in range(_THREADS):
+            checker._threads.submit(release_threads.wait)
+        logins = [
+            checker.verify("x", password_hash, Login(attempts=n))
+            for n in range(_THREADS + ETCD_MAX_LOGINS + 1)
+        ]
+        results = asyncio.gather(*logins, return_exceptions=True)
+        # The callback runs after all logins have queued.
+        asyncio.get_running_loop().call_soon(release_threads.set)
+        *first, last = await results
+        assert (set(first), str(last)) == ({True}, "etcdserver: too many requests")
+        assert await checker.verify("x", password_hash)
+
+    asyncio.run(log_in())
+
+
+def after(change: ops.AccessUnassign | ops.AccessPassword) -> Access:
+    return apply_change(ACCESS, change, TRUSTED_CALLER, 7)
+
+
+def test_token_is_valid_only_for_its_user_and_password() -> None:
+    token = Tokens().issue(WEB_USER, KEY, 0)
+    other_issuer = Tokens()
+    assert other_issuer.verify(token, ACCESS, 1) == WEB_USER
+    assert other_issuer.verify(token, after(ops.AccessUnassign(WEB_USER.name, "writer")), 1)
+    for password in ("another", ""):
+        assert not other_issuer.verify(token, after(ops.AccessPassword(WEB_USER.name, password)), 1)
+    longer = token.replace(f".{ETCD_TOKEN_TTL_S}.", ".99999.")
+    for forged in (
+        token.replace(WEB_USER.name, "root"),
+        longer,
+        token[:-1],
+        "root.x.é",
+        "root..",
+        ".",
+    ):
+        assert not other_issuer.verify(forged, ACCESS, 1)
+
+
+def test_token_expires_only_when_old_and_idle() -> None:
+    issuer = Tokens()
+    token = issuer.issue(WEB_USER, KEY, 0)
+    assert not Tokens().verify(token, ACCESS, ETCD_TOKEN_TTL_S + 1)
+    for pauses in range(3):
+        assert issuer.verify(token, ACCESS, ETCD_TOKEN_TTL_S + pauses * ETCD_TOKEN_IDLE_S)
+    assert not issuer.verify(token, ACCESS, ETCD_TOKEN_TTL_S + 3 * ETCD_TOKEN_IDLE_S + 1)
+
+
+def test_least_recently_used_token_loses_its_extension() -> None:
+    """A token that is in use stays valid beyond its TTL, but only so many tokens are tracked."""
+    issuer = Tokens()
+    first, second = (issuer.issue(WEB_USER, KEY, now_s) for now_s in range(2))
+    for token in (first, second, *map(str, range(ETCD_MAX_TOKENS_IN_USE - 1))):
+        issuer.record_use(token, ETCD_TOKEN_TTL_S)
+    assert not issuer.verify(first, ACCESS, ETCD_TOKEN_TTL_S + 2)
+    assert issuer.verify(second, ACCESS, ETCD_TOKEN_TTL_S + 2)
+
+
+def test_signing_key_requires_correct_password() -> None:
+    user = replace(WEB_USER, password=cheap_hash("sesame"))
+
+    def derive(password: str, token_key: bytes) -> SigningKey | None:
+        return asyncio.run(
+            PasswordChecker().derive_signing_key(password, replace(user, token_key=token_key))
+        )
+
+    key = derive("sesame", b"")
+    assert key is not None
+    assert b64encode(bytes(key)).decode().rstrip("=") not in user.password
+    assert derive("sesame", bytes(key.verify_key)) == key
+    for wrong in ("", "sesam", user.password):
+        assert derive(wrong, b"") is None
+        assert derive(wrong, bytes(key.verify_key)) is None
+
+
+def test_clients_are_shared_limited_and_closed_when_idle() -> None:
+    async def use_clients() -> None:
+        clients = UserClients(PortClient("127.0.0.1:1", insecure=True))
+        with ExitStack() as calls:
+            serials = range(ETCD_MAX_USER_CLIENTS - 1)
+            busy = [
+                calls.enter_context(clients.acquire(Identity("web", serial))) for serial in serials
+            ]
+            with clients.acquire(Identity("anna", 0)) as anna:
+                with (
+                    pytest.raises(EtcdError, match="too many requests"),
+                    clients.acquire(Identity("anna", 1)),
+                ):
+                    pass
+                with clients.acquire(Identity("anna", 0)) as same_client:
+                    assert same_client is anna
+            with clients.acquire(Identity("bert", 0)) as bert:
+                pass
+            # Each call closes the clients that have not been used since the previous call.
+            clients.close_idle()
+            assert [await is_closed(client) for client in (anna, bert)] == [True, False]
+            clients.close_idle()
+            assert [await is_closed(client) for client in (bert, busy[0])] == [True, False]
+
+    async def is_closed(kv: AsyncClient) -> bool:
+        for _ in range(3):
+            await asyncio.sleep(0)
+        return kv._engine.is_closed
+
+    asyncio.run(use_clients())
+
+
+def test_other_hosts_names_and_connections_overtake_a_flood_of_logins() -> None:
+    # A `Login` is the client's host, the user name, and the number of failed or pending logins on
+    # its connection.
+    flood = [Login("proxy", "web")] * 30 + [Login("proxy", f"u{n}", 1) for n in range(30)]
+    honest = [Login("proxy", "root"), Login("elsewhere", "web", 5)]
+    started: list[Login] = []
+
+    async def log_in(checker: PasswordChecker, login: Login) -> None:
+        await checker._run(lambda _password: started.append(login), "x", login)
+
+    async def run() -> None:
+        checker = PasswordChecker()
+        checker._threads = ThreadPoolExecutor(1)  # Makes the checks run in scheduling order.
+        await asyncio.gather(*[log_in(checker, login) for login in flood + honest])
+
+    asyncio.run(run())
+    assert started[_THREADS : _THREADS + 2] == honest
+
+
+def test_a_user_with_many_certificates_leaves_clients_for_others_and_admins() -> None:
+    clients = UserClients(PortClient("127.0.0.1:1", insecure=True))
+    with ExitStack() as calls:
+        for serial in range(ETCD_MAX_USER_CLIENTS):
+            calls.enter_context(clients.acquire(Identity("web", serial)))
+        # Spare slots are for users who have no client yet. Admins have further slots.
+        for number in range(ETCD_SPARE_CLIENTS):
+            calls.enter_context(clients.acquire(Identity(f"user{number}", 0)))
+        with pytest.raises(EtcdError, match="too many requests"):
+            calls.enter_context(clients.acquire(Identity("late", 0)))
+        calls.enter_context(clients.acquire(Identity("root", 0), is_admin=True))
+
+
+@with_port
+async def test_failed_login_is_logged(port: PortFixture) -> None:
+    port.node.settings = port.node.settings._replace(keys=("", "", ""))
+    await port.kv.access.user_add("web", cheap_hash("sesame"))
+    with patch("dkv_services.etcd.auth.authenticator.logger") as logger:
+        await expect_error(Authenticator(port.node).log_in("web", "wrong", "10.0.0.7"))
+    template, *arguments = logger.warning.call_args.args
+    assert template % tuple(arguments) == "authentication failed for web from 10.0.0.7"
+
+
+@with_port
+async def test_calls_on_one_connection_keep_their_own_identities(port: PortFixture) -> None:
+    """A proxy sends the calls of many clients on one connection."""
+    port.node.settings = port.node.settings._replace(keys=("", "", ""))
+    authenticator = Authenticator(port.node, clock=lambda: 10.0)
+    connection = connect("proxy")
+    await port.kv.access.user_add("proxy")
+    tokens = {"proxy": ""}
+    for name in ("ann", "bob"):
+        await port.kv.access.user_add(name, cheap_hash("sesame"))
+        tokens[name] = await authenticator.log_in(name, "sesame", "")
+    for name in ("ann", "bob", "proxy", "ann"):
+        assert (await authenticator.authenticate("KV.Put", tokens[name], connection)).user == name
+    for token in (tokens["ann"][:-4], "é"):
+        error = await expect_error(authenticator.authenticate("KV.Put", token, connection))
+        assert error.code == UNAUTHENTICATED
