@@ -174,7 +174,7 @@ screenshots: $(INSTALLED)-dev  ## Retake the dashboard screenshots in docs/pictu
 	@$(BIN)/python -m tests.support.dashboard.screenshots
 
 # The code that never runs on Windows: a node's I/O, and the supervision of other programs.
-POSIX_ONLY := $(addprefix dkv_actors/,net/ process/ storage/) bindings/conformance/driver \
+POSIX_ONLY := $(addprefix dkv_actors/runtime/,net/ process/ storage/) bindings/conformance/driver \
 	$(addprefix dkv_services/,local/ restore/ admin/supervisor/guard) \
 	$(addprefix dkv/host/,child_start group_signals parent_death)
 

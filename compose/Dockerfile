@@ -22,7 +22,7 @@ COPY cli /src/cli
 RUN /opt/dkv/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" --no-deps /src \
     && /opt/dkv/bin/pip uninstall --yes --quiet setuptools pip \
     && python3 -m compileall -q -f --invalidation-mode checked-hash /opt/dkv/lib \
-    && /opt/dkv/bin/python -c 'import dkv_actors.process.node, dkv_services.etcd.main, obstore, pyrage' \
+    && /opt/dkv/bin/python -c 'import dkv_actors.runtime.process.node, dkv_services.etcd.main, obstore, pyrage' \
     && /opt/dkv/bin/dkv --version
 
 FROM ${BASE_IMAGE}

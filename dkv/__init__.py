@@ -8,10 +8,6 @@
 
 This package exports the names of `dkv.client`. Applications may also use `dkv.recipes`, and
 `dkv.testing` in their tests. `dkv.lowlevel` is provisional. Everything else is internal.
-
-The core of a node (`raft`, `cluster`, `kv`, `messages` and `protocol`) has no I/O, clock, threads
-or source of randomness, so that it can be simulated deterministically. The package `dkv_actors`
-runs that core as a node, and `dkv_cli` contains the command-line programs.
 """
 
 from typing import TYPE_CHECKING

@@ -12,10 +12,10 @@ from typing import get_args
 
 from bindings.conformance import rules
 from dkv.errors import RULES, Code
-from dkv.messages.messages import LogLine, Reason
-from dkv_actors.process import metrics
-from dkv_actors.process.etcd_metrics import ETCD_METRICS
-from dkv_actors.process.metric_families import MetricDescription
+from dkv_actors.core.messages.messages import LogLine, Reason
+from dkv_actors.runtime.process import metrics
+from dkv_actors.runtime.process.etcd_metrics import ETCD_METRICS
+from dkv_actors.runtime.process.metric_families import MetricDescription
 from dkv_services.backup.agent.metrics import BACKUP_METRICS
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"

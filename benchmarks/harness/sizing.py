@@ -1,7 +1,7 @@
 """The sizing formulas of docs/operations/tuning.md, for a node whose peers all keep up."""
 
-from dkv.kv.retention import StorageLimits
 from dkv.limits import MIB
+from dkv_actors.core.kv.retention import StorageLimits
 
 
 def storage_options(limits: StorageLimits) -> list[str]:

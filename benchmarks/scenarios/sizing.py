@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from benchmarks.harness import cleanup, machine, sizing
 from dkv.client import Client, Do
-from dkv.kv.retention import StorageLimits
 from dkv.limits import KEY_OVERHEAD_BYTES, MIB
+from dkv_actors.core.kv.retention import StorageLimits
 from tests.support.processes.cluster import Cluster
 
 _BATCH_KEYS = 1_000

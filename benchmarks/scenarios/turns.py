@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from dkv.limits import MAX_LEASES, MS, Timing
-from dkv_actors.process.gc_settings import GcSettings
+from dkv_actors.runtime.process.gc_settings import GcSettings
 from tests.support.large_state import measure_lease_turns, measure_turns
 
 

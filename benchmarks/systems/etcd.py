@@ -40,7 +40,7 @@ from tests.support.processes.ports import free_ports
 
 _NODES = 3
 _QUOTA_BYTES = 8 * 2**30
-_COMPACTIONS_PER_HISTORY = 16  # As in `dkv.kv.retention`.
+_COMPACTIONS_PER_HISTORY = 16  # As in `dkv_actors.core.kv.retention`.
 _COMPACTION_POLL_S = 0.1
 
 

@@ -20,9 +20,9 @@ class Cursor(NamedTuple):
         cluster: The cluster id. A restored or recreated cluster has a different history.
         version_id: The last change that the watch has covered, encoded as
             `revision * MAX_SUB_REVISIONS + sub_revision`.
-        term_id: Identifies the term of the entry at `log_index` (`dkv.kv.terms`). A cluster that
-            was rolled back keeps its id and reuses version ids, but not this pair. It is empty in a
-            cursor that no node has issued.
+        term_id: Identifies the term of the entry at `log_index` (`dkv_actors.core.kv.terms`). A
+            cluster that was rolled back keeps its id and reuses version ids, but not this pair. It
+            is empty in a cursor that no node has issued.
         log_index: The last log entry that the node had applied when it issued the cursor, or 0.
     """
 

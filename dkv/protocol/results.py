@@ -366,7 +366,7 @@ class ChangesMetadata(MapResult, frozen=True):
         access: The serialized rules, or None if the request carried their tag.
         history_versions: How many versions the writes after `since` have added to the history.
         history_bytes: The size of those versions.
-        terms: The recent Raft terms, serialized (`dkv.kv.terms`).
+        terms: The recent Raft terms, serialized (`dkv_actors.core.kv.terms`).
     """
 
     cluster_id: bytes

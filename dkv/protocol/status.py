@@ -56,7 +56,7 @@ class MemberReport(MemberInfo, frozen=True):
         added_at_ms: When the member was added, in Unix milliseconds.
         diverged: Whether its state hash conflicts with another voter's, with no majority to decide.
         alive: Whether it responds to heartbeats.
-        stalled: The part that makes no progress, or "" (see `dkv.health`).
+        stalled: The part that makes no progress, or "" (see `dkv_actors.core.health`).
         last_contact_ms: The time since its last response.
         lag_entries: How many committed entries it lacks.
         lag_ms: For how long it has lacked committed entries.
@@ -113,7 +113,7 @@ class JoinResult(MemberList, frozen=True):
 
 # -- Node status -----------------------------------------------------------------------------------
 class Latency(Struct):
-    """A copy of a `dkv.counters.Histogram`."""
+    """A copy of a `dkv_actors.core.counters.Histogram`."""
 
     counts: list[int] = field(default_factory=list)
     sum_us: int = 0
@@ -203,7 +203,7 @@ class ProcessStatus(Struct):
         certificates: The certificates in use. Each port's CAs are listed newest first.
         clients_omitted: The number of recent clients that `certificates` has no room for.
         certificates_partial: Whether the list is redacted, or the etcd port is still starting.
-        stalled: The parts that make no progress (see `dkv.health`).
+        stalled: The parts that make no progress (see `dkv_actors.core.health`).
         unreachable_peers: The address and the cause of the failure, by name.
         settings: The values of the options that should be equal on all members, by option.
     """

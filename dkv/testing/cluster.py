@@ -17,7 +17,6 @@ from dkv.errors import Code, Misconfigured, Rejected
 from dkv.host.process_identity import current_process
 from dkv.ids import INSECURE_PRINCIPAL
 from dkv.limits import MS
-from dkv.messages.messages import FromClient
 from dkv.packing import pack
 from dkv.protocol import ops
 from dkv.protocol.frames import (
@@ -31,6 +30,7 @@ from dkv.protocol.frames import (
 )
 from dkv.testing.certificates import build_grants
 from dkv.testing.node import MemoryNode, ReplyFrame
+from dkv_actors.core.messages.messages import FromClient
 
 AnyClient = TypeVar("AnyClient", Client, AsyncClient)
 # The longest that the server thread sleeps. Methods such as `advance` can queue replies without

@@ -13,13 +13,21 @@ from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from dkv import __version__
-from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import NONCE_BYTES, ClusterSeed
-from dkv.kv.state import State
 from dkv.limits import MAX_LEASE_TTL_MS, RequestLimits, StateLimits, Timing
-from dkv.messages.address import ClientConnection, Instant, Local
-from dkv.messages.entries import (
+from dkv.packing import pack
+from dkv.protocol import ops
+from dkv.protocol.frames import pack_message
+from dkv.protocol.results import JoinInfoResult
+from dkv.protocol.status import ConsensusStatus, NodeStatus, ProcessStatus
+from dkv.release import CURRENT_RELEASE
+from dkv.testing.certificates import Certificates
+from dkv.testing.store import DictStore
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.messages.address import ClientConnection, Instant, Local
+from dkv_actors.core.messages.entries import (
     NO_CHECKSUM,
     TRUSTED_CALLER,
     Entry,
@@ -28,7 +36,7 @@ from dkv.messages.entries import (
     pack_batch,
     pack_bootstrapped,
 )
-from dkv.messages.messages import (
+from dkv_actors.core.messages.messages import (
     AdminCall,
     AdminResponse,
     Apply,
@@ -40,17 +48,9 @@ from dkv.messages.messages import (
     ReadIndex,
     ReadIndexResponse,
 )
-from dkv.packing import pack
-from dkv.protocol import ops
-from dkv.protocol.frames import pack_message
-from dkv.protocol.results import JoinInfoResult
-from dkv.protocol.status import ConsensusStatus, NodeStatus, ProcessStatus
-from dkv.release import CURRENT_RELEASE
-from dkv.testing.certificates import Certificates
-from dkv.testing.store import DictStore
-from dkv_actors.assembly import no_certificates
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
+from dkv_actors.runtime.assembly import no_certificates
 from dkv_actors.state_machine.state_machine import StateMachine
 
 _NAME = "memory"

@@ -6,14 +6,14 @@ written or deleted. Their ids increase in the order of the changes.
 
 from collections.abc import Iterable
 
-from dkv.kv.sorted_set import SortedSet
-from dkv.kv.store import SLICE_BYTES, Meta, RecordId, StoreSizes
-from dkv.kv.version import Version, version_bytes
 from dkv.limits import INT_MAX
+from dkv_actors.core.kv.sorted_set import SortedSet
+from dkv_actors.core.kv.store import SLICE_BYTES, Meta, RecordId, StoreSizes
+from dkv_actors.core.kv.version import Version, version_bytes
 
 
 class DictStore:
-    """The part of `dkv.kv.store.Store` that is needed without restarts, snapshots or a disk."""
+    """The part of `dkv_actors.core.kv.store.Store` that is needed without restarts, snapshots or a disk."""
 
     errors = ()  # The exception types that indicate a storage failure.
 

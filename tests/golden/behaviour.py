@@ -22,22 +22,22 @@ from typing import Any, get_type_hints
 import msgpack
 import msgspec
 
-from dkv.kv.apply import Applier
-from dkv.kv.reads.dispatch import decode_reads, execute_read
-from dkv.kv.reads.get import get
-from dkv.kv.reads.watch_poll import WatchPoll
-from dkv.kv.response import OperationRejectedError
-from dkv.kv.state import State
-from dkv.kv.steps import run_to_completion
 from dkv.limits import INT_MAX, RequestLimits
-from dkv.messages.codec import decode_frame, encode_frame
-from dkv.messages.entries import Caller, Entry
 from dkv.packing import pack
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import Get, Watch, named_arguments
 from dkv.protocol.txn import decode_txn
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.kv.apply import Applier
+from dkv_actors.core.kv.reads.dispatch import decode_reads, execute_read
+from dkv_actors.core.kv.reads.get import get
+from dkv_actors.core.kv.reads.watch_poll import WatchPoll
+from dkv_actors.core.kv.response import OperationRejectedError
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import run_to_completion
+from dkv_actors.core.messages.codec import decode_frame, encode_frame
+from dkv_actors.core.messages.entries import Caller, Entry
 from tests.support.golden_limits import LIMITS
 from tests.support.replica import Replica
 

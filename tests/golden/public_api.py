@@ -20,14 +20,14 @@ import dkv.client
 import dkv.recipes
 import dkv.testing
 from dkv.errors import RULES, Code, DkvError, ExitCode
-from dkv.messages.messages import Reason
 from dkv.missing_attribute import MissingAttribute
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import OperationKind, Role
 from dkv.protocol.status import NodeStatus
-from dkv_actors.process import metrics
-from dkv_actors.process.etcd_metrics import ETCD_METRICS
-from dkv_actors.process.logger import configure_logging, log_event
+from dkv_actors.core.messages.messages import Reason
+from dkv_actors.runtime.process import metrics
+from dkv_actors.runtime.process.etcd_metrics import ETCD_METRICS
+from dkv_actors.runtime.process.logger import configure_logging, log_event
 from dkv_cli.exit_codes import Exit
 from dkv_services.backup.agent.metrics import BACKUP_METRICS
 from tests.support.cli_commands import COMMANDS

@@ -5,8 +5,8 @@
 
 import pytest
 
-from dkv.messages.messages import PEER_MESSAGE_TYPES
 from dkv.protocol.ops import OPERATIONS
+from dkv_actors.core.messages.messages import PEER_MESSAGE_TYPES
 from tests.golden.behaviour import RUNNERS, load, unpack_input
 
 _ADVICE = "add a line with such an input, and run `make regenerate` to record its output"

@@ -2,11 +2,11 @@
 
 from typing import cast
 
-from dkv.kv.access import NO_RULES, Access, AccessChange, apply_change, personal_role
-from dkv.messages.entries import TRUSTED_CALLER
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.kv.access import NO_RULES, Access, AccessChange, apply_change, personal_role
+from dkv_actors.core.messages.entries import TRUSTED_CALLER
 
 
 def grant_op(name: str, prefix: bytes = b"", write: bool = False) -> RawOp:

@@ -6,9 +6,9 @@ from random import Random
 from unittest.mock import patch
 
 from dkv.errors import Code
-from dkv.messages.entries import EntryKind
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.messages.entries import EntryKind
 from tests.support.replica import Replica, create_bootstrapped_replica
 from tests.support.requests import txn
 
@@ -25,8 +25,8 @@ def small_budget() -> Iterator[None]:
         "MAX_TXN_READ_BYTES": MAX_VALUE_BYTES,
     }
     with (
-        patch.dict("dkv.kv.entry_budget.__dict__", limits),
-        patch.dict("dkv.kv.txn.__dict__", limits),
+        patch.dict("dkv_actors.core.kv.entry_budget.__dict__", limits),
+        patch.dict("dkv_actors.core.kv.txn.__dict__", limits),
     ):
         yield
 

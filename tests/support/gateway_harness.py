@@ -8,14 +8,20 @@ actors. `user` is ZeroMQ's term for the public key of a connection.
 
 from typing import Any, NamedTuple
 
-from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.access import NO_RULES
-from dkv.kv.response import pack_rejection, pack_response
 from dkv.limits import MS, RequestLimits, Timing
-from dkv.messages.address import ClientConnection, Instant, Local
-from dkv.messages.codec import decode_batch, encode_batch
-from dkv.messages.messages import (
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.frames import pack_message
+from dkv.protocol.results import JoinInfoResult
+from dkv.protocol.schema import RawOp, Role
+from dkv.protocol.status import ConsensusStatus, NodeStatus, ProcessStatus
+from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.access import NO_RULES
+from dkv_actors.core.kv.response import pack_rejection, pack_response
+from dkv_actors.core.messages.address import ClientConnection, Instant, Local
+from dkv_actors.core.messages.codec import decode_batch, encode_batch
+from dkv_actors.core.messages.messages import (
     AccessChanged,
     Applied,
     FromClient,
@@ -27,12 +33,6 @@ from dkv.messages.messages import (
     ReadIndexResponse,
     ReadResponse,
 )
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.frames import pack_message
-from dkv.protocol.results import JoinInfoResult
-from dkv.protocol.schema import RawOp, Role
-from dkv.protocol.status import ConsensusStatus, NodeStatus, ProcessStatus
-from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal

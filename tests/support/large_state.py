@@ -14,8 +14,6 @@ from typing import Any
 
 from msgspec.structs import astuple
 
-from dkv.counters import Counters
-from dkv.kv.state import State
 from dkv.limits import (
     INT_MAX,
     MAX_IMPLICIT_KEYS,
@@ -25,8 +23,15 @@ from dkv.limits import (
     NEVER_US,
     StateLimits,
 )
-from dkv.messages.address import Instant, Outbox
-from dkv.messages.entries import (
+from dkv.packing import pack
+from dkv.protocol.ops import operation
+from dkv.protocol.results import BackupMetadata, LeasesResult, ungroup_leases
+from dkv.protocol.schema import RawOp
+from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.messages.address import Instant, Outbox
+from dkv_actors.core.messages.entries import (
     TRUSTED_CALLER,
     Caller,
     EntryKind,
@@ -35,7 +40,7 @@ from dkv.messages.entries import (
     pack_bootstrapped,
     pack_request,
 )
-from dkv.messages.messages import (
+from dkv_actors.core.messages.messages import (
     Apply,
     ChunkRead,
     ChunkRequest,
@@ -47,13 +52,8 @@ from dkv.messages.messages import (
     StateCommitted,
     Stop,
 )
-from dkv.packing import pack
-from dkv.protocol.ops import operation
-from dkv.protocol.results import BackupMetadata, LeasesResult, ungroup_leases
-from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE
+from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_actors.state_machine.state_machine import StateMachine
-from dkv_actors.storage.data_dir import DataDirectory
 from tests.support.replica import unpack_op_responses
 
 # Calls a function, and returns its cost in any unit.

@@ -24,7 +24,7 @@ from types import ModuleType
 from typing import Any
 
 from dkv.release import CURRENT_RELEASE, Release
-from dkv_actors.assembly import Actors
+from dkv_actors.runtime.assembly import Actors
 
 ROOT = Path(__file__).resolve().parents[2]
 NEXT = Release(CURRENT_RELEASE.level + 1, "99.0.0")
@@ -54,7 +54,7 @@ class LeaseRenew(LeaseRenew):
 TARGETS["size"] = Target(int, level={NEXT.level})
 RELATIONS[">="] = Relation(lambda left, right: left >= right, level={NEXT.level})
 """,
-    "dkv.kv.txn": """
+    "dkv_actors.core.kv.txn": """
 
 def _renew(evaluator, op):
     if record := evaluator._state.leases.by_id.get(op.lease):
@@ -64,7 +64,7 @@ def _renew(evaluator, op):
 _TARGET_READERS["size"] = lambda evaluator, key: len(evaluator._read_value(key))
 _HANDLERS[ops.LeaseRenew] = _renew
 """,
-    "dkv.kv.apply": """
+    "dkv_actors.core.kv.apply": """
 
 class Applier(Applier):
     def __init__(self, *settings):
@@ -111,14 +111,14 @@ def copy_source(directory: Path) -> Path:
 
 # -- for the simulator -----------------------------------------------------------------------------
 def assemble(*settings: Any) -> Actors:
-    """Like `dkv_actors.assembly.assemble`, but with the code of the next release."""
+    """Like `dkv_actors.runtime.assembly.assemble`, but with the code of the next release."""
     actors: Actors = import_patched_assembly().assemble(*settings)
     return actors
 
 
 @cache
 def import_patched_assembly() -> ModuleType:
-    """Import a patched second copy of `dkv_actors.assembly` and the affected modules.
+    """Import a patched second copy of `dkv_actors.runtime.assembly` and the affected modules.
 
     All other modules, such as those that define messages and errors, are shared by both releases.
     """
@@ -129,7 +129,7 @@ def import_patched_assembly() -> ModuleType:
         _unload(name)
     sys.meta_path.insert(0, finder)
     try:
-        return import_module("dkv_actors.assembly")
+        return import_module("dkv_actors.runtime.assembly")
     finally:
         sys.meta_path.remove(finder)
         for name, module in originals.items():
@@ -148,7 +148,7 @@ def _find_affected_modules() -> set[str]:
     """Return the patched modules and all modules of a node that import them, even indirectly."""
     imports: dict[str, set[str]] = {}
     affected = set[str]()
-    frontier = {"dkv_actors.assembly"}
+    frontier = {"dkv_actors.runtime.assembly"}
     while frontier:
         imports |= {name: _find_imports(name) for name in frontier}
         frontier = {

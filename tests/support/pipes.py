@@ -5,7 +5,7 @@ A node counts each client's queued response bytes in `UnsentResponses`.
 
 from collections import deque
 
-from dkv_actors.unsent import UnsentResponses
+from dkv_actors.core.unsent import UnsentResponses
 
 
 class FakeTracker:

@@ -9,9 +9,10 @@ from random import Random
 from typing import Any
 
 from dkv.limits import MS, RETENTION, LogRetention
-from dkv.messages.address import Instant, Local, Peer
-from dkv.messages.entries import Entry, EntryKind, LogPosition, create_entry
-from dkv.messages.messages import (
+from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.messages.address import Instant, Local, Peer
+from dkv_actors.core.messages.entries import Entry, EntryKind, LogPosition, create_entry
+from dkv_actors.core.messages.messages import (
     AppendEntries,
     DiskAck,
     Heartbeat,
@@ -21,13 +22,12 @@ from dkv.messages.messages import (
     ReplicatedEntry,
     VoteResponse,
 )
-from dkv.release import CURRENT_RELEASE
-from dkv_actors.raft import handlers, turn
-from dkv_actors.raft.configuration import Configuration, MemberRecord, initial_configuration
-from dkv_actors.raft.core import Raft, RecoveredState
-from dkv_actors.raft.log_writer import WriteRequest
-from dkv_actors.raft.roles import Leader
-from dkv_actors.raft.settings import RaftSettings
+from dkv_actors.core.raft import handlers, turn
+from dkv_actors.core.raft.configuration import Configuration, MemberRecord, initial_configuration
+from dkv_actors.core.raft.core import Raft, RecoveredState
+from dkv_actors.core.raft.log_writer import WriteRequest
+from dkv_actors.core.raft.roles import Leader
+from dkv_actors.core.raft.settings import RaftSettings
 
 # Each peer has a name, the id of its data directory (disk id) and the id of its run (boot id).
 N1 = Peer("n1", 11, 101)

@@ -9,15 +9,19 @@ from typing import Any, NamedTuple
 from msgspec.msgpack import encode
 
 from dkv.errors import Code
-from dkv.kv.apply import Applier, EntryResults
-from dkv.kv.compaction import compact
-from dkv.kv.reads.dispatch import decode_reads, execute_read
-from dkv.kv.reads.get import get
-from dkv.kv.response import unpack_response
-from dkv.kv.state import State
-from dkv.kv.steps import Steps, run_to_completion
 from dkv.limits import INT_MAX, StateLimits
-from dkv.messages.entries import (
+from dkv.packing import pack
+from dkv.protocol.ops import Get, operation, operation_name
+from dkv.protocol.schema import RawOp
+from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.kv.apply import Applier, EntryResults
+from dkv_actors.core.kv.compaction import compact
+from dkv_actors.core.kv.reads.dispatch import decode_reads, execute_read
+from dkv_actors.core.kv.reads.get import get
+from dkv_actors.core.kv.response import unpack_response
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import Steps, run_to_completion
+from dkv_actors.core.messages.entries import (
     NO_CHECKSUM,
     TRUSTED_CALLER,
     Caller,
@@ -28,10 +32,6 @@ from dkv.messages.entries import (
     pack_bootstrapped,
     pack_request,
 )
-from dkv.packing import pack
-from dkv.protocol.ops import Get, operation, operation_name
-from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.state_check import load_state
 from tests.support.stores import MemoryStateStore, SimDisk
 

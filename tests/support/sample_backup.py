@@ -7,11 +7,11 @@ from pathlib import Path
 from random import Random
 
 from dkv.ids import ClusterSeed
-from dkv.kv.reads.backup import backup_metadata
-from dkv.kv.version import Version
-from dkv.messages.entries import Entry
-from dkv_actors.storage.data_dir import DataDirectory
-from dkv_actors.storage.interfaces import HardState
+from dkv_actors.core.kv.reads.backup import backup_metadata
+from dkv_actors.core.kv.version import Version
+from dkv_actors.core.log_store import HardState
+from dkv_actors.core.messages.entries import Entry
+from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_services.backup.file_format import (
     BackupReader,
     BackupSummary,

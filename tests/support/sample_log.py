@@ -1,8 +1,8 @@
 """The first log entry and the initial hard state of a single-node cluster."""
 
 from dkv.ids import ClusterSeed
-from dkv.messages.entries import genesis
-from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
+from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState
+from dkv_actors.core.messages.entries import genesis
 
 # A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
 GENESIS = genesis(ClusterSeed(b"", "", ("n1",)))

@@ -1,4 +1,4 @@
-"""The consensus actor, which connects `dkv_actors.raft` with `dkv_actors.cluster`.
+"""The consensus actor, which connects `dkv_actors.core.raft` with `dkv_actors.core.cluster`.
 
 In each turn, the actor authenticates incoming frames, drives Raft, and encodes Raft's messages to
 other nodes. A frame identifies its sender and recipient by name, disk id and boot id. Both ids are
@@ -10,10 +10,24 @@ keys.
 
 from msgspec.structs import replace
 
-from dkv.kv.access import unpack_access
-from dkv.messages.address import Instant, Local, Outbox, Peer, PeerConnection
-from dkv.messages.codec import MAX_MESSAGES_PER_FRAME, encode_frame
-from dkv.messages.messages import (
+from dkv.protocol.status import ConsensusStatus
+from dkv_actors.core.cluster import bootstrap_guard
+from dkv_actors.core.cluster.address_book import AddressBook
+from dkv_actors.core.cluster.admin import Admin
+from dkv_actors.core.cluster.announcer import Announcer
+from dkv_actors.core.cluster.catch_up import CatchUp
+from dkv_actors.core.cluster.discovery import NodeInfo, describe_node
+from dkv_actors.core.cluster.identity import ClusterIdentity
+from dkv_actors.core.cluster.key_rotation import CertificateChecks
+from dkv_actors.core.cluster.leader_monitor import LeaderMonitor
+from dkv_actors.core.cluster.leader_notifier import LeaderNotifier
+from dkv_actors.core.cluster.peer_filter import PeerFilter
+from dkv_actors.core.cluster.state_hashes import StateHashChecker
+from dkv_actors.core.cluster.watch_hints import WatchHints
+from dkv_actors.core.kv.access import unpack_access
+from dkv_actors.core.messages.address import Instant, Local, Outbox, Peer, PeerConnection
+from dkv_actors.core.messages.codec import MAX_MESSAGES_PER_FRAME, encode_frame
+from dkv_actors.core.messages.messages import (
     AccessChanged,
     AdminCall,
     AdminResponse,
@@ -36,25 +50,11 @@ from dkv.messages.messages import (
     Stopped,
     WatchHint,
 )
-from dkv.protocol.status import ConsensusStatus
-from dkv_actors.cluster import bootstrap_guard
-from dkv_actors.cluster.address_book import AddressBook
-from dkv_actors.cluster.admin import Admin
-from dkv_actors.cluster.announcer import Announcer
-from dkv_actors.cluster.catch_up import CatchUp
-from dkv_actors.cluster.discovery import NodeInfo, describe_node
-from dkv_actors.cluster.identity import ClusterIdentity
-from dkv_actors.cluster.key_rotation import CertificateChecks
-from dkv_actors.cluster.leader_monitor import LeaderMonitor
-from dkv_actors.cluster.leader_notifier import LeaderNotifier
-from dkv_actors.cluster.peer_filter import PeerFilter
-from dkv_actors.cluster.state_hashes import StateHashChecker
-from dkv_actors.cluster.watch_hints import WatchHints
-from dkv_actors.raft import handlers, transfer, turn
-from dkv_actors.raft.configuration import Configuration, MemberRecord
-from dkv_actors.raft.core import ConfigChangeEvent, Raft
-from dkv_actors.raft.log_writer import WriteRequest
-from dkv_actors.raft.roles import Leader
+from dkv_actors.core.raft import handlers, transfer, turn
+from dkv_actors.core.raft.configuration import Configuration, MemberRecord
+from dkv_actors.core.raft.core import ConfigChangeEvent, Raft
+from dkv_actors.core.raft.log_writer import WriteRequest
+from dkv_actors.core.raft.roles import Leader
 
 NON_RAFT_MESSAGES = frozenset(
     {
@@ -75,7 +75,7 @@ _LARGE_MESSAGES = frozenset({AppendEntries, Propose, Chunk})
 
 
 class Consensus:
-    """The consensus actor. It implements `dkv_actors.actor.Actor`."""
+    """The consensus actor. It implements `dkv_actors.core.actor.Actor`."""
 
     name = Local.CONSENSUS
 
@@ -232,7 +232,7 @@ class Consensus:
         self._admin.poll()
 
     def _run_maintenance(self, outbox: Outbox) -> None:
-        """Do the periodic work of Raft and the cluster components; see `dkv_actors.raft.turn`."""
+        """Do the periodic work of Raft and the cluster components; see `dkv_actors.core.raft.turn`."""
         raft = self._raft
         if raft.now.us >= raft.role.deadline and not isinstance(raft.role, Leader):
             # The election timer has expired, perhaps because this node has missed a membership

@@ -16,10 +16,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import NOBODY
-from dkv.kv.access import NO_RULES, REVOCATIONS_ID_BYTES, Access, Denial
 from dkv.limits import (
     INT_MAX,
     MAX_CONNECTIONS,
@@ -28,9 +26,6 @@ from dkv.limits import (
     SEQUENCE_WINDOW,
     RequestLimits,
 )
-from dkv.messages.address import Instant
-from dkv.messages.entries import Credential
-from dkv.messages.messages import FromClient
 from dkv.protocol import ops
 from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
 from dkv.protocol.frames import (
@@ -48,6 +43,11 @@ from dkv.protocol.txn import WriteFlags, copies_values, decode_txn
 from dkv.protocol.validation import Validator
 from dkv.protocol.writes import classify_writes
 from dkv.release import BOOTSTRAP_LEVEL
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.access import NO_RULES, REVOCATIONS_ID_BYTES, Access, Denial
+from dkv_actors.core.messages.address import Instant
+from dkv_actors.core.messages.entries import Credential
+from dkv_actors.core.messages.messages import FromClient
 from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
 from dkv_actors.gateway.principal import (
     ANONYMOUS_ADMIN,

@@ -10,12 +10,12 @@ action. Only allowlisted arguments are logged, and never the value of a key.
 
 from typing import Any
 
-from dkv.counters import Counters
 from dkv.limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
-from dkv.messages.messages import Reason
 from dkv.protocol import ops
 from dkv.protocol.ops import OPERATIONS, UNKNOWN_OPERATION, operation_name
 from dkv.protocol.schema import RawOp, Role
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.messages.messages import Reason
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
 

@@ -6,8 +6,8 @@ too short to be logged as a problem. A longer outage is logged repeatedly, at gr
 
 from dkv.errors import RULES, Code
 from dkv.limits import SECOND
-from dkv.messages.messages import LeaderChanged
-from dkv_actors.backoff_timer import BackoffTimer
+from dkv_actors.core.backoff_timer import BackoffTimer
+from dkv_actors.core.messages.messages import LeaderChanged
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import Rejection
 

@@ -1,8 +1,8 @@
 """The context that the gateway's components share while it handles one batch of messages."""
 
 from dkv.limits import Timing
-from dkv.messages.address import Instant, Local, Outbox
-from dkv.messages.messages import LeaderChanged, LogLine, Reason
+from dkv_actors.core.messages.address import Instant, Local, Outbox
+from dkv_actors.core.messages.messages import LeaderChanged, LogLine, Reason
 
 
 class GatewayContext:

@@ -6,17 +6,17 @@ gateway reconstructs the explanation from that code and the operation.
 
 from dkv.errors import Code
 from dkv.host.text import quote_key
-from dkv.kv.access import Access, AccessChange, Conflict
-from dkv.kv.leases import is_short
-from dkv.kv.response import OperationFailure
 from dkv.limits import MAX_KEY_BYTES, MAX_SHORT_LEASE_TTL_MS, MAX_VALUE_BYTES
-from dkv.messages.entries import Caller
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.txn import TxnBody, decode_txn
 from dkv.protocol.validation import Validator
+from dkv_actors.core.kv.access import Access, AccessChange, Conflict
+from dkv_actors.core.kv.leases import is_short
+from dkv_actors.core.kv.response import OperationFailure
+from dkv_actors.core.messages.entries import Caller
 
 # Explanations by error code and operation name. The `access_*` operations manage permissions,
 # users, and the keys for authentication tokens.

@@ -31,12 +31,15 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.access import unpack_access
 from dkv.limits import MAX_REQUESTS_PER_CONNECTION, MS, NEVER_US, SECOND, RequestLimits, Timing
-from dkv.messages.address import Instant, Local, Outbox
-from dkv.messages.messages import (
+from dkv.protocol import ops
+from dkv.protocol.results import JoinInfoResult
+from dkv.protocol.status import GatewayStatus, NodeStatus
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.access import unpack_access
+from dkv_actors.core.messages.address import Instant, Local, Outbox
+from dkv_actors.core.messages.messages import (
     AccessChanged,
     AdminResponse,
     Applied,
@@ -59,9 +62,7 @@ from dkv.messages.messages import (
     TailResponse,
     WatchPush,
 )
-from dkv.protocol import ops
-from dkv.protocol.results import JoinInfoResult
-from dkv.protocol.status import GatewayStatus, NodeStatus
+from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.audit import AUDITED_OPERATIONS, AuditLog
 from dkv_actors.gateway.availability import Availability
@@ -84,7 +85,6 @@ from dkv_actors.gateway.replies import ReplySender
 from dkv_actors.gateway.request_stats import RequestStats
 from dkv_actors.gateway.watches import ClientWatches, is_watch_poll
 from dkv_actors.gateway.writes import ClientWrites
-from dkv_actors.unsent import UnsentResponses
 
 # Clients need these operations to find another node, and operators to diagnose this node.
 # Starting nodes need `join_info` to learn that this node has data.

@@ -29,17 +29,17 @@ from dkv.limits import (
     MAX_REQUESTS_PER_CONNECTION,
     MAX_WAITING_BYTES,
 )
-from dkv.messages.messages import FromClient
 from dkv.protocol.frames import peek_operations
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.txn import estimate_part_count
-from dkv_actors.client_limiter import ClientLimiter
+from dkv_actors.core.client_limiter import ClientLimiter
+from dkv_actors.core.messages.messages import FromClient
+from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.gateway.admission import UNAUTHENTICATED_PRINCIPAL, Admission
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.fair_queue import FairQueue, Flow
 from dkv_actors.gateway.pending import BYTES_PER_COST_UNIT, TXN_PARTS_PER_COST_UNIT, PendingRequest
 from dkv_actors.gateway.replies import ReplySender
-from dkv_actors.unsent import UnsentResponses
 
 # The cost, in small operations, that one turn admits. It amounts to a few milliseconds of work.
 TURN_BUDGET = 256

@@ -10,14 +10,14 @@ from msgspec.structs import asdict, replace
 
 from dkv.errors import Code, Misconfigured
 from dkv.ids import parse_address
-from dkv.kv.response import pack_response
 from dkv.limits import MS, NEVER_US
-from dkv.messages.address import Local
-from dkv.messages.messages import AdminCall, AdminResponse
 from dkv.packing import unpack
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
-from dkv_actors.cluster.admin_requests import AdminRequest, pack_request
+from dkv_actors.core.cluster.admin_requests import AdminRequest, pack_request
+from dkv_actors.core.kv.response import pack_response
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import AdminCall, AdminResponse
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import (
     RECHECK_INTERVAL_US,

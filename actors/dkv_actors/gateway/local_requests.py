@@ -13,10 +13,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from dkv.errors import Code
-from dkv.kv.response import pack_response
 from dkv.limits import MS, NEVER_US, WATCH_MARGIN_MS, RequestLimits
-from dkv.messages.address import STATE_MACHINE
-from dkv.messages.messages import (
+from dkv.packing import unpack
+from dkv.protocol import ops
+from dkv.protocol.results import AuthenticateResult, JoinInfoResult, TailResult
+from dkv.protocol.status import ClusterInfo, MemberInfo, NodeStatus, redact_clients, redact_status
+from dkv_actors.core.kv.response import pack_response
+from dkv_actors.core.messages.address import STATE_MACHINE
+from dkv_actors.core.messages.messages import (
     AppliedUpTo,
     AwaitApplied,
     ClusterIdAssigned,
@@ -25,15 +29,11 @@ from dkv.messages.messages import (
     TailQuery,
     TailResponse,
 )
-from dkv.packing import unpack
-from dkv.protocol import ops
-from dkv.protocol.results import AuthenticateResult, JoinInfoResult, TailResult
-from dkv.protocol.status import ClusterInfo, MemberInfo, NodeStatus, redact_clients, redact_status
+from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest, Rejection, RequestTracker
 from dkv_actors.gateway.replies import SLOW_CLIENT_MESSAGE, ReplySender
-from dkv_actors.unsent import UnsentResponses
 
 
 class _TailPoll(NamedTuple):

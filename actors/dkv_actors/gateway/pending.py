@@ -12,7 +12,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dkv.errors import RULES, Code
-from dkv.kv.reads.txn import FILL
 from dkv.limits import (
     KIB,
     MAX_REQUESTS_IN_FLIGHT,
@@ -21,14 +20,15 @@ from dkv.limits import (
     MS,
     NEVER_US,
 )
-from dkv.messages.entries import Request, compute_digest, join_request
 from dkv.packing import new_packer, pack, unpack_fast
 from dkv.protocol import ops
 from dkv.protocol.frames import RequestMessage
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Operation, OperationKind, RawOp
 from dkv.protocol.txn import WriteFlags
-from dkv_actors.client_limiter import ClientLimiter
+from dkv_actors.core.client_limiter import ClientLimiter
+from dkv_actors.core.kv.reads.txn import FILL
+from dkv_actors.core.messages.entries import Request, compute_digest, join_request
 from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, Principal
 
 # Queues and limits measure requests in cost units. One small operation costs one unit. A request

@@ -5,9 +5,9 @@ from functools import cached_property
 from typing import NamedTuple
 
 from dkv.ids import ETCD_PORT_NAME, INSECURE_PRINCIPAL
-from dkv.messages.entries import TRUSTED_CALLER, Caller, Credential
 from dkv.packing import pack
 from dkv.protocol.schema import Role
+from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, Credential
 
 _NEVER_EXPIRES = 2**62
 

@@ -8,11 +8,13 @@ the probe is responsible for timing it out.
 from typing import NamedTuple
 
 from dkv.errors import RULES
-from dkv.health import PROBE_KEY
 from dkv.limits import SECOND
-from dkv.messages.address import Local
-from dkv.messages.entries import TRUSTED_CALLER
-from dkv.messages.messages import (
+from dkv.packing import pack
+from dkv.protocol import ops
+from dkv_actors.core.health import PROBE_KEY
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.entries import TRUSTED_CALLER
+from dkv_actors.core.messages.messages import (
     ClientRead,
     Probe,
     Read,
@@ -21,8 +23,6 @@ from dkv.messages.messages import (
     ReadResponse,
     Refused,
 )
-from dkv.packing import pack
-from dkv.protocol import ops
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import Rejection, parse_leader_code
 

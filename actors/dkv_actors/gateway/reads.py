@@ -23,8 +23,8 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from dkv.errors import Code
-from dkv.messages.address import CONSENSUS, STATE_MACHINE
-from dkv.messages.messages import (
+from dkv_actors.core.messages.address import CONSENSUS, STATE_MACHINE
+from dkv_actors.core.messages.messages import (
     CancelReads,
     ClientRead,
     Read,

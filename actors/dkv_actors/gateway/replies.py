@@ -11,9 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dkv.errors import Applied, Code
-from dkv.kv.response import OperationFailure, has_errors, unpack_response
 from dkv.limits import KIB, MAX_DETAILED_ERRORS, MS, take_within_size
-from dkv.messages.address import ClientConnection
 from dkv.packing import new_packer
 from dkv.protocol import ops
 from dkv.protocol.frames import (
@@ -23,6 +21,8 @@ from dkv.protocol.frames import (
     pack_reply,
     pack_reply_frame,
 )
+from dkv_actors.core.kv.response import OperationFailure, has_errors, unpack_response
+from dkv_actors.core.messages.address import ClientConnection
 from dkv_actors.gateway.admission import STALE_LEVEL_MESSAGE, Admission, RejectedRequest
 from dkv_actors.gateway.audit import AuditLog
 from dkv_actors.gateway.context import GatewayContext
@@ -83,7 +83,7 @@ class ReplySender:
 
     # -- Responses ---------------------------------------------------------------------------------
     def complete(self, request: PendingRequest, response: bytes) -> None:
-        """Close an open request, and reply with a packed response (see `dkv.kv.response`)."""
+        """Close an open request, and reply with a packed response (see `dkv_actors.core.kv.response`)."""
         self._tracker.close(request)
         self.reply(request, response)
 

@@ -18,8 +18,6 @@ the cluster has lost committed entries: its data was rolled back.
 from collections.abc import Callable
 
 from dkv.errors import Code
-from dkv.kv.reads.watch_poll import ROLLED_BACK_MESSAGE
-from dkv.kv.response import has_errors, pack_response, unpack_response
 from dkv.limits import (
     KIB,
     MAX_WATCHES,
@@ -30,15 +28,17 @@ from dkv.limits import (
     WATCH_LEADERLESS_US,
     WATCH_MARGIN_MS,
 )
-from dkv.messages.address import Local
-from dkv.messages.messages import AwaitChanges, CancelReads, ReadResponse, WatchPush
 from dkv.protocol import ops
-from dkv_actors.client_limiter import ClientLimiter
+from dkv_actors.core.client_limiter import ClientLimiter
+from dkv_actors.core.kv.reads.watch_poll import ROLLED_BACK_MESSAGE
+from dkv_actors.core.kv.response import has_errors, pack_response, unpack_response
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import AwaitChanges, CancelReads, ReadResponse, WatchPush
+from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest, Rejection, RequestTracker
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
 from dkv_actors.gateway.replies import SLOW_CLIENT_MESSAGE, ReplySender
-from dkv_actors.unsent import UnsentResponses
 
 _MAX_CANCELLATIONS_PER_CALL = 256
 _NODE_IS_STALE = Rejection(

@@ -7,7 +7,8 @@
    batch was lost: in a new term, or when the leader reports that it has not arrived. No timer
    repeats a batch, because copies would swamp a slow link. Other writes are never retried.
 4. A write that times out is reported as "not applied" only if all its proposals were rejected.
-5. A request that did not fit into its entry's budget (`dkv.kv.entry_budget`) is proposed again as
+5. A request that did not fit into its entry's budget (`dkv_actors.core.kv.entry_budget`) is
+proposed again as
    the first of a batch. It then has a whole budget, so at least one more operation finishes.
 
 Batches are pipelined within a `ProposalWindow`. Further writes wait in a `FairQueue` rather than in
@@ -18,15 +19,15 @@ Lease renewals join the same queue, ahead of their principal's other writes. Whi
 renew, they linger first, so that they share entries.
 """
 
-from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.response import has_errors, is_rejection, is_unfinished
 from dkv.limits import MS, NEVER_US, VERSION_METADATA_BYTES
-from dkv.messages.address import CONSENSUS
-from dkv.messages.entries import MAX_COMMANDS_PER_ENTRY, MAX_ENTRY_BYTES
-from dkv.messages.messages import Applied, FindProposals, ProposalsLost, Propose
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Role
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.response import has_errors, is_rejection, is_unfinished
+from dkv_actors.core.messages.address import CONSENSUS
+from dkv_actors.core.messages.entries import MAX_COMMANDS_PER_ENTRY, MAX_ENTRY_BYTES
+from dkv_actors.core.messages.messages import Applied, FindProposals, ProposalsLost, Propose
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.fair_queue import FairQueue, Flow
 from dkv_actors.gateway.pending import (

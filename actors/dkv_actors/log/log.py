@@ -20,11 +20,20 @@ survive this, so configuration changes are the only entries that the log actor i
 from collections import deque
 from collections.abc import Iterable
 
-from dkv.counters import Counters
 from dkv.errors import ExitCode, FatalError
 from dkv.limits import KIB, MIB, MS, NEVER_US, SECOND
-from dkv.messages.address import CONSENSUS, Instant, Local, Outbox, PeerConnection
-from dkv.messages.entries import (
+from dkv.protocol.status import LogStatus
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.log_store import (
+    DiskSpace,
+    HardState,
+    LogStore,
+    Watermark,
+    WatermarkStore,
+    rebase_hard_state,
+)
+from dkv_actors.core.messages.address import CONSENSUS, Instant, Local, Outbox, PeerConnection
+from dkv_actors.core.messages.entries import (
     CHECKSUM_BYTES,
     CONFIGURATION_KINDS,
     Entry,
@@ -33,7 +42,7 @@ from dkv.messages.entries import (
     entry_position,
     is_intact,
 )
-from dkv.messages.messages import (
+from dkv_actors.core.messages.messages import (
     AdvanceBase,
     AppliedUpTo,
     BaseAdvanced,
@@ -50,16 +59,7 @@ from dkv.messages.messages import (
     Stop,
     Stopped,
 )
-from dkv.protocol.status import LogStatus
-from dkv_actors.raft import configuration
-from dkv_actors.storage.interfaces import (
-    DiskSpace,
-    HardState,
-    LogStore,
-    Watermark,
-    WatermarkStore,
-    rebase_hard_state,
-)
+from dkv_actors.core.raft import configuration
 
 MAX_FETCH_BYTES = 4 * MIB
 MAINTENANCE_INTERVAL_US = 100 * MS
@@ -103,7 +103,7 @@ class _SyncLatency:
 
 
 class Log:
-    """The log actor. It implements `dkv_actors.actor.Actor`.
+    """The log actor. It implements `dkv_actors.core.actor.Actor`.
 
     Attributes:
         deadline: When maintenance is due, in monotonic microseconds.

@@ -1,4 +1,4 @@
-"""The state machine actor, which schedules the work that `dkv.kv` implements.
+"""The state machine actor, which schedules the work that `dkv_actors.core.kv` implements.
 
 state_machine      the actor: routes messages to the components below
 entry_queue        applies committed log entries

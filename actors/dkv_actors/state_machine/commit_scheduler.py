@@ -12,12 +12,12 @@ A commit that does not fit on the disk waits. The leader admits entries by its o
 follower may have less. If the commit failed instead, it would fail again after every restart.
 """
 
-from dkv.kv.state import State
-from dkv.kv.store import STATE_COMMIT_BYTES
 from dkv.limits import MS, NEVER_US, SECOND
-from dkv.messages.address import Local, Outbox
-from dkv.messages.messages import LogLine
-from dkv_actors.backoff_timer import BackoffTimer
+from dkv_actors.core.backoff_timer import BackoffTimer
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.store import STATE_COMMIT_BYTES
+from dkv_actors.core.messages.address import Local, Outbox
+from dkv_actors.core.messages.messages import LogLine
 
 # A commit is due after this many operations or this much time, whichever comes first.
 STATE_COMMIT_OPERATIONS = 1_000

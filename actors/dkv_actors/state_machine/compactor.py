@@ -11,24 +11,24 @@ Two rules bound the history that a replica stores:
 
 from typing import NamedTuple
 
-from dkv.counters import Counters
-from dkv.kv.compaction import compact, is_compaction_due
-from dkv.kv.reads.backup import is_past_last_part
-from dkv.kv.retention import (
+from dkv.limits import KIB, MS, SECOND
+from dkv.protocol.ops import Snapshot, operation
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.compaction import compact, is_compaction_due
+from dkv_actors.core.kv.reads.backup import is_past_last_part
+from dkv_actors.core.kv.retention import (
     DeletionGrace,
     StorageLimits,
     compaction_target,
     is_transfer_outrun,
     purge_backlog,
 )
-from dkv.kv.state import State
-from dkv.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US
-from dkv.kv.store import Stores
-from dkv.limits import KIB, MS, SECOND
-from dkv.messages.address import Local
-from dkv.messages.entries import pack_request
-from dkv.messages.messages import LogLine
-from dkv.protocol.ops import Snapshot, operation
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US
+from dkv_actors.core.kv.store import Stores
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.entries import pack_request
+from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.state_machine.commit_scheduler import NOMINAL_OPERATION_BYTES, CommitScheduler
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 
@@ -61,7 +61,7 @@ class _Backup(NamedTuple):
 
 
 class Compactor:
-    """Runs `dkv.kv.compaction` as a background job, which updates the store in small steps."""
+    """Runs `dkv_actors.core.kv.compaction` as a background job, which updates the store in small steps."""
 
     def __init__(
         self,

@@ -12,15 +12,15 @@ from itertools import repeat
 
 from msgspec import Struct
 
-from dkv.counters import Counters
-from dkv.kv.apply import NO_RESULTS, Applier, EntryResults
-from dkv.kv.reads.tail import AppliedEntries
-from dkv.kv.state import State
-from dkv.kv.steps import TURN_WORK_US, Steps
 from dkv.limits import NEVER_US
-from dkv.messages.address import GATEWAY, Local, Outbox
-from dkv.messages.entries import Entry, EntryKind
-from dkv.messages.messages import Applied, Apply, EntryTimes, NextExpiry, StateHashed
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.apply import NO_RESULTS, Applier, EntryResults
+from dkv_actors.core.kv.reads.tail import AppliedEntries
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import TURN_WORK_US, Steps
+from dkv_actors.core.messages.address import GATEWAY, Local, Outbox
+from dkv_actors.core.messages.entries import Entry, EntryKind
+from dkv_actors.core.messages.messages import Applied, Apply, EntryTimes, NextExpiry, StateHashed
 from dkv_actors.state_machine.commit_scheduler import NOMINAL_OPERATION_BYTES, CommitScheduler
 
 # The actor's maintenance (commits, compaction and expiry reports) after ordinary writes is delayed,

@@ -12,10 +12,10 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from typing import NamedTuple
 
-from dkv.kv.state import State
-from dkv.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US, Steps
 from dkv.limits import NEVER_US
-from dkv.messages.address import Outbox
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US, Steps
+from dkv_actors.core.messages.address import Outbox
 
 # A job yields None to continue as soon as possible, or a time in microseconds to sleep until.
 Job = Iterator[int | None]

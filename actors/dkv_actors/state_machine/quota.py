@@ -1,9 +1,12 @@
-"""The alarm for a reached storage quota. `dkv.kv.quota` decides which writes are rejected."""
+"""The alarm for a reached storage quota.
 
-from dkv.kv.state import State
+`dkv_actors.core.kv.quota` decides which writes are rejected.
+"""
+
 from dkv.limits import MIB
-from dkv.messages.address import Local, Outbox
-from dkv.messages.messages import LogLine
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.messages.address import Local, Outbox
+from dkv_actors.core.messages.messages import LogLine
 
 # The alarm lasts until 1/20 of the quota is free, so that it does not flap.
 _HYSTERESIS_DIVISOR = 20

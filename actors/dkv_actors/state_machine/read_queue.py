@@ -26,18 +26,18 @@ from typing import cast
 
 from msgspec import Struct
 
-from dkv.kv.reads.backup import reject_expired_backup
-from dkv.kv.reads.dispatch import decode_reads, execute_read
-from dkv.kv.reads.get import RESPONSE_BYTES_PER_US, get
-from dkv.kv.reads.txn import Fill
-from dkv.kv.state import State
-from dkv.kv.steps import STEP_US, TURN_WORK_US
 from dkv.limits import MS, NEVER_US
-from dkv.messages.address import GATEWAY
-from dkv.messages.entries import Caller
-from dkv.messages.messages import Backpressure, Read, ReadResponse
 from dkv.protocol.ops import Get, Snapshot
 from dkv.protocol.schema import Operation
+from dkv_actors.core.kv.reads.backup import reject_expired_backup
+from dkv_actors.core.kv.reads.dispatch import decode_reads, execute_read
+from dkv_actors.core.kv.reads.get import RESPONSE_BYTES_PER_US, get
+from dkv_actors.core.kv.reads.txn import Fill
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import STEP_US, TURN_WORK_US
+from dkv_actors.core.messages.address import GATEWAY
+from dkv_actors.core.messages.entries import Caller
+from dkv_actors.core.messages.messages import Backpressure, Read, ReadResponse
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 
 # How often all queues are swept for expired reads.

@@ -23,22 +23,28 @@ from typing import NamedTuple
 
 from msgspec import convert
 
-from dkv.counters import Counters
 from dkv.errors import ExitCode, FatalError
-from dkv.kv.keys import Keys, VersionChainError
-from dkv.kv.leases import Leases
-from dkv.kv.records import GAPS_RECORD, Records
-from dkv.kv.revision_gaps import unpack_gaps
-from dkv.kv.sessions import Sessions
-from dkv.kv.snapshot_format import running_checksum, unpack_meta
-from dkv.kv.state import State
-from dkv.kv.steps import STEP_US, TURN_WORK_US
-from dkv.kv.store import Meta, RecordId, RecordKind, Store, Stores
-from dkv.kv.version import unpack_versions, version_bytes
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, SPACE_AMPLIFICATION
-from dkv.messages.address import Local
-from dkv.messages.entries import NO_CHECKSUM, WINDOW_BYTES
-from dkv.messages.messages import MAX_CHUNKS_IN_FLIGHT, Chunk, ChunkRequest, LogLine, Uint
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.keys import Keys, VersionChainError
+from dkv_actors.core.kv.leases import Leases
+from dkv_actors.core.kv.records import GAPS_RECORD, Records
+from dkv_actors.core.kv.revision_gaps import unpack_gaps
+from dkv_actors.core.kv.sessions import Sessions
+from dkv_actors.core.kv.snapshot_format import running_checksum, unpack_meta
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import STEP_US, TURN_WORK_US
+from dkv_actors.core.kv.store import Meta, RecordId, RecordKind, Store, Stores
+from dkv_actors.core.kv.version import unpack_versions, version_bytes
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.entries import NO_CHECKSUM, WINDOW_BYTES
+from dkv_actors.core.messages.messages import (
+    MAX_CHUNKS_IN_FLIGHT,
+    Chunk,
+    ChunkRequest,
+    LogLine,
+    Uint,
+)
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.state_machine.state_check import load_keys
 

@@ -22,13 +22,19 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.kv.snapshot_format import pack_meta, running_checksum
-from dkv.kv.state import State
-from dkv.kv.store import RecordId
-from dkv.kv.version import Version, pack_versions, version_bytes
 from dkv.limits import MAX_SUB_REVISIONS, take_within_size
-from dkv.messages.entries import WINDOW_BYTES
-from dkv.messages.messages import MAX_CHUNKS_IN_FLIGHT, Chunk, ChunkRead, ReadChunk, SnapshotRecord
+from dkv_actors.core.kv.snapshot_format import pack_meta, running_checksum
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.store import RecordId
+from dkv_actors.core.kv.version import Version, pack_versions, version_bytes
+from dkv_actors.core.messages.entries import WINDOW_BYTES
+from dkv_actors.core.messages.messages import (
+    MAX_CHUNKS_IN_FLIGHT,
+    Chunk,
+    ChunkRead,
+    ReadChunk,
+    SnapshotRecord,
+)
 
 # The receiver indexes a chunk in one turn, and a lease's record can be as small as 8 bytes.
 _MAX_RECORDS_PER_CHUNK = 2_048

@@ -11,11 +11,11 @@ After this pass, the store knows which rows must exist and detects missing rows 
 """
 
 from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
-from dkv.kv.keys import Keys, VersionChainError
-from dkv.kv.state import State
-from dkv.kv.steps import Steps
-from dkv.kv.store import Store
-from dkv.kv.version import last_compacted_id
+from dkv_actors.core.kv.keys import Keys, VersionChainError
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import Steps
+from dkv_actors.core.kv.store import Store
+from dkv_actors.core.kv.version import last_compacted_id
 
 
 def load_state(state: State) -> Steps[None]:

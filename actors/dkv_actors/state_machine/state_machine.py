@@ -19,17 +19,18 @@ from typing import Any
 
 from msgspec import msgpack
 
-from dkv.counters import Counters
-from dkv.kv.access import Access
-from dkv.kv.compaction import is_compaction_due
-from dkv.kv.leases import NO_OWNER
-from dkv.kv.retention import UNLIMITED, StorageLimits
-from dkv.kv.state import State
-from dkv.kv.steps import STEP_SIZES, TURN_WORK_US, StepSizes
-from dkv.kv.store import Meta, Stores
 from dkv.limits import INT_MAX, MAX_TXN_LIST_LENGTH, NEVER_US
-from dkv.messages.address import GATEWAY, Instant, Local, Outbox
-from dkv.messages.messages import (
+from dkv.protocol.status import StateMachineStatus
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.access import Access
+from dkv_actors.core.kv.compaction import is_compaction_due
+from dkv_actors.core.kv.leases import NO_OWNER
+from dkv_actors.core.kv.retention import UNLIMITED, StorageLimits
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import STEP_SIZES, TURN_WORK_US, StepSizes
+from dkv_actors.core.kv.store import Meta, Stores
+from dkv_actors.core.messages.address import GATEWAY, Instant, Local, Outbox
+from dkv_actors.core.messages.messages import (
     AccessChanged,
     AppliedUpTo,
     Apply,
@@ -53,7 +54,6 @@ from dkv.messages.messages import (
     TailResponse,
     TransferEnded,
 )
-from dkv.protocol.status import StateMachineStatus
 from dkv_actors.state_machine.commit_scheduler import CommitScheduler
 from dkv_actors.state_machine.compactor import Compactor
 from dkv_actors.state_machine.entry_queue import EntryQueue
@@ -67,7 +67,7 @@ from dkv_actors.state_machine.watches import Watches
 
 
 class StateMachine:
-    """The actor that owns a replica's `State`. See `dkv_actors.actor` for the interface.
+    """The actor that owns a replica's `State`. See `dkv_actors.core.actor` for the interface.
 
     Args:
         state: The state, as opened from disk.

@@ -1,4 +1,4 @@
-"""The state machine's two parts in watch hints, which `dkv_actors.cluster.watch_hints` describes.
+"""The state machine's two parts in watch hints, which `dkv_actors.core.cluster.watch_hints` describes.
 
 `HintReporter` summarises the keys that this node's clients watch. On the leader, `HintMatcher`
 compares each change with the summaries of the other members.
@@ -6,13 +6,13 @@ compares each change with the summaries of the other members.
 
 from collections.abc import Callable
 
-from dkv.kv.reads.range_index import KeyRange
-from dkv.kv.state import ChangedKey, State
-from dkv.kv.steps import OPERATION_US
 from dkv.limits import MS, WATCH_HINT_RETENTION_US
-from dkv.messages.address import CONSENSUS
-from dkv.messages.messages import Expedite, MemberWatches, WatchHint
 from dkv.protocol.range_summary import RangeSummary
+from dkv_actors.core.kv.reads.range_index import KeyRange
+from dkv_actors.core.kv.state import ChangedKey, State
+from dkv_actors.core.kv.steps import OPERATION_US
+from dkv_actors.core.messages.address import CONSENSUS
+from dkv_actors.core.messages.messages import Expedite, MemberWatches, WatchHint
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 
 # However quickly clients open new watches, reports are at least this far apart.

@@ -24,18 +24,18 @@ from typing import NamedTuple
 from msgspec import Raw
 
 from dkv.errors import Code
-from dkv.kv.reads.range_index import ALL_KEYS, KeyRange, RangeIndex, contains_any
-from dkv.kv.reads.watch_poll import MAX_DIRECT_LOOKUPS, WatchPoll
-from dkv.kv.response import OperationRejectedError, pack_rejection
-from dkv.kv.sorted_set import SortedSet
-from dkv.kv.state import ChangedKey, State
-from dkv.kv.steps import OPERATION_US, STEP_US
 from dkv.limits import MAX_SUB_REVISIONS, MS, NEVER_US, WATCH_MARGIN_MS, WATCH_RESPONSE_BYTES
-from dkv.messages.address import Local
-from dkv.messages.messages import AwaitChanges, MemberWatches, ReadResponse, WatchPush
 from dkv.packing import unpack_fast
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
+from dkv_actors.core.kv.reads.range_index import ALL_KEYS, KeyRange, RangeIndex, contains_any
+from dkv_actors.core.kv.reads.watch_poll import MAX_DIRECT_LOOKUPS, WatchPoll
+from dkv_actors.core.kv.response import OperationRejectedError, pack_rejection
+from dkv_actors.core.kv.sorted_set import SortedSet
+from dkv_actors.core.kv.state import ChangedKey, State
+from dkv_actors.core.kv.steps import OPERATION_US, STEP_US
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import AwaitChanges, MemberWatches, ReadResponse, WatchPush
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.state_machine.watch_hints import HintMatcher, HintReporter
 

@@ -2,7 +2,7 @@
 
 import click
 
-from dkv.kv.version import Version
+from dkv_actors.core.kv.version import Version
 from dkv_cli.output import print_rows
 from dkv_services.backup.audit_trail import event_kind
 from dkv_services.backup.catalog import RestorableRange, Timeline

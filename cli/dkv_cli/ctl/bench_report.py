@@ -5,7 +5,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from dkv.messages.address import ACTOR_NAMES
+from dkv_actors.core.messages.address import ACTOR_NAMES
 from dkv_cli.output import format_bar
 from dkv_services.check.bench.costs import STAGES as THREAD_GROUPS
 from dkv_services.check.bench.costs import NodeCost, highest_revision

@@ -22,10 +22,10 @@ from dkv.ids import (
 )
 from dkv.limits import DEFAULT_REQUEST_TTL_MS, ETCD_MIN_MEMORY_BYTES, MIB
 from dkv.security.errors import CertificateError
-from dkv_actors.net.credentials import NodeCredentials
-from dkv_actors.process.child import ChildSpec
-from dkv_actors.process.etcd_version import check_version
-from dkv_actors.settings import Settings
+from dkv_actors.runtime.net.credentials import NodeCredentials
+from dkv_actors.runtime.process.child import ChildSpec
+from dkv_actors.runtime.process.etcd_version import check_version
+from dkv_actors.runtime.settings import Settings
 from dkv_services.etcd.settings import CurveKeys, PortSettings
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from dkv_actors.storage.inspection import copy_data_directory, inspect_directory
+from dkv_actors.runtime.storage.inspection import copy_data_directory, inspect_directory
 from dkv_cli.entry_point import PosixCommand
 from dkv_cli.parameter_types import DIRECTORY
 

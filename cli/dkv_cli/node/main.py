@@ -18,7 +18,6 @@ from dkv.errors import DkvError, ExitCode, Misconfigured
 from dkv.host.files import open_input
 from dkv.host.platforms import require_posix
 from dkv.host.text import printable_lines
-from dkv.kv.retention import StorageLimits
 from dkv.limits import (
     ETCD_DEFAULT_MEMORY_BYTES,
     ETCD_MIN_MEMORY_BYTES,
@@ -30,7 +29,8 @@ from dkv.limits import (
     Timing,
 )
 from dkv.redaction import redact
-from dkv_actors.process.etcd_version import DEFAULT_VERSION
+from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.runtime.process.etcd_version import DEFAULT_VERSION
 from dkv_cli.entry_point import LazyCommand, restore_default_signals, run
 from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.node.help_sections import NodeProgram
@@ -44,7 +44,7 @@ from dkv_cli.node.settings import (
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, SIZE, Size
 
 if TYPE_CHECKING:
-    from dkv_actors.process.crash_dump import ActorCrashError
+    from dkv_actors.runtime.process.crash_dump import ActorCrashError
 
 _GETTING_STARTED = """\
 dkv runs a node of a replicated key-value store. To get started, choose one of these:
@@ -395,10 +395,10 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
     if all(ctx.get_parameter_source(name) is _FROM_DEFAULT for name in params):
         click.echo(_GETTING_STARTED, nl=False)
         return
-    from dkv_actors.process.crash_dump import ActorCrashError
-    from dkv_actors.process.join_client import NetworkJoinClient
-    from dkv_actors.process.logger import configure_logging
-    from dkv_actors.process.node import Node
+    from dkv_actors.runtime.process.crash_dump import ActorCrashError
+    from dkv_actors.runtime.process.join_client import NetworkJoinClient
+    from dkv_actors.runtime.process.logger import configure_logging
+    from dkv_actors.runtime.process.node import Node
 
     resolve_exclusive_options(
         params, ctx.get_parameter_source, ("insecure",), ("certs", *CERTIFICATE_OPTIONS)
@@ -466,7 +466,7 @@ def _exit_with_error(error: "DkvError | ActorCrashError", log_format: str = "tex
     code = getattr(error, "exit_code", ExitCode.MISCONFIGURED) if is_expected else 1
     sys.stdout.flush()
     if log_format == "json":
-        from dkv_actors.process.logger import log_event
+        from dkv_actors.runtime.process.logger import log_event
 
         log_event("error", "fatal", str(error))
     else:

@@ -13,7 +13,7 @@ from dkv.ids import Address, ClusterSeed, check_name, parse_address, parse_membe
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS
 from dkv.security.identity import load_node_certificates
 from dkv.security.trust_file import load_trust
-from dkv_actors.process.join_client import PeerCredentials
+from dkv_actors.runtime.process.join_client import PeerCredentials
 from dkv_cli.backup_options import (
     URL,
     RelativeTime,

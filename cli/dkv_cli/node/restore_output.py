@@ -8,9 +8,9 @@ import click
 
 from dkv.host.clock import now_ms
 from dkv.host.text import printable
-from dkv.kv.access import ADMIN, Access, format_range, unpack_access
-from dkv.kv.revision_gaps import LONG_REVISION, clock_revision
 from dkv.limits import DEFAULT_VALUE_BYTES
+from dkv_actors.core.kv.access import ADMIN, Access, format_range, unpack_access
+from dkv_actors.core.kv.revision_gaps import LONG_REVISION, clock_revision
 from dkv_cli.output import print_note
 from dkv_cli.progress import ProgressBar
 from dkv_services.backup.file_format import BackupSummary

@@ -13,15 +13,15 @@ from dkv.ids import (
     parse_address,
     parse_members,
 )
-from dkv.kv.retention import StorageLimits
 from dkv.limits import MS, RETENTION, LogRetention, RequestLimits, Timing
 from dkv.security.errors import CertificateError
-from dkv_actors.raft.settings import RaftSettings
-from dkv_actors.settings import CertificateFiles, Settings
+from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.core.raft.settings import RaftSettings
+from dkv_actors.runtime.settings import CertificateFiles, Settings
 from dkv_cli.node.addresses import NodeAddresses, parse_initial_cluster
 
 if TYPE_CHECKING:
-    from dkv_actors.process.child import ChildSpec
+    from dkv_actors.runtime.process.child import ChildSpec
 
 # The option for each field of `CertificateFiles`, in order, and its default file name in --certs.
 CERTIFICATE_OPTIONS = {

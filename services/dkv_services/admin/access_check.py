@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 from dkv.client import Client
 from dkv.client.locks.contenders import contender_key
-from dkv.kv.access import access_from_result
 from dkv.limits import INT_MAX
-from dkv.messages.entries import Caller
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
+from dkv_actors.core.kv.access import access_from_result
+from dkv_actors.core.messages.entries import Caller
 from dkv_services.formatting.text import format_timestamp
 
 

@@ -10,10 +10,10 @@ from typing import NamedTuple
 from dkv.client import Client
 from dkv.errors import after_change
 from dkv.host.clock import now_ms
-from dkv.kv.access import Access, access_from_result, reset_access, revocation_id
 from dkv.protocol import ops
 from dkv.protocol.access import Revocation
 from dkv.security.certificate import Certificate
+from dkv_actors.core.kv.access import Access, access_from_result, reset_access, revocation_id
 from dkv_services.admin.revocations import revocation_expiry_s, send_revocation
 from dkv_services.certs.revocation_file import RevocationRecord
 from dkv_services.tool_errors import AccessDeniedError, PreconditionError

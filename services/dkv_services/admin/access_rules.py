@@ -7,9 +7,9 @@ from typing import Any
 from dkv.client import AccessList, RangePermission, User
 from dkv.client.config.caller_identity import load_caller_identity, read_signed_certificate
 from dkv.errors import Misconfigured
-from dkv.kv.access import ADMIN, BACKUP, BUILT_IN_ROLES, NO_RULES, format_range
 from dkv.protocol.ranges import end_of_prefix
 from dkv.security.files import file_stem
+from dkv_actors.core.kv.access import ADMIN, BACKUP, BUILT_IN_ROLES, NO_RULES, format_range
 
 
 def find_user(rules: AccessList, name: str) -> User | None:

@@ -10,7 +10,7 @@ from itertools import chain, groupby
 from operator import attrgetter
 from typing import NamedTuple
 
-from dkv.kv.version import Version
+from dkv_actors.core.kv.version import Version
 from dkv_services.backup.catalog import BackupObject, Timeline
 from dkv_services.backup.coverage import Span, Status, absent_spans
 from dkv_services.backup.repository import ObjectError, Repository

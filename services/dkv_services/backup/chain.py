@@ -4,10 +4,10 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from typing import NamedTuple
 
-from dkv.kv.leases import LeasedKeys
-from dkv.kv.store import SUM_MASK
-from dkv.kv.version import Version
 from dkv.protocol.results import BackupLease
+from dkv_actors.core.kv.leases import LeasedKeys
+from dkv_actors.core.kv.store import SUM_MASK
+from dkv_actors.core.kv.version import Version
 from dkv_services.backup.catalog import BackupObject
 from dkv_services.backup.file_format import BackupError, BackupSummary, verify_backup
 from dkv_services.backup.repository import ObjectError, Repository

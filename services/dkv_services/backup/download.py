@@ -1,4 +1,4 @@
-"""Download a backup from a running cluster. `dkv.kv.reads.backup` is the server side.
+"""Download a backup from a running cluster. `dkv_actors.core.kv.reads.backup` is the server side.
 
 A backup consists of all retained versions of all keys, and is downloaded in parts. An incremental
 backup consists of the versions after a given revision.
@@ -14,12 +14,12 @@ from dkv.client import Client
 from dkv.client.engine.calls import SERIALIZABLE
 from dkv.errors import Code, DkvError, RequestError
 from dkv.host.clock import now_ms
-from dkv.kv.reads.backup import access_rules_tag
-from dkv.kv.revision_gaps import gaps_from_pairs
-from dkv.kv.version import Version, version_bytes
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MIB
 from dkv.protocol import ops
 from dkv.protocol.results import BackupLease, BackupMetadata, ChangesMetadata, SnapshotResult
+from dkv_actors.core.kv.reads.backup import access_rules_tag
+from dkv_actors.core.kv.revision_gaps import gaps_from_pairs
+from dkv_actors.core.kv.version import Version, version_bytes
 from dkv_services.backup.file_format import BackupSummary, header_from_metadata, save_backup
 from dkv_services.backup.lineage import cluster_lineage
 

@@ -7,7 +7,7 @@ A file starts with the line `dkv-backup FORMAT`, followed by records. Each recor
 kind (1 byte), length (4 bytes), content, and a CRC-32 of all three. Integers are big-endian.
 
     1  header    The first record: a msgpack map with the fields of `BackupHeader`.
-    2  versions  A batch of consecutive key versions (see `dkv.kv.version`).
+    2  versions  A batch of consecutive key versions (see `dkv_actors.core.kv.version`).
     3  trailer   The last record: a msgpack map with the number of versions, and the BLAKE2b hash
                  of everything before this record.
 
@@ -27,16 +27,16 @@ from msgspec.structs import asdict
 
 from dkv.errors import Misconfigured
 from dkv.ids import BACKUP_DIGEST_BYTES
-from dkv.kv.access import unpack_access
-from dkv.kv.key_index import is_live
-from dkv.kv.keys import Keys, VersionChainError
-from dkv.kv.reads.backup import access_rules_tag
-from dkv.kv.revision_gaps import Gap, merge_gaps
-from dkv.kv.store import SUM_MASK
-from dkv.kv.version import Version, last_compacted_id, pack_versions
 from dkv.limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB
 from dkv.packing import pack, unpack
 from dkv.protocol.results import BackupLease, BackupMetadata, ungroup_leases
+from dkv_actors.core.kv.access import unpack_access
+from dkv_actors.core.kv.key_index import is_live
+from dkv_actors.core.kv.keys import Keys, VersionChainError
+from dkv_actors.core.kv.reads.backup import access_rules_tag
+from dkv_actors.core.kv.revision_gaps import Gap, merge_gaps
+from dkv_actors.core.kv.store import SUM_MASK
+from dkv_actors.core.kv.version import Version, last_compacted_id, pack_versions
 from dkv_services.backup import legacy
 from dkv_services.backup.batches import decode_batch
 
@@ -73,7 +73,7 @@ class BackupHeader(NamedTuple):
         leases: The leases that have keys attached.
         access: The serialized access rules, or empty if there are none.
         gaps: The ranges of revisions that earlier restores skipped, because the lost cluster may
-            already have used them (`dkv.kv.revision_gaps`).
+            already have used them (`dkv_actors.core.kv.revision_gaps`).
     """
 
     cluster_id: bytes

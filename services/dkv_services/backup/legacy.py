@@ -17,7 +17,10 @@ import msgspec
 from msgspec.structs import replace
 
 from dkv.ids import ETCD_PORT_NAME
-from dkv.kv.access import (
+from dkv.packing import pack, unpack
+from dkv.protocol.access import RangePermission, Revocation, User
+from dkv.protocol.ranges import end_of_prefix
+from dkv_actors.core.kv.access import (
     ADMIN,
     BUILT_IN_ROLES,
     READER,
@@ -27,10 +30,7 @@ from dkv.kv.access import (
     personal_role,
     rename_reserved,
 )
-from dkv.kv.leases import NO_OWNER
-from dkv.packing import pack, unpack
-from dkv.protocol.access import RangePermission, Revocation, User
-from dkv.protocol.ranges import end_of_prefix
+from dkv_actors.core.kv.leases import NO_OWNER
 
 SNAPSHOT_FORMATS = (2, 3, 4)
 SEGMENT_FORMAT = 1

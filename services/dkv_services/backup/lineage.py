@@ -1,7 +1,7 @@
 """Which positions in a Raft log belong to the same history.
 
-Every object names the term and the log index at which it was read (`dkv.kv.terms`). An empty
-object, a *link*, records which term a term continues, and from where:
+Every object names the term and the log index at which it was read (`dkv_actors.core.kv.terms`). An
+empty object, a *link*, records which term a term continues, and from where:
 
     CLUSTER/term-FIRST_INDEX-TERM-PARENT
 
@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 from typing import NamedTuple
 
-from dkv.kv.terms import unpack_terms
+from dkv_actors.core.kv.terms import unpack_terms
 
 _NAME = re.compile(r"((?:[0-9a-f]{2})+)/term-([0-9]{16})-([0-9a-f]+)-([0-9a-f]+)")
 

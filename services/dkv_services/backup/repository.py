@@ -8,8 +8,8 @@ from contextlib import ExitStack, contextmanager
 from typing import IO
 
 from dkv.errors import Misconfigured
-from dkv.kv.version import Version
 from dkv.limits import MIB
+from dkv_actors.core.kv.version import Version
 from dkv_services.backup.catalog import BackupObject, Kind, Timeline, find_timelines
 from dkv_services.backup.download_cache import DownloadCache
 from dkv_services.backup.encryption import (

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from itertools import chain, pairwise
 from typing import NamedTuple, TypeVar
 
-from dkv.kv.version import Version
+from dkv_actors.core.kv.version import Version
 from dkv_services.backup.catalog import BackupObject, Kind, RestorableRange, Timeline
 from dkv_services.backup.coverage import Status, describe_missing_changes, find_spans
 from dkv_services.backup.file_format import BackupError

@@ -10,11 +10,11 @@ from typing import IO
 
 import msgspec
 
-from dkv.kv.access import unpack_access
-from dkv.kv.reads.backup import access_rules_tag
-from dkv.kv.version import Version
 from dkv.packing import unpack
 from dkv.protocol.results import BackupLease
+from dkv_actors.core.kv.access import unpack_access
+from dkv_actors.core.kv.reads.backup import access_rules_tag
+from dkv_actors.core.kv.version import Version
 from dkv_services.backup import legacy
 from dkv_services.backup.catalog import BackupObject
 from dkv_services.backup.file_format import (

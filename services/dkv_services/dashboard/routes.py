@@ -30,10 +30,10 @@ from dkv.errors import (
     Uncertain,
 )
 from dkv.host.clock import now_ms
-from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.limits import INT_MAX, MAX_VALUE_BYTES
 from dkv.protocol import ops
 from dkv.protocol.results import HistoryResult, LeasesResult
+from dkv_actors.core.kv.revision_gaps import gaps_from_pairs
 from dkv_services.dashboard.auth import Auth, HttpError
 from dkv_services.dashboard.feed import Feed
 from dkv_services.dashboard.listener import Handler, mark_authenticated
@@ -271,7 +271,8 @@ class Routes:
         The history can list a version whose own revision is no longer readable. For example, a
         value written at revision 5 survives a compaction at 10 if it is still current, but a read
         at 5 fails. The same happens inside a range of revision numbers that the cluster has skipped
-        (see `dkv.kv.revision_gaps`). Such a version is read at the next readable revision instead.
+        (see `dkv_actors.core.kv.revision_gaps`). Such a version is read at the next readable
+        revision instead.
         """
         try:
             return await self._kv.get(key, revision=revision)

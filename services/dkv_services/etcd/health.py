@@ -1,8 +1,8 @@
 """The etcd port's /health, /readyz and /livez endpoints, and its heartbeat to the parent node.
 
-The endpoints report the health of the port's node, using the rules in `dkv.health`. Anyone can call
-them without authentication. To limit the load, concurrent requests share one check, and its result
-is cached for a moment.
+The endpoints report the health of the port's node, using the rules in `dkv_actors.core.health`.
+Anyone can call them without authentication. To limit the load, concurrent requests share one check,
+and its result is cached for a moment.
 """
 
 import asyncio
@@ -13,13 +13,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Generic, TypeVar
 
-from dkv import health
 from dkv.client import RequestError
 from dkv.host.child_start import HEARTBEAT, HEARTBEAT_S
 from dkv.protocol import ops
 from dkv.protocol.status import NodeStatus
-from dkv_actors.process.etcd_call_stats import CallStats
-from dkv_actors.process.etcd_probes import (
+from dkv_actors.core import health
+from dkv_actors.runtime.process.etcd_call_stats import CallStats
+from dkv_actors.runtime.process.etcd_probes import (
     DATA_CORRUPTION,
     LINEARIZABLE_READ,
     SERIALIZABLE_READ,

@@ -10,7 +10,7 @@ from dkv.client import ClusterInfo, RequestError
 from dkv.limits import SECOND, STALL_US
 from dkv.protocol import ops
 from dkv.retry_log import RetryLog
-from dkv_actors.process.etcd_call_stats import CallStats, MethodStats
+from dkv_actors.runtime.process.etcd_call_stats import CallStats, MethodStats
 from dkv_services.etcd.port_client import PortClient
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import METHODS

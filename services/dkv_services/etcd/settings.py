@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from dkv.ids import Address
 from dkv.limits import DEFAULT_REQUEST_TTL_MS, ETCD_DEFAULT_MEMORY_BYTES
-from dkv_actors.process.etcd_version import DEFAULT_VERSION
+from dkv_actors.runtime.process.etcd_version import DEFAULT_VERSION
 
 
 class CurveKeys(NamedTuple):

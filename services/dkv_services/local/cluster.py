@@ -22,9 +22,9 @@ from dkv.host.tcp_port import listen
 from dkv.ids import Address, ClusterSeed
 from dkv.security.errors import CertificateError
 from dkv.security.trust_file import load_trust
-from dkv_actors.backoff_timer import BackoffTimer
-from dkv_actors.storage.restore_marker import has_data
-from dkv_actors.storage.watermark import is_obsolete_directory
+from dkv_actors.core.backoff_timer import BackoffTimer
+from dkv_actors.runtime.storage.restore_marker import has_data
+from dkv_actors.runtime.storage.watermark import is_obsolete_directory
 from dkv_services.admin.bundles import write_bundle
 from dkv_services.admin.contexts import offer_context
 from dkv_services.certs.provisioning import provision_cluster

@@ -17,9 +17,9 @@ from dkv.errors import DkvError
 from dkv.host.extras import require_etcd_extra
 from dkv.host.tcp_port import listen
 from dkv.ids import Address
-from dkv.kv.access import ADMIN
-from dkv_actors.backoff_timer import BackoffTimer
-from dkv_actors.process.child import CHILD_NAME
+from dkv_actors.core.backoff_timer import BackoffTimer
+from dkv_actors.core.kv.access import ADMIN
+from dkv_actors.runtime.process.child import CHILD_NAME
 from dkv_services.certs.provisioning import provision_cluster
 from dkv_services.local.console import Console, format_path, format_waiting
 

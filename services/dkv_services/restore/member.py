@@ -10,8 +10,8 @@ from random import SystemRandom
 from typing import NamedTuple
 
 from dkv.ids import ClusterSeed
-from dkv.kv.version import Version
 from dkv.limits import MIB
+from dkv_actors.core.kv.version import Version
 from dkv_services.backup.file_format import BackupSummary
 from dkv_services.restore.new_directory import restore
 from dkv_services.restore.source import Reporter, VerifiedBackup

@@ -12,9 +12,9 @@ The state is restored as follows:
   are gone, so retries could not be deduplicated. New session ids come from a range that no other
   cluster uses, derived from its id and a random number that the first leader chooses.
 * The revision jumps ahead, because revisions serve as fencing tokens and the old cluster may have
-  issued many since the backup. The skipped range is a gap (`dkv.kv.revision_gaps`). This module
-  makes only a provisional jump, because the cluster may start much later.
-  The final revision is derived later, from the first leader's clock.
+  issued many since the backup. The skipped range is a gap (`dkv_actors.core.kv.revision_gaps`).
+  This module makes only a provisional jump, because the cluster may start much later. The final
+  revision is derived later, from the first leader's clock.
 """
 
 from collections.abc import Iterable
@@ -24,24 +24,24 @@ from random import Random
 
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed, generate_id
-from dkv.kv.access import unpack_access
-from dkv.kv.leases import LeaseRecord, Leases
-from dkv.kv.records import ACCESS_RECORD, GAPS_RECORD, Records
-from dkv.kv.revision_gaps import MAX_RESTORABLE_REVISION, RevisionGaps, provisional_gap
-from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
-from dkv.kv.version import Version, version_bytes
 from dkv.limits import INITIAL_REVISION
-from dkv.messages.entries import LogPosition, genesis
-from dkv_actors.storage import restore_marker
-from dkv_actors.storage.data_dir import DataDirectory
-from dkv_actors.storage.errors import storage_errors
-from dkv_actors.storage.interfaces import (
+from dkv_actors.core.kv.access import unpack_access
+from dkv_actors.core.kv.leases import LeaseRecord, Leases
+from dkv_actors.core.kv.records import ACCESS_RECORD, GAPS_RECORD, Records
+from dkv_actors.core.kv.revision_gaps import MAX_RESTORABLE_REVISION, RevisionGaps, provisional_gap
+from dkv_actors.core.kv.store import STATE_COMMIT_BYTES, Meta, Store
+from dkv_actors.core.kv.version import Version, version_bytes
+from dkv_actors.core.log_store import (
     DIRECTORY_FORMAT,
     HardState,
     LogStore,
     Watermark,
     WatermarkStore,
 )
+from dkv_actors.core.messages.entries import LogPosition, genesis
+from dkv_actors.runtime.storage import restore_marker
+from dkv_actors.runtime.storage.data_dir import DataDirectory
+from dkv_actors.runtime.storage.errors import storage_errors
 from dkv_services.backup.file_format import BackupSummary
 from dkv_services.backup.legacy import is_converted_access
 

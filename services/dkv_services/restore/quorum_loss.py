@@ -15,24 +15,24 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from dkv.errors import ExitCode, FatalError, Misconfigured
-from dkv.kv.apply import Applier
-from dkv.kv.key_index import is_live
-from dkv.kv.reads.backup import backup_metadata
-from dkv.kv.revision_gaps import Gap
-from dkv.kv.state import State
-from dkv.kv.steps import run_to_completion
-from dkv.kv.store import STATE_COMMIT_BYTES
-from dkv.kv.version import Version
 from dkv.limits import StateLimits
-from dkv.messages.entries import LogPosition, entry_bytes
-from dkv.messages.messages import CHUNK_BYTES
+from dkv_actors.core.kv.apply import Applier
+from dkv_actors.core.kv.key_index import is_live
+from dkv_actors.core.kv.reads.backup import backup_metadata
+from dkv_actors.core.kv.revision_gaps import Gap
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import run_to_completion
+from dkv_actors.core.kv.store import STATE_COMMIT_BYTES
+from dkv_actors.core.kv.version import Version
+from dkv_actors.core.log_store import HardState
+from dkv_actors.core.messages.entries import LogPosition, entry_bytes
+from dkv_actors.core.messages.messages import CHUNK_BYTES
+from dkv_actors.runtime.storage import start_checks
+from dkv_actors.runtime.storage.data_dir import open_state
+from dkv_actors.runtime.storage.errors import storage_errors
+from dkv_actors.runtime.storage.log_db import SqliteLogStore
+from dkv_actors.runtime.storage.watermark import FileWatermarkStore
 from dkv_actors.state_machine.state_check import load_state
-from dkv_actors.storage import start_checks
-from dkv_actors.storage.data_dir import open_state
-from dkv_actors.storage.errors import storage_errors
-from dkv_actors.storage.interfaces import HardState
-from dkv_actors.storage.log_db import SqliteLogStore
-from dkv_actors.storage.watermark import FileWatermarkStore
 from dkv_services.backup.file_format import header_from_metadata, save_backup
 
 

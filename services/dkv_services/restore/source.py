@@ -14,9 +14,9 @@ from tempfile import TemporaryFile
 from typing import IO, NamedTuple
 
 from dkv.errors import ExitCode, FatalError, Misconfigured
-from dkv.kv.access import Access
-from dkv.kv.revision_gaps import RevisionGaps
-from dkv.kv.version import Version
+from dkv_actors.core.kv.access import Access
+from dkv_actors.core.kv.revision_gaps import RevisionGaps
+from dkv_actors.core.kv.version import Version
 from dkv_services.backup.chain import RestorePoint, read_versions, verify_chain
 from dkv_services.backup.download_cache import DownloadCache
 from dkv_services.backup.encryption import Identity

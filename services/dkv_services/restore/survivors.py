@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from dkv.errors import ExitCode, FatalError
 from dkv.host.output_files import open_output
-from dkv_actors.storage.inspection import copy_data_directory
+from dkv_actors.runtime.storage.inspection import copy_data_directory
 from dkv_services.restore.quorum_loss import (
     Survivor,
     most_up_to_date,

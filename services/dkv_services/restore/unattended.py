@@ -16,13 +16,13 @@ from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.host.files import inherited_descriptor
 from dkv.ids import Address
 from dkv.limits import INT_MAX, MAX_RESTORE_AHEAD_HOURS
-from dkv.messages.entries import EntryKind
-from dkv_actors.process.join_client import PeerCredentials, ask_peers
-from dkv_actors.process.joining import JoinPendingError
-from dkv_actors.storage.data_dir import DataDirectory, list_node_files
-from dkv_actors.storage.log_db import SqliteLogStore
-from dkv_actors.storage.restore_marker import has_data
-from dkv_actors.storage.start_checks import read_seed
+from dkv_actors.core.messages.entries import EntryKind
+from dkv_actors.runtime.process.join_client import PeerCredentials, ask_peers
+from dkv_actors.runtime.process.joining import JoinPendingError
+from dkv_actors.runtime.storage.data_dir import DataDirectory, list_node_files
+from dkv_actors.runtime.storage.log_db import SqliteLogStore
+from dkv_actors.runtime.storage.restore_marker import has_data
+from dkv_actors.runtime.storage.start_checks import read_seed
 
 
 class UnattendedRestore(NamedTuple):

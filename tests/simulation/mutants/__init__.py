@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
-from dkv_actors.raft.handlers import HANDLERS
+from dkv_actors.core.raft.handlers import HANDLERS
 from tests.simulation.mutants.matching import replace_fragment
 from tests.support import next_release
 from tests.support.simulator.randomized.focus import Focus

@@ -1,6 +1,6 @@
 """Mutants that break the download of full and incremental backups."""
 
-from dkv.kv.reads import backup
+from dkv_actors.core.kv.reads import backup
 from dkv_actors.state_machine.compactor import Compactor
 from dkv_actors.state_machine.snapshot_receiver import SnapshotReceiver
 from dkv_services.backup import download

@@ -9,14 +9,11 @@ source). A session caches responses by sequence number to deduplicate retries. A
 runs while its ReadIndex is still being confirmed.
 """
 
-from dkv.kv import compaction, sessions, state
-from dkv.kv.apply import Applier
-from dkv.kv.reads import list_keys as listing
-from dkv_actors.cluster import address_book, peer_filter
-from dkv_actors.gateway import admission, pending
-from dkv_actors.gateway.reads import ClientReads
-from dkv_actors.log import log
-from dkv_actors.raft import (
+from dkv_actors.core.cluster import address_book, peer_filter
+from dkv_actors.core.kv import compaction, sessions, state
+from dkv_actors.core.kv.apply import Applier
+from dkv_actors.core.kv.reads import list_keys as listing
+from dkv_actors.core.raft import (
     commit,
     configuration,
     core,
@@ -31,11 +28,14 @@ from dkv_actors.raft import (
     snapshots,
     turn,
 )
-from dkv_actors.raft import reads as read_index
+from dkv_actors.core.raft import reads as read_index
+from dkv_actors.gateway import admission, pending
+from dkv_actors.gateway.reads import ClientReads
+from dkv_actors.log import log
+from dkv_actors.runtime.storage import start_checks
 from dkv_actors.state_machine import snapshot_receiver, snapshot_sender, state_check, state_machine
 from dkv_actors.state_machine.commit_scheduler import CommitScheduler
 from dkv_actors.state_machine.entry_queue import EntryQueue
-from dkv_actors.storage import start_checks
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants.backup import BACKUP
 from tests.simulation.mutants.busy_queue import BUSY_QUEUE

@@ -11,16 +11,16 @@ the lock is held.
 from dkv.client.lease import AsyncLease
 from dkv.client.locks.contenders import QueuePosition
 from dkv.client.locks.lock_permit import LockPermit
-from dkv.kv import compaction
-from dkv.kv.apply import Applier
-from dkv.kv.entry_budget import EntryBudget
-from dkv.kv.leases import LeasedKeys, Leases
-from dkv.kv.reads import list_leases as lease_list
-from dkv.kv.reads.watch_poll import WatchPoll
-from dkv.kv.state import State
-from dkv.kv.txn import TxnEvaluator
+from dkv_actors.core.kv import compaction
+from dkv_actors.core.kv.apply import Applier
+from dkv_actors.core.kv.entry_budget import EntryBudget
+from dkv_actors.core.kv.leases import LeasedKeys, Leases
+from dkv_actors.core.kv.reads import list_leases as lease_list
+from dkv_actors.core.kv.reads.watch_poll import WatchPoll
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.txn import TxnEvaluator
+from dkv_actors.core.raft import lease_timer, proposals
 from dkv_actors.gateway import admission
-from dkv_actors.raft import lease_timer, proposals
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_feature_levels

@@ -4,10 +4,10 @@ Each mutant is a deliberate bug: a name, a description, the simulation that must
 edits of the form (module or class, function, old source, new source).
 """
 
-from dkv_actors.cluster.leader_monitor import LeaderMonitor
 from dkv_actors.consensus.consensus import Consensus
-from dkv_actors.raft import election
-from dkv_actors.raft.core import Raft
+from dkv_actors.core.cluster.leader_monitor import LeaderMonitor
+from dkv_actors.core.raft import election
+from dkv_actors.core.raft.core import Raft
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_failover
 from tests.support.simulator import fault_profiles

@@ -4,7 +4,7 @@ Each mutant is a deliberate bug: a name, a description, the simulation that must
 edits of the form (module or class, function, old source, new source).
 """
 
-from dkv_actors.raft import member_health, transfer
+from dkv_actors.core.raft import member_health, transfer
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_health
 

@@ -4,11 +4,11 @@ Each mutant is a deliberate bug: a name, a description, the simulation that must
 edits of the form (owner, function, old source, new source).
 """
 
-from dkv_actors.cluster import bootstrap_guard
-from dkv_actors.cluster.address_book import AddressBook
-from dkv_actors.cluster.catch_up import CatchUp
-from dkv_actors.cluster.peer_filter import SenderClassifier
 from dkv_actors.consensus.consensus import Consensus
+from dkv_actors.core.cluster import bootstrap_guard
+from dkv_actors.core.cluster.address_book import AddressBook
+from dkv_actors.core.cluster.catch_up import CatchUp
+from dkv_actors.core.cluster.peer_filter import SenderClassifier
 from dkv_actors.gateway.admission import Admission
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.test_catching_up import (

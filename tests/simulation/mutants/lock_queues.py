@@ -1,8 +1,8 @@
 """Mutants of the index of lock queues, and of the way in which a waiter confirms its turn."""
 
 from dkv.client.locks.lock_permit import LockPermit
-from dkv.kv import lock_queues
-from dkv.kv.keys import Keys
+from dkv_actors.core.kv import lock_queues
+from dkv_actors.core.kv.keys import Keys
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_lock_queue
 from tests.support.simulator import fault_profiles

@@ -7,8 +7,8 @@ Each mutant is a deliberate bug: a name, a description, the simulation that must
 edits of the form (module or class, function, old source, new source).
 """
 
-from dkv.kv.apply import Applier
-from dkv.kv.reads.watch_poll import WatchPoll
+from dkv_actors.core.kv.apply import Applier
+from dkv_actors.core.kv.reads.watch_poll import WatchPoll
 from dkv_services.restore import new_directory
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.lost_revisions import check_lost_revisions

@@ -8,12 +8,12 @@ A move renames all keys under a prefix.
 
 from collections.abc import Callable
 
-from dkv.kv import access
-from dkv.kv.access import changes, permissions
-from dkv.kv.reads import list_leases, txn
-from dkv.kv.state import State
 from dkv.protocol.txn import TxnBody
-from dkv_actors.cluster.address_book import AddressBook
+from dkv_actors.core.cluster.address_book import AddressBook
+from dkv_actors.core.kv import access
+from dkv_actors.core.kv.access import changes, permissions
+from dkv_actors.core.kv.reads import list_leases, txn
+from dkv_actors.core.kv.state import State
 from dkv_actors.gateway import gateway
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant

@@ -1,7 +1,7 @@
 """Mutants of the quota, the history's bounds, and the readers that hold back purging."""
 
-from dkv.kv import quota
-from dkv.kv.keys import Keys
+from dkv_actors.core.kv import quota
+from dkv_actors.core.kv.keys import Keys
 from dkv_actors.state_machine.compactor import Compactor
 from tests.simulation.mutants import Edit, Mutant
 from tests.support.simulator import fault_profiles

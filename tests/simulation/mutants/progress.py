@@ -8,14 +8,14 @@ from collections.abc import Callable
 
 from dkv.client.engine.node_selector import NodeSelector
 from dkv.client.engine.retries import RetryEngine
-from dkv.kv import retention
 from dkv.limits import MS
+from dkv_actors.core.kv import retention
+from dkv_actors.core.raft import log_retention, member_health, proposals
+from dkv_actors.core.raft.progress import ReportedStatus
 from dkv_actors.gateway.progress_notices import ProgressNotices
 from dkv_actors.gateway.replies import ReplySender
 from dkv_actors.gateway.window import ProposalWindow
 from dkv_actors.gateway.writes import ClientWrites
-from dkv_actors.raft import log_retention, member_health, proposals
-from dkv_actors.raft.progress import ReportedStatus
 from dkv_actors.state_machine import snapshot_sender
 from tests.simulation.mutants import Edit, Mutant
 from tests.support.simulator.progress import workloads

@@ -1,11 +1,11 @@
 """Mutants of purging from the indexes in memory, and of the progress that readers rely on."""
 
-from dkv.kv import compaction
-from dkv.kv.keys import Keys
-from dkv.kv.reads.watch_poll import WatchPoll
-from dkv.kv.state import State
-from dkv.kv.usage import Usage, _Block
-from dkv_actors.raft import snapshots
+from dkv_actors.core.kv import compaction
+from dkv_actors.core.kv.keys import Keys
+from dkv_actors.core.kv.reads.watch_poll import WatchPoll
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.usage import Usage, _Block
+from dkv_actors.core.raft import snapshots
 from dkv_actors.state_machine.snapshot_receiver import SnapshotReceiver
 from dkv_actors.state_machine.snapshot_sender import SnapshotSender
 from dkv_actors.state_machine.watches import Watches

@@ -5,7 +5,7 @@ edits of the form (module or class, function, old source, new source).
 """
 
 from dkv.client.watch_stream import WatchStream
-from dkv.kv.reads.watch_poll import WatchPoll
+from dkv_actors.core.kv.reads.watch_poll import WatchPoll
 from dkv_actors.state_machine.watches import Watches, _Poll
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.test_shared_pushes import check_sharing_changes_no_response

@@ -4,8 +4,8 @@ Each mutant is a deliberate bug: a name, a description, the simulation that must
 edits of the form (module or class, function, old source, new source).
 """
 
-from dkv.kv.cache import Cache
-from dkv.kv.key_index import KeyIndex
+from dkv_actors.core.kv.cache import Cache
+from dkv_actors.core.kv.key_index import KeyIndex
 from tests.simulation.mutants import Edit, Mutant
 from tests.support.simulator import fault_profiles
 

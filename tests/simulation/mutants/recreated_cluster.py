@@ -7,10 +7,10 @@ mutant is a deliberate bug, and each `Edit` replaces a fragment of a function's 
 """
 
 from dkv.client import txn
-from dkv.kv.incarnation import Incarnation
-from dkv.kv.sessions import Sessions
-from dkv.kv.state import State
-from dkv_actors.raft import bootstrap
+from dkv_actors.core.kv.incarnation import Incarnation
+from dkv_actors.core.kv.sessions import Sessions
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.raft import bootstrap
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.recreated_cluster import check_recreated_cluster

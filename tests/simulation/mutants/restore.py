@@ -1,7 +1,7 @@
 """Mutants that let a restore serve the wrong state, discard data, or never finish."""
 
-from dkv_actors.cluster import discovery
-from dkv_actors.raft import bootstrap, election
+from dkv_actors.core.cluster import discovery
+from dkv_actors.core.raft import bootstrap, election
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.interrupted_restore import (

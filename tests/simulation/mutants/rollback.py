@@ -2,9 +2,9 @@
 
 from dkv.client.locks.lock_permit import LockPermit
 from dkv.client.watch import SharedPolls, _SharedPoll
-from dkv.kv.reads import watch_poll
 from dkv.recipes import AsyncCache
 from dkv.recipes.work_queue.claim import Claim
+from dkv_actors.core.kv.reads import watch_poll
 from dkv_actors.gateway.watches import ClientWatches
 from dkv_services.admin.monitoring import log_tail
 from tests.simulation.mutants import Edit, Mutant

@@ -4,10 +4,10 @@ Each mutant is a deliberate bug: a name, a description, the simulation that must
 edits of the form (owner, function, old source, new source).
 """
 
-from dkv_actors.client_limiter import ClientLimiter
+from dkv_actors.core.client_limiter import ClientLimiter
+from dkv_actors.core.raft import log_retention, proposals, turn
+from dkv_actors.core.raft.state_machine_tracker import StateMachineTracker
 from dkv_actors.gateway.intake import Intake
-from dkv_actors.raft import log_retention, proposals, turn
-from dkv_actors.raft.state_machine_tracker import StateMachineTracker
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_overload
 

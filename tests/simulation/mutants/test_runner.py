@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv_actors.raft import quorum, roles
+from dkv_actors.core.raft import quorum, roles
 from tests.simulation.mutants import Edit, Mutant, Simulation, StaleEditError, apply_mutant
 from tests.simulation.mutants.matching import replace_fragment
 from tests.simulation.mutants.runner import FalseAlarmError, SurvivedError, detect

@@ -4,9 +4,9 @@ Each mutant is a deliberate bug: a name, a description, the simulation that must
 edits of the form (module or class, function, old source, new source).
 """
 
-from dkv_actors.cluster.watch_hints import WatchHints
-from dkv_actors.raft import replication
-from dkv_actors.raft.leader_state import SendSchedule
+from dkv_actors.core.cluster.watch_hints import WatchHints
+from dkv_actors.core.raft import replication
+from dkv_actors.core.raft.leader_state import SendSchedule
 from dkv_actors.state_machine.watch_hints import HintMatcher, HintReporter
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_delayed_replication, test_watch_hints

@@ -6,10 +6,10 @@ messages that serves to check determinism.
 
 from typing import Any
 
-from dkv.messages.address import Local
-from dkv.messages.messages import FromClient
 from dkv.protocol.frames import pack_message
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import FromClient
 from tests.support.model.permissions import Identity
 from tests.support.outcome import Outcome
 from tests.support.simulator.randomized.seed_world import SeedWorld

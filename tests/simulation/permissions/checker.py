@@ -17,9 +17,9 @@ import msgpack
 from msgspec.structs import astuple
 
 from dkv.limits import MAX_SUB_REVISIONS
-from dkv.messages.entries import Caller, Entry, EntryKind, read_batch
 from dkv.protocol.ops import OPERATIONS, named_arguments
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.messages.entries import Caller, Entry, EntryKind, read_batch
 from tests.simulation.permissions.authenticated_world import AuthenticatedWorld
 from tests.simulation.permissions.read_model import ModelState, ReadModel
 from tests.support.model.interpreter import CONFLICT, RejectedError, results_match

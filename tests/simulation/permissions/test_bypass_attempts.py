@@ -237,7 +237,7 @@ def test_list_of_leases_has_only_own_leases_and_readable_keys(world: Authenticat
 
 
 # With the real page size, only a restored lease can have more than one page of keys.
-@patch("dkv.kv.reads.list_leases.MAX_LIST_BYTES", 256 * KIB)
+@patch("dkv_actors.core.kv.reads.list_leases.MAX_LIST_BYTES", 256 * KIB)
 def test_lease_page_token_does_not_leak_hidden_key(world: AuthenticatedWorld) -> None:
     keys = [b"config/%03d" % n + bytes(4 * KIB - 10) for n in range(65)]  # More than a page.
     world.execute_all(txn(*[leased_put(key, WEB_LEASE) for key in keys]))

@@ -4,9 +4,9 @@ A move renames all keys under a prefix.
 """
 
 from dkv.errors import Code
-from dkv.messages.entries import TRUSTED_CALLER, Caller, EntryKind, pack_bootstrapped
 from dkv.protocol import ops
 from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, EntryKind, pack_bootstrapped
 from tests.support.access import grant_op
 from tests.support.replica import Replica, write_as
 

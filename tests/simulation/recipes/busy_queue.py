@@ -10,9 +10,9 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from dkv.client import Do, LeaseLost, Uncertain
-from dkv.kv.retention import StorageLimits
 from dkv.limits import DEFAULT_VALUE_BYTES, KIB, MAX_TXN_LIST_LENGTH, MS, SECOND
 from dkv.recipes import AsyncJob, AsyncWorkQueue
+from dkv_actors.core.kv.retention import StorageLimits
 from tests.simulation.recipes.work_queue import LONGEST_NAME
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.node_specs import update_spec

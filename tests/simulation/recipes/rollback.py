@@ -13,8 +13,8 @@ from unittest.mock import Mock, patch
 
 from dkv.client import AsyncWatch, Compacted
 from dkv.limits import MS, SECOND
-from dkv.messages.messages import AppendEntries
 from dkv.recipes import AsyncCache, AsyncRegistration, AsyncSemaphore, AsyncWorkQueue, CacheChange
+from dkv_actors.core.messages.messages import AppendEntries
 from dkv_actors.gateway.watches import ClientWatches
 from dkv_services.admin.monitoring import log_tail
 from tests.support.simulator.client_process import ClientProcess

@@ -11,8 +11,8 @@ from typing import Any, Self
 
 from dkv.client import Compare, Do
 from dkv.errors import Unavailable, Uncertain
-from dkv.kv.version import Version
 from dkv.limits import MAX_SUB_REVISIONS, MS, SECOND
+from dkv_actors.core.kv.version import Version
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 

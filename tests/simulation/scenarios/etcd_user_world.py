@@ -2,13 +2,13 @@
 
 from typing import Any
 
-from dkv.kv.access import access_from_result, password_id
-from dkv.messages.address import Local
-from dkv.messages.messages import FromClient
 from dkv.packing import pack
 from dkv.protocol.access import AccessList
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.kv.access import access_from_result, password_id
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import FromClient
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
 from tests.simulation.scenarios.secured_world import ROOT, SecuredWorld, parse_certificate
 from tests.support.outcome import Outcome

@@ -1,7 +1,8 @@
 """Restores a cluster while its members crash, lose their disks, and start in any order.
 
 Either all members get the chosen state, or the cluster serves nobody and says why. The simulator
-has no startup code, so `_poll` acts on `discovery.decide` as `dkv_actors.process.start` does.
+has no startup code, so `_poll` acts on `discovery.decide` as `dkv_actors.runtime.process.start`
+does.
 """
 
 from collections import defaultdict
@@ -10,10 +11,10 @@ from itertools import count
 from typing import Any
 
 from dkv.limits import MS, SECOND
-from dkv.messages.messages import Apply
-from dkv_actors.cluster import discovery
-from dkv_actors.cluster.discovery import Adopt, Join, NodeInfo, Stage, Wait
-from dkv_actors.storage.start_checks import read_seed
+from dkv_actors.core.cluster import discovery
+from dkv_actors.core.cluster.discovery import Adopt, Join, NodeInfo, Stage, Wait
+from dkv_actors.core.messages.messages import Apply
+from dkv_actors.runtime.storage.start_checks import read_seed
 from tests.support.results import parse_list
 from tests.support.simulator.backups import restore_node, restore_world, take_backup
 from tests.support.simulator.world import World

@@ -16,14 +16,14 @@ from typing import Any
 from unittest.mock import patch
 
 from dkv.client import Do
-from dkv.kv.version import last_id_in
 from dkv.limits import KIB, MAX_IMPLICIT_KEYS, MAX_SPACE_PREFIXES, MS, SECOND
-from dkv.messages.address import Local
 from dkv.protocol.cursor import Cursor
 from dkv.protocol.ops import named_arguments, operation
 from dkv.protocol.schema import RawOp
 from dkv.protocol.status import ClusterInfo
 from dkv.release import CURRENT_RELEASE, Release
+from dkv_actors.core.kv.version import last_id_in
+from dkv_actors.core.messages.address import Local
 from tests.support.requests import execute_op, execute_writes, leased_put
 from tests.support.results import parse_watch
 from tests.support.simulator.backups import restore_node, take_backup
@@ -54,7 +54,7 @@ def fill(world: World) -> None:
 
 
 # With the real page size, only a restored lease can have more than one page of keys.
-@patch("dkv.kv.reads.list_leases.MAX_LIST_BYTES", 256 * KIB)
+@patch("dkv_actors.core.kv.reads.list_leases.MAX_LIST_BYTES", 256 * KIB)
 def collect_follow_ups(world: World) -> dict[str, RawOp]:
     """Start every kind of multi-request interaction, and return the follow-up request of each."""
     session = world.open_session("n1")

@@ -3,12 +3,12 @@
 from typing import Any, NamedTuple
 
 from dkv.limits import INT_MAX, MS
-from dkv.messages.address import Local
-from dkv.messages.messages import Apply, CloseConnections, FromClient
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import Role
 from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import Apply, CloseConnections, FromClient
 from dkv_actors.gateway.admission import Verifier
 from dkv_actors.gateway.principal import Principal
 from tests.support.outcome import Outcome

@@ -1,15 +1,15 @@
 """What an attacker with a stolen peer key sends, and the check that it has no effect."""
 
 from dkv.limits import MS
-from dkv.messages.address import Local, Peer
-from dkv.messages.codec import encode_frame
-from dkv.messages.messages import (
+from dkv_actors.core.messages.address import Local, Peer
+from dkv_actors.core.messages.codec import encode_frame
+from dkv_actors.core.messages.messages import (
     FromPeer,
     Hello,
     IntroducedMember,
     MemberAddress,
 )
-from dkv_actors.raft.configuration import MemberRecord
+from dkv_actors.core.raft.configuration import MemberRecord
 from tests.support.simulator.forgery import send_forged_messages
 from tests.support.simulator.world import World
 

@@ -8,10 +8,10 @@ import pytest
 
 from dkv.client import Client
 from dkv.errors import Compacted, RequestError
-from dkv.kv.retention import StorageLimits
-from dkv.kv.version import Version
 from dkv.limits import MS, SECOND
-from dkv.messages.messages import DiskPressure
+from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.core.kv.version import Version
+from dkv_actors.core.messages.messages import DiskPressure
 from dkv_actors.state_machine.compactor import BACKUP_TIMEOUT_US
 from dkv_services.backup.download import (
     ClusterChangedError,

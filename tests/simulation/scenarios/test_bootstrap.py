@@ -13,7 +13,7 @@ import pytest
 
 from dkv.errors import Code, EvictedError, ExitCode, FatalError
 from dkv.limits import SECOND
-from dkv.messages.messages import AppendEntries, PreVote
+from dkv_actors.core.messages.messages import AppendEntries, PreVote
 from tests.simulation.scenarios.helpers import held_frames_to
 from tests.support.seeds import seeds
 from tests.support.simulator.world import Node, World

@@ -11,9 +11,9 @@ import pytest
 
 from dkv.errors import Code
 from dkv.limits import MS, SECOND
-from dkv.messages.address import Local
-from dkv.messages.messages import AppendEntries, Apply
 from dkv.protocol.status import NodeStatus
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import AppendEntries, Apply
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
 from tests.simulation.scenarios.helpers import replace_disk
 from tests.simulation.scenarios.secured_world import (

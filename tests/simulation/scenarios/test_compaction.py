@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from dkv.errors import Code
-from dkv.kv.retention import StorageLimits
-from dkv.kv.steps import StepSizes
 from dkv.limits import KEY_OVERHEAD_BYTES, MS, SECOND
 from dkv.protocol.status import NodeStatus
+from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.core.kv.steps import StepSizes
 from tests.simulation.scenarios.helpers import is_purged
 from tests.support.requests import session_header
 from tests.support.results import parse_list

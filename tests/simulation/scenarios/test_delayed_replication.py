@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from dkv.limits import MS, SECOND
-from dkv.messages.address import Local
-from dkv.messages.messages import AppendEntries, Apply, Commit, Heartbeat, LeaderAlive
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import AppendEntries, Apply, Commit, Heartbeat, LeaderAlive
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 

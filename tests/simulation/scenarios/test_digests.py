@@ -18,12 +18,12 @@ from msgspec.structs import replace
 
 from dkv.errors import Code
 from dkv.limits import INT_MAX
-from dkv.messages.address import Local
-from dkv.messages.entries import Request
-from dkv.messages.messages import Propose
 from dkv.packing import unpack
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.entries import Request
+from dkv_actors.core.messages.messages import Propose
 from tests.simulation.scenarios.tail_reader import TailReader
 from tests.support.replica import Replica
 from tests.support.requests import session_header, txn

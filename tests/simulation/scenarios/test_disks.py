@@ -7,8 +7,8 @@ import pytest
 
 from dkv.errors import ExitCode, FatalError
 from dkv.limits import MIB, MS, SECOND
-from dkv.messages.entries import WINDOW_BYTES
-from dkv.messages.messages import MAX_APPEND_BYTES, DiskPressure
+from dkv_actors.core.messages.entries import WINDOW_BYTES
+from dkv_actors.core.messages.messages import MAX_APPEND_BYTES, DiskPressure
 from tests.support.requests import session_header
 from tests.support.results import parse_list
 from tests.support.seeds import seeds

@@ -11,10 +11,10 @@ import pytest
 
 from dkv.errors import ExitCode, FatalError
 from dkv.limits import SECOND, RequestLimits, StateLimits
-from dkv.messages.entries import EntryKind
-from dkv.messages.messages import StateHashed
 from dkv.protocol.status import NodeStatus
 from dkv.protocol.validation import Validator
+from dkv_actors.core.messages.entries import EntryKind
+from dkv_actors.core.messages.messages import StateHashed
 from dkv_services.admin.monitoring.health_rules import problem_seen_by_leader
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World, accept_all

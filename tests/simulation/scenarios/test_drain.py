@@ -7,11 +7,11 @@ from contextlib import suppress
 import pytest
 
 from dkv.client import Code, Unavailable
-from dkv.kv import quota
-from dkv.kv.retention import StorageLimits
 from dkv.limits import KIB, SECOND
-from dkv.messages.messages import DiskPressure
 from dkv.recipes import AsyncJob, AsyncSemaphore, AsyncWorkQueue
+from dkv_actors.core.kv import quota
+from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.core.messages.messages import DiskPressure
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World

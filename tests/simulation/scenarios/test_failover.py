@@ -8,9 +8,9 @@ from itertools import permutations
 import pytest
 
 from dkv.limits import MS, SECOND
-from dkv.messages.address import Local
-from dkv.messages.codec import encode_frame
-from dkv.messages.messages import (
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.codec import encode_frame
+from dkv_actors.core.messages.messages import (
     AppendEntries,
     Commit,
     FromPeer,

@@ -20,8 +20,8 @@ from dkv.limits import SECOND
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.txn import TARGETS
 from dkv.release import CURRENT_RELEASE, Release
-from dkv_actors.raft.configuration import pack_configuration, unpack_configuration
-from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
+from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState
+from dkv_actors.core.raft.configuration import pack_configuration, unpack_configuration
 from tests.support.next_release import NEXT
 from tests.support.replica import create_bootstrapped_replica
 from tests.support.requests import txn

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from dkv.errors import Code
-from dkv.health import STATE
 from dkv.limits import MS, SECOND
-from dkv.messages.address import Local
-from dkv.messages.messages import CheckDisk, DiskPressure, StallChanged
 from dkv.protocol.status import MemberList
+from dkv_actors.core.health import STATE
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import CheckDisk, DiskPressure, StallChanged
 from dkv_services.admin.membership import preview
 from dkv_services.admin.monitoring.health_checks import check_may_stop
 from dkv_services.admin.monitoring.member_list import get_voters

@@ -9,7 +9,6 @@ import pytest
 
 from dkv.client import AsyncClient, Do
 from dkv.errors import Code
-from dkv.kv.retention import StorageLimits
 from dkv.limits import (
     DEFAULT_VALUE_BYTES,
     KIB,
@@ -19,6 +18,7 @@ from dkv.limits import (
     SECOND,
     RequestLimits,
 )
+from dkv_actors.core.kv.retention import StorageLimits
 from dkv_services.admin.import_export.export_format import KeyValue, SkippedItem
 from dkv_services.admin.import_export.importer import Importer
 from tests.support.memory_cluster import with_memory_cluster

@@ -7,8 +7,8 @@ import pytest
 
 from dkv.errors import Code
 from dkv.limits import MS, SECOND
-from dkv.messages.messages import IntroducedMember, MemberAddress
-from dkv_actors.cluster.key_rotation import CertificateChecks
+from dkv_actors.core.cluster.key_rotation import CertificateChecks
+from dkv_actors.core.messages.messages import IntroducedMember, MemberAddress
 from tests.simulation.scenarios.stolen_keys import (
     check_forgeries_are_ignored,
     deliver_introduction,

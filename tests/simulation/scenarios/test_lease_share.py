@@ -9,10 +9,10 @@ import pytest
 
 from dkv.client import Do, Rejected
 from dkv.errors import Code
-from dkv.kv.leases import is_short
 from dkv.limits import StateLimits
-from dkv.messages.entries import EntryKind
 from dkv.recipes import AsyncRegistration, AsyncWorkQueue
+from dkv_actors.core.kv.leases import is_short
+from dkv_actors.core.messages.entries import EntryKind
 from tests.support.replica import create_bootstrapped_replica
 from tests.support.seeds import seeds
 from tests.support.simulator.client_process import ClientProcess

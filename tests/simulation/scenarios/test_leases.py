@@ -10,10 +10,10 @@ its `peer_filter` returns False.
 
 import pytest
 
-from dkv.kv.leases import MAX_EXPIRED_LEASES_PER_ENTRY
 from dkv.limits import MS, SECOND
-from dkv.messages.entries import EntryKind
-from dkv.messages.messages import AppendEntries, DiskPressure
+from dkv_actors.core.kv.leases import MAX_EXPIRED_LEASES_PER_ENTRY
+from dkv_actors.core.messages.entries import EntryKind
+from dkv_actors.core.messages.messages import AppendEntries, DiskPressure
 from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, put_values
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.replica import create_bootstrapped_replica

@@ -13,10 +13,10 @@ import io
 
 import pytest
 
-from dkv.kv.retention import StorageLimits
-from dkv.kv.revision_gaps import Gap
-from dkv.kv.version import id_at
 from dkv.limits import SECOND, LogRetention
+from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.core.kv.revision_gaps import Gap
+from dkv_actors.core.kv.version import id_at
 from dkv_services.backup.file_format import BackupReader, pack_backup
 from tests.simulation.scenarios.lost_revisions import (
     check_lost_revisions,

@@ -10,9 +10,9 @@ its `peer_filter` returns False.
 
 import pytest
 
-from dkv.kv.retention import StorageLimits
 from dkv.limits import MS, SECOND, StateLimits
-from dkv.messages.messages import DiskPressure
+from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.core.messages.messages import DiskPressure
 from tests.support.seeds import seeds
 from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World, accept_all

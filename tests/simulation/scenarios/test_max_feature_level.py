@@ -15,8 +15,8 @@ from random import Random
 import pytest
 
 from dkv.limits import MS, SECOND, StateLimits
-from dkv.messages.messages import HeartbeatResponse
 from dkv.release import CURRENT_RELEASE, Release
+from dkv_actors.core.messages.messages import HeartbeatResponse
 from tests.simulation.scenarios.helpers import (
     PUT_NEW,
     SHORT_LOG,

@@ -14,8 +14,8 @@ import pytest
 from dkv.client.results import Response
 from dkv.errors import Code, request_error
 from dkv.limits import MAX_MEMBERS, MS, SECOND
-from dkv.messages.messages import DiskPressure
 from dkv.protocol import ops
+from dkv_actors.core.messages.messages import DiskPressure
 from dkv_services.admin.membership.reconciler import MembershipReconciler
 from dkv_services.tool_errors import PreconditionError, UnreachableError
 from tests.support.seeds import seeds

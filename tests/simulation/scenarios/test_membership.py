@@ -18,7 +18,9 @@ from msgspec import structs
 
 from dkv.errors import Code, EvictedError, ExitCode
 from dkv.limits import MS, SECOND
-from dkv.messages.messages import (
+from dkv_actors.core.cluster.admin import Admin
+from dkv_actors.core.cluster.admin_requests import AdminRequest, pack_request
+from dkv_actors.core.messages.messages import (
     AdminCall,
     AppendAccepted,
     AppendEntries,
@@ -27,9 +29,7 @@ from dkv.messages.messages import (
     RequestVote,
     TimeoutNow,
 )
-from dkv_actors.cluster.admin import Admin
-from dkv_actors.cluster.admin_requests import AdminRequest, pack_request
-from dkv_actors.raft.membership import MembershipError
+from dkv_actors.core.raft.membership import MembershipError
 from tests.simulation.scenarios.helpers import get_exit_code
 from tests.support.requests import session_header
 from tests.support.seeds import seeds

@@ -20,12 +20,12 @@ from dkv.limits import (
     SECOND,
     RequestLimits,
 )
-from dkv.messages.address import Local
-from dkv.messages.entries import WINDOW_BYTES, entry_bytes
-from dkv.messages.messages import Apply, FromClient
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.entries import WINDOW_BYTES, entry_bytes
+from dkv_actors.core.messages.messages import Apply, FromClient
 from dkv_actors.log.log import MAX_FETCH_BYTES
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.requests import execute_op, leased_put, pick_follower, txn

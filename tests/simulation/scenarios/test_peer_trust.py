@@ -17,9 +17,11 @@ from msgspec.structs import replace
 
 from dkv.errors import Code, ExitCode
 from dkv.limits import MS, SECOND
-from dkv.messages.address import Local, Peer
-from dkv.messages.codec import decode_frame, encode_frame
-from dkv.messages.messages import (
+from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.cluster.admin_requests import AdminRequest, pack_request
+from dkv_actors.core.messages.address import Local, Peer
+from dkv_actors.core.messages.codec import decode_frame, encode_frame
+from dkv_actors.core.messages.messages import (
     AdminCall,
     AppendAccepted,
     AppendEntries,
@@ -32,9 +34,7 @@ from dkv.messages.messages import (
     ReadIndex,
     Removed,
 )
-from dkv.release import CURRENT_RELEASE
-from dkv_actors.cluster.admin_requests import AdminRequest, pack_request
-from dkv_actors.raft.configuration import MemberRecord
+from dkv_actors.core.raft.configuration import MemberRecord
 from tests.simulation.scenarios.helpers import get_exit_code, replace_disk
 from tests.simulation.scenarios.stolen_keys import (
     check_forgeries_are_ignored,

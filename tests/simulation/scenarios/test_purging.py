@@ -7,9 +7,9 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.kv.compaction import compact
-from dkv.kv.version import Version
 from dkv.limits import SECOND, TOMBSTONE_KEY_WEIGHT
+from dkv_actors.core.kv.compaction import compact
+from dkv_actors.core.kv.version import Version
 from dkv_actors.state_machine.watches import Watches
 from dkv_services.backup.download import SnapshotDownload
 from tests.simulation.scenarios.backup_client import connect, single_node
@@ -45,7 +45,7 @@ def _history_size(version: Version) -> int:
     return len(version.key) + len(version.value)
 
 
-@patch("dkv.kv.usage._BLOCK_ENTRIES", 4)
+@patch("dkv_actors.core.kv.usage._BLOCK_ENTRIES", 4)
 def progress_is_exact_after_every_step(seed: int) -> None:
     """Writes, compactions and restarts interrupt the rounds."""
     rng = Random(seed)

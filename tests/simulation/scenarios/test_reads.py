@@ -14,9 +14,15 @@ from typing import Any
 import pytest
 
 from dkv.limits import MS, SECOND, Timing
-from dkv.messages.address import Peer
-from dkv.messages.codec import decode_frame, encode_frame
-from dkv.messages.messages import AppendEntries, Commit, Heartbeat, HeartbeatResponse, ReadIndex
+from dkv_actors.core.messages.address import Peer
+from dkv_actors.core.messages.codec import decode_frame, encode_frame
+from dkv_actors.core.messages.messages import (
+    AppendEntries,
+    Commit,
+    Heartbeat,
+    HeartbeatResponse,
+    ReadIndex,
+)
 from tests.simulation.scenarios.helpers import held_frames_to
 from tests.support.requests import pick_follower
 from tests.support.seeds import seeds

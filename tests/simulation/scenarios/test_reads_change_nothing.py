@@ -18,13 +18,13 @@ from typing import Any, get_args, get_origin, get_type_hints
 
 import pytest
 
-from dkv.kv.leases import LeasedKeys, Leases
-from dkv.kv.sorted_set import SortedSet
-from dkv.kv.state import State
 from dkv.limits import MS, SECOND, StateLimits
 from dkv.packing import pack
 from dkv.protocol.ops import OPERATIONS, named_arguments, operation
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.kv.leases import LeasedKeys, Leases
+from dkv_actors.core.kv.sorted_set import SortedSet
+from dkv_actors.core.kv.state import State
 from dkv_actors.state_machine.compactor import BACKUP_TIMEOUT_US
 from tests.support.random_operations import KEYS, WRITES, RandomOperations
 from tests.support.requests import execute_op, leased_put

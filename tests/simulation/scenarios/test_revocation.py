@@ -17,11 +17,11 @@ import pytest
 
 from dkv.errors import Code
 from dkv.limits import INT_MAX, MS, SECOND
-from dkv.messages.address import Local
-from dkv.messages.messages import AdminCall, FromClient, Refused
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.status import NodeStatus
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import AdminCall, FromClient, Refused
 from dkv_actors.gateway.gateway import REVOKED_GRACE_US
 from tests.simulation.scenarios.secured_world import EVE, ROOT, WEB, SecuredWorld, is_revoked
 from tests.support.requests import event_keys, session_header

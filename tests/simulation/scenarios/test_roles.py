@@ -6,11 +6,11 @@ from random import Random
 import pytest
 
 from dkv.ids import ETCD_PORT_NAME
-from dkv.kv.access import NO_RULES, access_from_result
-from dkv.messages.entries import Caller
 from dkv.protocol import ops
 from dkv.protocol.access import AccessList
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.kv.access import NO_RULES, access_from_result
+from dkv_actors.core.messages.entries import Caller
 from tests.simulation.scenarios.etcd_user_world import GET, PUT, EtcdUserWorld
 from tests.simulation.scenarios.secured_world import ROOT, WEB
 from tests.support.model.permissions import Identity

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import SECOND, LogRetention, StateLimits
-from dkv.messages.entries import LogPosition
-from dkv.messages.messages import AppendEntries, Heartbeat, InstallSnapshot, PreVote
+from dkv_actors.core.messages.entries import LogPosition
+from dkv_actors.core.messages.messages import AppendEntries, Heartbeat, InstallSnapshot, PreVote
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World, accept_all
 from tests.support.stores import SimDisk

@@ -7,7 +7,7 @@ its `peer_filter` returns False.
 import pytest
 
 from dkv.limits import MS, SECOND
-from dkv.messages.messages import PreVoteResponse
+from dkv_actors.core.messages.messages import PreVoteResponse
 from tests.support.simulator.world import World, accept_all
 
 

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from dkv.limits import INT_MAX, KIB, MIB, MS
-from dkv.messages.entries import TRUSTED_CALLER, Caller
-from dkv.messages.messages import AwaitChanges, ReadResponse, WatchPush
 from dkv.packing import pack
 from dkv.protocol.ops import operation
+from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller
+from dkv_actors.core.messages.messages import AwaitChanges, ReadResponse, WatchPush
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
 from tests.support.replica import create_bootstrapped_replica, write_as

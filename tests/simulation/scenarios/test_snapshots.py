@@ -12,15 +12,21 @@ of the state machine that receives it, and its `last_id` is the last version rec
 
 import pytest
 
-from dkv.kv.compaction import compact, is_compaction_due
-from dkv.kv.retention import StorageLimits
-from dkv.kv.steps import StepSizes
 from dkv.limits import MS, SECOND
-from dkv.messages.address import Local
-from dkv.messages.codec import decode_frame
-from dkv.messages.messages import AppendEntries, Chunk, DiskPressure, InstallSnapshot, ReadChunk
 from dkv.protocol.status import NodeStatus
-from dkv_actors.raft.progress import MAX_INFLIGHT_MESSAGES
+from dkv_actors.core.kv.compaction import compact, is_compaction_due
+from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.core.kv.steps import StepSizes
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.codec import decode_frame
+from dkv_actors.core.messages.messages import (
+    AppendEntries,
+    Chunk,
+    DiskPressure,
+    InstallSnapshot,
+    ReadChunk,
+)
+from dkv_actors.core.raft.progress import MAX_INFLIGHT_MESSAGES
 from dkv_services.backup.download import SnapshotDownload
 from tests.simulation.scenarios.backup_client import connect
 from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, is_purged, put_values

@@ -10,31 +10,31 @@ from typing import Any
 
 import pytest
 
-from dkv.counters import Counters
-from dkv.kv.retention import StorageLimits
-from dkv.kv.state import State
-from dkv.kv.version import Version, version_bytes
 from dkv.limits import KIB, MS, NEVER_US, SECOND, StateLimits
-from dkv.messages.address import Instant
-from dkv.messages.entries import (
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
+from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.version import Version, version_bytes
+from dkv_actors.core.messages.address import Instant
+from dkv_actors.core.messages.entries import (
     EntryKind,
     create_entry,
     pack_batch,
     pack_bootstrapped,
     pack_request,
 )
-from dkv.messages.messages import (
+from dkv_actors.core.messages.messages import (
     Apply,
     Durable,
     LogLine,
     StateCommitted,
     Stop,
 )
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE
+from dkv_actors.runtime.storage.state_db import SqliteStateStore
 from dkv_actors.state_machine.state_machine import StateMachine
-from dkv_actors.storage.state_db import SqliteStateStore
 from tests.support.seeds import seeds
 from tests.support.stores import MemoryStores, SimDisk
 

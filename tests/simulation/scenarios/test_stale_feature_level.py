@@ -10,8 +10,8 @@ its `peer_filter` returns False.
 import pytest
 
 from dkv.limits import SECOND
-from dkv.messages.messages import AppendEntries
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.messages.messages import AppendEntries
 from tests.support.next_release import NEXT
 from tests.support.requests import txn
 from tests.support.simulator.world import World

@@ -9,10 +9,10 @@ import pytest
 
 from dkv.errors import Code
 from dkv.limits import KIB, SECOND
-from dkv.messages.messages import DiskPressure
 from dkv.protocol.ops import operation
 from dkv.protocol.results import CommandSummary, TxnResult
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.messages.messages import DiskPressure
 from tests.support.next_release import NEXT
 from tests.support.outcome import GetResult
 from tests.support.replica import create_bootstrapped_replica

@@ -13,8 +13,8 @@ if `message_filter` returns False.
 from typing import Any
 
 from dkv.limits import SECOND
-from dkv.messages.address import Local
-from dkv.messages.messages import AppendEntries, Persist, Persisted
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import AppendEntries, Persist, Persisted
 from tests.support.simulator.world import World
 
 UNCOMMITTED_KEYS = [b"junk/%d" % i for i in range(3)]

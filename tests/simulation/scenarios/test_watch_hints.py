@@ -1,7 +1,7 @@
 """Tests that watches on followers get their events at once, at no cost to unwatched writes.
 
-`dkv_actors.cluster.watch_hints` describes the mechanism. All durations are in simulated time. The
-functions that take a seed also serve to detect mutants.
+`dkv_actors.core.cluster.watch_hints` describes the mechanism. All durations are in simulated time.
+The functions that take a seed also serve to detect mutants.
 """
 
 from collections.abc import Callable
@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from dkv.limits import MAX_SUB_REVISIONS, MS, SECOND, WATCH_HINT_RETENTION_US
-from dkv.messages.messages import AppendEntries, Commit, WatchHint
 from dkv.packing import pack
-from dkv_actors.cluster.watch_hints import HINT_TTL_US, REPEAT_INTERVAL_US
+from dkv_actors.core.cluster.watch_hints import HINT_TTL_US, REPEAT_INTERVAL_US
+from dkv_actors.core.messages.messages import AppendEntries, Commit, WatchHint
 from tests.support.simulator.world import World, accept_all
 
 # This allows for one network hop, one fsync and a few turns. The leader's usual delay is 10 ms.

@@ -13,11 +13,11 @@ import pytest
 
 from dkv.client import AsyncWatch, Denied
 from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES
-from dkv.kv.response import pack_response
 from dkv.limits import INT_MAX, KIB, MIB, MS, SECOND
-from dkv.messages.messages import CancelReads, FromClient, LeaderAlive, WatchPush
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
+from dkv_actors.core.kv.response import pack_response
+from dkv_actors.core.messages.messages import CancelReads, FromClient, LeaderAlive, WatchPush
 from tests.simulation.scenarios.secured_world import SecuredWorld
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.pipes import Pipe

@@ -14,11 +14,11 @@ from cProfile import Profile
 
 import pytest
 
-from dkv.kv.response import pack_response
 from dkv.limits import KIB, MAX_WATCHES_PER_CONNECTION, MIB, MS, SECOND
-from dkv.messages.messages import DiskPressure, LeaderAlive, ReadResponse
 from dkv.protocol.ops import operation
 from dkv.protocol.ranges import end_of_prefix
+from dkv_actors.core.kv.response import pack_response
+from dkv_actors.core.messages.messages import DiskPressure, LeaderAlive, ReadResponse
 from tests.simulation.scenarios.helpers import SHORT_LOG, is_purged, put_values
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.model.interpreter import Item

@@ -16,8 +16,8 @@ from dkv.client import Do, If
 from dkv.client.engine.grouping import MAX_GROUP_BYTES
 from dkv.errors import Code
 from dkv.limits import KIB, MAX_CONDITION_BYTES, MS, SECOND
-from dkv.messages.messages import DiskPressure
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.messages.messages import DiskPressure
 from tests.support.outcome import parse_outcomes
 from tests.support.requests import execute_op, pick_follower, session_header, txn
 from tests.support.seeds import seeds

@@ -12,7 +12,7 @@ its `peer_filter` returns False.
 import pytest
 
 from dkv.limits import MS, SECOND, StateLimits
-from dkv.messages.messages import AppendEntries, PreVote, Propose
+from dkv_actors.core.messages.messages import AppendEntries, PreVote, Propose
 from tests.support.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.load_clients import LoadClient, stop_and_verify

@@ -9,11 +9,11 @@ import pytest
 
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed
-from dkv.kv.access import unpack_access
 from dkv.limits import MAX_USERS
-from dkv.messages.entries import Caller
 from dkv.packing import pack
 from dkv.protocol.ranges import end_of_prefix
+from dkv_actors.core.kv.access import unpack_access
+from dkv_actors.core.messages.entries import Caller
 from dkv_services.backup.file_format import BackupHeader, BackupSummary
 from dkv_services.backup.legacy import (
     WidenedAccess,

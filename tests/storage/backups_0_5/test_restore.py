@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from dkv.client import Client
-from dkv.kv.access import Access, password_id, unpack_access
-from dkv.kv.key_index import is_live
 from dkv.limits import MS, SECOND
-from dkv.messages.entries import Caller, Credential
 from dkv.protocol import ops
+from dkv_actors.core.kv.access import Access, password_id, unpack_access
+from dkv_actors.core.kv.key_index import is_live
+from dkv_actors.core.messages.entries import Caller, Credential
 from dkv_services.backup.encryption import read_identities
 from dkv_services.backup.restore_point import Target
 from dkv_services.restore.source import Reporter, RestoreSource, open_verified

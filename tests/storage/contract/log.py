@@ -13,7 +13,8 @@ from random import Random
 from typing import Any
 
 from dkv.ids import ClusterSeed
-from dkv.messages.entries import (
+from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState, Watermark
+from dkv_actors.core.messages.entries import (
     Entry,
     EntryKind,
     LogPosition,
@@ -21,11 +22,10 @@ from dkv.messages.entries import (
     entry_position,
     genesis,
 )
-from dkv.messages.messages import DiskAck
-from dkv_actors.raft.configuration import pack_members
-from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
-from dkv_actors.storage.log_db import CHECKPOINT_PAGES, SqliteLogStore
-from dkv_actors.storage.watermark import FileWatermarkStore
+from dkv_actors.core.messages.messages import DiskAck
+from dkv_actors.core.raft.configuration import pack_members
+from dkv_actors.runtime.storage.log_db import CHECKPOINT_PAGES, SqliteLogStore
+from dkv_actors.runtime.storage.watermark import FileWatermarkStore
 from tests.storage.contract.steps import Step, assert_same, capture_result
 from tests.support.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
 

@@ -11,11 +11,11 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from dkv.kv.store import Meta, RecordId
-from dkv.kv.version import Version, id_at
 from dkv.limits import MAX_SUB_REVISIONS
-from dkv_actors.storage.state_db import SqliteStateStore
-from dkv_actors.storage.state_writer import STATE_CHECKPOINT_PAGES
+from dkv_actors.core.kv.store import Meta, RecordId
+from dkv_actors.core.kv.version import Version, id_at
+from dkv_actors.runtime.storage.state_db import SqliteStateStore
+from dkv_actors.runtime.storage.state_writer import STATE_CHECKPOINT_PAGES
 from tests.storage.contract.steps import Step, assert_same, capture_result
 from tests.support.stores import MemoryStateStore, SimDisk
 

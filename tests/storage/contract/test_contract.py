@@ -15,10 +15,10 @@ step on both implementations, and its `weights` are the relative frequencies of 
 
 import pytest
 
-from dkv.kv.version import Version
-from dkv_actors.storage.interfaces import HardState
-from dkv_actors.storage.log_db import SqliteLogStore
-from dkv_actors.storage.state_db import SqliteStateStore
+from dkv_actors.core.kv.version import Version
+from dkv_actors.core.log_store import HardState
+from dkv_actors.runtime.storage.log_db import SqliteLogStore
+from dkv_actors.runtime.storage.state_db import SqliteStateStore
 from tests.storage.contract.log import LogPair
 from tests.storage.contract.state import StatePair
 from tests.storage.contract.steps import PairFactory, check_seed

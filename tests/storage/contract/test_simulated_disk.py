@@ -14,10 +14,10 @@ from msgspec.structs import replace
 
 from dkv.errors import ExitCode, FatalError
 from dkv.ids import ClusterSeed
-from dkv.kv.store import Meta, RecordId, RecordKind
-from dkv.kv.version import Version, id_at
-from dkv.messages.entries import EntryKind, create_entry, genesis
-from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
+from dkv_actors.core.kv.store import Meta, RecordId, RecordKind
+from dkv_actors.core.kv.version import Version, id_at
+from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState, Watermark
+from dkv_actors.core.messages.entries import EntryKind, create_entry, genesis
 from tests.support.stores import (
     DiskError,
     MemoryLogStore,

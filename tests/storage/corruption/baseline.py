@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dkv.limits import MS
-from dkv.messages.messages import Apply, Persist, Stop
+from dkv_actors.core.messages.messages import Apply, Persist, Stop
 from dkv_actors.log.log import MAINTENANCE_INTERVAL_US
 from tests.support.storage_workload.history import History
 from tests.support.storage_workload.marks import ApplyStarted, read_marks

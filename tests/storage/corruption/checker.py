@@ -17,22 +17,29 @@ from types import SimpleNamespace
 from typing import Any
 
 from dkv.errors import FatalError, Misconfigured
-from dkv.kv.compaction import compact
-from dkv.kv.store import Store
-from dkv.kv.version import Version
 from dkv.limits import NEVER_US
-from dkv.messages.address import Instant, Local, Peer
-from dkv.messages.entries import TRUSTED_CALLER, Entry, entry_position
-from dkv.messages.messages import Apply, ClientRead, DeclareDataLost, Heartbeat, Read, ReadResponse
 from dkv.packing import pack, unpack_fast
 from dkv.protocol.ops import operation
-from dkv_actors.assembly import assemble
-from dkv_actors.raft import handlers
-from dkv_actors.raft.core import Raft
-from dkv_actors.raft.settings import RaftSettings
-from dkv_actors.storage import start_checks
-from dkv_actors.storage.data_dir import DataDirectory
-from dkv_actors.storage.state_db import SqliteStateStore
+from dkv_actors.core.kv.compaction import compact
+from dkv_actors.core.kv.store import Store
+from dkv_actors.core.kv.version import Version
+from dkv_actors.core.messages.address import Instant, Local, Peer
+from dkv_actors.core.messages.entries import TRUSTED_CALLER, Entry, entry_position
+from dkv_actors.core.messages.messages import (
+    Apply,
+    ClientRead,
+    DeclareDataLost,
+    Heartbeat,
+    Read,
+    ReadResponse,
+)
+from dkv_actors.core.raft import handlers
+from dkv_actors.core.raft.core import Raft
+from dkv_actors.core.raft.settings import RaftSettings
+from dkv_actors.runtime.assembly import assemble
+from dkv_actors.runtime.storage import start_checks
+from dkv_actors.runtime.storage.data_dir import DataDirectory
+from dkv_actors.runtime.storage.state_db import SqliteStateStore
 from tests.storage.corruption.baseline import Baseline, Files, write_files
 from tests.support.replica import SteppedRead
 from tests.support.storage_workload.history import live_data

@@ -18,14 +18,14 @@ from random import Random
 import pytest
 
 from dkv.errors import FatalError
-from dkv.kv.state import State
-from dkv.kv.steps import run_to_completion
-from dkv.kv.version import id_at
 from dkv.limits import StateLimits
 from dkv.packing import pack
 from dkv.protocol.ops import operation
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import run_to_completion
+from dkv_actors.core.kv.version import id_at
+from dkv_actors.runtime.storage.state_db import SqliteStateStore
 from dkv_actors.state_machine.state_check import load_state
-from dkv_actors.storage.state_db import SqliteStateStore
 from tests.storage.corruption.baseline import Baseline, Files, create_baseline, write_files
 from tests.storage.corruption.checker import READS, Node
 from tests.storage.corruption.injection import CONTENT_CORRUPTIONS, Target

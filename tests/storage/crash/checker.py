@@ -14,11 +14,11 @@ from types import SimpleNamespace
 from typing import Any
 
 from dkv.errors import FatalError
-from dkv.messages.address import Instant
-from dkv.messages.entries import Entry, entry_position
-from dkv_actors.assembly import assemble
-from dkv_actors.storage.data_dir import DataDirectory
-from dkv_actors.storage.state_db import SqliteStateStore
+from dkv_actors.core.messages.address import Instant
+from dkv_actors.core.messages.entries import Entry, entry_position
+from dkv_actors.runtime.assembly import assemble
+from dkv_actors.runtime.storage.data_dir import DataDirectory
+from dkv_actors.runtime.storage.state_db import SqliteStateStore
 from tests.support.storage_workload.history import History, live_data
 from tests.support.storage_workload.marks import LogState
 from tests.support.storage_workload.workload import WAL_BYTES, build_spec

@@ -15,8 +15,8 @@ from random import Random
 
 import pytest
 
-from dkv.messages.messages import StateCommitted
-from dkv_actors.storage.sqlite import PAGE_BYTES
+from dkv_actors.core.messages.messages import StateCommitted
+from dkv_actors.runtime.storage.sqlite import PAGE_BYTES
 from tests.storage.crash.disk import CRASH_MODES, Disk
 from tests.storage.crash.recording import Event, EventKind, Recording, build_recorder
 from tests.storage.crash.replay import check_crash_image, replay_event

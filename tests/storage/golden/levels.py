@@ -8,14 +8,14 @@ from collections.abc import Iterator
 from typing import Any
 
 from dkv import limits
-from dkv.kv.access import BUILT_IN_ROLES
-from dkv.kv.access.changes import Conflict
-from dkv.kv.store import RecordKind
-from dkv.messages.entries import Batch, Caller, Credential, EntryKind, Request
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import OperationKind
 from dkv.protocol.txn import RELATIONS, TARGETS, Compare, TxnBody
 from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.kv.access import BUILT_IN_ROLES
+from dkv_actors.core.kv.access.changes import Conflict
+from dkv_actors.core.kv.store import RecordKind
+from dkv_actors.core.messages.entries import Batch, Caller, Credential, EntryKind, Request
 
 _FIRST_LEVEL = 6  # That of dkv 1.0, which has everything that declares a lower level.
 

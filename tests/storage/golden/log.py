@@ -12,12 +12,16 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from dkv.ids import ClusterSeed
-from dkv.kv import access
-from dkv.kv.apply import Applier, EntryResults
-from dkv.kv.response import OperationFailure, unpack_response
-from dkv.kv.state import State
 from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS
-from dkv.messages.entries import (
+from dkv.packing import pack, unpack
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
+from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.kv import access
+from dkv_actors.core.kv.apply import Applier, EntryResults
+from dkv_actors.core.kv.response import OperationFailure, unpack_response
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.messages.entries import (
     TRUSTED_CALLER,
     Caller,
     Credential,
@@ -29,11 +33,7 @@ from dkv.messages.entries import (
     pack_request,
     pack_state_hash,
 )
-from dkv.packing import pack, unpack
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE
-from dkv_actors.raft.configuration import MemberRecord, pack_change, pack_members
+from dkv_actors.core.raft.configuration import MemberRecord, pack_change, pack_members
 from tests.storage.golden import txns_and_leases
 from tests.support.access import grant_op, remove_op
 from tests.support.golden_limits import LIMITS

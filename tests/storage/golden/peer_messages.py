@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from typing import Any, get_args, get_type_hints
 
 from dkv.ids import CLUSTER_ID_BYTES
-from dkv.messages.codec import encode_frame
-from dkv.messages.entries import CHECKSUM_BYTES
-from dkv.messages.messages import PEER_MESSAGE_TYPES, Envelope
+from dkv_actors.core.messages.codec import encode_frame
+from dkv_actors.core.messages.entries import CHECKSUM_BYTES
+from dkv_actors.core.messages.messages import PEER_MESSAGE_TYPES, Envelope
 
 # The header of each frame, which identifies the cluster, the sender and the receiver.
 ENVELOPE = Envelope(

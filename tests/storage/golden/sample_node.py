@@ -18,8 +18,8 @@ from dkv.protocol import ops
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.ops import operation
 from dkv.protocol.results import WatchResult
-from dkv_actors.storage import start_checks
-from dkv_actors.storage.data_dir import DataDirectory
+from dkv_actors.runtime.storage import start_checks
+from dkv_actors.runtime.storage.data_dir import DataDirectory
 from tests.storage.golden.peer_messages import from_json, to_json
 from tests.support.access import grant_op, remove_op
 from tests.support.processes.cluster import Cluster

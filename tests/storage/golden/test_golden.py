@@ -21,14 +21,14 @@ import pytest
 from msgspec.msgpack import encode
 
 from dkv.errors import Code
-from dkv.kv import access, apply, quota, sessions, state, txn
-from dkv.messages.codec import decode_frame, encode_frame
-from dkv.messages.entries import Entry, EntryKind, read_batch
-from dkv.messages.messages import PEER_MESSAGE_TYPES
 from dkv.packing import unpack
 from dkv.protocol import txn as txn_protocol
 from dkv.protocol import validation
 from dkv.protocol.ops import OPERATIONS
+from dkv_actors.core.kv import access, apply, quota, sessions, state, txn
+from dkv_actors.core.messages.codec import decode_frame, encode_frame
+from dkv_actors.core.messages.entries import Entry, EntryKind, read_batch
+from dkv_actors.core.messages.messages import PEER_MESSAGE_TYPES
 from tests.storage.golden import (
     OBSOLETE_RELEASES,
     log,

@@ -10,8 +10,8 @@ from unittest.mock import patch
 import pytest
 
 from dkv.errors import DkvError
-from dkv.messages.address import Instant
 from dkv.testing import MemoryCluster, node
+from dkv_actors.core.messages.address import Instant
 from dkv_services.backup.agent.agent import AgentSettings, BackupAgent
 from dkv_services.backup.agent.status import Clock
 from dkv_services.backup.catalog import Timeline, find_timelines

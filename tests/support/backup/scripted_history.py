@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable
 
-from dkv.kv.reads.backup import access_rules_tag
-from dkv.kv.version import Version, id_at
 from dkv.protocol.results import BackupLease
+from dkv_actors.core.kv.reads.backup import access_rules_tag
+from dkv_actors.core.kv.version import Version, id_at
 from dkv_services.backup.catalog import BackupObject, Kind, tag_recipients
 from dkv_services.backup.encryption import encrypting
 from dkv_services.backup.file_format import BackupHeader, pack_backup

@@ -1,6 +1,6 @@
 """A naive reference model of the store, for differential testing.
 
-The model does not use the logic of `dkv.kv`.
+The model does not use the logic of `dkv_actors.core.kv`.
 
 - `store` holds keys, leases and history.
 - `interpreter` executes a transaction, one operation at a time.

@@ -12,10 +12,10 @@ from typing import Any
 from msgspec.structs import astuple
 
 from dkv.errors import Code
-from dkv.kv.apply import EntryResults
-from dkv.kv.response import is_rejection, unpack_response
 from dkv.limits import MAX_SUB_REVISIONS
-from dkv.messages.entries import Entry, EntryKind, Request, read_batch
+from dkv_actors.core.kv.apply import EntryResults
+from dkv_actors.core.kv.response import is_rejection, unpack_response
+from dkv_actors.core.messages.entries import Entry, EntryKind, Request, read_batch
 from tests.support.model.interpreter import RejectedError, results_match
 from tests.support.model.store import ModelStore
 from tests.support.replica import Replica

@@ -19,13 +19,13 @@ from zmq.utils import z85
 from zmq.utils.monitor import recv_monitor_message
 
 from dkv.limits import DEFAULT_REQUEST_TTL_MS
-from dkv.messages.codec import decode_frame, encode_frame
-from dkv.messages.messages import Envelope
 from dkv.protocol.frames import Reply, pack_message, read_replies
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from dkv.security.identity import CURVE_KEY_KIND
 from dkv.security.secrets import CurvePair, derive_curve_pair, read_secret
+from dkv_actors.core.messages.codec import decode_frame, encode_frame
+from dkv_actors.core.messages.messages import Envelope
 from dkv_services.certs.writing import generate_curve_pair
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until

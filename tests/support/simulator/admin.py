@@ -12,8 +12,11 @@ import msgpack
 
 from dkv.errors import Code
 from dkv.limits import MS, SECOND
-from dkv.messages.address import Local
-from dkv.messages.messages import (
+from dkv.protocol.status import JoinResult, MemberList
+from dkv.release import CURRENT_RELEASE, Release
+from dkv_actors.core.cluster.admin_requests import AdminRequest, pack_request
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import (
     AdminCall,
     AdminResponse,
     CertificatesLoaded,
@@ -21,10 +24,7 @@ from dkv.messages.messages import (
     MemberCertificate,
     PeerList,
 )
-from dkv.protocol.status import JoinResult, MemberList
-from dkv.release import CURRENT_RELEASE, Release
-from dkv_actors.assembly import assemble
-from dkv_actors.cluster.admin_requests import AdminRequest, pack_request
+from dkv_actors.runtime.assembly import assemble
 from tests.support import next_release
 from tests.support.next_release import NEXT
 from tests.support.simulator.node_specs import update_spec

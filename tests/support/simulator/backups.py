@@ -4,8 +4,8 @@ import io
 from collections.abc import Callable
 
 from dkv.ids import ClusterSeed, generate_id
-from dkv.kv.version import Version
 from dkv.protocol.results import BackupMetadata
+from dkv_actors.core.kv.version import Version
 from dkv_services.backup.file_format import (
     BackupReader,
     BackupSummary,

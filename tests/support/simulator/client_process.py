@@ -26,8 +26,8 @@ from dkv.client.engine.core import closed_error
 from dkv.client.engine.grouping import Call, DoneCallback
 from dkv.client.engine.retries import RetryEngine
 from dkv.limits import INT_MAX, MS, NEVER_US, SECOND
-from dkv.messages.address import Local
-from dkv.messages.messages import FromClient
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import FromClient
 from tests.support.simulator.uplink import Uplink
 from tests.support.simulator.virtual_loop import VirtualLoop
 from tests.support.simulator.world import World

@@ -13,10 +13,11 @@ from random import Random
 from typing import Any
 
 from dkv.ids import generate_id
-from dkv.messages.codec import encode_frame
-from dkv.messages.entries import EntryKind, pack_batch
-from dkv.messages.entries import pack_request as pack_write_request
-from dkv.messages.messages import (
+from dkv_actors.core.cluster.admin_requests import AdminRequest, pack_request
+from dkv_actors.core.messages.codec import encode_frame
+from dkv_actors.core.messages.entries import EntryKind, pack_batch
+from dkv_actors.core.messages.entries import pack_request as pack_write_request
+from dkv_actors.core.messages.messages import (
     AdminCall,
     AdminResponse,
     AppendAccepted,
@@ -52,8 +53,7 @@ from dkv.messages.messages import (
     VoteResponse,
     WatchHint,
 )
-from dkv_actors.cluster.admin_requests import AdminRequest, pack_request
-from dkv_actors.raft.configuration import MemberRecord
+from dkv_actors.core.raft.configuration import MemberRecord
 from tests.support.simulator.admin import fake_key
 
 ATTACKER = "attacker"

@@ -10,12 +10,12 @@ from random import Random
 from typing import Any
 
 from dkv.limits import INT_MAX
-from dkv.messages.address import Local
-from dkv.messages.messages import FromClient
 from dkv.packing import pack
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Argument, Role
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.messages import FromClient
 from dkv_actors.gateway.principal import Principal
 from tests.support.simulator.admin import fake_key
 from tests.support.simulator.forgery import ATTACKER

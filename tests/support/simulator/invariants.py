@@ -27,9 +27,9 @@ A session numbers a client's writes, so that the cluster can deduplicate retries
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from dkv.messages.address import Local
-from dkv.messages.entries import CONFIGURATION_KINDS, Entry, EntryKind, read_batch
-from dkv.messages.messages import (
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.entries import CONFIGURATION_KINDS, Entry, EntryKind, read_batch
+from dkv_actors.core.messages.messages import (
     AppendAccepted,
     AppendEntries,
     Commit,
@@ -42,8 +42,8 @@ from dkv.messages.messages import (
     RequestVote,
     VoteResponse,
 )
-from dkv_actors.raft.configuration import Configuration, apply_entry, initial_configuration
-from dkv_actors.raft.roles import Follower
+from dkv_actors.core.raft.configuration import Configuration, apply_entry, initial_configuration
+from dkv_actors.core.raft.roles import Follower
 from tests.support.simulator.forgery import ATTACKER
 
 _MESSAGES_WITH_ACKS = (Heartbeat, PreVote, PreVoteResponse, RequestVote)

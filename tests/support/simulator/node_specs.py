@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from dkv_actors.assembly import NodeSpec
+from dkv_actors.runtime.assembly import NodeSpec
 
 
 def update_spec(spec: NodeSpec, **changes: Any) -> NodeSpec:

@@ -11,8 +11,8 @@ An image is an earlier copy of a disk. `tampered_nodes` have had their disks dam
 
 from typing import Any
 
-from dkv_actors.raft.configuration import Configuration, apply_entry
-from dkv_actors.raft.quorum import majority
+from dkv_actors.core.raft.configuration import Configuration, apply_entry
+from dkv_actors.core.raft.quorum import majority
 from tests.support.stores import SimDisk
 
 

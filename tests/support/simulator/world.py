@@ -29,7 +29,6 @@ from typing import Any, NamedTuple
 
 from dkv.errors import DkvError, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
-from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.limits import (
     MS,
     NEVER_US,
@@ -41,9 +40,14 @@ from dkv.limits import (
     StateLimits,
     Timing,
 )
-from dkv.messages.address import ClientConnection, Instant, Local, PeerConnection
-from dkv.messages.codec import decode_batch, decode_frame, encode_batch, encode_frame
-from dkv.messages.messages import (
+from dkv.protocol.frames import pack_message
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
+from dkv_actors.core.cluster.key_rotation import CertificateChecks
+from dkv_actors.core.kv.steps import STEP_SIZES, StepSizes
+from dkv_actors.core.messages.address import ClientConnection, Instant, Local, PeerConnection
+from dkv_actors.core.messages.codec import decode_batch, decode_frame, encode_batch, encode_frame
+from dkv_actors.core.messages.messages import (
     MAX_APPEND_BYTES,
     AdminResponse,
     Apply,
@@ -63,14 +67,10 @@ from dkv.messages.messages import (
     Stop,
     Stopped,
 )
-from dkv.protocol.frames import pack_message
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
-from dkv_actors.assembly import Actors, NodeSpec, assemble
-from dkv_actors.cluster.key_rotation import CertificateChecks
-from dkv_actors.raft.roles import Leader
-from dkv_actors.raft.settings import RaftSettings
-from dkv_actors.settings import Settings
+from dkv_actors.core.raft.roles import Leader
+from dkv_actors.core.raft.settings import RaftSettings
+from dkv_actors.runtime.assembly import Actors, NodeSpec, assemble
+from dkv_actors.runtime.settings import Settings
 from tests.support.outcome import Outcome, parse_outcomes
 from tests.support.simulator.admin import (
     FIRST_ADMIN_BATCH,

@@ -13,8 +13,8 @@ from typing import NamedTuple
 from msgspec.msgpack import encode
 
 from dkv import packing
-from dkv.messages.entries import Entry
-from dkv_actors.storage.interfaces import Watermark
+from dkv_actors.core.log_store import Watermark
+from dkv_actors.core.messages.entries import Entry
 
 
 class LogState(NamedTuple):

@@ -25,8 +25,11 @@ from typing import Any
 from dkv.errors import FatalError
 from dkv.ids import ClusterSeed
 from dkv.limits import KIB, MS
-from dkv.messages.address import Instant
-from dkv.messages.entries import (
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
+from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.messages.address import Instant
+from dkv_actors.core.messages.entries import (
     Entry,
     EntryKind,
     LogPosition,
@@ -36,7 +39,7 @@ from dkv.messages.entries import (
     pack_bootstrapped,
     pack_request,
 )
-from dkv.messages.messages import (
+from dkv_actors.core.messages.messages import (
     AdvanceBase,
     Apply,
     Durable,
@@ -46,15 +49,12 @@ from dkv.messages.messages import (
     StateCommitted,
     Stop,
 )
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE
-from dkv_actors.assembly import NodeSpec, assemble
-from dkv_actors.raft.configuration import pack_members
-from dkv_actors.settings import Settings
-from dkv_actors.storage.data_dir import DataDirectory
-from dkv_actors.storage.log_db import CHECKPOINT_PAGES
-from dkv_actors.storage.state_writer import STATE_CHECKPOINT_PAGES
+from dkv_actors.core.raft.configuration import pack_members
+from dkv_actors.runtime.assembly import NodeSpec, assemble
+from dkv_actors.runtime.settings import Settings
+from dkv_actors.runtime.storage.data_dir import DataDirectory
+from dkv_actors.runtime.storage.log_db import CHECKPOINT_PAGES
+from dkv_actors.runtime.storage.state_writer import STATE_CHECKPOINT_PAGES
 from tests.support.requests import txn
 from tests.support.storage_workload.marks import (
     ApplyStarted,

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from dkv.errors import FatalError
-from dkv_actors.storage.errors import storage_error
+from dkv_actors.runtime.storage.errors import storage_error
 from tests.support.stores.corruption import CorruptItem
 from tests.support.stores.disk import SimDisk
 from tests.support.stores.fault_injector import DiskError

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.kv.store import RecordId
-from dkv.kv.version import Version
-from dkv.messages.entries import Entry
+from dkv_actors.core.kv.store import RecordId
+from dkv_actors.core.kv.version import Version
+from dkv_actors.core.messages.entries import Entry
 
 if TYPE_CHECKING:
     from tests.support.stores.disk import SimDisk

@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, NamedTuple
 
-from dkv.kv.store import Meta, RecordId
-from dkv.kv.version import Version, version_bytes
 from dkv.limits import INT_MAX
-from dkv.messages.entries import Entry, entry_bytes
-from dkv_actors.storage.interfaces import HardState, Watermark
+from dkv_actors.core.kv.store import Meta, RecordId
+from dkv_actors.core.kv.version import Version, version_bytes
+from dkv_actors.core.log_store import HardState, Watermark
+from dkv_actors.core.messages.entries import Entry, entry_bytes
 from tests.support.stores import corruption
 from tests.support.stores.fault_injector import DiskError, FaultInjector
 

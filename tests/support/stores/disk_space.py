@@ -1,6 +1,6 @@
 """Reports the disk pressure (shortage of space) of a simulated disk."""
 
-from dkv.messages.messages import DiskPressure
+from dkv_actors.core.messages.messages import DiskPressure
 from tests.support.stores.disk import SimDisk
 
 

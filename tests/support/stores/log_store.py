@@ -7,8 +7,8 @@ crash roll back uncommitted writes.
 from collections.abc import Iterable, Iterator
 
 from dkv.errors import ExitCode, FatalError
-from dkv.messages.entries import Entry
-from dkv_actors.storage.interfaces import HardState, LogStats
+from dkv_actors.core.log_store import HardState, LogStats
+from dkv_actors.core.messages.entries import Entry
 from tests.support.stores.base import MemoryStoreBase
 from tests.support.stores.corruption import CorruptItem
 from tests.support.stores.disk import LOG, UndoRecord

@@ -15,10 +15,10 @@ from msgspec.structs import astuple
 from sortedcontainers import SortedList
 
 from dkv.errors import ExitCode, FatalError
-from dkv.kv.store import Meta, RecordId, StoreSizes
-from dkv.kv.version import Version, version_bytes
 from dkv.limits import INT_MAX, SPACE_AMPLIFICATION
 from dkv.packing import new_packer
+from dkv_actors.core.kv.store import Meta, RecordId, StoreSizes
+from dkv_actors.core.kv.version import Version, version_bytes
 from tests.support.stores.base import MemoryStoreBase
 from tests.support.stores.corruption import CorruptItem
 from tests.support.stores.disk import STATE, SimDisk, StateFile, UndoRecord

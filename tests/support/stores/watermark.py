@@ -5,7 +5,7 @@ truncated or outdated log. Writes alternate between two slots, because a crash c
 that is being written.
 """
 
-from dkv_actors.storage.interfaces import Watermark
+from dkv_actors.core.log_store import Watermark
 from tests.support.stores.base import MemoryStoreBase
 from tests.support.stores.disk import LOG, SimDisk, UndoRecord
 from tests.support.stores.fault_injector import DiskError, PowerLossError

@@ -20,8 +20,12 @@ import pytest
 from dkv.client import RequestError
 from dkv.client.sync_client import NodeClient
 from dkv.errors import Code
-from dkv.messages.entries import CONFIGURATION_KINDS, read_genesis
-from dkv.messages.messages import (
+from dkv.protocol import ops
+from dkv.protocol.status import ConsensusStatus, NodeStatus
+from dkv_actors.core.cluster import admin_requests
+from dkv_actors.core.cluster.admin_requests import AdminRequest
+from dkv_actors.core.messages.entries import CONFIGURATION_KINDS, read_genesis
+from dkv_actors.core.messages.messages import (
     AdminCall,
     DiskReplaced,
     Envelope,
@@ -33,13 +37,9 @@ from dkv.messages.messages import (
     Removed,
     RequestVote,
 )
-from dkv.protocol import ops
-from dkv.protocol.status import ConsensusStatus, NodeStatus
-from dkv_actors.cluster import admin_requests
-from dkv_actors.cluster.admin_requests import AdminRequest
-from dkv_actors.raft.configuration import apply_entry
-from dkv_actors.storage.local_settings import LocalSettings
-from dkv_actors.storage.log_db import SqliteLogStore
+from dkv_actors.core.raft.configuration import apply_entry
+from dkv_actors.runtime.storage.local_settings import LocalSettings
+from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from tests.support.processes.attackers import PeerImpersonator
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator

@@ -8,7 +8,7 @@ import shutil
 from contextlib import closing
 
 from dkv.errors import ExitCode
-from dkv_actors.storage.watermark import FileWatermarkStore
+from dkv_actors.runtime.storage.watermark import FileWatermarkStore
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 

@@ -16,16 +16,16 @@ from contextlib import ExitStack, closing, suppress
 
 import zmq
 
-from dkv.counters import Counters
 from dkv.ids import Address
 from dkv.limits import MAX_UNAUTHENTICATED_MESSAGES
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
 from dkv.protocol.status import ConnectionCounts
-from dkv_actors.net.authenticator import ZapHandler
-from dkv_actors.net.mailbox import Context, ReadLimit
-from dkv_actors.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
-from dkv_actors.unsent import UnsentResponses
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.unsent import UnsentResponses
+from dkv_actors.runtime.net.authenticator import ZapHandler
+from dkv_actors.runtime.net.mailbox import Context, ReadLimit
+from dkv_actors.runtime.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
 from dkv_services.certs.writing import generate_curve_pair
 from tests.support.processes.attackers import (
     Dealer,

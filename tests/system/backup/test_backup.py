@@ -14,10 +14,10 @@ import pytest
 
 from dkv.client import Client, Item
 from dkv.errors import ExitCode
-from dkv.kv.revision_gaps import FIXED_JUMP
-from dkv.kv.state import MAX_RECENT_HASHES
 from dkv.protocol import ops
 from dkv.recipes import WorkQueue
+from dkv_actors.core.kv.revision_gaps import FIXED_JUMP
+from dkv_actors.core.kv.state import MAX_RECENT_HASHES
 from dkv_cli.exit_codes import Exit
 from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster

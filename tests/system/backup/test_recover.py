@@ -7,7 +7,7 @@ import pytest
 
 from dkv.client import Client
 from dkv.errors import DkvError, ExitCode
-from dkv.kv.revision_gaps import FIXED_JUMP
+from dkv_actors.core.kv.revision_gaps import FIXED_JUMP
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.restore import run_dkv
 from tests.support.waiting import wait_until

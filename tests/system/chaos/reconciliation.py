@@ -19,12 +19,12 @@ from collections import Counter, defaultdict
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.kv.apply import Applier
-from dkv.kv.state import State
-from dkv.kv.version import Version
 from dkv.limits import StateLimits
-from dkv.messages.entries import NO_CHECKSUM, Entry, is_intact
-from dkv_actors.storage.log_db import SqliteLogStore
+from dkv_actors.core.kv.apply import Applier
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.version import Version
+from dkv_actors.core.messages.entries import NO_CHECKSUM, Entry, is_intact
+from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from dkv_services.check.linearizability import Operation
 from tests.support.stores import MemoryStateStore, SimDisk
 

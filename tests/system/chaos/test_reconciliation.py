@@ -3,7 +3,7 @@
 A write is "unknown" if its client never learned the outcome, so that it has no return time.
 """
 
-from dkv.kv.version import Version, id_at
+from dkv_actors.core.kv.version import Version, id_at
 from dkv_services.check.linearizability import Operation
 from tests.system.chaos.reconciliation import reconcile
 

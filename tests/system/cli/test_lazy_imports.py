@@ -32,9 +32,9 @@ SLOW_MODULES = {
     "dkv_services.admin.import_export.export_format",
     "dkv_cli.progress",
     "dkv_services.check.linearizability",
-    "dkv.kv",
+    "dkv_actors.core.kv",
     "dkv_services.check.bench",
-    "dkv_actors.raft",
+    "dkv_actors.core.raft",
 }
 CLIENT_MODULES = {"dkv.client", "dkv.security.identity", "nacl", "zmq"}
 
@@ -83,6 +83,6 @@ def test_help_and_completion_load_no_client(
 def test_node_modules_are_not_loaded_for_help(shell: Shell) -> None:
     for args in ((), ("--help",), ("restore", "--help")):
         assert (
-            _trace_imports(shell, "dkv", *args) & {"dkv_actors.process.node", "rich", "zmq"}
+            _trace_imports(shell, "dkv", *args) & {"dkv_actors.runtime.process.node", "rich", "zmq"}
             == set()
         )

@@ -138,7 +138,7 @@ def test_lease_keep_alive(kv: Client) -> None:
 
 def test_lease_time_to_live(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     # Only a lease from a backup can exceed a page, so give the in-memory cluster smaller pages.
-    monkeypatch.setattr("dkv.kv.reads.list_leases.MAX_LIST_LIMIT", 128)
+    monkeypatch.setattr("dkv_actors.core.kv.reads.list_leases.MAX_LIST_LIMIT", 128)
     lease = kv.lease_grant(600)
     keys = [b"%3000d" % number for number in range(300)]
     for offset in range(0, 300, 100):

@@ -14,14 +14,14 @@ from random import Random
 
 import pytest
 
-from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.limits import MAX_CLIENT_FRAME_BYTES, MIB, RequestLimits
-from dkv.messages.address import Instant
-from dkv.messages.messages import FromClient
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.frames import PROTOCOL_VERSION, pack_message
 from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.messages.address import Instant
+from dkv_actors.core.messages.messages import FromClient
 from dkv_actors.gateway.admission import Admission, RejectedRequest
 from dkv_actors.gateway.pending import PendingRequest
 from tests.support.work import count_lines

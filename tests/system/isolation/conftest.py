@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv_actors.net.descriptors import raise_open_file_limit
+from dkv_actors.runtime.net.descriptors import raise_open_file_limit
 from tests.support.processes.cluster import Cluster, StartCluster
 from tests.system.isolation.harness import (
     ATTACKER,

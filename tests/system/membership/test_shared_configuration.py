@@ -20,8 +20,8 @@ from dkv.client.sync_client import NodeClient
 from dkv.errors import ExitCode
 from dkv.protocol import ops
 from dkv.release import CURRENT_RELEASE
-from dkv_actors.storage import archive
-from dkv_actors.storage.log_db import SqliteLogStore
+from dkv_actors.runtime.storage import archive
+from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
 from tests.support.processes.metrics import probe

@@ -10,7 +10,7 @@ import pytest
 from dkv.client import Client
 from dkv.errors import Code
 from dkv.protocol.ops import OPERATIONS
-from dkv_actors.cluster import peer_filter
+from dkv_actors.core.cluster import peer_filter
 from tests.support.alerts import RULES
 from tests.support.etcd.ports import CertFiles
 from tests.support.processes.cluster import Cluster

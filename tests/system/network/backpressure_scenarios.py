@@ -18,13 +18,20 @@ import time
 
 import zmq
 
-from dkv.counters import Counters
 from dkv.ids import Address
 from dkv.limits import MIB
-from dkv_actors.net.authenticator import ZapHandler
-from dkv_actors.net.mailbox import ReadLimit
-from dkv_actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, ClientPort, KeyPair, PeerPort, Port
-from dkv_actors.unsent import UnsentResponses
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.unsent import UnsentResponses
+from dkv_actors.runtime.net.authenticator import ZapHandler
+from dkv_actors.runtime.net.mailbox import ReadLimit
+from dkv_actors.runtime.net.sockets import (
+    CLIENT_DOMAIN,
+    PEER_DOMAIN,
+    ClientPort,
+    KeyPair,
+    PeerPort,
+    Port,
+)
 from tests.support.processes.attackers import greeting
 from tests.support.waiting import wait_until
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from dkv.client import Client
-from dkv.messages.entries import CONFIGURATION_KINDS, EntryKind, create_entry
-from dkv_actors.raft.configuration import Configuration, MemberRecord, apply_entry, pack_change
-from dkv_actors.storage.local_settings import LocalSettings
-from dkv_actors.storage.log_db import SqliteLogStore
+from dkv_actors.core.messages.entries import CONFIGURATION_KINDS, EntryKind, create_entry
+from dkv_actors.core.raft.configuration import Configuration, MemberRecord, apply_entry, pack_change
+from dkv_actors.runtime.storage.local_settings import LocalSettings
+from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from tests.support.processes.cluster import Cluster
 
 MALFORMED_ADDRESS = "$HOST:2380"

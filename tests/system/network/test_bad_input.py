@@ -28,12 +28,12 @@ from dkv.limits import (
     MAX_REQUESTS_IN_FLIGHT,
     MIB,
 )
-from dkv.messages.codec import MAX_PEER_FRAME_BYTES
-from dkv.messages.messages import AppendEntries
 from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage, pack_message, read_message
 from dkv.protocol.ops import operation
 from dkv.protocol.status import ConsensusStatus, NodeStatus, actor_counters
+from dkv_actors.core.messages.codec import MAX_PEER_FRAME_BYTES
+from dkv_actors.core.messages.messages import AppendEntries
 from tests.support.processes.attackers import (
     Dealer,
     PeerImpersonator,

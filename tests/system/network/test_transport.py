@@ -15,15 +15,15 @@ import pytest
 import zmq
 from zmq.utils import z85
 
-from dkv.counters import Counters
 from dkv.host.resolver import Resolver
 from dkv.ids import Address
 from dkv.limits import MIB, MS, SECOND
-from dkv.messages.messages import MemberAddress, PeerList
-from dkv_actors.net.authenticator import ZapHandler
-from dkv_actors.net.mailbox import Context
-from dkv_actors.net.peer_links import PeerLinks
-from dkv_actors.net.sockets import PEER_DOMAIN, KeyPair, Link, PeerPort
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.messages.messages import MemberAddress, PeerList
+from dkv_actors.runtime.net.authenticator import ZapHandler
+from dkv_actors.runtime.net.mailbox import Context
+from dkv_actors.runtime.net.peer_links import PeerLinks
+from dkv_actors.runtime.net.sockets import PEER_DOMAIN, KeyPair, Link, PeerPort
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 

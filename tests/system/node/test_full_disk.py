@@ -11,7 +11,7 @@ import pytest
 from dkv.client import Do, Unavailable
 from dkv.errors import Code
 from dkv.limits import MIB
-from dkv_actors.storage.sqlite import Database
+from dkv_actors.runtime.storage.sqlite import Database
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.disk import Disk
 from tests.support.processes.namespaces import sandbox_skip_reason

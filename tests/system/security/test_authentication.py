@@ -24,7 +24,6 @@ import zmq
 from zmq.utils import z85
 
 from dkv.client import AsyncClient, Client, Code, Denied, Unavailable
-from dkv.counters import Counters
 from dkv.ids import Address
 from dkv.protocol.ops import OPERATIONS, operation
 from dkv.release import CURRENT_RELEASE
@@ -33,9 +32,10 @@ from dkv.security.errors import CertificateError
 from dkv.security.identity import CURVE_KEY_KIND
 from dkv.security.secrets import CurvePair
 from dkv.security.trust_file import load_trust
-from dkv_actors.net.connections import Connections
-from dkv_actors.net.mailbox import Context
-from dkv_actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, KeyPair, Port
+from dkv_actors.core.counters import Counters
+from dkv_actors.runtime.net.connections import Connections
+from dkv_actors.runtime.net.mailbox import Context
+from dkv_actors.runtime.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, KeyPair, Port
 from dkv_cli.exit_codes import Exit
 from dkv_services.certs.authority import DAY_S, Authority, create_authority
 from dkv_services.certs.writing import (

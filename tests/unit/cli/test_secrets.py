@@ -22,12 +22,12 @@ from dkv.client.config.bundle import load_bundle
 from dkv.client.config.credentials import CredentialFiles
 from dkv.client.config.target import VARIABLES, find_target
 from dkv.ids import Address
-from dkv.messages.entries import Entry, EntryKind
 from dkv.packing import pack
 from dkv.redaction import redact
-from dkv_actors.net.sockets import KeyPair
-from dkv_actors.process.crash_dump import write_crash_dump
-from dkv_actors.process.logger import configure_logging, log_event
+from dkv_actors.core.messages.entries import Entry, EntryKind
+from dkv_actors.runtime.net.sockets import KeyPair
+from dkv_actors.runtime.process.crash_dump import write_crash_dump
+from dkv_actors.runtime.process.logger import configure_logging, log_event
 from dkv_cli.ctl.main import cli as dkvctl
 from dkv_cli.exit_codes import Exit
 from dkv_cli.node.main import dkv

@@ -17,9 +17,16 @@ from msgspec.structs import astuple, replace
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed, check_name, parse_members
 from dkv.limits import INT_MAX, KIB, RequestLimits, Timing
-from dkv.messages.address import Instant, PeerConnection
-from dkv.messages.codec import decode_frame, encode_frame
-from dkv.messages.messages import (
+from dkv.packing import pack
+from dkv.protocol.ops import OPERATIONS
+from dkv_actors.consensus.consensus import Consensus
+from dkv_actors.core.cluster import admin_requests
+from dkv_actors.core.cluster.admin_requests import AdminRequest
+from dkv_actors.core.cluster.identity import ClusterIdentity
+from dkv_actors.core.cluster.key_rotation import CertificateChecks
+from dkv_actors.core.messages.address import Instant, PeerConnection
+from dkv_actors.core.messages.codec import decode_frame, encode_frame
+from dkv_actors.core.messages.messages import (
     PEER_PROTOCOL_VERSION,
     AppendEntries,
     ClusterMismatched,
@@ -34,16 +41,9 @@ from dkv.messages.messages import (
     ReadIndex,
     RequestVote,
 )
-from dkv.packing import pack
-from dkv.protocol.ops import OPERATIONS
-from dkv_actors.cluster import admin_requests
-from dkv_actors.cluster.admin_requests import AdminRequest
-from dkv_actors.cluster.identity import ClusterIdentity
-from dkv_actors.cluster.key_rotation import CertificateChecks
-from dkv_actors.consensus.consensus import Consensus
-from dkv_actors.process.logger import configure_logging, log_event
-from dkv_actors.raft.core import Raft
-from dkv_actors.raft.settings import RaftSettings
+from dkv_actors.core.raft.core import Raft
+from dkv_actors.core.raft.settings import RaftSettings
+from dkv_actors.runtime.process.logger import configure_logging, log_event
 from tests.support.gateway_harness import AutoReadHarness, GatewayHarness
 from tests.support.node_logging import configure_logging_with_clock
 from tests.support.raft_harness import (

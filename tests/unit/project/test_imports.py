@@ -27,7 +27,7 @@ def test_importing_the_client_loads_no_server_or_cli_code() -> None:
     unwanted_modules = {
         "dkv_actors",
         "dkv_cli",
-        "dkv.kv",
+        "dkv_actors.core.kv",
         "asyncio",
         "sqlite3",
         "click",

@@ -10,7 +10,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 PROGRAM = """
 from dkv_services.etcd.proto.etcd_pb2 import PutRequest
-from dkv.messages.messages import AppendAccepted
+from dkv_actors.core.messages.messages import AppendAccepted
 
 AppendAccepted(term=1, index=2, checksum=b"")
 AppendAccepted(term=1, index=2)

@@ -5,8 +5,8 @@ import click
 from dkv.client.config.caller_identity import load_caller_identity
 from dkv.errors import after_change
 from dkv.ids import check_user_name
-from dkv.kv.access import format_range
 from dkv.protocol.ranges import end_of_prefix
+from dkv_actors.core.kv.access import format_range
 from dkv_cli.ctl.commands.access_shared import (
     print_remaining_certificate_role,
     read_all_rules,

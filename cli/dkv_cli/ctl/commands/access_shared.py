@@ -8,7 +8,7 @@ import click
 
 from dkv.client import AccessList, Client
 from dkv.ids import check_user_name
-from dkv.kv.access import BUILT_IN_ROLES
+from dkv_actors.core.kv.access import BUILT_IN_ROLES
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result

@@ -12,7 +12,7 @@ from rich.filesize import decimal
 
 from dkv.errors import Misconfigured
 from dkv.host.output_files import is_stdout
-from dkv.kv.access import access_summary
+from dkv_actors.core.kv.access import access_summary
 from dkv_cli.backup_options import URL, encryption_options, identity_option, resolve_recipients
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_note, print_result, print_warning, reserve_stdout_for

@@ -3,8 +3,8 @@
 import click
 
 from dkv.client import Denied, NodeStatus
-from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.limits import INT_MAX, KEY_OVERHEAD_BYTES, MAX_SPACE_DEPTH
+from dkv_actors.core.kv.revision_gaps import gaps_from_pairs
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note, print_result, print_rows
 from dkv_cli.parameter_types import BYTES

@@ -10,9 +10,9 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from dkv.health import lag_problem
 from dkv.host.clock import now_ms
-from dkv.messages.address import ACTOR_NAMES
+from dkv_actors.core.health import lag_problem
+from dkv_actors.core.messages.address import ACTOR_NAMES
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import format_bar
 from dkv_cli.parameter_types import IDENTIFIER, Duration

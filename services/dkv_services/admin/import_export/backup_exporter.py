@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import IO
 
 from dkv.host.text import quote_key
-from dkv.kv.version import Version
+from dkv_actors.core.kv.version import Version
 from dkv_services.admin.import_export.export_format import ExportWriter
 from dkv_services.admin.import_export.exporter import ExportResult
 from dkv_services.backup.audit_trail import EventKind, event_kind

@@ -20,11 +20,11 @@ from typing import NamedTuple
 
 from dkv.client.results import Response
 from dkv.errors import Denied, Invalid, RequestError, after_change
-from dkv.health import MemberHealth, quorum_problem
 from dkv.limits import MAX_MEMBERS
 from dkv.protocol import ops
 from dkv.protocol.results import LeaderTransferResult
 from dkv.protocol.status import MemberList
+from dkv_actors.core.health import MemberHealth, quorum_problem
 from dkv_services.admin.membership import preview
 from dkv_services.admin.membership.preview import Step
 from dkv_services.admin.monitoring import health_rules

@@ -11,9 +11,9 @@ from typing import Any, TypedDict
 
 from dkv.client import AsyncClient, Client, RequestError
 from dkv.errors import Code
-from dkv.health import lag_problem
-from dkv.messages.address import ACTOR_NAMES
 from dkv.protocol.status import MemberInfo, MemberList, MemberReport, NodeStatus, actor_counters
+from dkv_actors.core.health import lag_problem
+from dkv_actors.core.messages.address import ACTOR_NAMES
 from dkv_services.admin.monitoring.health_rules import problem_seen_by_leader, self_reported_problem
 from dkv_services.admin.monitoring.member_list import fetch_member_list, find_member
 from dkv_services.admin.monitoring.member_probe import poll_member_list

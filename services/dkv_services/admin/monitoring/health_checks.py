@@ -1,6 +1,6 @@
 """The checks behind `dkvctl health`, for operators, probes and load balancers.
 
-What counts as a problem is defined in `dkv.health` and
+What counts as a problem is defined in `dkv_actors.core.health` and
 `dkv_services.admin.monitoring.health_rules`.
 """
 
@@ -9,14 +9,14 @@ from collections.abc import Sequence, Set
 from typing import Any, NamedTuple
 
 from dkv.client import Client, Denied
-from dkv.health import (
+from dkv.protocol.status import MemberList, MemberReport, NodeStatus
+from dkv_actors.core.health import (
     PROBE_KEY,
     MemberHealth,
     liveness_problem,
     read_problem,
     write_problems,
 )
-from dkv.protocol.status import MemberList, MemberReport, NodeStatus
 from dkv_services.admin.monitoring.cluster_status import (
     NodeReport,
     collect_cluster_status,

@@ -1,15 +1,15 @@
 """Describe a member's problems, for `dkvctl status`, `health` and `top`, and the dashboard.
 
-The rules extend `dkv.health` with conditions that matter only to operators. There are two sources:
-the leader's report shows whether a member takes part in replication, and the member's own status
-shows whether it can serve clients.
+The rules extend `dkv_actors.core.health` with conditions that matter only to operators. There are
+two sources: the leader's report shows whether a member takes part in replication, and the member's
+own status shows whether it can serve clients.
 
 Each function returns a phrase to follow the member's name, such as "has a full disk", or "" if
 there is no problem.
 """
 
-from dkv.health import MemberHealth, read_problem, space_problem
 from dkv.protocol.status import MemberReport, NodeStatus
+from dkv_actors.core.health import MemberHealth, read_problem, space_problem
 from dkv_services.formatting.text import format_count, format_size
 
 _DIVERGED_MESSAGE = (

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Mapping
 from typing import TypedDict, final
 
 from dkv.client import AsyncClient, Denied, RequestError
-from dkv.health import lag_problem
+from dkv_actors.core.health import lag_problem
 from dkv_services.admin.monitoring.health_rules import problem_seen_by_leader, self_reported_problem
 from dkv_services.admin.monitoring.node_set import NodeSet
 from dkv_services.admin.monitoring.rates import Rates, Sample, compute_rates

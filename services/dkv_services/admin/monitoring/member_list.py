@@ -4,9 +4,9 @@ from collections.abc import Mapping
 from typing import NamedTuple, Self
 
 from dkv.client import Client
-from dkv.health import MemberHealth
 from dkv.protocol import ops
 from dkv.protocol.status import MemberList, MemberReport
+from dkv_actors.core.health import MemberHealth
 
 VOTING_ROLES = ("leader", "voter")
 

@@ -3,9 +3,9 @@
 from itertools import zip_longest
 from typing import NamedTuple, TypedDict
 
-from dkv.counters import percentile_us
-from dkv.messages.address import ACTOR_NAMES
 from dkv.protocol.status import NodeStatus, actor_counters
+from dkv_actors.core.counters import percentile_us
+from dkv_actors.core.messages.address import ACTOR_NAMES
 
 
 class Sample(NamedTuple):

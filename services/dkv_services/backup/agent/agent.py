@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 
 from dkv.client import Client
 from dkv.errors import Denied, DkvError
-from dkv.kv.version import Version
 from dkv.limits import MIB
+from dkv_actors.core.kv.version import Version
 from dkv_services.backup.agent.position import Position, is_intact
 from dkv_services.backup.agent.retention import Period, expired_objects
 from dkv_services.backup.agent.schedule import Schedule

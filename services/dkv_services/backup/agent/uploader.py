@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from dkv.kv.store import SUM_MASK
-from dkv.kv.version import Version, version_bytes
-from dkv.messages.messages import CHUNK_BYTES
+from dkv_actors.core.kv.store import SUM_MASK
+from dkv_actors.core.kv.version import Version, version_bytes
+from dkv_actors.core.messages.messages import CHUNK_BYTES
 from dkv_services.backup.catalog import BackupObject, Listing, parse_listing, tag_recipients
 from dkv_services.backup.download import Changes
 from dkv_services.backup.encryption import encrypting

@@ -6,8 +6,8 @@ rest of the process: ZeroMQ's threads, which encrypt frames, and the threads tha
 
 from typing import NamedTuple
 
-from dkv.messages.address import ACTOR_NAMES
 from dkv.protocol.status import CpuTime, NodeStatus
+from dkv_actors.core.messages.address import ACTOR_NAMES
 from dkv_services.admin.monitoring.rates import counter_delta, ratio
 
 STAGES = ("event_loop", "io")

@@ -18,7 +18,6 @@ from nacl.exceptions import CryptoError
 from nacl.pwhash import argon2id
 from nacl.signing import SigningKey
 
-from dkv.kv.access import password_id
 from dkv.limits import (
     ETCD_MAX_LOGINS,
     MAX_BCRYPT_COST,
@@ -28,6 +27,7 @@ from dkv.limits import (
     MIB,
 )
 from dkv.protocol.access import User
+from dkv_actors.core.kv.access import password_id
 from dkv_services.etcd.errors import too_many_requests
 
 # OWASP's recommended minimum. Higher costs would slow etcdctl, which logs in for every command.

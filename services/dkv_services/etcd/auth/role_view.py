@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from dkv.kv.access import ADMIN, ROOT, Access
+from dkv_actors.core.kv.access import ADMIN, ROOT, Access
 from dkv_services.etcd.proto import etcd_pb2 as pb
 
 

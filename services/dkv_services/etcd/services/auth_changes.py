@@ -8,9 +8,9 @@ from base64 import b64decode
 
 from dkv.client import ConditionFailed
 from dkv.ids import is_valid_user_name
-from dkv.kv.access import ADMIN, ROOT, Conflict, is_valid_range, is_valid_role_name
 from dkv.limits import MAX_BCRYPT_COST, MAX_NAME_BYTES, MAX_PASSWORD_BYTES
 from dkv.protocol import ops
+from dkv_actors.core.kv.access import ADMIN, ROOT, Conflict, is_valid_range, is_valid_role_name
 from dkv_services.etcd.auth.authenticator import Authenticator
 from dkv_services.etcd.auth.passwords import is_bcrypt_hash
 from dkv_services.etcd.auth.role_view import from_etcd_range, list_roles

@@ -19,11 +19,11 @@ from typing import IO
 from dkv.client import RequestError
 from dkv.errors import DkvError
 from dkv.host.clock import now_ms
-from dkv.kv.access import unpack_access
-from dkv.kv.version import Version
 from dkv.limits import INT_MAX, KIB, LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
 from dkv.protocol import ops
 from dkv.protocol.results import BackupMetadata, SnapshotResult, ungroup_leases
+from dkv_actors.core.kv.access import unpack_access
+from dkv_actors.core.kv.version import Version
 from dkv_services.backup.file_format import BackupError, BackupHeader, header_from_metadata
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.errors import INTERNAL, RESOURCE_EXHAUSTED, EtcdError

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from dkv.client import Denied, Invalid
-from dkv.kv.access import ADMIN
-from dkv.messages.entries import Caller
+from dkv_actors.core.kv.access import ADMIN
+from dkv_actors.core.messages.entries import Caller
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.services.auth import read_rules
 from dkv_services.etcd.services.range_tree import KeyRange

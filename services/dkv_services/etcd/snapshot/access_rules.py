@@ -11,7 +11,9 @@ import msgspec
 
 from dkv.host.text import quote_key
 from dkv.ids import is_valid_user_name
-from dkv.kv.access import (
+from dkv.limits import MAX_USERS, MIB
+from dkv.protocol.access import RangePermission, Revocation, User
+from dkv_actors.core.kv.access import (
     ADMIN,
     BACKUP,
     BUILT_IN_ROLES,
@@ -27,8 +29,6 @@ from dkv.kv.access import (
     rename_reserved,
     unpack_access,
 )
-from dkv.limits import MAX_USERS, MIB
-from dkv.protocol.access import RangePermission, Revocation, User
 from dkv_services.backup.file_format import BackupError
 from dkv_services.etcd.auth.passwords import is_bcrypt_hash
 from dkv_services.etcd.auth.role_view import (

@@ -12,7 +12,6 @@ from msgspec import Struct
 from msgspec.msgpack import Decoder
 
 from dkv.host.text import quote_key
-from dkv.kv.version import Version, id_at
 from dkv.limits import (
     MAX_KEY_BYTES,
     MAX_REVISION,
@@ -20,6 +19,7 @@ from dkv.limits import (
     MAX_VALUE_BYTES,
     MIB,
 )
+from dkv_actors.core.kv.version import Version, id_at
 from dkv_services.backup.file_format import BackupError
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.snapshot import layout

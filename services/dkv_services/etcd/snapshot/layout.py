@@ -9,8 +9,8 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from dkv.kv.revision_gaps import MAX_RESTORABLE_REVISION
 from dkv.limits import INT_MAX
+from dkv_actors.core.kv.revision_gaps import MAX_RESTORABLE_REVISION
 from dkv_services.etcd.snapshot.bolt import CorruptFileError
 
 KEYS = b"key"  # Maps a revision and sub-revision to a `KeyValue`.
@@ -39,7 +39,7 @@ _Milliseconds = Annotated[int, Meta(ge=0, le=2**47)]
 
 
 class VersionDetails(Struct, array_like=True, gc=False):
-    """The id of a `dkv.kv.version.Version`, and the fields that etcd does not have."""
+    """The id of a `dkv_actors.core.kv.version.Version`, and the fields that etcd does not have."""
 
     id: int
     author: Annotated[str, Meta(max_length=1_024)]

@@ -17,9 +17,6 @@ from google.protobuf.message import DecodeError
 from dkv.errors import Misconfigured
 from dkv.host.text import quote_key
 from dkv.ids import CLUSTER_ID_BYTES
-from dkv.kv.leases import NO_OWNER, is_short
-from dkv.kv.store import SUM_MASK
-from dkv.kv.version import Version, version_bytes
 from dkv.limits import (
     MAX_LEASE_ID,
     MAX_LEASE_TTL_MS,
@@ -32,6 +29,9 @@ from dkv.limits import (
 )
 from dkv.packing import unpack
 from dkv.protocol.results import BackupLease
+from dkv_actors.core.kv.leases import NO_OWNER, is_short
+from dkv_actors.core.kv.store import SUM_MASK
+from dkv_actors.core.kv.version import Version, version_bytes
 from dkv_services.backup import legacy
 from dkv_services.backup.file_format import BackupError, BackupHeader, parse_stored_header
 from dkv_services.etcd.proto import etcd_pb2 as pb

@@ -4,10 +4,10 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.msgpack import encode
 
-from dkv.kv.store import SUM_MASK
-from dkv.kv.version import Version
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.results import BackupLease
+from dkv_actors.core.kv.store import SUM_MASK
+from dkv_actors.core.kv.version import Version
 from dkv_services.backup.file_format import FORMAT, BackupError, BackupHeader
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.snapshot import layout

@@ -5,10 +5,10 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any, NamedTuple, Self, TypeVar
 
-from dkv.kv.retention import StorageLimits
-from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.limits import KIB, MS, RETENTION, SECOND, LogRetention, RequestLimits, Timing
-from dkv.messages.messages import DiskPressure
+from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.core.kv.steps import STEP_SIZES, StepSizes
+from dkv_actors.core.messages.messages import DiskPressure
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World

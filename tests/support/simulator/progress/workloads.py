@@ -7,8 +7,6 @@ from typing import Any
 
 from dkv import Do
 from dkv.errors import Code, RequestError
-from dkv.kv.retention import StorageLimits
-from dkv.kv.steps import StepSizes
 from dkv.limits import (
     DEFAULT_VALUE_BYTES,
     KIB,
@@ -21,8 +19,10 @@ from dkv.limits import (
     LogRetention,
     RequestLimits,
 )
-from dkv.messages.messages import MAX_CHUNKS_IN_FLIGHT, DiskPressure
 from dkv.protocol import ops
+from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.core.kv.steps import StepSizes
+from dkv_actors.core.messages.messages import MAX_CHUNKS_IN_FLIGHT, DiskPressure
 from tests.support.simulator.progress.cluster import FAULTS, MBIT, Cluster, Conditions
 
 

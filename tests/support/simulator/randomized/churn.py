@@ -16,8 +16,8 @@ import msgpack
 
 from dkv.errors import Code
 from dkv.limits import MS
-from dkv.messages.messages import AdminResponse
-from dkv_actors.raft.configuration import Configuration, initial_configuration
+from dkv_actors.core.messages.messages import AdminResponse
+from dkv_actors.core.raft.configuration import Configuration, initial_configuration
 from tests.support.simulator.world import World
 
 _POLL_INTERVAL_US = 50 * MS

@@ -7,7 +7,7 @@ from random import Random
 from typing import NamedTuple
 
 from dkv.limits import RETENTION, LogRetention
-from dkv.messages.messages import CHUNK_BYTES
+from dkv_actors.core.messages.messages import CHUNK_BYTES
 from tests.support.simulator.randomized.plan import Plan, generate_faults, generate_plan
 from tests.support.simulator.randomized.production import Production
 

@@ -6,8 +6,8 @@ The limits are scaled down, so that a run of 30 seconds reaches them several tim
 from random import Random
 from typing import NamedTuple
 
-from dkv.kv.retention import StorageLimits
 from dkv.limits import KIB
+from dkv_actors.core.kv.retention import StorageLimits
 
 SMALL_QUOTA = 256 * KIB
 # The live data of all workloads stays below this, apart from the backlog that fills the quota.

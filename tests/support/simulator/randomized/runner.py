@@ -18,11 +18,11 @@ from collections.abc import Iterable
 from random import Random
 
 from dkv.errors import ExitCode
-from dkv.kv.steps import StepSizes
 from dkv.limits import MS, SECOND
-from dkv.messages.address import Local
-from dkv.messages.entries import pack_request
-from dkv.messages.messages import Propose
+from dkv_actors.core.kv.steps import StepSizes
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.entries import pack_request
+from dkv_actors.core.messages.messages import Propose
 from tests.support.next_release import NEXT
 from tests.support.simulator.admin import FIRST_ADMIN_BATCH
 from tests.support.simulator.randomized.applications import APPLICATION_TYPES

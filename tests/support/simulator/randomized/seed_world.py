@@ -5,7 +5,7 @@ checked against the fastest clock.
 """
 
 from dkv.ids import INSECURE_PRINCIPAL
-from dkv_actors.assembly import NodeSpec
+from dkv_actors.runtime.assembly import NodeSpec
 from tests.support.simulator.intruder import verify
 from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.randomized.production import Production

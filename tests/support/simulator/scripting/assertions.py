@@ -23,7 +23,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dkv.errors import Code
-from dkv_actors.raft.roles import Candidate, Follower, Leader, PreCandidate
+from dkv_actors.core.raft.roles import Candidate, Follower, Leader, PreCandidate
 from tests.support.simulator.scripting.cluster import MESSAGE_TYPES, Rule, ScriptCluster
 from tests.support.simulator.scripting.history_check import find_violations
 from tests.support.simulator.scripting.predefined_logs import list_terms

@@ -10,13 +10,13 @@ consists of actors, of which the log actor writes the Raft log to disk.
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.limits import RETENTION, LogRetention, StateLimits, Timing
-from dkv.messages import messages
-from dkv.messages.address import Local
-from dkv.messages.codec import decode_frame, encode_frame
-from dkv.messages.messages import MAX_APPEND_BYTES, Persist, PreVote
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.kv.steps import STEP_SIZES, StepSizes
+from dkv_actors.core.messages import messages
+from dkv_actors.core.messages.address import Local
+from dkv_actors.core.messages.codec import decode_frame, encode_frame
+from dkv_actors.core.messages.messages import MAX_APPEND_BYTES, Persist, PreVote
 from tests.support.outcome import Outcome
 from tests.support.simulator.world import HeldFrame, World
 

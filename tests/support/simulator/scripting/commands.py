@@ -12,7 +12,6 @@ from typing import Any
 
 from msgspec import structs
 
-from dkv.kv.steps import StepSizes
 from dkv.limits import (
     DEFAULT_REQUEST_TTL_MS,
     MS,
@@ -22,8 +21,9 @@ from dkv.limits import (
     StateLimits,
     Timing,
 )
-from dkv.messages.messages import MAX_APPEND_BYTES
 from dkv.protocol.ops import operation
+from dkv_actors.core.kv.steps import StepSizes
+from dkv_actors.core.messages.messages import MAX_APPEND_BYTES
 from tests.support.outcome import Outcome
 from tests.support.simulator.forgery import send_forged_messages
 from tests.support.simulator.randomized.churn import Churn

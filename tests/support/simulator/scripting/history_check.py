@@ -21,8 +21,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from dkv.errors import ExitCode
-from dkv.kv.version import Version
 from dkv.protocol.ops import Get, Put
+from dkv_actors.core.kv.version import Version
 from tests.support.simulator.scripting.cluster import ClientRequest, CompletedOp, ScriptCluster
 
 _MAX_EXPIRY_DELAY_MS = 1_000

@@ -10,7 +10,10 @@ k + 1. The first two specified entries bootstrap the cluster, and the rest are p
 """
 
 from dkv.ids import generate_id
-from dkv.messages.entries import (
+from dkv.protocol.ops import operation
+from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState, Watermark
+from dkv_actors.core.messages.entries import (
     NO_CHECKSUM,
     Entry,
     EntryKind,
@@ -20,10 +23,7 @@ from dkv.messages.entries import (
     pack_bootstrapped,
     pack_request,
 )
-from dkv.protocol.ops import operation
-from dkv.release import CURRENT_RELEASE
-from dkv_actors.raft.configuration import MemberRecord, pack_members
-from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
+from dkv_actors.core.raft.configuration import MemberRecord, pack_members
 from tests.support.simulator.admin import fake_certificate, fake_key
 from tests.support.simulator.world import World
 from tests.support.stores import SimDisk

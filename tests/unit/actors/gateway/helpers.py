@@ -5,9 +5,9 @@ number. Without certificates, every client is the user "insecure".
 """
 
 from dkv.limits import MIB
-from dkv.messages.messages import Applied, FromClient, Propose
 from dkv.protocol.frames import pack_message
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.messages.messages import Applied, FromClient, Propose
 from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness
 
 PUT = ("put", b"k", b"v")

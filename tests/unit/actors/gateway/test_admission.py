@@ -5,13 +5,13 @@
 
 import pytest
 
-from dkv.counters import Counters
 from dkv.limits import RequestLimits
-from dkv.messages.address import Instant
-from dkv.messages.messages import FromClient
 from dkv.protocol.frames import pack_message
 from dkv.protocol.schema import RawOp, Role
 from dkv.security.certificate import Certificate
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.messages.address import Instant
+from dkv_actors.core.messages.messages import FromClient
 from dkv_actors.gateway.admission import Admission, RejectedRequest
 from dkv_actors.gateway.principal import Principal
 

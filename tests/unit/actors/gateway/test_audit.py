@@ -8,7 +8,7 @@ import pytest
 
 from dkv.limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
 from dkv.protocol.ops import operation
-from dkv_actors.process.logger import log_event
+from dkv_actors.runtime.process.logger import log_event
 from tests.support.gateway_harness import AutoReadHarness
 from tests.support.node_logging import configure_logging_with_clock
 

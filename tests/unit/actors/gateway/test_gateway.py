@@ -14,10 +14,14 @@ import pytest
 from msgspec.msgpack import encode
 
 from dkv.errors import Code
-from dkv.kv.response import pack_response
 from dkv.limits import MAX_REQUESTS_IN_FLIGHT, MS, SECOND
-from dkv.messages.entries import TRUSTED_CALLER, Request
-from dkv.messages.messages import (
+from dkv.packing import pack, unpack
+from dkv.protocol.frames import Reply, pack_message, read_replies
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
+from dkv_actors.core.kv.response import pack_response
+from dkv_actors.core.messages.entries import TRUSTED_CALLER, Request
+from dkv_actors.core.messages.messages import (
     Applied,
     FromClient,
     LeaderAlive,
@@ -31,10 +35,6 @@ from dkv.messages.messages import (
     Stop,
     Stopped,
 )
-from dkv.packing import pack, unpack
-from dkv.protocol.frames import Reply, pack_message, read_replies
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
 from tests.support.gateway_harness import OK_RESPONSE, TTL_US, AutoReadHarness, GatewayHarness
 from tests.support.requests import session_header
 

@@ -16,9 +16,9 @@ from dkv.limits import (
     MIB,
     SECOND,
 )
-from dkv.messages.messages import CancelReads, FromClient
 from dkv.protocol.frames import pack_message
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.messages.messages import CancelReads, FromClient
 from dkv_actors.gateway.intake import TURN_BUDGET
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.pipes import Pipe

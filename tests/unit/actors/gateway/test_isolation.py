@@ -12,12 +12,12 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-from dkv.kv.access import NO_RULES
 from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_WAITING_BYTES, MIB, MS
-from dkv.messages.messages import AccessChanged, FromClient
 from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.kv.access import NO_RULES
+from dkv_actors.core.messages.messages import AccessChanged, FromClient
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
 from dkv_actors.gateway.window import MAX_WINDOW
 from tests.support.access import build_access

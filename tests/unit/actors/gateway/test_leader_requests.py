@@ -16,17 +16,17 @@ import msgpack
 import pytest
 
 from dkv.errors import Code
-from dkv.messages.messages import (
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.ops import OPERATIONS, operation
+from dkv.protocol.schema import RawOp, Role
+from dkv_actors.core.cluster.admin_requests import AdminRequest, read_request
+from dkv_actors.core.messages.messages import (
     AdminCall,
     AdminResponse,
     Propose,
     ReadIndexResponse,
     Refused,
 )
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.ops import OPERATIONS, operation
-from dkv.protocol.schema import RawOp, Role
-from dkv_actors.cluster.admin_requests import AdminRequest, read_request
 from dkv_actors.gateway.principal import Principal
 from tests.support.gateway_harness import TTL_US, AutoReadHarness, GatewayHarness
 

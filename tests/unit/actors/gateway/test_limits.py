@@ -8,11 +8,11 @@ request was applied.
 import pytest
 
 from dkv.errors import Code
-from dkv.kv.response import OperationFailure
 from dkv.limits import MAX_CONNECTIONS, MAX_UNAUTHENTICATED_MESSAGE_BYTES, SECOND
-from dkv.messages.messages import Applied, Stop, Stopped
 from dkv.packing import pack
 from dkv.protocol.frames import read_replies
+from dkv_actors.core.kv.response import OperationFailure
+from dkv_actors.core.messages.messages import Applied, Stop, Stopped
 from tests.support.gateway_harness import GatewayHarness
 
 PUT = ("put", b"k", b"v")

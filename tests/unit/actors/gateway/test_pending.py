@@ -16,9 +16,9 @@ from dkv.limits import (
     MS,
     SECOND,
 )
-from dkv.messages.messages import Propose
 from dkv.protocol.ops import OPERATIONS, operation
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.messages.messages import Propose
 from dkv_actors.gateway.pending import BYTES_PER_COST_UNIT
 from dkv_actors.gateway.window import MAX_WINDOW
 from tests.support.gateway_harness import GatewayHarness

@@ -13,7 +13,13 @@ import pytest
 
 from dkv.errors import Code
 from dkv.limits import MS
-from dkv.messages.messages import Read, ReadIndex, ReadIndexResponse, ReadResponse, Refused
+from dkv_actors.core.messages.messages import (
+    Read,
+    ReadIndex,
+    ReadIndexResponse,
+    ReadResponse,
+    Refused,
+)
 from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness
 
 GET = ("get", b"k")

@@ -1,6 +1,6 @@
 """What the gateway does when the node has reloaded its certificates."""
 
-from dkv.messages.messages import CertificatesLoaded, CloseConnections
+from dkv_actors.core.messages.messages import CertificatesLoaded, CloseConnections
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
 from tests.support.gateway_harness import GatewayHarness
 

@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from dkv.errors import Code
-from dkv.kv.response import OperationFailure, pack_response
 from dkv.limits import KIB, MAX_MESSAGE_BYTES
-from dkv.messages.messages import Applied, FromClient, Read, ReadResponse
 from dkv.packing import pack
 from dkv.protocol.frames import pack_message, read_replies
+from dkv_actors.core.kv.response import OperationFailure, pack_response
+from dkv_actors.core.messages.messages import Applied, FromClient, Read, ReadResponse
 from dkv_actors.gateway.replies import MAX_REPLY_FRAME_BYTES
 from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness
 from tests.support.requests import session_header

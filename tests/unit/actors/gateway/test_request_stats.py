@@ -8,13 +8,13 @@ import json
 
 import pytest
 
-from dkv.counters import Counters
 from dkv.limits import MS, Timing
-from dkv.messages.messages import Applied, LeaderChanged, Stop
 from dkv.protocol.ops import operation
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.messages.messages import Applied, LeaderChanged, Stop
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
-from dkv_actors.process.logger import log_event
+from dkv_actors.runtime.process.logger import log_event
 from tests.support.gateway_harness import (
     JOIN_INFO,
     OK_RESPONSE,

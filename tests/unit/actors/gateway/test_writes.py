@@ -15,8 +15,8 @@ from dkv.limits import (
     MS,
     SECOND,
 )
-from dkv.messages.messages import Applied, ProposalsLost, Refused
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.messages.messages import Applied, ProposalsLost, Refused
 from dkv_actors.gateway.window import LIGHT_LOAD_OPERATIONS, MAX_WINDOW, MIN_WINDOW
 from dkv_actors.gateway.writes import BATCH_LINGER_US
 from tests.support.gateway_harness import GatewayHarness

@@ -11,13 +11,19 @@ from typing import Any
 
 import pytest
 
-from dkv.counters import Counters
 from dkv.limits import KIB, MS
-from dkv.messages.address import Instant
-from dkv.messages.entries import EntryKind, create_entry, entry_position
-from dkv.messages.messages import AppliedUpTo, DiskPressure, DiskSpaceChanged, Fetch, Persist
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.log_store import Watermark
+from dkv_actors.core.messages.address import Instant
+from dkv_actors.core.messages.entries import EntryKind, create_entry, entry_position
+from dkv_actors.core.messages.messages import (
+    AppliedUpTo,
+    DiskPressure,
+    DiskSpaceChanged,
+    Fetch,
+    Persist,
+)
 from dkv_actors.log.log import IDLE_MAINTENANCE_INTERVAL_US, MAINTENANCE_INTERVAL_US, Log
-from dkv_actors.storage.interfaces import Watermark
 from tests.support.sample_log import GENESIS, HARD_STATE
 from tests.support.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
 

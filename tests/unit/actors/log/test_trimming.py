@@ -13,23 +13,23 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from dkv.counters import Counters
 from dkv.errors import ExitCode, FatalError
 from dkv.limits import MIB, MS
-from dkv.messages.address import Instant
-from dkv.messages.entries import (
+from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.log_store import HardState, Watermark
+from dkv_actors.core.messages.address import Instant
+from dkv_actors.core.messages.entries import (
     Entry,
     EntryKind,
     create_entry,
     entry_position,
     pack_bootstrapped,
 )
-from dkv.messages.messages import AdvanceBase, Persist
-from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.messages.messages import AdvanceBase, Persist
+from dkv_actors.core.raft.configuration import MemberRecord, pack_change, pack_members
 from dkv_actors.log.log import Log
-from dkv_actors.raft.configuration import MemberRecord, pack_change, pack_members
-from dkv_actors.storage.interfaces import HardState, Watermark
-from dkv_actors.storage.log_db import SqliteLogStore
+from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from tests.support.sample_log import GENESIS, HARD_STATE
 from tests.support.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
 

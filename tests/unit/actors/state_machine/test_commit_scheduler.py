@@ -12,14 +12,16 @@ from typing import Any
 import pytest
 from msgspec.structs import astuple
 
-from dkv.counters import Counters
 from dkv.errors import ExitCode, FatalError
-from dkv.kv.apply import Applier
-from dkv.kv.response import unpack_response
-from dkv.kv.store import STATE_COMMIT_BYTES
 from dkv.limits import MIB, NEVER_US, SECOND
-from dkv.messages.address import Instant
-from dkv.messages.entries import (
+from dkv.packing import pack
+from dkv.protocol.schema import RawOp
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.apply import Applier
+from dkv_actors.core.kv.response import unpack_response
+from dkv_actors.core.kv.store import STATE_COMMIT_BYTES
+from dkv_actors.core.messages.address import Instant
+from dkv_actors.core.messages.entries import (
     NO_CHECKSUM,
     TRUSTED_CALLER,
     Entry,
@@ -28,7 +30,7 @@ from dkv.messages.entries import (
     pack_batch,
     pack_request,
 )
-from dkv.messages.messages import (
+from dkv_actors.core.messages.messages import (
     AccessChanged,
     Apply,
     ChunkRequest,
@@ -44,8 +46,6 @@ from dkv.messages.messages import (
     Stop,
     Stopped,
 )
-from dkv.packing import pack
-from dkv.protocol.schema import RawOp
 from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_OPERATIONS, STATE_COMMIT_US
 from dkv_actors.state_machine.snapshot_sender import SnapshotSender
 from dkv_actors.state_machine.state_machine import StateMachine

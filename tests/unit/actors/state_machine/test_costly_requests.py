@@ -12,11 +12,7 @@ from typing import Any
 
 import pytest
 
-from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.response import unpack_response
-from dkv.kv.state import State
-from dkv.kv.version import Version
 from dkv.limits import (
     INT_MAX,
     MAX_IMPLICIT_KEYS,
@@ -25,8 +21,17 @@ from dkv.limits import (
     SECOND,
     WATCH_RESPONSE_BYTES,
 )
-from dkv.messages.address import GATEWAY, Instant
-from dkv.messages.entries import (
+from dkv.packing import pack
+from dkv.protocol.ops import operation
+from dkv.protocol.results import TxnResult
+from dkv.protocol.schema import RawOp
+from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.response import unpack_response
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.version import Version
+from dkv_actors.core.messages.address import GATEWAY, Instant
+from dkv_actors.core.messages.entries import (
     TRUSTED_CALLER,
     Caller,
     EntryKind,
@@ -35,12 +40,7 @@ from dkv.messages.entries import (
     pack_bootstrapped,
     pack_request,
 )
-from dkv.messages.messages import Apply, AwaitChanges, ClientRead, Read
-from dkv.packing import pack
-from dkv.protocol.ops import operation
-from dkv.protocol.results import TxnResult
-from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.messages.messages import Apply, AwaitChanges, ClientRead, Read
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.state_machine.watches import Watches

@@ -6,9 +6,9 @@ A job is a generator that yields after each step, and charges the estimated CPU 
 
 from functools import partial
 
-from dkv.kv.state import State
-from dkv.kv.steps import TURN_WORK_US
 from dkv.limits import NEVER_US
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import TURN_WORK_US
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 from tests.support.replica import Replica
 

@@ -10,12 +10,16 @@ from typing import Any
 import pytest
 from msgspec.msgpack import encode
 
-from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.state import State
 from dkv.limits import NEVER_US
-from dkv.messages.address import Instant
-from dkv.messages.entries import (
+from dkv.packing import pack
+from dkv.protocol.ops import OPERATIONS
+from dkv.release import CURRENT_RELEASE
+from dkv.testing.store import DictStore
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.messages.address import Instant
+from dkv_actors.core.messages.entries import (
     TRUSTED_CALLER,
     EntryKind,
     Request,
@@ -23,11 +27,7 @@ from dkv.messages.entries import (
     pack_batch,
     pack_bootstrapped,
 )
-from dkv.messages.messages import Apply, AwaitChanges, ClientRead, Read
-from dkv.packing import pack
-from dkv.protocol.ops import OPERATIONS
-from dkv.release import CURRENT_RELEASE
-from dkv.testing.store import DictStore
+from dkv_actors.core.messages.messages import Apply, AwaitChanges, ClientRead, Read
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.costly_operations import SESSION, build_operation, build_setup
 from tests.support.replica import Replica, unpack_op_responses, write_as

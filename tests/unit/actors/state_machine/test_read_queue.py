@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dkv.counters import Counters
 from dkv.limits import (
     KIB,
     MAX_OPERATIONS_PER_MESSAGE,
@@ -19,8 +18,12 @@ from dkv.limits import (
     MS,
     SECOND,
 )
-from dkv.messages.address import Instant
-from dkv.messages.messages import (
+from dkv.protocol.frames import pack_message
+from dkv.protocol.ops import named_arguments, operation
+from dkv.protocol.schema import RawOp
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.messages.address import Instant
+from dkv_actors.core.messages.messages import (
     CancelReads,
     FromClient,
     Read,
@@ -28,9 +31,6 @@ from dkv.messages.messages import (
     ReadIndexResponse,
     ReadResponse,
 )
-from dkv.protocol.frames import pack_message
-from dkv.protocol.ops import named_arguments, operation
-from dkv.protocol.schema import RawOp
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.outcome import Outcome

@@ -11,16 +11,19 @@ from typing import Any
 
 import pytest
 
-from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.access import Access
-from dkv.kv.reads.dispatch import execute_read
-from dkv.kv.reads.get import get
-from dkv.kv.response import unpack_response
-from dkv.kv.steps import run_to_completion
 from dkv.limits import MAX_DETAILED_ERRORS, MAX_IMPLICIT_KEYS, MIB, NEVER_US, SECOND
-from dkv.messages.address import Instant
-from dkv.messages.entries import (
+from dkv.packing import pack
+from dkv.protocol.ops import Get, Leases, operation
+from dkv.protocol.schema import RawOp
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.access import Access
+from dkv_actors.core.kv.reads.dispatch import execute_read
+from dkv_actors.core.kv.reads.get import get
+from dkv_actors.core.kv.response import unpack_response
+from dkv_actors.core.kv.steps import run_to_completion
+from dkv_actors.core.messages.address import Instant
+from dkv_actors.core.messages.entries import (
     TRUSTED_CALLER,
     Caller,
     EntryKind,
@@ -28,10 +31,7 @@ from dkv.messages.entries import (
     pack_batch,
     pack_request,
 )
-from dkv.messages.messages import Apply, AwaitChanges, ClientRead, Read
-from dkv.packing import pack
-from dkv.protocol.ops import Get, Leases, operation
-from dkv.protocol.schema import RawOp
+from dkv_actors.core.messages.messages import Apply, AwaitChanges, ClientRead, Read
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.access import grant_op, remove_op
 from tests.support.replica import (

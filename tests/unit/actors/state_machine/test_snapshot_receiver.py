@@ -17,19 +17,19 @@ import msgpack
 import pytest
 from msgspec.structs import astuple, replace
 
-from dkv.counters import Counters
-from dkv.kv.snapshot_format import pack_meta, running_checksum
-from dkv.kv.state import State
-from dkv.kv.steps import STEP_US, run_to_completion
-from dkv.kv.store import Meta, RecordKind, Store, Stores
-from dkv.kv.version import id_at
 from dkv.limits import MAX_SUB_REVISIONS, MIB
-from dkv.messages.entries import WINDOW_BYTES
-from dkv.messages.messages import MAX_CHUNKS_IN_FLIGHT, Chunk, ChunkRequest, ReadChunk
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.snapshot_format import pack_meta, running_checksum
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import STEP_US, run_to_completion
+from dkv_actors.core.kv.store import Meta, RecordKind, Store, Stores
+from dkv_actors.core.kv.version import id_at
+from dkv_actors.core.messages.entries import WINDOW_BYTES
+from dkv_actors.core.messages.messages import MAX_CHUNKS_IN_FLIGHT, Chunk, ChunkRequest, ReadChunk
+from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.state_machine.snapshot_receiver import SnapshotReceiver
 from dkv_actors.state_machine.snapshot_sender import SnapshotSender
-from dkv_actors.storage.data_dir import DataDirectory
 from tests.support.replica import Replica
 from tests.support.stores import DiskError, MemoryStores, SimDisk
 

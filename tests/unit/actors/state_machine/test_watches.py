@@ -9,16 +9,16 @@ from typing import NamedTuple
 
 import pytest
 
-from dkv.kv.reads.range_index import KeyRange
-from dkv.kv.response import unpack_response
 from dkv.limits import MAX_SUB_REVISIONS, MS, WATCH_HINT_RETENTION_US
-from dkv.messages.address import GATEWAY
-from dkv.messages.entries import Caller
-from dkv.messages.messages import AwaitChanges
 from dkv.packing import pack
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.ops import operation
 from dkv.protocol.ranges import end_of_prefix
+from dkv_actors.core.kv.reads.range_index import KeyRange
+from dkv_actors.core.kv.response import unpack_response
+from dkv_actors.core.messages.address import GATEWAY
+from dkv_actors.core.messages.entries import Caller
+from dkv_actors.core.messages.messages import AwaitChanges
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
 from tests.support.replica import create_bootstrapped_replica

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.kv.version import Version, id_at
 from dkv.testing import MemoryCluster
+from dkv_actors.core.kv.version import Version, id_at
 from dkv_cli.ctl.commands import backup_inspect
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit

@@ -6,7 +6,6 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner
 
-from dkv.health import space_problem
 from dkv.protocol.status import (
     MemberList,
     MemberReport,
@@ -14,6 +13,7 @@ from dkv.protocol.status import (
     ProcessStatus,
     StateMachineStatus,
 )
+from dkv_actors.core.health import space_problem
 from dkv_cli.ctl.commands.health import _report_cluster
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit

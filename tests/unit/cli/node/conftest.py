@@ -2,8 +2,8 @@
 
 import pytest
 
-from dkv_actors.cluster.discovery import NodeInfo
-from dkv_actors.process.joining import Answers
+from dkv_actors.core.cluster.discovery import NodeInfo
+from dkv_actors.runtime.process.joining import Answers
 from dkv_services.restore import unattended
 
 

@@ -10,9 +10,9 @@ import pytest
 
 from dkv.errors import DkvError
 from dkv.ids import Address
-from dkv_actors.net.credentials import NodeCredentials
-from dkv_actors.process.child import ChildSpec
-from dkv_actors.settings import Settings
+from dkv_actors.runtime.net.credentials import NodeCredentials
+from dkv_actors.runtime.process.child import ChildSpec
+from dkv_actors.runtime.settings import Settings
 from dkv_cli.node.main import dkv
 from dkv_cli.node.settings import build_etcd_spec, build_settings, explicit_options
 from dkv_services.etcd.settings import PortSettings

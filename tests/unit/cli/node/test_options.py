@@ -10,7 +10,7 @@ import pytest
 
 from dkv.errors import Misconfigured
 from dkv.limits import SECOND
-from dkv_actors.settings import Settings, check_settings
+from dkv_actors.runtime.settings import Settings, check_settings
 from dkv_cli.node.main import dkv
 from dkv_cli.node.settings import build_settings
 

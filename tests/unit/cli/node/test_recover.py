@@ -20,12 +20,17 @@ from click.testing import CliRunner, Result
 
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
-from dkv.kv.apply import Applier
-from dkv.kv.revision_gaps import Gap
-from dkv.kv.state import State
-from dkv.kv.steps import run_to_completion
 from dkv.limits import StateLimits
-from dkv.messages.entries import (
+from dkv.packing import pack
+from dkv.protocol.schema import RawOp
+from dkv.release import CURRENT_RELEASE
+from dkv_actors.core import log_store as interfaces
+from dkv_actors.core.kv.apply import Applier
+from dkv_actors.core.kv.revision_gaps import Gap
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import run_to_completion
+from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState
+from dkv_actors.core.messages.entries import (
     TRUSTED_CALLER,
     Entry,
     EntryKind,
@@ -35,14 +40,10 @@ from dkv.messages.entries import (
     pack_bootstrapped,
     pack_request,
 )
-from dkv.packing import pack
-from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE
+from dkv_actors.runtime.storage import start_checks
+from dkv_actors.runtime.storage.data_dir import DataDirectory
+from dkv_actors.runtime.storage.inspection import copy_data_directory
 from dkv_actors.state_machine.state_check import check_store
-from dkv_actors.storage import interfaces, start_checks
-from dkv_actors.storage.data_dir import DataDirectory
-from dkv_actors.storage.inspection import copy_data_directory
-from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv_cli.ctl.main import cli
 from dkv_cli.node.inspect import inspect
 from dkv_cli.node.recover import describe_loss, recover

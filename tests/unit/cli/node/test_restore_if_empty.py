@@ -16,9 +16,9 @@ from click.testing import CliRunner
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS
-from dkv.messages.entries import read_genesis
-from dkv_actors.cluster.discovery import NodeInfo, Stage
-from dkv_actors.storage.data_dir import DataDirectory, list_node_files
+from dkv_actors.core.cluster.discovery import NodeInfo, Stage
+from dkv_actors.core.messages.entries import read_genesis
+from dkv_actors.runtime.storage.data_dir import DataDirectory, list_node_files
 from dkv_cli.node.restore import restore
 from dkv_services.backup.file_format import BackupError
 from tests.support.processes.cluster import make_certificates

@@ -8,8 +8,8 @@ import pytest
 from click.testing import CliRunner
 
 from dkv.errors import Misconfigured
-from dkv.kv.revision_gaps import Gap
-from dkv_actors.storage.data_dir import DataDirectory
+from dkv_actors.core.kv.revision_gaps import Gap
+from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_cli.node.restore import restore
 from dkv_services.backup.directory_store import DirectoryStore
 from dkv_services.backup.file_format import BackupReader, pack_backup

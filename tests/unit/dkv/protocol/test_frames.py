@@ -13,7 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dkv.errors import Code
-from dkv.kv.response import pack_response
 from dkv.limits import INT_MAX, MAX_OPERATIONS_PER_MESSAGE, MAX_REQUEST_TTL_MS, MIB
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.frames import (
@@ -27,6 +26,7 @@ from dkv.protocol.frames import (
     read_message,
     read_replies,
 )
+from dkv_actors.core.kv.response import pack_response
 
 OP = ("get", b"k")
 # Protocol version, request id, session, first and lowest sequence number, TTL in ms, operations.

@@ -7,12 +7,12 @@ no permission must also be listed here.
 import pytest
 from msgspec.structs import replace
 
-from dkv.kv.access import NO_RULES
-from dkv.kv.access.permissions import _argument_scopes
-from dkv.messages.entries import Caller
 from dkv.protocol.ops import OPERATIONS, from_wire
 from dkv.protocol.schema import Argument, OperationKind, Role, Scope
 from dkv.protocol.txn import TARGETS, Compare, TxnBody
+from dkv_actors.core.kv.access import NO_RULES
+from dkv_actors.core.kv.access.permissions import _argument_scopes
+from dkv_actors.core.messages.entries import Caller
 
 _BYTES_THAT_ARE_NO_KEYS = {
     *("value", "certificate"),

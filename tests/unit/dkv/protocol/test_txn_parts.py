@@ -6,9 +6,7 @@ from random import Random
 import pytest
 
 from dkv.client import Do, If
-from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv import txn as evaluator
 from dkv.limits import RequestLimits
 from dkv.protocol import ops
 from dkv.protocol import txn as txn_protocol
@@ -16,6 +14,8 @@ from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
 from dkv.protocol.txn import RELATIONS, TARGETS, Compare, TxnBody, decode_txn
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE, MIN_SUPPORTED_LEVEL
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv import txn as evaluator
 from dkv_actors.gateway.admission import Admission
 from dkv_cli.ctl.txn_parser import parse_compare
 from dkv_services.etcd.proto import etcd_pb2 as pb
@@ -30,7 +30,7 @@ TXN_OPERATIONS = {name: kind for name, kind in ops.OPERATIONS.items() if kind.tx
 
 
 def test_evaluator_has_every_target_and_operation() -> None:
-    advice = "add the missing one to dkv/kv/txn.py"
+    advice = "add the missing one to actors/dkv_actors/core/kv/txn.py"
     assert {*evaluator._TARGET_READERS, "count"} == set(TARGETS), advice
     classes = {TxnBody if name == "txn" else ops.CLASSES[name] for name in TXN_OPERATIONS}
     assert set(evaluator._HANDLERS) == classes, advice

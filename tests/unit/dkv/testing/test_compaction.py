@@ -2,8 +2,8 @@
 
 import io
 
-from dkv.messages.messages import CHUNK_BYTES
 from dkv.testing import MemoryCluster
+from dkv_actors.core.messages.messages import CHUNK_BYTES
 from dkv_services.backup.download import SnapshotDownload, fetch_head
 
 

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from dkv.client import Client
 from dkv.host.clock import now_ms
-from dkv.kv.access import ADMIN, NO_RULES, Access, apply_change
-from dkv.messages.entries import Caller
 from dkv.protocol import ops
 from dkv.protocol.access import Revocation
 from dkv.security.certificate import Certificate
+from dkv_actors.core.kv.access import ADMIN, NO_RULES, Access, apply_change
+from dkv_actors.core.messages.entries import Caller
 from dkv_services.admin.access_reset import (
     build_reset_rules,
     fetch_reset_plan,

@@ -3,9 +3,9 @@
 from unittest.mock import Mock
 
 from dkv.client.results import Response
-from dkv.kv.version import Version
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.results import BackupMetadata, SnapshotResult
+from dkv_actors.core.kv.version import Version
 from dkv_services.backup.download import fetch_versions
 
 

@@ -12,10 +12,10 @@ import pytest
 from msgspec import defstruct
 from msgspec.structs import replace
 
-from dkv.kv.incarnation import Incarnation
-from dkv.kv.reads.backup import backup_metadata
-from dkv.kv.version import Version
 from dkv.packing import pack
+from dkv_actors.core.kv.incarnation import Incarnation
+from dkv_actors.core.kv.reads.backup import backup_metadata
+from dkv_actors.core.kv.version import Version
 from dkv_services.backup.file_format import (
     BackupError,
     BackupHeader,

@@ -11,16 +11,16 @@ from click.testing import CliRunner, Result
 from dkv.client import Client
 from dkv.client.results import Response
 from dkv.errors import Code, Compacted, RequestError
-from dkv.kv.apply import EntryResults
-from dkv.kv.incarnation import Incarnation
-from dkv.kv.reads.backup import read_backup_part
-from dkv.kv.records import ACCESS_RECORD
-from dkv.kv.steps import run_to_completion
-from dkv.kv.terms import MAX_TERMS
-from dkv.messages.entries import TRUSTED_CALLER, EntryKind, pack_bootstrapped
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.release import CURRENT_RELEASE
+from dkv_actors.core.kv.apply import EntryResults
+from dkv_actors.core.kv.incarnation import Incarnation
+from dkv_actors.core.kv.reads.backup import read_backup_part
+from dkv_actors.core.kv.records import ACCESS_RECORD
+from dkv_actors.core.kv.steps import run_to_completion
+from dkv_actors.core.kv.terms import MAX_TERMS
+from dkv_actors.core.messages.entries import TRUSTED_CALLER, EntryKind, pack_bootstrapped
 from dkv_cli.ctl.commands import backup, backup_inspect
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit

@@ -4,8 +4,8 @@ from io import BytesIO
 
 import pytest
 
-from dkv.kv.version import Version, id_at
 from dkv.protocol.results import BackupLease
+from dkv_actors.core.kv.version import Version, id_at
 from dkv_services.backup.catalog import BackupObject, Kind
 from dkv_services.backup.file_format import BackupError
 from dkv_services.backup.segments import SegmentHeader, SegmentReader, pack_segment

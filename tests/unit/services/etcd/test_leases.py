@@ -108,7 +108,9 @@ async def test_keys_and_leases_are_listed_beyond_one_page(port: PortFixture) -> 
             then=[Do.lease_grant(lease, 2_000 - lease) for lease in range(first, first + 128)]
         )
     keys = [b"%04d" % number + bytes(4_000) for number in range(300)]
-    with patch("dkv.kv.txn.MAX_IMPLICIT_KEY_BYTES", sum(map(len, keys))):  # As after a restore.
+    with patch(
+        "dkv_actors.core.kv.txn.MAX_IMPLICIT_KEY_BYTES", sum(map(len, keys))
+    ):  # As after a restore.
         await asyncio.gather(*[port.kv.put(key, "", lease=1) for key in keys])
     await asyncio.gather(*[port.kv.put(key + b"x", "", lease=2 + n) for n, key in enumerate(keys)])
     for lease in (0, 1):  # Both the list of all leases and lease 1's keys need several pages.
@@ -267,7 +269,7 @@ async def test_concurrent_revokes_succeed_even_if_they_exceed_one_entry(
     for lease in ids:
         await leases.grant(port.call, pb.LeaseGrantRequest(ID=lease, TTL=600))
         await asyncio.gather(*[port.kv.put(f"{lease}/{n}", "", lease=lease) for n in range(20)])
-    with patch("dkv.kv.entry_budget.MAX_IMPLICIT_KEYS", 20):
+    with patch("dkv_actors.core.kv.entry_budget.MAX_IMPLICIT_KEYS", 20):
         await asyncio.gather(
             *[leases.revoke(port.call, pb.LeaseRevokeRequest(ID=lease)) for lease in ids]
         )

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from nacl.signing import SigningKey
 
 from dkv.client import AsyncClient
-from dkv.kv.access import Access, apply_change
 from dkv.limits import (
     ETCD_MAX_LOGINS,
     ETCD_MAX_TOKENS_IN_USE,
@@ -30,9 +29,10 @@ from dkv.limits import (
     MAX_PASSWORD_MEMORY_BYTES,
     MAX_PASSWORD_PASSES,
 )
-from dkv.messages.entries import TRUSTED_CALLER
 from dkv.protocol import ops
 from dkv.protocol.access import User
+from dkv_actors.core.kv.access import Access, apply_change
+from dkv_actors.core.messages.entries import TRUSTED_CALLER
 from dkv_services.etcd.auth.authenticator import Authenticator
 from dkv_services.etcd.auth.caller import Identity
 from dkv_services.etcd.auth.passwords import _THREADS, Login, PasswordChecker, hash_password

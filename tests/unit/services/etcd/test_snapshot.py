@@ -10,11 +10,11 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from dkv.kv.access import Access, unpack_access
-from dkv.kv.version import Version, id_at
 from dkv.limits import MAX_LEASE_ID, MAX_SUB_REVISIONS, MIB
 from dkv.protocol.access import RangePermission, Revocation, User
 from dkv.protocol.results import BackupLease
+from dkv_actors.core.kv.access import Access, unpack_access
+from dkv_actors.core.kv.version import Version, id_at
 from dkv_services.backup.file_format import BackupError, BackupHeader, BackupSummary, verify_backup
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.snapshot import layout

@@ -15,11 +15,11 @@ from unittest.mock import Mock, patch
 import pytest
 
 from dkv.client import Do
-from dkv.kv.revision_gaps import Gap, RevisionGaps
 from dkv.limits import ETCD_MAX_LAG_S, MIB
 from dkv.protocol import ops
 from dkv.protocol.results import WatchResult
 from dkv.testing import MemoryCluster
+from dkv_actors.core.kv.revision_gaps import Gap, RevisionGaps
 from dkv_services.etcd.budgets import ResourceAccount
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.errors import UNAVAILABLE, EtcdError

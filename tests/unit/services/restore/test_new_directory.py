@@ -12,13 +12,13 @@ from random import Random
 import pytest
 
 from dkv.errors import ExitCode, FatalError, Misconfigured
-from dkv.kv.state import State
-from dkv.kv.steps import run_to_completion
-from dkv.kv.version import Version
 from dkv.limits import MAX_REVISION, StateLimits
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import run_to_completion
+from dkv_actors.core.kv.version import Version
+from dkv_actors.runtime.storage import start_checks
+from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_actors.state_machine.state_check import check_store
-from dkv_actors.storage import start_checks
-from dkv_actors.storage.data_dir import DataDirectory
 from dkv_services.backup.file_format import (
     BackupError,
 )

@@ -12,9 +12,9 @@ from typing import cast
 from dkv.client import Client
 from dkv.client.results import Response
 from dkv.errors import Compacted
-from dkv.kv.version import Version
 from dkv.limits import MS, SECOND
 from dkv.protocol import ops
+from dkv_actors.core.kv.version import Version
 from dkv_services.backup.agent.agent import AgentSettings, BackupAgent
 from dkv_services.backup.agent.status import Clock
 from dkv_services.backup.catalog import Kind, Timeline, find_timelines, parse_name

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from dkv.limits import MS, SECOND
-from dkv.messages.entries import Entry
+from dkv_actors.core.messages.entries import Entry
 from tests.support.model.store import ModelStore
 from tests.support.simulator.randomized.checks.transactions import CallRecord
 from tests.support.simulator.randomized.seed_world import SeedWorld

@@ -7,9 +7,9 @@ from collections import Counter
 from typing import Any
 
 from dkv.errors import RequestError
-from dkv.kv.apply import Applier
-from dkv.messages.entries import Entry
 from dkv.protocol.schema import RawOp
+from dkv_actors.core.kv.apply import Applier
+from dkv_actors.core.messages.entries import Entry
 from tests.support.model.comparison import Comparison
 from tests.support.replica import Replica
 from tests.support.simulator.randomized.checks.leases import LeaseCheck

@@ -17,7 +17,6 @@ from collections.abc import Callable
 from types import FunctionType, MethodType
 from typing import NamedTuple
 
-from dkv.kv.version import Version
 from dkv.limits import (
     INT_MAX,
     KEY_OVERHEAD_BYTES,
@@ -25,8 +24,9 @@ from dkv.limits import (
     TOMBSTONE_KEY_WEIGHT,
     VERSION_METADATA_BYTES,
 )
-from dkv.messages.entries import Entry, read_batch
-from dkv_actors.raft.roles import Leader
+from dkv_actors.core.kv.version import Version
+from dkv_actors.core.messages.entries import Entry, read_batch
+from dkv_actors.core.raft.roles import Leader
 from dkv_actors.state_machine.compactor import TRANSFER_TIMEOUT_US
 from tests.support.model.interpreter import Item
 from tests.support.model.store import ModelStore

@@ -5,7 +5,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dkv.health import MAX_LAG_ENTRIES
 from dkv.protocol.status import (
     ConnectionCounts,
     ConsensusStatus,
@@ -16,6 +15,7 @@ from dkv.protocol.status import (
     ProcessStatus,
     StateMachineStatus,
 )
+from dkv_actors.core.health import MAX_LAG_ENTRIES
 from dkv_services.admin.monitoring.health_rules import problem_seen_by_leader, self_reported_problem
 
 

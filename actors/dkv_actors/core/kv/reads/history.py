@@ -1,0 +1,95 @@
+"""The `history` operation, which pages through one key's versions from newest to oldest.
+
+The history stops at the value that the key had at the compacted revision. Older versions are hidden
+even if this replica has not purged them yet, so that all nodes return the same result.
+
+A page token is the id of the last returned version, followed by the nonce that identifies the
+cluster (see `dkv_actors.core.kv.incarnation`).
+
+The read is a generator that yields to other work whenever the estimated CPU time in `state.budget`
+has grown by `STEP_US` microseconds.
+"""
+
+from dkv.errors import Code
+from dkv.ids import NONCE_BYTES
+from dkv.limits import MAX_LIST_BYTES
+from dkv.protocol import ops
+from dkv.protocol.cursor import VERSION_ID_BYTES
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.results import HistoryResult, Item
+from dkv_actors.core.kv.key_index import is_live, latest_id
+from dkv_actors.core.kv.response import pack_response
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import STEP_US, Steps
+from dkv_actors.core.kv.version import Version, version_bytes
+
+
+def read_history(state: State, op: ops.History) -> Steps[bytes]:
+    """Return the serialized response with one page of a key's history.
+
+    Raises:
+        InvalidRequestError: The page token is invalid, compacted or ahead of this replica.
+    """
+    key = op.key
+    token = b""
+    last_version = _resolve_token(state, key, op.token) if op.token else None
+    items: list[Item] = []
+    remaining_bytes = MAX_LIST_BYTES
+    yield_at_us = state.budget.spent_us + STEP_US
+    while version_id := _next_id(state, key, last_version):
+        if last_version and (len(items) >= op.limit or remaining_bytes <= 0):
+            token = last_version.id.to_bytes(VERSION_ID_BYTES) + state.incarnation.nonce
+            break
+        last_version = state.version(version_id)
+        items.append(last_version.to_item())
+        remaining_bytes -= version_bytes(last_version)
+        if state.budget.spent_us >= yield_at_us:
+            yield
+            yield_at_us = state.budget.spent_us + STEP_US
+    return pack_response(state.revision, [HistoryResult(items, token)])
+
+
+def _resolve_token(state: State, key: bytes, token: bytes) -> Version:
+    """Return the version that a page token refers to.
+
+    The id comes from the client, so there may be no such version. `Store.version` would treat that
+    as disk corruption, whereas `Store.scan` just returns nothing.
+    """
+    version_id = int.from_bytes(token[:VERSION_ID_BYTES])
+    if len(token) in (VERSION_ID_BYTES, VERSION_ID_BYTES + NONCE_BYTES) and version_id:
+        state.check_nonce(token[VERSION_ID_BYTES:])
+        # Ids increase in write order, and `compacted_id` is where the compacted revision ends.
+        if version_id <= state.compacted_id:
+            raise InvalidRequestError(
+                Code.COMPACTED,
+                "the rest of this key's history has been compacted; the oldest available "
+                f"revision is {state.compacted_revision}",
+            )
+        if version_id > state.last_id:
+            raise InvalidRequestError(
+                Code.FUTURE_REVISION,
+                "page token refers to a future revision (this node is at revision "
+                f"{state.revision})",
+            )
+        for version in state.store.scan(version_id - 1, through=version_id):
+            if version.key == key:
+                return version
+    raise InvalidRequestError(Code.BAD_REQUEST, "page token does not belong to this key's history")
+
+
+def _next_id(state: State, key: bytes, last_version: Version | None) -> int:
+    """Return the id of the version to return after `last_version`, or 0 if there is none."""
+    if last_version is None:
+        latest = state.key_index.get(key)
+        version_id = latest_id(latest)
+        is_put = is_live(latest)
+    elif last_version.id > state.compacted_id:
+        version_id = last_version.previous_id
+        # `version` counts the writes since the key was created, as in etcd. If it is 1, the key did
+        # not exist before, so any previous version is a tombstone.
+        is_put = last_version.version != 1
+    else:
+        return 0
+    # A version at or before the compacted revision is shown only if it holds a value, which is then
+    # the key's value at that revision. A tombstone that old is hidden.
+    return version_id if is_put or version_id > state.compacted_id else 0

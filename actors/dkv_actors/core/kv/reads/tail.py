@@ -1,0 +1,252 @@
+"""A buffer of recently applied log entries, and their summaries for the `tail` operation.
+
+Buffering an entry only stores references. When a client requests the entry, it is decoded and each
+of its commands is summarized. Summaries never contain values.
+
+The log can contain malformed operations, so this module inspects operations in their raw form. An
+unknown operation name is replaced by a placeholder.
+"""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dkv.errors import Code
+from dkv.limits import INT_MAX, MS, TAIL_HISTORY_BYTES, RequestLimits
+from dkv.protocol import ops
+from dkv.protocol.errors import InvalidRequestError
+from dkv.protocol.ops import UNKNOWN_OPERATION, operation_name
+from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.results import CommandSummary, EntrySummary
+from dkv.protocol.schema import Operation, RawOp
+from dkv.protocol.txn import decode_txn
+from dkv.protocol.validation import Validator
+from dkv_actors.core.kv.apply import EntryResults
+from dkv_actors.core.kv.response import unpack_response
+from dkv_actors.core.messages.address import Instant
+from dkv_actors.core.messages.entries import Entry, EntryKind, Request, read_batch
+from dkv_actors.core.messages.messages import EntryTimes, TailQuery
+
+# Estimates of the memory that Python objects take in addition to payloads and responses.
+_ENTRY_OVERHEAD_BYTES = 768
+_OPERATION_OVERHEAD_BYTES = 128
+# One query decodes only a small part of the buffer, to avoid blocking the event loop.
+_MAX_BYTES_PER_QUERY = TAIL_HISTORY_BYTES // 64
+
+
+class _OperationInfo(NamedTuple):
+    name: str
+    key: bytes = b""
+    value_bytes: int = 0
+
+
+class _BufferedEntry(Struct, frozen=True, gc=False):
+    entry: Entry
+    results: EntryResults
+    times: EntryTimes
+    committed_us: int
+    applied_us: int
+    size_bytes: int
+
+
+class AppliedEntries:
+    """The most recently applied entries, up to `TAIL_HISTORY_BYTES` in total.
+
+    Attributes:
+        first: The index of the oldest buffered entry.
+        last: The index of the last applied entry.
+    """
+
+    def __init__(self, limits: RequestLimits, applied_index: int) -> None:
+        # Accept the operations of every release, even those that the cluster has not enabled.
+        self._validator = Validator(limits, INT_MAX)
+        self._max_key_bytes = limits.key_bytes_max
+        self._by_index: dict[int, _BufferedEntry] = {}
+        self.reset(applied_index)
+
+    def reset(self, applied_index: int) -> None:
+        """Empty the buffer. The next entry added must follow `applied_index`."""
+        self.first = applied_index + 1
+        self.last = applied_index
+        self._size_bytes = 0
+        self._by_index.clear()
+
+    def add(
+        self, entry: Entry, results: EntryResults, times: EntryTimes, committed_us: int, now_us: int
+    ) -> None:
+        """Buffer the entry that was just applied, evicting the oldest entries if necessary.
+
+        Args:
+            entry: The entry that follows `last`.
+            results: The outcome of applying the entry.
+            times: When this node received and persisted the entry.
+            committed_us: When the entry reached the state machine, on the monotonic clock.
+            now_us: The current time on the same clock.
+        """
+        size = len(entry.payload) + sum(map(len, results.responses))
+        size += _ENTRY_OVERHEAD_BYTES + results.operation_count * _OPERATION_OVERHEAD_BYTES
+        self._by_index[entry.index] = _BufferedEntry(
+            entry, results, times, committed_us, now_us, size
+        )
+        self.last = entry.index
+        self._size_bytes += size
+        while self._size_bytes > TAIL_HISTORY_BYTES and self.first < self.last:
+            self._size_bytes -= self._by_index.pop(self.first).size_bytes
+            self.first += 1
+
+    def describe(self, query: TailQuery, now: Instant) -> tuple[list[EntrySummary], int]:
+        """Summarize the next entries that match a query.
+
+        Args:
+            query: The start index and the filters.
+            now: The current time, for converting monotonic timestamps to Unix time.
+
+        Returns:
+            The summaries, and the index of the last entry examined, whether or not it matched.
+        """
+        index = self.last if query.after is None else max(query.after, self.first - 1)
+        last_index = min(index + query.limit, self.last)
+        is_filtered = bool(query.prefix or query.author)
+        size = 0
+        summaries = []
+        while index < last_index and size < _MAX_BYTES_PER_QUERY:
+            index += 1
+            item = self._by_index[index]
+            size += item.size_bytes
+            commands = []
+            if is_filtered or not query.brief:
+                commands = list(self._matching_commands(item, query))
+            if is_filtered and not commands:
+                continue
+            summary = _summarize_entry(item, now)
+            summaries.append(summary if query.brief else replace(summary, commands=commands))
+        return summaries, index
+
+    def _matching_commands(
+        self, item: _BufferedEntry, query: TailQuery
+    ) -> Iterator[CommandSummary]:
+        requests = read_batch(item.entry.payload).requests if item.results.operation_count else ()
+        for index, request in enumerate(requests):
+            if query.author in ("", request.author):
+                response = item.results.responses[index]
+                executed = item.results.partial.get(index, range(len(request.ops)))
+                yield from self._summarize_request(request, response, executed, query.prefix)
+
+    def _summarize_request(
+        self, request: Request, packed_response: bytes, executed: range, prefix: bytes
+    ) -> Iterator[CommandSummary]:
+        response = unpack_response(packed_response)
+        codes = {error.op_index: Code(error.code).name.lower() for error in response.errors}
+        request_code = codes.get(None, "ok")
+        for index, (raw_op, result) in enumerate(zip(request.ops, response.results, strict=False)):
+            info = self._describe_operation(raw_op, prefix)
+            if index in executed and info.key.startswith(prefix):
+                yield CommandSummary(
+                    op=info.name,
+                    key=info.key,
+                    author=request.author,
+                    revision=_operation_revision(info.name, result, response.revision),
+                    value_bytes=info.value_bytes,
+                    session=request.session,
+                    code=codes.get(index, request_code),
+                )
+
+    def _describe_operation(self, raw_op: RawOp, prefix: bytes) -> _OperationInfo:
+        info = _inspect_raw(raw_op)
+        if info.name.startswith("access_"):
+            # An access change affects no key, so a prefix filter must never match it.
+            return _OperationInfo(info.name, b"" if prefix else self._describe_access(raw_op))
+        # "txn" and its read-only variant "read_txn" take the encoded transaction as their first
+        # argument. `_inspect_raw` has returned that argument as the key.
+        if info.name in ("txn", "read_txn"):
+            return self._describe_txn(info.name, body=info.key, prefix=prefix)
+        return info if len(info.key) <= self._max_key_bytes else info._replace(key=b"")
+
+    def _describe_txn(self, name: str, body: bytes, prefix: bytes) -> _OperationInfo:
+        """Describe a transaction by the first key that it may write, preferably under `prefix`."""
+        try:
+            txn = decode_txn(body, self._validator)
+        except InvalidRequestError:
+            return _OperationInfo(name)
+        parts = [
+            _inspect_raw(part.to_wire()) for part in txn.parts() if isinstance(part, Operation)
+        ]
+        keys = [part.key for part in parts if part.key and ops.OPERATIONS[part.name].is_mutation]
+        keys.sort(key=lambda key: not key.startswith(prefix))
+        value_bytes = sum(part.value_bytes for part in parts)
+        return _OperationInfo(name, keys[0] if keys else b"", value_bytes)
+
+    def _describe_access(self, raw_op: RawOp) -> bytes:
+        """Return the text that stands in for an access change's key, such as `web reader`."""
+        try:
+            op = self._validator.parse(raw_op)
+        except InvalidRequestError:
+            return b""
+        match op:
+            case ops.AccessAuth():
+                return b"on" if op.on else b"off"
+            case ops.AccessAssign() | ops.AccessUnassign():
+                return f"{op.name} {op.role}".encode()
+            case ops.AccessRoleGrant():
+                mode = "write" if op.write else "read"
+                return f"{op.name} {mode} ".encode() + _describe_range(op.start, op.end)
+            case ops.AccessRoleRemove():
+                return f"{op.name} ".encode() + _describe_range(op.start, op.end)
+            case (
+                ops.AccessRevoke()
+                | ops.AccessUnrevoke()
+                | ops.AccessTokenKey()
+                | ops.AccessUserAdd()
+                | ops.AccessUserDelete()
+                | ops.AccessPassword()
+                | ops.AccessRoleAdd()
+                | ops.AccessRoleDelete()
+            ):
+                return op.name.encode()
+        return b""
+
+
+def _describe_range(start: bytes, end: bytes) -> bytes:
+    return start + b"*" if end == end_of_prefix(start) else b"[%b, %b)" % (start, end)
+
+
+def _summarize_entry(item: _BufferedEntry, now: Instant) -> EntrySummary:
+    received_us = item.times.received_us
+    return EntrySummary(
+        index=item.entry.index,
+        term=item.entry.term,
+        kind=EntryKind(item.entry.kind).name.lower(),
+        proposer=item.results.node,
+        size_bytes=len(item.entry.payload),
+        timestamp_ms=item.entry.timestamp_ms,
+        received_at_ms=now.wall_ms - (now.us - received_us) // MS if received_us else None,
+        persisted_us=item.times.persisted_us - received_us if received_us else None,
+        committed_us=max(item.committed_us - received_us, 0) if received_us else None,
+        applied_us=max(item.applied_us - received_us, 0) if received_us else None,
+        command_count=item.results.operation_count,
+    )
+
+
+def _inspect_raw(raw_op: RawOp) -> _OperationInfo:
+    """Describe an unvalidated operation, treating a first argument of type bytes as its key."""
+    name = operation_name(raw_op)
+    key = b""
+    match raw_op:
+        case (_, bytes(first_argument), *_) if name != UNKNOWN_OPERATION:
+            key = first_argument
+    match raw_op:
+        case ("put", _, bytes(value), *_):
+            return _OperationInfo(name, key, len(value))
+    return _OperationInfo(name, key)
+
+
+def _operation_revision(name: str, result: object, request_revision: int) -> int:
+    """Return the revision in a put's, delete's or transaction's result, or else the request's."""
+    match result:
+        case int(revision) if name in ("put", "delete") and 0 < revision <= request_revision:
+            return revision
+        case (bool(_succeeded), tuple(_results), int(revision), *_):
+            return revision
+    return request_revision

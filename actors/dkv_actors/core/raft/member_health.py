@@ -1,0 +1,70 @@
+"""The leader's view of each member's health, including its own.
+
+`dkv_actors.core.health` has the rules.
+
+A member that responds to heartbeats can still be unhealthy. One of its components may make no
+progress (`stalled` names it), or its disk may be nearly full (`disk_pressure`).
+"""
+
+from dkv_actors.core.health import REPLICATION, MemberHealth
+from dkv_actors.core.messages.messages import DiskPressure
+from dkv_actors.core.raft.core import Raft
+from dkv_actors.core.raft.progress import Progress
+from dkv_actors.core.raft.roles import Leader
+
+
+def is_alive(raft: Raft, progress: Progress) -> bool:
+    """Return whether a member responds to heartbeats. It does so even with a hung or full disk."""
+    # Use the same timeout after which a leader that hears from no quorum steps down.
+    return raft.now.us - progress.last_contact_us < raft.timing.step_down_us
+
+
+def get_health(raft: Raft, leader: Leader, name: str) -> MemberHealth:
+    """Return the health of the member with this name."""
+    if name == raft.name:
+        return MemberHealth(stalled=raft.stalled_component, disk_pressure=raft.disk_pressure)
+    progress = leader.progress.get(name)
+    if progress is None:  # The member was added, but has not joined yet.
+        return MemberHealth(alive=False)
+    # On a slow link, the largest entry alone may take an election timeout.
+    patience_us = max(raft.timing.stall_us, raft.timing.election_us_max)
+    is_stuck = 0 < progress.behind_since_us < raft.now.us - patience_us
+    return MemberHealth(
+        alive=is_alive(raft, progress),
+        stalled=progress.status.stalled_component or (REPLICATION if is_stuck else ""),
+        disk_pressure=progress.status.disk_pressure,
+        # Whether the member is receiving a snapshot.
+        needs_snapshot=progress.installing,
+        lag_entries=max(raft.commit_index - progress.match_index, 0),
+    )
+
+
+def update_quorum_disk_pressure(raft: Raft, leader: Leader) -> None:
+    """Find the highest disk pressure among the followers that the next commit would rely on.
+
+    With three voters one follower is enough, so a full disk on the other does not stop writes. But
+    free space is of no use on a member that is down or cannot store entries for another reason.
+    """
+
+    def rank(voter: Progress) -> tuple[bool, bool, int]:
+        # Do not wait as long as `is_alive` does, because a low disk fills up meanwhile.
+        is_silent = raft.now.us - voter.last_contact_us >= raft.timing.election_us_min
+        is_working = get_health(raft, leader, voter.name)._replace(disk_pressure=0).can_persist
+        return is_silent, not is_working, voter.status.disk_pressure
+
+    followers = [voter for voter in leader.voters if voter.name != raft.name]
+    needed = sorted(followers, key=rank)[: leader.follower_acks_needed]
+    pressures = [voter.status.disk_pressure for voter in needed]
+    leader.record_quorum_disk_pressure(max(pressures, default=DiskPressure.NONE))
+
+
+def track_replication(raft: Raft, progress: Progress) -> None:
+    """Start the stall timer of a member that lacks entries. Called at each periodic heartbeat.
+
+    Each newly acknowledged entry resets the timer. The timer catches stalls that a member does not
+    report itself.
+    """
+    if progress.installing or not is_alive(raft, progress):
+        progress.reset_stall_timer()
+    elif progress.match_index < raft.log.last.index:
+        progress.start_stall_timer(raft.now.us)

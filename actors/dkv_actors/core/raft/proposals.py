@@ -1,0 +1,157 @@
+"""How the leader turns proposals into log entries.
+
+A proposal is a batch of client requests from a node's gateway. The leader stamps each entry with
+the cluster time, which it continues from the last entry in the log.
+
+This module only appends entries to `raft.log`, the in-memory end of the log. Once all the messages
+that arrived together have been handled, `dkv_actors.core.raft.turn.finish` sends the new entries to
+the followers and then to the leader's own disk, so that the writes run in parallel (thesis
+§10.2.1).
+"""
+
+from dkv.errors import Code
+from dkv.limits import MAX_BACKLOG_BYTES, MAX_IMPLICIT_DELETE_BYTES, MS
+from dkv_actors.core.messages.address import GATEWAY, Peer
+from dkv_actors.core.messages.entries import EntryKind, create_entry, pack_batch
+from dkv_actors.core.messages.messages import (
+    DiskPressure,
+    FindProposals,
+    ProposalsLost,
+    Propose,
+    Refused,
+)
+from dkv_actors.core.raft.core import Raft
+from dkv_actors.core.raft.roles import Leader
+
+# While leases exist, the cluster time is written to the log at least this often.
+CLOCK_CHECKPOINT_INTERVAL_MS = 1_000
+
+
+def handle_propose(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> None:
+    """Append a batch of client requests as one entry, or reject the batch.
+
+    Success needs no response: the proposing node responds to its clients when it applies the entry.
+    """
+    is_forwarded = sender != raft.me
+    code = rejection_reason(raft, leader, needs_space=msg.needs_space)
+    # A forwarded proposal may have timed out while it waited in a queue. `msg.round` identifies the
+    # last heartbeat that the sender had seen. The leader knows when it sent the following
+    # heartbeat, and the proposal is about that old.
+    if is_forwarded and leader.request_age_us(raft.now.us, msg.round) > msg.ttl_ms * MS:
+        raft.counters.add("proposals_expired")
+        code = Code.TIMEOUT
+    if code is None:
+        code = _reserve_disk_space(raft, leader, msg.max_write_bytes)
+    if code is not None:
+        raft.send(sender if is_forwarded else GATEWAY, Refused(batch=msg.batch, code=code))
+        # The batch may have contained lease renewals. Ask for a run of `propose_housekeeping`,
+        # which postpones expiry while renewals are rejected.
+        raft.request_maintenance()
+        return
+    payload = pack_batch(sender.name, sender.boot_id, msg.batch, msg.requests, raft.settings.quota)
+    append_entry(raft, leader, EntryKind.COMMANDS, payload)
+    if is_forwarded:
+        leader.record_forwarded_request(sender, raft.log.last.index, raft.now.us)
+        if progress := leader.find_progress(sender):
+            progress.record_proposal(sender.boot_id, msg.batch)
+
+
+def handle_find_proposals(raft: Raft, leader: Leader, sender: Peer, msg: FindProposals) -> None:
+    """Tell a follower which of its batches were lost on their way, or whose rejections were.
+
+    The others need no response. An appended entry cannot be lost before the term changes.
+    """
+    progress = leader.find_progress(sender)
+    if progress is None or sender == raft.me:
+        return
+    if batches := progress.find_missing_proposals(sender.boot_id, msg.batches):
+        raft.send(sender, ProposalsLost(batches))
+
+
+def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code | None:
+    """Return the error code with which a proposal would be rejected now, or None.
+
+    `needs_space` is False for requests that store no values, such as deletions and lease
+    renewals. These are still accepted when disk space is low. They are also allowed twice the usual
+    backlog, which is the size of the entries that the state machine has not durably applied yet.
+    """
+    if not raft.is_bootstrapped:
+        return Code.BOOTSTRAPPING
+    if leader.transfer.target:
+        return Code.NOT_LEADER
+    backlog_bytes = raft.log_size.bytes_between(
+        raft.state_machine.durable_index, raft.log.last.index
+    )
+    if backlog_bytes > MAX_BACKLOG_BYTES * (1 if needs_space else 2):
+        return Code.BUSY
+    # Disk pressure is a shortage of free space, on the leader or among the voters that it needs for
+    # a quorum. `LOW` means that space is low, and `CRITICAL` is worse.
+    disk_pressure = max(raft.disk_pressure, leader.quorum_disk_pressure)
+    if disk_pressure >= (DiskPressure.LOW if needs_space else DiskPressure.CRITICAL):
+        return Code.DISK_LOW
+    return None
+
+
+def _reserve_disk_space(raft: Raft, leader: Leader, size: int) -> Code | None:
+    return leader.disk_reservations.reserve(raft.log.last.index + 1, size, raft.disk)
+
+
+def append_entry(raft: Raft, leader: Leader, kind: EntryKind, payload: bytes = b"") -> None:
+    """Append an entry of the current term to the leader's in-memory log.
+
+    Args:
+        raft: This node.
+        leader: This node's leader state.
+        kind: The kind of entry.
+        payload: The encoded content, in the format that `kind` prescribes.
+    """
+    entry = create_entry(
+        raft.log.last.checksum,
+        index=raft.log.last.index + 1,
+        term=raft.term,
+        kind=kind,
+        cluster_time_ms=leader.clock.advance(raft.now.us),
+        timestamp_ms=raft.now.wall_ms,
+        payload=payload,
+    )
+    old_config = raft.config
+    raft.append(entry)
+    if raft.config is not old_config:
+        # Track the replication progress of exactly the new configuration's members.
+        raft.sync_progress(leader)
+    leader.record_append(entry.index, raft.now.us)
+
+
+def propose_housekeeping(raft: Raft, leader: Leader) -> None:
+    """Append the entries for lease expiry and automatic compaction, if any are due."""
+    if raft.commit_index < leader.first_index:  # No entry of this term is committed yet.
+        return
+    if rejection_reason(raft, leader, needs_space=False) is not None:
+        # Renewals are being rejected, so leases must not expire now. Postpone expiry even if no
+        # lease is known, because a slow state machine may not have reported its leases yet. Only
+        # the expiry is postponed: the cluster time still advances.
+        leader.lease_timer.restart_grace_period(raft.now.us)
+        leader.clock.advance(raft.now.us)
+        return
+    _propose_expiry(raft, leader)
+    compaction = raft.state_machine.requested_compaction
+    if leader.claim_compaction(compaction):  # True only once for each requested compaction.
+        # No client waits for the result, so the batch has no proposing node, boot id or batch id.
+        append_entry(raft, leader, EntryKind.COMMANDS, pack_batch("", 0, 0, compaction))
+
+
+def _propose_expiry(raft: Raft, leader: Leader) -> None:
+    """Append an EXPIRE entry if a lease or session is due; see `dkv_actors.core.raft.lease_timer`."""
+    expiry = raft.state_machine.next_expiry
+    if not expiry.cluster_time_ms:
+        return
+    time_ms = leader.clock.advance(raft.now.us)
+    if leader.lease_timer.is_due(expiry, time_ms, raft.now.us):
+        if _reserve_disk_space(raft, leader, MAX_IMPLICIT_DELETE_BYTES) is None:
+            append_entry(raft, leader, EntryKind.EXPIRE)
+            leader.lease_timer.await_entry(raft.log.last.index)
+    elif expiry.has_leases and time_ms - raft.cluster_time_ms >= CLOCK_CHECKPOINT_INTERVAL_MS:
+        # The next leader continues the cluster time from the last entry, which may be old in an
+        # idle cluster. An election would then set the clock back and so extend every lease. This
+        # empty entry records the current time.
+        append_entry(raft, leader, EntryKind.NOOP)

@@ -1,0 +1,4 @@
+"""Runs the actors in a real process, with sockets, files, threads and a clock.
+
+`assembly` builds the actors from a data directory, and `process.node` starts and stops everything.
+"""

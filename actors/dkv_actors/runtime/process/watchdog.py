@@ -1,0 +1,35 @@
+"""Finds the parts of this node that are stalled (see `dkv_actors.core.health`).
+
+A part is a component that can block, such as the event loop or the log writer. Each part publishes
+when its current step began. The watchdog only compares those times with the clock. It has no thread
+and takes no lock, so it works while other threads hang.
+"""
+
+import time
+from collections.abc import Callable
+
+from dkv.limits import STALL_US
+from dkv_actors.core.health import PARTS
+
+
+class Watchdog:
+    """The watched parts of one node."""
+
+    def __init__(self) -> None:
+        self._busy_since_us: dict[str, Callable[[], int]] = {}
+
+    def watch(self, part: str, busy_since_us: Callable[[], int]) -> None:
+        """Start watching a part.
+
+        Args:
+            part: One of `dkv_actors.core.health.PARTS`.
+            busy_since_us: Returns when the part's current step began, in microseconds of monotonic
+                time, or 0 while it is idle. It must not block.
+        """
+        self._busy_since_us[part] = busy_since_us
+
+    def stalled(self) -> list[str]:
+        """Return the stalled parts, in the order of `dkv_actors.core.health.PARTS`."""
+        cutoff_us = time.monotonic_ns() // 1_000 - STALL_US
+        watched = self._busy_since_us
+        return [part for part in PARTS if part in watched and 0 < watched[part]() < cutoff_us]

@@ -1,0 +1,166 @@
+"""Examine the data directory of a stopped node without modifying it.
+
+SQLite may write to its WAL even when only reading, so all work is done on a temporary copy.
+"""
+
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+from dkv.errors import ExitCode, FatalError, Misconfigured, ObsoleteDirectoryError
+from dkv.host.file_lock import lock_file
+from dkv.limits import StateLimits
+from dkv_actors.core.kv.access import access_summary
+from dkv_actors.core.kv.incarnation import Incarnation
+from dkv_actors.core.kv.records import ACCESS_RECORD, NONCE_RECORD, Records
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.kv.steps import run_to_completion
+from dkv_actors.core.kv.store import Store
+from dkv_actors.core.log_store import HardState
+from dkv_actors.runtime.storage import start_checks
+from dkv_actors.runtime.storage.data_dir import open_state
+from dkv_actors.runtime.storage.errors import storage_errors
+from dkv_actors.runtime.storage.log_db import SqliteLogStore
+from dkv_actors.runtime.storage.watermark import FileWatermarkStore, is_obsolete_directory
+from dkv_actors.state_machine.state_check import load_state
+
+# The state patterns also match state.N.db, which holds a snapshot from the leader.
+_FILE_PATTERNS = ("log.db*", "state*.db", "state*.db-wal", "watermark")
+
+
+@contextmanager
+def copy_data_directory(directory: Path) -> Iterator[Path]:
+    """Yield a temporary copy of a data directory.
+
+    Raises:
+        Misconfigured: The path is not a data directory.
+        FatalError: The directory is locked by a running node, has an obsolete format, or cannot be
+            copied.
+    """
+    with ExitStack() as exit_stack:
+        try:
+            files = _list_data_files(directory)
+            temp_directory = tempfile.TemporaryDirectory(prefix="dkv-inspect-")
+            copy = Path(exit_stack.enter_context(temp_directory))
+            for file in files:
+                shutil.copyfile(file, copy / file.name)
+        except OSError as error:
+            raise FatalError(
+                ExitCode.DISK_UNWRITABLE,
+                f"cannot make a temporary copy of {directory}: {error}; check that this user can "
+                "read all its files, and that TMPDIR names a directory with room for them",
+            ) from error
+        yield copy
+
+
+def _list_data_files(directory: Path) -> list[Path]:
+    if not (directory / "log.db").exists():
+        raise Misconfigured(f"{directory} is not a data directory: log.db not found")
+    if is_obsolete_directory(directory):
+        raise ObsoleteDirectoryError(str(directory))
+    _check_not_in_use(directory)
+    # `Path.glob` would treat a directory that cannot be listed as empty.
+    return [file for file in directory.iterdir() if any(map(file.match, _FILE_PATTERNS))]
+
+
+def _check_not_in_use(directory: Path) -> None:
+    try:
+        lock = os.open(directory / "lock", os.O_RDONLY)
+    except FileNotFoundError:
+        return
+    try:
+        lock_file(lock, shared=True)
+    except BlockingIOError:
+        message = (
+            f"{directory} is in use by a running node; stop the node first, or query it with "
+            "`dkvctl status`"
+        )
+        raise FatalError(ExitCode.LOCKED, message) from None
+    except OSError:
+        pass  # No node can run on a file system without locks.
+    finally:
+        os.close(lock)
+
+
+def inspect_directory(directory: Path) -> tuple[dict[str, Any], FatalError | None]:
+    """Run a node's start-up checks on a copy from `copy_data_directory`.
+
+    Returns:
+        A JSON report of everything that could be read, and the first error, if any.
+    """
+    report: dict[str, Any] = {}
+    try:
+        with storage_errors(directory):
+            _fill_report(directory, SqliteLogStore(directory / "log.db"), report)
+    except FatalError as error:
+        return report, error
+    return report, None
+
+
+def _fill_report(directory: Path, log_store: SqliteLogStore, report: dict[str, Any]) -> None:
+    """Fill in `report` step by step, raising `FatalError` at the first problem."""
+    hard_state = _read_hard_state(log_store)
+    report |= {
+        "node": hard_state.name,
+        "disk_id": f"{hard_state.disk_id:016x}",
+        "format": hard_state.format,
+        "joined": hard_state.joining,  # Whether the node was added to an existing cluster.
+        "term": hard_state.term,
+        "voted_for": f"{hard_state.voted_for:016x}" if hard_state.voted_for else None,
+        "base_index": hard_state.base.index,
+    }
+    # The watermark file records what the log must at least contain, in order to detect data loss.
+    watermark_store = FileWatermarkStore(directory / "watermark")
+    watermark = watermark_store.read()
+    report["watermark"] = watermark and {
+        "index": watermark.index,
+        "term": watermark.term,
+        "current_term": watermark.current_term,
+    }
+    store = open_state(directory, hard_state.disk_id).current
+    meta = store.meta()
+    report |= {
+        "applied_index": meta.applied_index,
+        "revision": meta.revision,
+        "compact_revision": meta.compacted_revision,
+        "state_hash": f"{meta.state_hash & (2**64 - 1):016x}",
+        **access_summary(dict(store.records()).get(ACCESS_RECORD, b"")),
+    }
+    report |= _describe_cluster(start_checks.verify(log_store, watermark_store, meta), store)
+    run_to_completion(load_state(State(store, StateLimits())))
+
+
+def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> dict[str, Any]:
+    """Return the report's fields for the last log entry and the cluster."""
+    # A cluster can be recreated with the same bootstrap settings (the seed). Each such incarnation
+    # needs its own id, so the id also depends on a random nonce that the first leader chose.
+    incarnation = Incarnation(
+        recovered.seed.cluster_id(), Records(dict(store.records())).get(NONCE_RECORD)
+    )
+    return {
+        "last_entry": {
+            "index": recovered.last.index,
+            "term": recovered.last.term,
+            "checksum": recovered.last.checksum.hex(),
+        },
+        "cluster_id": incarnation.cluster_id.hex(),
+        "cluster_token": recovered.seed.token,
+        "restore_id": recovered.seed.restore_id.hex() or None,
+        "secured": bool(recovered.seed.trust_domain),  # Whether the cluster has a CA.
+        "members": [
+            {"name": name, "disk_id": f"{disk_id:016x}" if disk_id else None}
+            for name, disk_id in recovered.start.config_history[-1].members
+        ],
+    }
+
+
+def _read_hard_state(log_store: SqliteLogStore) -> HardState:
+    hard_state = log_store.hard_state()
+    if hard_state is None:
+        message = "the data directory was never fully initialised; it is safe to empty it"
+        raise FatalError(ExitCode.STORAGE_FAULT, message)
+    return hard_state
