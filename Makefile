@@ -176,7 +176,7 @@ screenshots: $(INSTALLED)-dev  ## Retake the dashboard screenshots in docs/pictu
 # The code that never runs on Windows: a node's I/O, and the supervision of other programs.
 POSIX_ONLY := $(addprefix dkv_actors/runtime/,net/ process/ storage/) bindings/conformance/driver \
 	$(addprefix dkv_services/,local/ restore/ admin/supervisor/guard) \
-	$(addprefix dkv/host/,child_start group_signals parent_death)
+	$(addprefix dkv/_host/,child_start group_signals parent_death)
 
 check: $(INSTALLED)-dev check-workflows  ## Check formatting, lint, types, import rules, links, the site and the chart.
 	$(BIN)/ruff format --check .
@@ -248,7 +248,7 @@ format: $(INSTALLED)-dev  ## Format the code.
 regenerate: $(INSTALLED)-dev  ## Update all generated code, tables, manifests and golden files (a minute).
 	$(BIN)/python -m tools.page_options
 	$(BIN)/python -m tools.sync_methods
-	@$(BIN)/ruff format --quiet dkv/client/blocking/methods.py
+	@$(BIN)/ruff format --quiet dkv/client/_blocking/methods.py
 	@$(BIN)/python tools/generate_proto.py --check || $(MAKE) regenerate-proto
 	$(BIN)/python -m tools.docs_tables
 	cp compose/alerts.yml kubernetes/dkv/alerts.yml

@@ -32,7 +32,7 @@ from benchmarks.harness.processes import StartupError
 from benchmarks.harness.workloads import KEY_COUNT, VALUE_BYTES, Workload, key, percentile
 from benchmarks.systems.dkv import Dkv, Load
 from benchmarks.systems.etcd import EtcdPort
-from dkv.errors import DkvError
+from dkv._errors import DkvError
 
 PUTS = Workload("put", 64)
 GETS = Workload("get", 64)

@@ -23,8 +23,8 @@ from benchmarks.harness.machine import SetupError
 from benchmarks.harness.processes import StartupError
 from benchmarks.harness.workloads import KEY_COUNT, VALUE, Workload, key, percentile, scatter
 from benchmarks.systems.dkv import Dkv, Load
+from dkv._errors import DkvError, RequestError
 from dkv.client import AsyncClient
-from dkv.errors import DkvError, RequestError
 
 _CONNECTIONS = 8
 _STEADY_OUTSTANDING = 64

@@ -22,7 +22,7 @@ else:
     def __getattr__(name: str) -> object:
         """Import the client on first use, so that nodes and the pytest plugin do not load it."""
         # Nearly all exports are classes. Python also asks here for submodules, as in
-        # `from dkv import limits`, and that must not import the client.
+        # `from dkv import lowlevel`, and that must not import the client.
         if name in ("__all__", "background_work") or name[:1].isupper():
             from dkv import client
 

@@ -8,13 +8,13 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+from dkv._protocol import ops
 from dkv.client import AsyncClient, Client
-from dkv.client.blocking.background_thread import BackgroundRunner
-from dkv.client.lease import AsyncLease, TxnLease
-from dkv.client.loop_driver import LoopDriver
-from dkv.client.results import Response
-from dkv.client.txn import AllOf
-from dkv.protocol import ops
+from dkv.client._blocking.background_thread import BackgroundRunner
+from dkv.client._lease import AsyncLease, TxnLease
+from dkv.client._loop_driver import LoopDriver
+from dkv.client._results import Response
+from dkv.client._txn import AllOf
 
 __all__ = [
     "AllOf",

@@ -73,7 +73,7 @@ def dkv_async_client(dkv_cluster: MemoryCluster) -> Iterator[AsyncClient]:
 @contextmanager
 def _default_cluster() -> Iterator[MemoryCluster]:
     """Run a cluster, and select it in the environment, which overrides any saved context."""
-    from dkv.client.config.target import VARIABLES
+    from dkv.client._config.target import VARIABLES
     from dkv.testing import MemoryCluster
 
     with MemoryCluster() as cluster, pytest.MonkeyPatch.context() as patch:
@@ -87,8 +87,8 @@ def _default_cluster() -> Iterator[MemoryCluster]:
 
 def _reject_earlier_clients(cluster: MemoryCluster, patch: pytest.MonkeyPatch) -> None:
     """Fail the calls of any `Client()` that has selected another cluster, maybe a real one."""
-    from dkv.client.engine.core import Engine
-    from dkv.errors import Misconfigured
+    from dkv._errors import Misconfigured
+    from dkv.client._engine.core import Engine
 
     create_call = Engine.call
 

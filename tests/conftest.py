@@ -20,8 +20,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.host.platforms import IS_WINDOWS
-from dkv.host.resources import request_open_files
+from dkv._host.platforms import IS_WINDOWS
+from dkv._host.resources import request_open_files
 from tests.support.privileges import drop_capabilities
 
 _SYSTEM = Path(__file__).parent / "system"

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import get_args
 
 from bindings.conformance import rules
-from dkv.errors import RULES, Code
+from dkv._errors import RULES, Code
 from dkv_actors.core.messages.messages import LogLine, Reason
 from dkv_actors.runtime.process import metrics
 from dkv_actors.runtime.process.etcd_metrics import ETCD_METRICS

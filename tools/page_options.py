@@ -1,14 +1,14 @@
-"""Generate `dkv/client/engine/page_options.py` from the arguments of the `list` operation.
+"""Generate `dkv/client/_engine/page_options.py` from the arguments of the `list` operation.
 
 `make regenerate` runs this script. Editors and type checkers only see options that are written out.
 """
 
 from pathlib import Path
 
-from dkv.protocol import ops
-from dkv.protocol.schema import Argument
+from dkv._protocol import ops
+from dkv._protocol.schema import Argument
 
-TARGET = Path(__file__).resolve().parents[1] / "dkv/client/engine/page_options.py"
+TARGET = Path(__file__).resolve().parents[1] / "dkv/client/_engine/page_options.py"
 _HEADER = '''\
 """The options of a listing. Do not edit: `make regenerate` generates them from `ops.List`."""
 

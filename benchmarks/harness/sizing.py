@@ -1,6 +1,6 @@
 """The sizing formulas of docs/operations/tuning.md, for a node whose peers all keep up."""
 
-from dkv.limits import MIB
+from dkv._limits import MIB
 from dkv_actors.core.kv.retention import StorageLimits
 
 

@@ -4,7 +4,7 @@ import math
 
 from msgspec import Struct
 
-from dkv.limits import DEFAULT_VALUE_BYTES, MS, Timing
+from dkv._limits import DEFAULT_VALUE_BYTES, MS, Timing
 
 # In this order, they can share a cluster.
 WORKLOADS = ("large-put", "bulk-load", "replacement")

@@ -16,11 +16,11 @@ from benchmarks.clients.etcd import CHANNEL_OPTIONS, TLS_OPTIONS, create_certifi
 from benchmarks.harness.processes import Processes
 from benchmarks.links.plan import Timeouts
 from benchmarks.systems.etcd import Stubs, node_command
+from dkv._errors import DkvError
+from dkv._limits import MAX_REQUEST_TTL_MS, MIB
+from dkv._protocol import ops
+from dkv._protocol.status import MemberList
 from dkv.client import AsyncClient, Do, If
-from dkv.errors import DkvError
-from dkv.limits import MAX_REQUEST_TTL_MS, MIB
-from dkv.protocol import ops
-from dkv.protocol.status import MemberList
 from dkv_services.admin.monitoring.member_list import is_voter
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from tests.support.processes.cluster import Cluster

@@ -13,8 +13,8 @@ from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 
 from benchmarks.harness import cleanup
+from dkv._protocol.ranges import end_of_prefix
 from dkv.client import Client
-from dkv.protocol.ranges import end_of_prefix
 from tests.support.processes.cluster import Cluster
 
 _PREFIX = b"events/"

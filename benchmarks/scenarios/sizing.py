@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.harness import cleanup, machine, sizing
+from dkv._limits import KEY_OVERHEAD_BYTES, MIB
 from dkv.client import Client, Do
-from dkv.limits import KEY_OVERHEAD_BYTES, MIB
 from dkv_actors.core.kv.retention import StorageLimits
 from tests.support.processes.cluster import Cluster
 

@@ -17,8 +17,8 @@ from random import Random
 from typing import NamedTuple
 
 from benchmarks.harness import cleanup, machine, sizing
+from dkv._limits import KIB, MIB
 from dkv.client import Client, Do, RequestError
-from dkv.limits import KIB, MIB
 from dkv_actors.core.kv.retention import StorageLimits
 from tests.support.backup.deployment import AgentProcess, EncryptedRepository
 from tests.support.processes.cluster import Cluster, ulimit

@@ -26,11 +26,11 @@ from benchmarks.harness.workloads import (
     scatter,
     warmup_s,
 )
+from dkv._errors import DkvError, RequestError
+from dkv._limits import DEFAULT_HISTORY_VERSIONS, SECOND
 from dkv.client import AsyncClient, Client, Do
-from dkv.client.config.credentials import CredentialFiles
-from dkv.client.engine.grouping import MAX_GROUP_CALLS
-from dkv.errors import DkvError, RequestError
-from dkv.limits import DEFAULT_HISTORY_VERSIONS, SECOND
+from dkv.client._config.credentials import CredentialFiles
+from dkv.client._engine.grouping import MAX_GROUP_CALLS
 from dkv_services.check.bench import connection
 from dkv_services.check.bench.generator import Concurrency, LoadGenerator, Target
 from dkv_services.check.bench.template import build_template

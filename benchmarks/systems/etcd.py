@@ -31,8 +31,8 @@ from benchmarks.harness.workloads import (
 )
 from benchmarks.systems import h2load, http2, kubernetes
 from benchmarks.systems.dkv import DkvHistory
-from dkv.errors import DkvError
-from dkv.limits import DEFAULT_HISTORY_VERSIONS
+from dkv._errors import DkvError
+from dkv._limits import DEFAULT_HISTORY_VERSIONS
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import METHODS
 from tests.support.processes.cluster import Cluster

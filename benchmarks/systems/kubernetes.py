@@ -16,7 +16,7 @@ from benchmarks.harness.workloads import (
     summarize_run,
 )
 from benchmarks.systems import http2
-from dkv.protocol.ranges import end_of_prefix
+from dkv._protocol.ranges import end_of_prefix
 from dkv_services.etcd.proto import etcd_pb2 as pb
 
 _PODS = b"/registry/pods/default/"

@@ -10,11 +10,11 @@ from typing import NamedTuple
 
 from nacl.signing import SigningKey
 
-from dkv.packing import pack
-from dkv.security.certificate import NO_ROLE, Certificate
-from dkv.security.identity import CURVE_KEY_KIND
-from dkv.security.secrets import CurvePair
-from dkv.security.trust_file import AuthorityCertificate
+from dkv._packing import pack
+from dkv._security.certificate import NO_ROLE, Certificate
+from dkv._security.identity import CURVE_KEY_KIND
+from dkv._security.secrets import CurvePair
+from dkv._security.trust_file import AuthorityCertificate
 from dkv_services.certs.authority import Authority
 from dkv_services.certs.writing import create_file, generate_curve_pair, write_secret
 

@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Sequence
 from typing import Any
 
-from dkv.host.resources import request_pipe_size
+from dkv._host.resources import request_pipe_size
 
 READY_TIMEOUT_S = 10.0
 _MAX_LINE_BYTES = 64 * 1024 * 1024

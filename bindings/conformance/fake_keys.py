@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 import msgpack
 from msgspec import to_builtins
 
-from dkv.limits import INITIAL_REVISION, MAX_SUB_REVISIONS, MIN_LEASE_TTL_MS
-from dkv.protocol.cursor import Cursor, read_cursor
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.ops import named_arguments
-from dkv.protocol.results import WatchResult
-from dkv.protocol.schema import RawOp
+from dkv._limits import INITIAL_REVISION, MAX_SUB_REVISIONS, MIN_LEASE_TTL_MS
+from dkv._protocol.cursor import Cursor, read_cursor
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.ops import named_arguments
+from dkv._protocol.results import WatchResult
+from dkv._protocol.schema import RawOp
 
 # Every write is attributed to this principal and this wall-clock time.
 _AUTHOR = "app"

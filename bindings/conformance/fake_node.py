@@ -13,23 +13,23 @@ from typing import Any, NamedTuple
 from bindings.conformance import transcript
 from bindings.conformance.fake_keys import OperationRejectedError
 from bindings.conformance.fake_store import FakeStore, MessageRejectedError
-from dkv.errors import CODE_BY_NAME, RULES
-from dkv.limits import (
+from dkv._errors import CODE_BY_NAME, RULES
+from dkv._limits import (
     MAX_MESSAGE_BYTES,
     MAX_UNAUTHENTICATED_MESSAGE_BYTES,
     SEQUENCE_WINDOW,
     RequestLimits,
 )
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.frames import RequestMessage, UnreadableFrameError, read_message
-from dkv.protocol.ops import OPERATIONS, named_arguments
-from dkv.protocol.schema import RawOp
-from dkv.protocol.txn import classify_txn, decode_txn
-from dkv.protocol.validation import Validator
-from dkv.release import CURRENT_RELEASE
-from dkv.security.armor import decode_pem
-from dkv.security.certificate import CERTIFICATE_PEM_LABEL, Certificate
-from dkv.security.errors import CorruptFileError
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.frames import RequestMessage, UnreadableFrameError, read_message
+from dkv._protocol.ops import OPERATIONS, named_arguments
+from dkv._protocol.schema import RawOp
+from dkv._protocol.txn import classify_txn, decode_txn
+from dkv._protocol.validation import Validator
+from dkv._release import CURRENT_RELEASE
+from dkv._security.armor import decode_pem
+from dkv._security.certificate import CERTIFICATE_PEM_LABEL, Certificate
+from dkv._security.errors import CorruptFileError
 
 # Accept every operation that the current release supports.
 _VALIDATOR = Validator(RequestLimits(), CURRENT_RELEASE.level)

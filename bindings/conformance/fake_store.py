@@ -3,9 +3,9 @@
 from typing import Any, NamedTuple
 
 from bindings.conformance.fake_keys import FakeKeys, OperationRejectedError
-from dkv.limits import SEQUENCE_WINDOW
-from dkv.protocol.frames import RequestMessage
-from dkv.protocol.schema import RawOp
+from dkv._limits import SEQUENCE_WINDOW
+from dkv._protocol.frames import RequestMessage
+from dkv._protocol.schema import RawOp
 
 
 class CachedMessage(NamedTuple):

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage
+from dkv._protocol.frames import PROTOCOL_VERSION, RequestMessage
 
 _PREVIEW_BYTES = 24
 

@@ -11,8 +11,8 @@ from typing import Any, TypeVar, cast
 
 import click
 
-from dkv.errors import Misconfigured
-from dkv.host.clock import now_ms
+from dkv._errors import Misconfigured
+from dkv._host.clock import now_ms
 from dkv_cli.parameter_types import DURATION, FILE, FILE_OR_DIRECTORY, IDENTIFIER, Integer
 from dkv_services.backup.encryption import (
     Identity,

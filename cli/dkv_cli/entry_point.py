@@ -17,11 +17,11 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from dkv.errors import DkvError
-from dkv.host.platforms import normalise_standard_streams, require_posix
-from dkv.host.signals import existing_signals
-from dkv.host.text import printable_lines
-from dkv.redaction import redact
+from dkv._errors import DkvError
+from dkv._host.platforms import normalise_standard_streams, require_posix
+from dkv._host.signals import existing_signals
+from dkv._host.text import printable_lines
+from dkv._redaction import redact
 from dkv_cli.exit_codes import CommandError, Exit
 
 

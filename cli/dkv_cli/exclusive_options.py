@@ -9,7 +9,7 @@ from typing import Any
 
 from click.core import ParameterSource
 
-from dkv.errors import Misconfigured
+from dkv._errors import Misconfigured
 
 _PRECEDENCE: tuple[ParameterSource | None, ...] = (
     ParameterSource.COMMANDLINE,

@@ -4,7 +4,7 @@ from enum import IntEnum
 
 import click
 
-from dkv.errors import (
+from dkv._errors import (
     Code,
     ConditionFailed,
     Denied,

@@ -12,8 +12,8 @@ from typing import Any
 
 import click
 
-from dkv.host.output_files import is_stdout
-from dkv.redaction import redact
+from dkv._host.output_files import is_stdout
+from dkv._redaction import redact
 from dkv_services.formatting.json_values import JsonObject, dump_json
 from dkv_services.formatting.text import escape
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import click
 
-from dkv.host.text import describe_control_character
-from dkv.limits import INT_MAX, MAX_LEASE_ID, MIN_LEASE_TTL_MS
-from dkv.redaction import SECRET_KEY_ERROR, contains_secret_key, redact
+from dkv._host.text import describe_control_character
+from dkv._limits import INT_MAX, MAX_LEASE_ID, MIN_LEASE_TTL_MS
+from dkv._redaction import SECRET_KEY_ERROR, contains_secret_key, redact
 
 _SECONDS_PER_UNIT = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _BYTES_PER_UNIT = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40}
@@ -94,7 +94,7 @@ class _Path(click.Path):
 BYTES = Bytes()
 KEY = Bytes(allow_empty=False)
 IDENTIFIER = Identifier()
-# Readability is not checked here: `dkv.host.files` reports errors when a file is opened.
+# Readability is not checked here: `dkv._host.files` reports errors when a file is opened.
 FILE = _Path(dir_okay=False, readable=False, allow_dash=True, path_type=Path)
 DIRECTORY = _Path(file_okay=False, readable=False, path_type=Path)
 FILE_OR_DIRECTORY = _Path(readable=False, allow_dash=True, path_type=Path)

@@ -13,40 +13,23 @@ Only the names that this module exports are public, and provisionally those of `
 
 The implementation, from top to bottom:
 
-    sync_client, async_client    the two clients
-    blocking/                    what the synchronous client needs to share the asynchronous code
-    async_methods, pipeline      the request methods, and batches of synchronous calls
-    locks/                       locks and elections
-    watch, lease                 watches and leases, as coroutines
-    txn, results                 transactions, and the types that methods return
-    tracing, spans               OpenTelemetry
-    loop_driver                  drives the engine from an event loop
-    engine/                      the non-blocking core: batching, retries, failover and sockets
-    connection_state             the connection state and the log
-    config/                      finding the cluster and loading credentials
-    concurrency/                 living with the application's threads, event loops and forks
+    _sync_client, _async_client    the two clients
+    _blocking/                     what the synchronous client needs to share the asynchronous code
+    _async_methods, _pipeline      the request methods, and batches of synchronous calls
+    _locks/                        locks and elections
+    _watch, _lease                 watches and leases, as coroutines
+    _txn, _results                 transactions, and the types that methods return
+    _tracing, _spans               OpenTelemetry
+    _loop_driver                   drives the engine from an event loop
+    _engine/                       the non-blocking core: batching, retries, failover and sockets
+    _connection_state              the connection state and the log
+    _config/                       finding the cluster and loading credentials
+    _concurrency/                  living with the application's threads, event loops and forks
 """
 
 from typing import TYPE_CHECKING
 
-from dkv.client.blocking.methods import AccessControl
-from dkv.client.blocking.wrappers import Lease, Watch
-from dkv.client.connection_state import ConnectionState
-from dkv.client.locks.blocking import BaseLock, Election, LeaderPermit, Lock, Permit
-from dkv.client.pipeline import PendingResult, Pipeline
-from dkv.client.results import (
-    Deleted,
-    Difference,
-    Event,
-    LeaseInfo,
-    Outcome,
-    Page,
-    Written,
-)
-from dkv.client.sync_client import Client
-from dkv.client.tracing import background_work
-from dkv.client.txn import Compare, Do, If
-from dkv.errors import (
+from dkv._errors import (
     Code,
     Compacted,
     ConditionFailed,
@@ -61,19 +44,36 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
-from dkv.protocol.access import AccessList, RangePermission, Revocation, User
-from dkv.protocol.results import Item, SpaceRow
-from dkv.protocol.status import ClusterInfo, MemberInfo, NodeStatus
-from dkv.security.errors import CertificateError
+from dkv._protocol.access import AccessList, RangePermission, Revocation, User
+from dkv._protocol.results import Item, SpaceRow
+from dkv._protocol.status import ClusterInfo, MemberInfo, NodeStatus
+from dkv._security.errors import CertificateError
+from dkv.client._blocking.methods import AccessControl
+from dkv.client._blocking.wrappers import Lease, Watch
+from dkv.client._connection_state import ConnectionState
+from dkv.client._locks.blocking import BaseLock, Election, LeaderPermit, Lock, Permit
+from dkv.client._pipeline import PendingResult, Pipeline
+from dkv.client._results import (
+    Deleted,
+    Difference,
+    Event,
+    LeaseInfo,
+    Outcome,
+    Page,
+    Written,
+)
+from dkv.client._sync_client import Client
+from dkv.client._tracing import background_work
+from dkv.client._txn import Compare, Do, If
 
 if TYPE_CHECKING:
-    from dkv.client.async_client import AsyncClient
-    from dkv.client.async_methods import AsyncAccessControl
-    from dkv.client.lease import AsyncLease
-    from dkv.client.locks.lock import AsyncElection, AsyncLock
-    from dkv.client.locks.lock_permit import AsyncLeaderPermit
-    from dkv.client.locks.permit import AsyncBaseLock, AsyncPermit
-    from dkv.client.watch import AsyncWatch
+    from dkv.client._async_client import AsyncClient
+    from dkv.client._async_methods import AsyncAccessControl
+    from dkv.client._lease import AsyncLease
+    from dkv.client._locks.lock import AsyncElection, AsyncLock
+    from dkv.client._locks.lock_permit import AsyncLeaderPermit
+    from dkv.client._locks.permit import AsyncBaseLock, AsyncPermit
+    from dkv.client._watch import AsyncWatch
 
 __all__ = [
     "AccessControl",
@@ -140,14 +140,14 @@ if not TYPE_CHECKING:
         """Import the async classes lazily, because asyncio loads slowly."""
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from dkv.client import async_client, async_methods
-        from dkv.client.locks import permit
+        from dkv.client import _async_client, _async_methods
+        from dkv.client._locks import permit
 
         modules = {
-            "AsyncAccessControl": async_methods,
+            "AsyncAccessControl": _async_methods,
             "AsyncBaseLock": permit,
         }
-        return getattr(modules.get(name, async_client), name)
+        return getattr(modules.get(name, _async_client), name)
 
     def __dir__() -> list[str]:
         """Show the asynchronous classes to `help` and to completion."""

@@ -13,17 +13,17 @@ takes a `Client`, and runs `AsyncX` on that client's background thread. Recipes 
 Only the names that this module exports are public.
 """
 
-from dkv.recipes.cache import AsyncCache, Cache
-from dkv.recipes.discovery import AsyncDiscovery, Discovery
-from dkv.recipes.leader_task import AsyncLeadership, AsyncLeaderTask, Leadership, LeaderTask
-from dkv.recipes.read_write_lock import AsyncReadWriteLock, ReadWriteLock
-from dkv.recipes.registration import AsyncRegistration, Registration
-from dkv.recipes.semaphore import AsyncSemaphore, Semaphore
-from dkv.recipes.snapshot import CacheChange, CacheSnapshot
-from dkv.recipes.work_queue.blocking import Job, Worker, WorkQueue
-from dkv.recipes.work_queue.job import AsyncJob
-from dkv.recipes.work_queue.queue import AsyncWorkQueue
-from dkv.recipes.work_queue.worker import AsyncWorker
+from dkv.recipes._cache import AsyncCache, Cache
+from dkv.recipes._discovery import AsyncDiscovery, Discovery
+from dkv.recipes._leader_task import AsyncLeadership, AsyncLeaderTask, Leadership, LeaderTask
+from dkv.recipes._read_write_lock import AsyncReadWriteLock, ReadWriteLock
+from dkv.recipes._registration import AsyncRegistration, Registration
+from dkv.recipes._semaphore import AsyncSemaphore, Semaphore
+from dkv.recipes._snapshot import CacheChange, CacheSnapshot
+from dkv.recipes._work_queue.blocking import Job, Worker, WorkQueue
+from dkv.recipes._work_queue.job import AsyncJob
+from dkv.recipes._work_queue.queue import AsyncWorkQueue
+from dkv.recipes._work_queue.worker import AsyncWorker
 
 __all__ = [
     "AsyncCache",

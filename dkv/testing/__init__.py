@@ -10,6 +10,6 @@ It runs a real node's request handling and state machine, without Raft or a disk
 package imports `dkv_actors`, which implements the server.
 """
 
-from dkv.testing.cluster import MemoryCluster
+from dkv.testing._cluster import MemoryCluster
 
 __all__ = ["MemoryCluster"]

@@ -1,10 +1,10 @@
 """Exceptions of the operator tools, such as membership changes, imports and health checks.
 
-A `dkv.errors.RequestError` describes one failed request. These exceptions describe the failure of
+A `dkv._errors.RequestError` describes one failed request. These exceptions describe the failure of
 a whole task. `dkvctl` prints the message and maps each class to an exit code.
 """
 
-from dkv.errors import DkvError
+from dkv._errors import DkvError
 
 
 class ToolError(DkvError):

@@ -22,13 +22,13 @@ from typing import Any, get_type_hints
 import msgpack
 import msgspec
 
-from dkv.limits import INT_MAX, RequestLimits
-from dkv.packing import pack
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.ops import Get, Watch, named_arguments
-from dkv.protocol.txn import decode_txn
-from dkv.protocol.validation import Validator
-from dkv.release import CURRENT_RELEASE
+from dkv._limits import INT_MAX, RequestLimits
+from dkv._packing import pack
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.ops import Get, Watch, named_arguments
+from dkv._protocol.txn import decode_txn
+from dkv._protocol.validation import Validator
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.reads.dispatch import decode_reads, execute_read
 from dkv_actors.core.kv.reads.get import get

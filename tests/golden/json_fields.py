@@ -20,8 +20,8 @@ from unittest.mock import patch
 
 from click.testing import CliRunner
 
+from dkv._protocol import ops
 from dkv.client import Do
-from dkv.protocol import ops
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from dkv_services.backup import forks

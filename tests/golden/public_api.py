@@ -19,11 +19,11 @@ from msgspec import Struct
 import dkv.client
 import dkv.recipes
 import dkv.testing
-from dkv.errors import RULES, Code, DkvError, ExitCode
-from dkv.missing_attribute import MissingAttribute
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.schema import OperationKind, Role
-from dkv.protocol.status import NodeStatus
+from dkv._errors import RULES, Code, DkvError, ExitCode
+from dkv._missing_attribute import MissingAttribute
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.schema import OperationKind, Role
+from dkv._protocol.status import NodeStatus
 from dkv_actors.core.messages.messages import Reason
 from dkv_actors.runtime.process import metrics
 from dkv_actors.runtime.process.etcd_metrics import ETCD_METRICS

@@ -5,7 +5,7 @@
 
 import pytest
 
-from dkv.protocol.ops import OPERATIONS
+from dkv._protocol.ops import OPERATIONS
 from dkv_actors.core.messages.messages import PEER_MESSAGE_TYPES
 from tests.golden.behaviour import RUNNERS, load, unpack_input
 

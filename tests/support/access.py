@@ -2,9 +2,9 @@
 
 from typing import cast
 
-from dkv.protocol import ops
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.schema import RawOp
+from dkv._protocol import ops
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.access import NO_RULES, Access, AccessChange, apply_change, personal_role
 from dkv_actors.core.messages.entries import TRUSTED_CALLER
 

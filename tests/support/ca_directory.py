@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from dkv.security.certificate import Certificate
-from dkv.security.identity import load_identity
-from dkv.security.trust_file import Trust, load_trust
+from dkv._security.certificate import Certificate
+from dkv._security.identity import load_identity
+from dkv._security.trust_file import Trust, load_trust
 from dkv_services.certs.directory import CertificateDirectory, ensure_cluster_certificates
 
 NOW_S = 1_800_000_000

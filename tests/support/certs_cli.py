@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from click.testing import CliRunner
 
-from dkv.security.certificate import Certificate
-from dkv.security.trust_file import load_trust
+from dkv._security.certificate import Certificate
+from dkv._security.trust_file import load_trust
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 

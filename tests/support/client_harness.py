@@ -8,16 +8,16 @@ Writes are numbered within a session, so that the cluster can deduplicate retrie
 from random import Random
 from typing import Any
 
-from dkv.client.engine.grouping import Call, CallResult
-from dkv.client.engine.retries import RetryEngine
-from dkv.errors import RULES, Applied, Code, RequestError
-from dkv.limits import SECOND, RequestLimits
-from dkv.packing import pack
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage, read_message
-from dkv.protocol.validation import Validator
-from dkv.release import CURRENT_RELEASE
-from dkv.security.errors import CertificateError
+from dkv._errors import RULES, Applied, Code, RequestError
+from dkv._limits import SECOND, RequestLimits
+from dkv._packing import pack
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.frames import PROTOCOL_VERSION, RequestMessage, read_message
+from dkv._protocol.validation import Validator
+from dkv._release import CURRENT_RELEASE
+from dkv._security.errors import CertificateError
+from dkv.client._engine.grouping import Call, CallResult
+from dkv.client._engine.retries import RetryEngine
 
 NODES = ("n1", "n2", "n3")
 _OPERATIONS: dict[str, tuple[Any, ...]] = {

@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from dkv.limits import KIB, MAX_MESSAGE_BYTES, MAX_OPERATIONS_PER_MESSAGE
-from dkv.packing import pack
-from dkv.protocol.ops import operation
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.schema import RawOp
+from dkv._limits import KIB, MAX_MESSAGE_BYTES, MAX_OPERATIONS_PER_MESSAGE
+from dkv._packing import pack
+from dkv._protocol.ops import operation
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.schema import RawOp
 from tests.support.requests import txn
 
 LEASE = 7

@@ -5,9 +5,9 @@ from contextlib import contextmanager
 from random import Random
 from unittest.mock import patch
 
-from dkv.errors import Code
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
+from dkv._errors import Code
+from dkv._protocol.ops import operation
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.entries import EntryKind
 from tests.support.replica import Replica, create_bootstrapped_replica
 from tests.support.requests import txn

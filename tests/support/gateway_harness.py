@@ -8,14 +8,14 @@ actors. `user` is ZeroMQ's term for the public key of a connection.
 
 from typing import Any, NamedTuple
 
-from dkv.errors import Code
-from dkv.limits import MS, RequestLimits, Timing
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.frames import pack_message
-from dkv.protocol.results import JoinInfoResult
-from dkv.protocol.schema import RawOp, Role
-from dkv.protocol.status import ConsensusStatus, NodeStatus, ProcessStatus
-from dkv.release import CURRENT_RELEASE
+from dkv._errors import Code
+from dkv._limits import MS, RequestLimits, Timing
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.frames import pack_message
+from dkv._protocol.results import JoinInfoResult
+from dkv._protocol.schema import RawOp, Role
+from dkv._protocol.status import ConsensusStatus, NodeStatus, ProcessStatus
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.access import NO_RULES
 from dkv_actors.core.kv.response import pack_rejection, pack_response

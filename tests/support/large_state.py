@@ -14,7 +14,7 @@ from typing import Any
 
 from msgspec.structs import astuple
 
-from dkv.limits import (
+from dkv._limits import (
     INT_MAX,
     MAX_IMPLICIT_KEYS,
     MAX_LEASE_ID,
@@ -23,11 +23,11 @@ from dkv.limits import (
     NEVER_US,
     StateLimits,
 )
-from dkv.packing import pack
-from dkv.protocol.ops import operation
-from dkv.protocol.results import BackupMetadata, LeasesResult, ungroup_leases
-from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE
+from dkv._packing import pack
+from dkv._protocol.ops import operation
+from dkv._protocol.results import BackupMetadata, LeasesResult, ungroup_leases
+from dkv._protocol.schema import RawOp
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.messages.address import Instant, Outbox

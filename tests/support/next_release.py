@@ -23,7 +23,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from dkv.release import CURRENT_RELEASE, Release
+from dkv._release import CURRENT_RELEASE, Release
 from dkv_actors.runtime.assembly import Actors
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -32,7 +32,7 @@ NEXT = Release(CURRENT_RELEASE.level + 1, "99.0.0")
 
 # The source that is appended to each module.
 _FEATURE_PATCHES = {
-    "dkv.protocol.ops": f"""
+    "dkv._protocol.ops": f"""
 
 @register
 class Delete(Delete):
@@ -49,7 +49,7 @@ class PutNew(Operation):
 class LeaseRenew(LeaseRenew):
     kind = replace(LeaseRenew.kind, txn_level={NEXT.level})
 """,
-    "dkv.protocol.txn": f"""
+    "dkv._protocol.txn": f"""
 
 TARGETS["size"] = Target(int, level={NEXT.level})
 RELATIONS[">="] = Relation(lambda left, right: left >= right, level={NEXT.level})
@@ -82,7 +82,7 @@ class Applier(Applier):
 }
 _VERSION_PATCHES = {
     "dkv": f'\n__version__ = "{NEXT.version}"\n',
-    "dkv.release": f"\nCURRENT_RELEASE = Release({NEXT.level}, __version__)\n",
+    "dkv._release": f"\nCURRENT_RELEASE = Release({NEXT.level}, __version__)\n",
 }
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from dkv.protocol.frames import read_replies
+from dkv._protocol.frames import read_replies
 
 
 class GetResult(NamedTuple):

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from dkv.limits import INT_MAX
-from dkv.packing import pack
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.schema import Argument, RawOp
-from dkv.protocol.txn import RELATIONS, TARGETS
+from dkv._limits import INT_MAX
+from dkv._packing import pack
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.schema import Argument, RawOp
+from dkv._protocol.txn import RELATIONS, TARGETS
 
 KEYS = (b"a", b"a\0", b"a/1", b"a/2", b"b", b"b/1", b"\xff")
 # The writes that a transaction may contain. Repeated names are chosen more often. "add" increments

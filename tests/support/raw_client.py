@@ -12,12 +12,12 @@ import msgpack
 import zmq
 from zmq.utils import z85
 
-from dkv.host.resolver import first_reachable, look_up_with_timeout
-from dkv.ids import parse_address
-from dkv.protocol.frames import PROTOCOL_VERSION
-from dkv.protocol.ops import operation
-from dkv.security.identity import Identity
-from dkv.security.secrets import CurvePair
+from dkv._host.resolver import first_reachable, look_up_with_timeout
+from dkv._ids import parse_address
+from dkv._protocol.frames import PROTOCOL_VERSION
+from dkv._protocol.ops import operation
+from dkv._security.identity import Identity
+from dkv._security.secrets import CurvePair
 from dkv_services.certs.writing import generate_curve_pair
 
 Error = dict[str, Any]

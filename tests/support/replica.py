@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 
 from msgspec.msgpack import encode
 
-from dkv.errors import Code
-from dkv.limits import INT_MAX, StateLimits
-from dkv.packing import pack
-from dkv.protocol.ops import Get, operation, operation_name
-from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE
+from dkv._errors import Code
+from dkv._limits import INT_MAX, StateLimits
+from dkv._packing import pack
+from dkv._protocol.ops import Get, operation, operation_name
+from dkv._protocol.schema import RawOp
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.kv.apply import Applier, EntryResults
 from dkv_actors.core.kv.compaction import compact
 from dkv_actors.core.kv.reads.dispatch import decode_reads, execute_read

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import Any
 
-from dkv.packing import pack
-from dkv.protocol.schema import RawOp
+from dkv._packing import pack
+from dkv._protocol.schema import RawOp
 from tests.support.outcome import Outcome
 from tests.support.simulator.world import World
 

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple, get_origin
 
 from msgspec import Struct, structs
 
-from dkv.protocol.results import ArrayResult, WatchResult
+from dkv._protocol.results import ArrayResult, WatchResult
 from tests.support.model.interpreter import Item
 from tests.support.outcome import Outcome
 

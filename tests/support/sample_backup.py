@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from random import Random
 
-from dkv.ids import ClusterSeed
+from dkv._ids import ClusterSeed
 from dkv_actors.core.kv.reads.backup import backup_metadata
 from dkv_actors.core.kv.version import Version
 from dkv_actors.core.log_store import HardState

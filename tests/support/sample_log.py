@@ -1,6 +1,6 @@
 """The first log entry and the initial hard state of a single-node cluster."""
 
-from dkv.ids import ClusterSeed
+from dkv._ids import ClusterSeed
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState
 from dkv_actors.core.messages.entries import genesis
 

@@ -10,7 +10,7 @@ keys.
 
 from msgspec.structs import replace
 
-from dkv.protocol.status import ConsensusStatus
+from dkv._protocol.status import ConsensusStatus
 from dkv_actors.core.cluster import bootstrap_guard
 from dkv_actors.core.cluster.address_book import AddressBook
 from dkv_actors.core.cluster.admin import Admin

@@ -7,7 +7,7 @@ simulator does. Actors have no sockets, clocks or threads of their own. The time
 
 from typing import Protocol
 
-from dkv.protocol.status import ActorStatus
+from dkv._protocol.status import ActorStatus
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.address import Instant, Local, Outbox
 from dkv_actors.core.messages.messages import Message

@@ -1,6 +1,6 @@
 """Exponential backoff for repeating a log message about an ongoing condition."""
 
-from dkv.limits import SECOND
+from dkv._limits import SECOND
 
 _INITIAL_INTERVAL_US = 5 * SECOND
 _MAX_INTERVAL_US = 300 * SECOND

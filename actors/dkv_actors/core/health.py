@@ -15,7 +15,7 @@ disk", or "" if there is no problem.
 from collections.abc import Collection, Mapping
 from typing import NamedTuple, Self
 
-from dkv.protocol.status import MemberReport, NodeStatus
+from dkv._protocol.status import MemberReport, NodeStatus
 
 PROBE_KEY = b"health"  # Probes read this key, which need not exist.
 PROBE_TIMEOUT_S = 2.0

@@ -7,9 +7,9 @@ and drops unsynced data in a crash. The same contract tests run against both.
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, Protocol
 
-from dkv.errors import FatalError
-from dkv.packing import pack, unpack
-from dkv.release import BOOTSTRAP_LEVEL
+from dkv._errors import FatalError
+from dkv._packing import pack, unpack
+from dkv._release import BOOTSTRAP_LEVEL
 from dkv_actors.core.messages.entries import NO_CHECKSUM, Entry, LogPosition
 from dkv_actors.core.messages.messages import DiskAck, DiskPressure
 from dkv_actors.core.raft import configuration

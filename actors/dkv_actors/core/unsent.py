@@ -11,7 +11,7 @@ Limits apply per connection, per principal (the authenticated name of a client) 
 from collections import deque
 from typing import NamedTuple, Protocol
 
-from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION
+from dkv._limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION
 from dkv_actors.core.client_limiter import ClientLimiter
 from dkv_actors.core.messages.messages import Backpressure
 

@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.errors import Code
-from dkv.ids import NOBODY
-from dkv.limits import (
+from dkv._errors import Code
+from dkv._ids import NOBODY
+from dkv._limits import (
     INT_MAX,
     MAX_CONNECTIONS,
     MAX_UNAUTHENTICATED_MESSAGE_BYTES,
@@ -26,9 +26,9 @@ from dkv.limits import (
     SEQUENCE_WINDOW,
     RequestLimits,
 )
-from dkv.protocol import ops
-from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
-from dkv.protocol.frames import (
+from dkv._protocol import ops
+from dkv._protocol.errors import FeatureLevelError, InvalidRequestError
+from dkv._protocol.frames import (
     ObsoleteClientError,
     RequestMessage,
     UnreadableFrameError,
@@ -37,12 +37,12 @@ from dkv.protocol.frames import (
     read_id,
     read_message,
 )
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.schema import Operation, OperationKind, RawOp, Role
-from dkv.protocol.txn import WriteFlags, copies_values, decode_txn
-from dkv.protocol.validation import Validator
-from dkv.protocol.writes import classify_writes
-from dkv.release import BOOTSTRAP_LEVEL
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.schema import Operation, OperationKind, RawOp, Role
+from dkv._protocol.txn import WriteFlags, copies_values, decode_txn
+from dkv._protocol.validation import Validator
+from dkv._protocol.writes import classify_writes
+from dkv._release import BOOTSTRAP_LEVEL
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.access import NO_RULES, REVOCATIONS_ID_BYTES, Access, Denial
 from dkv_actors.core.messages.address import Instant

@@ -10,10 +10,10 @@ action. Only allowlisted arguments are logged, and never the value of a key.
 
 from typing import Any
 
-from dkv.limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
-from dkv.protocol import ops
-from dkv.protocol.ops import OPERATIONS, UNKNOWN_OPERATION, operation_name
-from dkv.protocol.schema import RawOp, Role
+from dkv._limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
+from dkv._protocol import ops
+from dkv._protocol.ops import OPERATIONS, UNKNOWN_OPERATION, operation_name
+from dkv._protocol.schema import RawOp, Role
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.messages import Reason
 from dkv_actors.gateway.context import GatewayContext
@@ -24,7 +24,7 @@ from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
 AUDITED_OPERATIONS = frozenset(
     name for name, kind in OPERATIONS.items() if kind.role is Role.ADMIN and name != "tail"
 )
-# The allowlist, by the argument names in `dkv.protocol.ops`.
+# The allowlist, by the argument names in `dkv._protocol.ops`.
 _KEY_ARGUMENTS = {"key", "start", "end", "prefix", "to", "lease", "revision", "keep"}
 _ACCESS_ARGUMENTS = {"name", "role", "write", "replace", "on", "serial", "until"}
 _MEMBER_ARGUMENTS = {"peer_address", "client_address", "learner", "force"}

@@ -4,8 +4,8 @@ The log, the status and the readiness probe all report the same reason. A normal
 too short to be logged as a problem. A longer outage is logged repeatedly, at growing intervals.
 """
 
-from dkv.errors import RULES, Code
-from dkv.limits import SECOND
+from dkv._errors import RULES, Code
+from dkv._limits import SECOND
 from dkv_actors.core.backoff_timer import BackoffTimer
 from dkv_actors.core.messages.messages import LeaderChanged
 from dkv_actors.gateway.context import GatewayContext

@@ -4,15 +4,15 @@ The response to a write is part of the replicated state, so it contains only an 
 gateway reconstructs the explanation from that code and the operation.
 """
 
-from dkv.errors import Code
-from dkv.host.text import quote_key
-from dkv.limits import MAX_KEY_BYTES, MAX_SHORT_LEASE_TTL_MS, MAX_VALUE_BYTES
-from dkv.protocol import ops
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.schema import Operation, RawOp
-from dkv.protocol.txn import TxnBody, decode_txn
-from dkv.protocol.validation import Validator
+from dkv._errors import Code
+from dkv._host.text import quote_key
+from dkv._limits import MAX_KEY_BYTES, MAX_SHORT_LEASE_TTL_MS, MAX_VALUE_BYTES
+from dkv._protocol import ops
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.schema import Operation, RawOp
+from dkv._protocol.txn import TxnBody, decode_txn
+from dkv._protocol.validation import Validator
 from dkv_actors.core.kv.access import Access, AccessChange, Conflict
 from dkv_actors.core.kv.leases import is_short
 from dkv_actors.core.kv.response import OperationFailure

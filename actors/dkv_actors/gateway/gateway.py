@@ -31,11 +31,11 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.errors import Code
-from dkv.limits import MAX_REQUESTS_PER_CONNECTION, MS, NEVER_US, SECOND, RequestLimits, Timing
-from dkv.protocol import ops
-from dkv.protocol.results import JoinInfoResult
-from dkv.protocol.status import GatewayStatus, NodeStatus
+from dkv._errors import Code
+from dkv._limits import MAX_REQUESTS_PER_CONNECTION, MS, NEVER_US, SECOND, RequestLimits, Timing
+from dkv._protocol import ops
+from dkv._protocol.results import JoinInfoResult
+from dkv._protocol.status import GatewayStatus, NodeStatus
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.access import unpack_access
 from dkv_actors.core.messages.address import Instant, Local, Outbox

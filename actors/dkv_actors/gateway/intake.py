@@ -22,16 +22,16 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from dkv.errors import Code
-from dkv.limits import (
+from dkv._errors import Code
+from dkv._limits import (
     CLIENT_WINDOW_BYTES,
     MAX_OPERATIONS_PER_MESSAGE,
     MAX_REQUESTS_PER_CONNECTION,
     MAX_WAITING_BYTES,
 )
-from dkv.protocol.frames import peek_operations
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.txn import estimate_part_count
+from dkv._protocol.frames import peek_operations
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.txn import estimate_part_count
 from dkv_actors.core.client_limiter import ClientLimiter
 from dkv_actors.core.messages.messages import FromClient
 from dkv_actors.core.unsent import UnsentResponses

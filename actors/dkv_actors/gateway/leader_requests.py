@@ -8,12 +8,12 @@ from collections.abc import Callable
 
 from msgspec.structs import asdict, replace
 
-from dkv.errors import Code, Misconfigured
-from dkv.ids import parse_address
-from dkv.limits import MS, NEVER_US
-from dkv.packing import unpack
-from dkv.protocol import ops
-from dkv.protocol.errors import InvalidRequestError
+from dkv._errors import Code, Misconfigured
+from dkv._ids import parse_address
+from dkv._limits import MS, NEVER_US
+from dkv._packing import unpack
+from dkv._protocol import ops
+from dkv._protocol.errors import InvalidRequestError
 from dkv_actors.core.cluster.admin_requests import AdminRequest, pack_request
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.messages.address import Local

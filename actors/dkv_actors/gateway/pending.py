@@ -11,8 +11,8 @@ from typing import NamedTuple, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dkv.errors import RULES, Code
-from dkv.limits import (
+from dkv._errors import RULES, Code
+from dkv._limits import (
     KIB,
     MAX_REQUESTS_IN_FLIGHT,
     MAX_REQUESTS_PER_CONNECTION,
@@ -20,12 +20,12 @@ from dkv.limits import (
     MS,
     NEVER_US,
 )
-from dkv.packing import new_packer, pack, unpack_fast
-from dkv.protocol import ops
-from dkv.protocol.frames import RequestMessage
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.schema import Operation, OperationKind, RawOp
-from dkv.protocol.txn import WriteFlags
+from dkv._packing import new_packer, pack, unpack_fast
+from dkv._protocol import ops
+from dkv._protocol.frames import RequestMessage
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.schema import Operation, OperationKind, RawOp
+from dkv._protocol.txn import WriteFlags
 from dkv_actors.core.client_limiter import ClientLimiter
 from dkv_actors.core.kv.reads.txn import FILL
 from dkv_actors.core.messages.entries import Request, compute_digest, join_request

@@ -4,9 +4,9 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
-from dkv.ids import ETCD_PORT_NAME, INSECURE_PRINCIPAL
-from dkv.packing import pack
-from dkv.protocol.schema import Role
+from dkv._ids import ETCD_PORT_NAME, INSECURE_PRINCIPAL
+from dkv._packing import pack
+from dkv._protocol.schema import Role
 from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, Credential
 
 _NEVER_EXPIRES = 2**62

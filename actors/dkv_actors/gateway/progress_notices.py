@@ -6,7 +6,7 @@ queues behind the original and makes everything slower. Only the node can tell t
 it sends *progress notices*, like HTTP's "102 Processing". docs/protocol.md specifies them.
 """
 
-from dkv.limits import KIB, NEVER_US, PROGRESS_NOTICE_INTERVAL_US
+from dkv._limits import KIB, NEVER_US, PROGRESS_NOTICE_INTERVAL_US
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest
 from dkv_actors.gateway.replies import ReplySender

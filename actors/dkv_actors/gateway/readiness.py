@@ -7,10 +7,10 @@ the probe is responsible for timing it out.
 
 from typing import NamedTuple
 
-from dkv.errors import RULES
-from dkv.limits import SECOND
-from dkv.packing import pack
-from dkv.protocol import ops
+from dkv._errors import RULES
+from dkv._limits import SECOND
+from dkv._packing import pack
+from dkv._protocol import ops
 from dkv_actors.core.health import PROBE_KEY
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.entries import TRUSTED_CALLER

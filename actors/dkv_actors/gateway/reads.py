@@ -22,7 +22,7 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from dkv.errors import Code
+from dkv._errors import Code
 from dkv_actors.core.messages.address import CONSENSUS, STATE_MACHINE
 from dkv_actors.core.messages.messages import (
     CancelReads,

@@ -10,11 +10,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dkv.errors import Applied, Code
-from dkv.limits import KIB, MAX_DETAILED_ERRORS, MS, take_within_size
-from dkv.packing import new_packer
-from dkv.protocol import ops
-from dkv.protocol.frames import (
+from dkv._errors import Applied, Code
+from dkv._limits import KIB, MAX_DETAILED_ERRORS, MS, take_within_size
+from dkv._packing import new_packer
+from dkv._protocol import ops
+from dkv._protocol.frames import (
     ErrorMap,
     append_lag,
     build_error,

@@ -6,9 +6,9 @@ lines never contain keys or values.
 
 from collections import defaultdict
 
-from dkv.errors import Code
-from dkv.limits import MS, NEVER_US, SECOND
-from dkv.protocol.ops import OPERATIONS, UNKNOWN_OPERATION
+from dkv._errors import Code
+from dkv._limits import MS, NEVER_US, SECOND
+from dkv._protocol.ops import OPERATIONS, UNKNOWN_OPERATION
 from dkv_actors.core.counters import Histogram
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest

@@ -17,8 +17,8 @@ the cluster has lost committed entries: its data was rolled back.
 
 from collections.abc import Callable
 
-from dkv.errors import Code
-from dkv.limits import (
+from dkv._errors import Code
+from dkv._limits import (
     KIB,
     MAX_WATCHES,
     MAX_WATCHES_PER_CONNECTION,
@@ -28,7 +28,7 @@ from dkv.limits import (
     WATCH_LEADERLESS_US,
     WATCH_MARGIN_MS,
 )
-from dkv.protocol import ops
+from dkv._protocol import ops
 from dkv_actors.core.client_limiter import ClientLimiter
 from dkv_actors.core.kv.reads.watch_poll import ROLLED_BACK_MESSAGE
 from dkv_actors.core.kv.response import has_errors, pack_response, unpack_response

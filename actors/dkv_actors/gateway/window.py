@@ -12,7 +12,7 @@ A batch counts until it is applied, rejected or known to be lost, even if its cl
 
 from msgspec import Struct
 
-from dkv.limits import KIB, MS, NEVER_US
+from dkv._limits import KIB, MS, NEVER_US
 from dkv_actors.core.messages.entries import MAX_COMMANDS_PER_ENTRY
 from dkv_actors.gateway.pending import BYTES_PER_COST_UNIT, PendingRequest
 

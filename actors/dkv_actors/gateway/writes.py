@@ -19,10 +19,10 @@ Lease renewals join the same queue, ahead of their principal's other writes. Whi
 renew, they linger first, so that they share entries.
 """
 
-from dkv.errors import Code
-from dkv.limits import MS, NEVER_US, VERSION_METADATA_BYTES
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.schema import Role
+from dkv._errors import Code
+from dkv._limits import MS, NEVER_US, VERSION_METADATA_BYTES
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.schema import Role
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.response import has_errors, is_rejection, is_unfinished
 from dkv_actors.core.messages.address import CONSENSUS

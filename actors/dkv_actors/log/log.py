@@ -20,9 +20,9 @@ survive this, so configuration changes are the only entries that the log actor i
 from collections import deque
 from collections.abc import Iterable
 
-from dkv.errors import ExitCode, FatalError
-from dkv.limits import KIB, MIB, MS, NEVER_US, SECOND
-from dkv.protocol.status import LogStatus
+from dkv._errors import ExitCode, FatalError
+from dkv._limits import KIB, MIB, MS, NEVER_US, SECOND
+from dkv._protocol.status import LogStatus
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.log_store import (
     DiskSpace,

@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.errors import Code, ExitCode, FatalError, Misconfigured
-from dkv.ids import ClusterSeed, generate_id
-from dkv.limits import INT_MAX, READ_CACHE_BYTES, StateLimits
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.status import NodeStatus, ProcessStatus
+from dkv._errors import Code, ExitCode, FatalError, Misconfigured
+from dkv._ids import ClusterSeed, generate_id
+from dkv._limits import INT_MAX, READ_CACHE_BYTES, StateLimits
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.status import NodeStatus, ProcessStatus
 from dkv_actors.consensus.consensus import Consensus
 from dkv_actors.core.cluster.identity import ClusterIdentity
 from dkv_actors.core.cluster.key_rotation import CertificateChecks

@@ -8,10 +8,10 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
 
-from dkv.errors import Misconfigured
-from dkv.ids import Address, check_name
-from dkv.limits import MS, RequestLimits, check_limits
-from dkv.release import MIN_SUPPORTED_LEVEL
+from dkv._errors import Misconfigured
+from dkv._ids import Address, check_name
+from dkv._limits import MS, RequestLimits, check_limits
+from dkv._release import MIN_SUPPORTED_LEVEL
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.raft.settings import RaftSettings
 

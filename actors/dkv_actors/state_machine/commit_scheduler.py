@@ -12,7 +12,7 @@ A commit that does not fit on the disk waits. The leader admits entries by its o
 follower may have less. If the commit failed instead, it would fail again after every restart.
 """
 
-from dkv.limits import MS, NEVER_US, SECOND
+from dkv._limits import MS, NEVER_US, SECOND
 from dkv_actors.core.backoff_timer import BackoffTimer
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.store import STATE_COMMIT_BYTES

@@ -11,8 +11,8 @@ Two rules bound the history that a replica stores:
 
 from typing import NamedTuple
 
-from dkv.limits import KIB, MS, SECOND
-from dkv.protocol.ops import Snapshot, operation
+from dkv._limits import KIB, MS, SECOND
+from dkv._protocol.ops import Snapshot, operation
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.compaction import compact, is_compaction_due
 from dkv_actors.core.kv.reads.backup import is_past_last_part

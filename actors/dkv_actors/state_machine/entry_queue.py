@@ -12,7 +12,7 @@ from itertools import repeat
 
 from msgspec import Struct
 
-from dkv.limits import NEVER_US
+from dkv._limits import NEVER_US
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.apply import NO_RESULTS, Applier, EntryResults
 from dkv_actors.core.kv.reads.tail import AppliedEntries

@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from typing import NamedTuple
 
-from dkv.limits import NEVER_US
+from dkv._limits import NEVER_US
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US, Steps
 from dkv_actors.core.messages.address import Outbox

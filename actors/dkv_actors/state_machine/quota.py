@@ -3,7 +3,7 @@
 `dkv_actors.core.kv.quota` decides which writes are rejected.
 """
 
-from dkv.limits import MIB
+from dkv._limits import MIB
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.messages.address import Local, Outbox
 from dkv_actors.core.messages.messages import LogLine

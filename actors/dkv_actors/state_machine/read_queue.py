@@ -26,9 +26,9 @@ from typing import cast
 
 from msgspec import Struct
 
-from dkv.limits import MS, NEVER_US
-from dkv.protocol.ops import Get, Snapshot
-from dkv.protocol.schema import Operation
+from dkv._limits import MS, NEVER_US
+from dkv._protocol.ops import Get, Snapshot
+from dkv._protocol.schema import Operation
 from dkv_actors.core.kv.reads.backup import reject_expired_backup
 from dkv_actors.core.kv.reads.dispatch import decode_reads, execute_read
 from dkv_actors.core.kv.reads.get import RESPONSE_BYTES_PER_US, get

@@ -23,8 +23,8 @@ from typing import NamedTuple
 
 from msgspec import convert
 
-from dkv.errors import ExitCode, FatalError
-from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, SPACE_AMPLIFICATION
+from dkv._errors import ExitCode, FatalError
+from dkv._limits import INT_MAX, MAX_SUB_REVISIONS, SPACE_AMPLIFICATION
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.keys import Keys, VersionChainError
 from dkv_actors.core.kv.leases import Leases

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.limits import MAX_SUB_REVISIONS, take_within_size
+from dkv._limits import MAX_SUB_REVISIONS, take_within_size
 from dkv_actors.core.kv.snapshot_format import pack_meta, running_checksum
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.store import RecordId

@@ -10,7 +10,7 @@ conditions must therefore hold before the replica serves reads or applies entrie
 After this pass, the store knows which rows must exist and detects missing rows by itself.
 """
 
-from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
+from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv_actors.core.kv.keys import Keys, VersionChainError
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import Steps

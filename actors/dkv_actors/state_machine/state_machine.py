@@ -19,8 +19,8 @@ from typing import Any
 
 from msgspec import msgpack
 
-from dkv.limits import INT_MAX, MAX_TXN_LIST_LENGTH, NEVER_US
-from dkv.protocol.status import StateMachineStatus
+from dkv._limits import INT_MAX, MAX_TXN_LIST_LENGTH, NEVER_US
+from dkv._protocol.status import StateMachineStatus
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.access import Access
 from dkv_actors.core.kv.compaction import is_compaction_due

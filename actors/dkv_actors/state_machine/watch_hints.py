@@ -6,8 +6,8 @@ compares each change with the summaries of the other members.
 
 from collections.abc import Callable
 
-from dkv.limits import MS, WATCH_HINT_RETENTION_US
-from dkv.protocol.range_summary import RangeSummary
+from dkv._limits import MS, WATCH_HINT_RETENTION_US
+from dkv._protocol.range_summary import RangeSummary
 from dkv_actors.core.kv.reads.range_index import KeyRange
 from dkv_actors.core.kv.state import ChangedKey, State
 from dkv_actors.core.kv.steps import OPERATION_US

@@ -23,11 +23,11 @@ from typing import NamedTuple
 
 from msgspec import Raw
 
-from dkv.errors import Code
-from dkv.limits import MAX_SUB_REVISIONS, MS, NEVER_US, WATCH_MARGIN_MS, WATCH_RESPONSE_BYTES
-from dkv.packing import unpack_fast
-from dkv.protocol import ops
-from dkv.protocol.errors import InvalidRequestError
+from dkv._errors import Code
+from dkv._limits import MAX_SUB_REVISIONS, MS, NEVER_US, WATCH_MARGIN_MS, WATCH_RESPONSE_BYTES
+from dkv._packing import unpack_fast
+from dkv._protocol import ops
+from dkv._protocol.errors import InvalidRequestError
 from dkv_actors.core.kv.reads.range_index import ALL_KEYS, KeyRange, RangeIndex, contains_any
 from dkv_actors.core.kv.reads.watch_poll import MAX_DIRECT_LOOKUPS, WatchPoll
 from dkv_actors.core.kv.response import OperationRejectedError, pack_rejection

@@ -20,8 +20,8 @@ from bindings.conformance.case import (
 )
 from bindings.conformance.fake_node import FakeReply, ReceivedOp, build_error
 from bindings.conformance.harness import Harness
-from dkv.limits import KIB, MAX_OPERATIONS_PER_MESSAGE, SEQUENCE_WINDOW
-from dkv.protocol.ops import named_arguments
+from dkv._limits import KIB, MAX_OPERATIONS_PER_MESSAGE, SEQUENCE_WINDOW
+from dkv._protocol.ops import named_arguments
 
 _CALL_PICKUP_S = 0.3  # The time allowed for the client to pick up the submitted calls.
 _SHORT_TIMEOUT_MS = 1_800

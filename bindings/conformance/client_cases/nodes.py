@@ -17,7 +17,7 @@ from bindings.conformance.case import (
 )
 from bindings.conformance.fake_node import FakeReply, ReceivedOp
 from bindings.conformance.harness import HOST, Harness, free_port
-from dkv.limits import KIB
+from dkv._limits import KIB
 
 _WRITES = 8
 # How long after a write has reached a silent leader the other nodes report a new one.

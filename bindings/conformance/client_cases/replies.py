@@ -30,7 +30,7 @@ from bindings.conformance.case import (
 from bindings.conformance.driver import ConformanceError
 from bindings.conformance.fake_node import FakeReply, Handler, ReceivedOp
 from bindings.conformance.harness import Harness
-from dkv.protocol.frames import PROTOCOL_VERSION
+from dkv._protocol.frames import PROTOCOL_VERSION
 
 _LARGE_INT = 2**53 + 1  # The smallest positive integer that a double cannot represent.
 _CONCURRENT_CALLS = 48

@@ -4,7 +4,7 @@ import re
 
 import click
 
-from dkv.host.platforms import require_posix
+from dkv._host.platforms import require_posix
 from dkv_cli.ctl.options import CtlCommand
 from dkv_services.admin.supervisor.programs import check_program
 from dkv_services.formatting.text import join_sentences

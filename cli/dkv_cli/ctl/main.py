@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from dkv import __version__
-from dkv.errors import DkvError
+from dkv._errors import DkvError
 from dkv_cli.ctl.options import CtlCommand, CtlGroup, add_global_options
 from dkv_cli.ctl.suggestions import add_suggestion
 from dkv_cli.entry_point import LazyCommand, Program, run

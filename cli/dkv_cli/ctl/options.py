@@ -1,6 +1,6 @@
 """The global options of `dkvctl`, which select the cluster, the credentials and the output.
 
-Together, the endpoints and credentials are called the target. `dkv.client.config.target` resolves
+Together, the endpoints and credentials are called the target. `dkv.client._config.target` resolves
 it from these options, from environment variables and from contexts, which are saved targets as in
 kubectl. The credentials are a certificate, its key and the cluster's trust file (`cacert`). They
 come as three files, or as one bundle file that may also list endpoints.
@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from dkv.host.variables import read_variable
+from dkv._host.variables import read_variable
 from dkv_cli.entry_point import CommandGroup
 from dkv_cli.output import FORMATS
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, Duration
 
 if TYPE_CHECKING:
     from dkv.client import Client
-    from dkv.client.config.bundle import BundleText
-    from dkv.client.config.contexts import Context
-    from dkv.client.config.target import TargetOptions
+    from dkv.client._config.bundle import BundleText
+    from dkv.client._config.contexts import Context
+    from dkv.client._config.target import TargetOptions
 
 _CONSISTENCIES = ("linearizable", "serializable")
 _DEFAULT_TIMEOUT_S = 5.0
@@ -59,7 +59,7 @@ class GlobalOptions:
 
     def command_line_target(self) -> "TargetOptions":
         """Return the connection options from the command line, ignoring environment variables."""
-        from dkv.client.config.target import TargetOptions
+        from dkv.client._config.target import TargetOptions
 
         values: dict[str, Any] = {
             name: str(value) if isinstance(value, Path) else value
@@ -71,7 +71,7 @@ class GlobalOptions:
 
     def target(self) -> "Context":
         """Resolve the endpoints and credentials from options, variables and saved contexts."""
-        from dkv.client.config.target import find_target
+        from dkv.client._config.target import find_target
 
         return find_target(self.command_line_target(), self._make_rereadable)
 
@@ -133,13 +133,13 @@ class GlobalOptions:
 
 
 def _make_rereadable(path: str) -> str:
-    from dkv.security.files import make_rereadable
+    from dkv._security.files import make_rereadable
 
     return make_rereadable(path)
 
 
 def _get_passphrase(key: "Path | BundleText") -> str | None:
-    from dkv.security.secrets import ENCRYPTED_MARKER, is_encrypted
+    from dkv._security.secrets import ENCRYPTED_MARKER, is_encrypted
 
     # An encrypted key is marked by a comment line.
     needs_passphrase = (
@@ -164,7 +164,7 @@ class _BundleType(click.ParamType["Path | BundleText"]):
     name = "file"
 
     def convert(self, value: Any, param: Any, ctx: Any) -> Any:
-        from dkv.client.config.bundle import text_or_path
+        from dkv.client._config.bundle import text_or_path
 
         bundle = text_or_path(value)
         return FILE.convert(bundle, param, ctx) if isinstance(bundle, str) else bundle

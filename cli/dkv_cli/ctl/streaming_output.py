@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from threading import Thread
 
-from dkv.host.polling import wait_for_reader_exit
+from dkv._host.polling import wait_for_reader_exit
 from dkv_cli.exit_codes import Exit
 from dkv_cli.output import Table, print_rows
 from dkv_services.formatting.json_values import JsonObject

@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 import click
 
+from dkv._limits import MAX_LIST_LIMIT
+from dkv._protocol.txn import RELATIONS, TARGETS
 from dkv.client import Compare, Do, If
-from dkv.limits import MAX_LIST_LIMIT
-from dkv.protocol.txn import RELATIONS, TARGETS
 from dkv_cli.parameter_types import INTEGER, LEASE
 from dkv_services.formatting.text import escape
 

@@ -3,7 +3,7 @@
 import re
 from typing import NamedTuple
 
-from dkv.ids import Address, parse_address, parse_members, split_addresses
+from dkv._ids import Address, parse_address, parse_members, split_addresses
 
 _OPTION = "--initial-cluster"
 _CLIENT_PORT = re.compile(r"(.*:[0-9]+)/([0-9]+)")

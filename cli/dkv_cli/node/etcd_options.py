@@ -8,10 +8,10 @@ libraries, so only the child pays for their memory.
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from dkv.errors import Misconfigured
-from dkv.host.extras import require_etcd_extra
-from dkv.host.files import open_input
-from dkv.ids import (
+from dkv._errors import Misconfigured
+from dkv._host.extras import require_etcd_extra
+from dkv._host.files import open_input
+from dkv._ids import (
     WILDCARD_HOSTS,
     Address,
     check_name,
@@ -20,8 +20,8 @@ from dkv.ids import (
     parse_address,
     split_addresses,
 )
-from dkv.limits import DEFAULT_REQUEST_TTL_MS, ETCD_MIN_MEMORY_BYTES, MIB
-from dkv.security.errors import CertificateError
+from dkv._limits import DEFAULT_REQUEST_TTL_MS, ETCD_MIN_MEMORY_BYTES, MIB
+from dkv._security.errors import CertificateError
 from dkv_actors.runtime.net.credentials import NodeCredentials
 from dkv_actors.runtime.process.child import ChildSpec
 from dkv_actors.runtime.process.etcd_version import check_version

@@ -8,8 +8,8 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from dkv.ids import check_name
-from dkv.limits import DEFAULT_VALUE_BYTES
+from dkv._ids import check_name
+from dkv._limits import DEFAULT_VALUE_BYTES
 from dkv_cli.backup_options import (
     URL,
     check_target,

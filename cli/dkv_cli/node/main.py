@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dkv import __version__
-from dkv.errors import DkvError, ExitCode, Misconfigured
-from dkv.host.files import open_input
-from dkv.host.platforms import require_posix
-from dkv.host.text import printable_lines
-from dkv.limits import (
+from dkv._errors import DkvError, ExitCode, Misconfigured
+from dkv._host.files import open_input
+from dkv._host.platforms import require_posix
+from dkv._host.text import printable_lines
+from dkv._limits import (
     ETCD_DEFAULT_MEMORY_BYTES,
     ETCD_MIN_MEMORY_BYTES,
     INT_MAX,
@@ -28,7 +28,7 @@ from dkv.limits import (
     RequestLimits,
     Timing,
 )
-from dkv.redaction import redact
+from dkv._redaction import redact
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.runtime.process.etcd_version import DEFAULT_VERSION
 from dkv_cli.entry_point import LazyCommand, restore_default_signals, run

@@ -2,7 +2,7 @@
 
 import click
 
-from dkv.limits import DEFAULT_QUOTA_BYTES, MIB
+from dkv._limits import DEFAULT_QUOTA_BYTES, MIB
 from dkv_cli.parameter_types import SIZE
 
 quota_option = click.option(

@@ -9,8 +9,8 @@ from typing import Any
 
 import click
 
-from dkv.errors import FatalError, Misconfigured
-from dkv.host.output_files import is_stdout
+from dkv._errors import FatalError, Misconfigured
+from dkv._host.output_files import is_stdout
 from dkv_cli.entry_point import PosixCommand
 from dkv_cli.node.quota_option import quota_option
 from dkv_cli.node.reset_options import pop_reset_options, reset_options

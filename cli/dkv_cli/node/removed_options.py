@@ -5,7 +5,7 @@ Unknown `DKV_*` variables cannot be errors in general, because Compose and Kuber
 
 from collections.abc import Mapping
 
-from dkv.errors import Misconfigured
+from dkv._errors import Misconfigured
 
 _HISTORY_ADVICE = "limit the history with --history-versions-max and --history-bytes-max"
 _CONSTANT_ADVICE = "its value is now fixed"

@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 import click
 
-from dkv.errors import Misconfigured
-from dkv.security.identity import AUTHORITY_KEY_FILE
+from dkv._errors import Misconfigured
+from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv_actors.core.kv.access import unpack_access
 from dkv_cli.reset_prompt import confirm_reset, revocations_option, yes_option
 from dkv_services.certs.revocation_file import (

@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 
 import click
 
-from dkv.errors import Misconfigured
-from dkv.ids import Address, ClusterSeed, check_name, parse_address, parse_members
-from dkv.limits import MAX_RESTORE_AHEAD_HOURS
-from dkv.security.identity import load_node_certificates
-from dkv.security.trust_file import load_trust
+from dkv._errors import Misconfigured
+from dkv._ids import Address, ClusterSeed, check_name, parse_address, parse_members
+from dkv._limits import MAX_RESTORE_AHEAD_HOURS
+from dkv._security.identity import load_node_certificates
+from dkv._security.trust_file import load_trust
 from dkv_actors.runtime.process.join_client import PeerCredentials
 from dkv_cli.backup_options import (
     URL,

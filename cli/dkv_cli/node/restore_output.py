@@ -6,9 +6,9 @@ from pathlib import Path
 
 import click
 
-from dkv.host.clock import now_ms
-from dkv.host.text import printable
-from dkv.limits import DEFAULT_VALUE_BYTES
+from dkv._host.clock import now_ms
+from dkv._host.text import printable
+from dkv._limits import DEFAULT_VALUE_BYTES
 from dkv_actors.core.kv.access import ADMIN, Access, format_range, unpack_access
 from dkv_actors.core.kv.revision_gaps import LONG_REVISION, clock_revision
 from dkv_cli.output import print_note

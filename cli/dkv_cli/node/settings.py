@@ -5,16 +5,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from dkv.errors import Misconfigured
-from dkv.ids import (
+from dkv._errors import Misconfigured
+from dkv._ids import (
     WILDCARD_HOSTS,
     Address,
     check_name,
     parse_address,
     parse_members,
 )
-from dkv.limits import MS, RETENTION, LogRetention, RequestLimits, Timing
-from dkv.security.errors import CertificateError
+from dkv._limits import MS, RETENTION, LogRetention, RequestLimits, Timing
+from dkv._security.errors import CertificateError
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.raft.settings import RaftSettings
 from dkv_actors.runtime.settings import CertificateFiles, Settings

@@ -6,11 +6,11 @@ The cluster's access rules are fetched and evaluated locally, by the same code t
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from dkv._limits import INT_MAX
+from dkv._protocol import ops
+from dkv._protocol.ranges import end_of_prefix
 from dkv.client import Client
-from dkv.client.locks.contenders import contender_key
-from dkv.limits import INT_MAX
-from dkv.protocol import ops
-from dkv.protocol.ranges import end_of_prefix
+from dkv.client._locks.contenders import contender_key
 from dkv_actors.core.kv.access import access_from_result
 from dkv_actors.core.messages.entries import Caller
 from dkv_services.formatting.text import format_timestamp

@@ -7,12 +7,12 @@ reset keeps only what that directory records: the genuine revocations.
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from dkv._errors import after_change
+from dkv._host.clock import now_ms
+from dkv._protocol import ops
+from dkv._protocol.access import Revocation
+from dkv._security.certificate import Certificate
 from dkv.client import Client
-from dkv.errors import after_change
-from dkv.host.clock import now_ms
-from dkv.protocol import ops
-from dkv.protocol.access import Revocation
-from dkv.security.certificate import Certificate
 from dkv_actors.core.kv.access import Access, access_from_result, reset_access, revocation_id
 from dkv_services.admin.revocations import revocation_expiry_s, send_revocation
 from dkv_services.certs.revocation_file import RevocationRecord

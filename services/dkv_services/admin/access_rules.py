@@ -4,11 +4,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from dkv._errors import Misconfigured
+from dkv._protocol.ranges import end_of_prefix
+from dkv._security.files import file_stem
 from dkv.client import AccessList, RangePermission, User
-from dkv.client.config.caller_identity import load_caller_identity, read_signed_certificate
-from dkv.errors import Misconfigured
-from dkv.protocol.ranges import end_of_prefix
-from dkv.security.files import file_stem
+from dkv.client._config.caller_identity import load_caller_identity, read_signed_certificate
 from dkv_actors.core.kv.access import ADMIN, BACKUP, BUILT_IN_ROLES, NO_RULES, format_range
 
 

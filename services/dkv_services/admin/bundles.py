@@ -6,15 +6,21 @@ The trust file holds the public keys of the CA and the server.
 from collections.abc import Iterator
 from pathlib import Path
 
-from dkv.client.config.bundle import MAX_BUNDLE_BYTES, Bundle, format_bundle, is_bundle, load_bundle
-from dkv.client.config.target import TargetOptions, find_target, parse_endpoints, read_trust_domain
-from dkv.errors import Misconfigured
-from dkv.host.output_files import is_stream
-from dkv.security.certificate import CLIENT_ROLES
-from dkv.security.errors import CertificateError, ObsoleteFormatError
-from dkv.security.files import file_stem, read_file
-from dkv.security.identity import load_certificate
-from dkv.security.trust_file import Trust, load_trust
+from dkv._errors import Misconfigured
+from dkv._host.output_files import is_stream
+from dkv._security.certificate import CLIENT_ROLES
+from dkv._security.errors import CertificateError, ObsoleteFormatError
+from dkv._security.files import file_stem, read_file
+from dkv._security.identity import load_certificate
+from dkv._security.trust_file import Trust, load_trust
+from dkv.client._config.bundle import (
+    MAX_BUNDLE_BYTES,
+    Bundle,
+    format_bundle,
+    is_bundle,
+    load_bundle,
+)
+from dkv.client._config.target import TargetOptions, find_target, parse_endpoints, read_trust_domain
 from dkv_services.certs.directory import CertificateDirectory
 from dkv_services.certs.writing import replace_file
 

@@ -8,18 +8,18 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.client.config.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
-from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate
-from dkv.security.errors import CertificateError
-from dkv.security.files import read_file
-from dkv.security.identity import (
+from dkv._security.certificate import CLIENT_ROLES, ROLES, Certificate
+from dkv._security.errors import CertificateError
+from dkv._security.files import read_file
+from dkv._security.identity import (
     CURVE_KEY_KIND,
     explain_wrong_authority,
     load_certificate,
     load_trust_for,
 )
-from dkv.security.secrets import derive_curve_pair, is_encrypted, read_secret
-from dkv.security.trust_file import load_trust
+from dkv._security.secrets import derive_curve_pair, is_encrypted, read_secret
+from dkv._security.trust_file import load_trust
+from dkv.client._config.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
 from dkv_services.certs.revocation_file import read_revocations
 
 

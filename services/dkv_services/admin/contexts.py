@@ -1,7 +1,7 @@
 """Save, select and delete contexts: named connection settings, as in kubectl.
 
-`dkv.client.config.contexts` describes and reads the files. The functions here raise `Misconfigured`
-if a context does not exist or a file cannot be written.
+`dkv.client._config.contexts` describes and reads the files. The functions here raise
+`Misconfigured` if a context does not exist or a file cannot be written.
 """
 
 import json
@@ -10,7 +10,9 @@ from pathlib import Path
 from shlex import quote
 from typing import NamedTuple
 
-from dkv.client.config.contexts import (
+from dkv._errors import Misconfigured
+from dkv._host.output_files import open_output
+from dkv.client._config.contexts import (
     Context,
     config_directory,
     context_path,
@@ -20,9 +22,7 @@ from dkv.client.config.contexts import (
     read_context_file,
     read_if_exists,
 )
-from dkv.client.config.target import VARIABLES
-from dkv.errors import Misconfigured
-from dkv.host.output_files import open_output
+from dkv.client._config.target import VARIABLES
 
 
 def save_context(context: Context) -> None:

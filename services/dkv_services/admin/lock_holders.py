@@ -6,7 +6,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from dkv.client import AsyncClient, Client, Denied, LeaseInfo, Unavailable
-from dkv.client.locks.contenders import parse_lock_name
+from dkv.client._locks.contenders import parse_lock_name
 from dkv.lowlevel import background_runner
 
 # This many leases are looked up concurrently, so that their reads share messages.

@@ -13,13 +13,13 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
+from dkv._errors import after_change
+from dkv._host.clock import now_ms
+from dkv._security.certificate import Certificate
+from dkv._security.identity import AUTHORITY_KEY_FILE
+from dkv._security.trust_file import load_trust
 from dkv.client import Client, Code, RequestError, User
-from dkv.client.config.caller_identity import CallerIdentity, read_signed_certificate
-from dkv.errors import after_change
-from dkv.host.clock import now_ms
-from dkv.security.certificate import Certificate
-from dkv.security.identity import AUTHORITY_KEY_FILE
-from dkv.security.trust_file import load_trust
+from dkv.client._config.caller_identity import CallerIdentity, read_signed_certificate
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from dkv_services.certs.authority import AUTHORITY_DAYS, DAY_S
 from dkv_services.certs.directory import SERVER, CertificateDirectory

@@ -8,9 +8,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
-from dkv.errors import Misconfigured
-from dkv.security.certificate import Certificate, fingerprint
-from dkv.security.trust_file import Trust
+from dkv._errors import Misconfigured
+from dkv._security.certificate import Certificate, fingerprint
+from dkv._security.trust_file import Trust
 from dkv_services.admin.certificate_status import CertificateStatus, MemberCertificates
 
 _MAX_STATUS_AGE_MS = 10 * 60_000

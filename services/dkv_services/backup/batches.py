@@ -7,7 +7,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from dkv.limits import INT_MAX, MIB
+from dkv._limits import INT_MAX, MIB
 from dkv_actors.core.kv.version import Version, versions_from_columns
 
 # A batch stores a repeated value only once, so a small record can stand for a huge amount of data.

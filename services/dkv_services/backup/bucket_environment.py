@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from dkv.errors import Misconfigured
+from dkv._errors import Misconfigured
 
 # Each cloud's CLI reads additional CAs from the file in this variable, but obstore does not.
 CA_VARIABLES = {

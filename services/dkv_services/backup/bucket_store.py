@@ -14,7 +14,7 @@ from typing import IO, TYPE_CHECKING
 import obstore.store
 from obstore.exceptions import BaseError
 
-from dkv.errors import Misconfigured
+from dkv._errors import Misconfigured
 from dkv_services.backup.bucket_environment import (
     checksum_options,
     has_http_endpoint,

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from typing import NamedTuple
 
-from dkv.protocol.results import BackupLease
+from dkv._protocol.results import BackupLease
 from dkv_actors.core.kv.leases import LeasedKeys
 from dkv_actors.core.kv.store import SUM_MASK
 from dkv_actors.core.kv.version import Version

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
-from dkv.host.output_files import (
+from dkv._host.output_files import (
     TEMP_SUFFIX,
     create_private_directory,
     is_disk_full,

@@ -10,13 +10,13 @@ from typing import IO, Any, NamedTuple
 
 from msgspec.structs import replace
 
+from dkv._errors import Code, DkvError, RequestError
+from dkv._host.clock import now_ms
+from dkv._limits import INT_MAX, MAX_SUB_REVISIONS, MIB
+from dkv._protocol import ops
+from dkv._protocol.results import BackupLease, BackupMetadata, ChangesMetadata, SnapshotResult
 from dkv.client import Client
-from dkv.client.engine.calls import SERIALIZABLE
-from dkv.errors import Code, DkvError, RequestError
-from dkv.host.clock import now_ms
-from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MIB
-from dkv.protocol import ops
-from dkv.protocol.results import BackupLease, BackupMetadata, ChangesMetadata, SnapshotResult
+from dkv.client._engine.calls import SERIALIZABLE
 from dkv_actors.core.kv.reads.backup import access_rules_tag
 from dkv_actors.core.kv.revision_gaps import gaps_from_pairs
 from dkv_actors.core.kv.version import Version, version_bytes

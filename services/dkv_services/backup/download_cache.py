@@ -4,7 +4,7 @@ import io
 from collections.abc import Callable
 from typing import IO, Any
 
-from dkv.limits import MIB
+from dkv._limits import MIB
 
 
 class DownloadCache:

@@ -13,11 +13,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import IO, Any, Self, TypeVar
 
-from dkv.errors import Misconfigured
-from dkv.host.extras import require_backup_extra
-from dkv.host.files import input_name, open_input
-from dkv.host.output_files import open_output
-from dkv.redaction import contains_secret_key
+from dkv._errors import Misconfigured
+from dkv._host.extras import require_backup_extra
+from dkv._host.files import input_name, open_input
+from dkv._host.output_files import open_output
+from dkv._redaction import contains_secret_key
 from dkv_services.backup.file_format import BackupError
 from dkv_services.backup.streams import CHUNK_BYTES, Feeder, reader_from, writer_to
 

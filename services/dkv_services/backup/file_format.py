@@ -25,11 +25,11 @@ from zlib import crc32
 
 from msgspec.structs import asdict
 
-from dkv.errors import Misconfigured
-from dkv.ids import BACKUP_DIGEST_BYTES
-from dkv.limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB
-from dkv.packing import pack, unpack
-from dkv.protocol.results import BackupLease, BackupMetadata, ungroup_leases
+from dkv._errors import Misconfigured
+from dkv._ids import BACKUP_DIGEST_BYTES
+from dkv._limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB
+from dkv._packing import pack, unpack
+from dkv._protocol.results import BackupLease, BackupMetadata, ungroup_leases
 from dkv_actors.core.kv.access import unpack_access
 from dkv_actors.core.kv.key_index import is_live
 from dkv_actors.core.kv.keys import Keys, VersionChainError

@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from dkv.ids import ETCD_PORT_NAME
-from dkv.packing import pack, unpack
-from dkv.protocol.access import RangePermission, Revocation, User
-from dkv.protocol.ranges import end_of_prefix
+from dkv._ids import ETCD_PORT_NAME
+from dkv._packing import pack, unpack
+from dkv._protocol.access import RangePermission, Revocation, User
+from dkv._protocol.ranges import end_of_prefix
 from dkv_actors.core.kv.access import (
     ADMIN,
     BUILT_IN_ROLES,

@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import IO, NamedTuple, Protocol
 
-from dkv.errors import DkvError, Misconfigured
+from dkv._errors import DkvError, Misconfigured
 from dkv_services.tool_errors import AccessDeniedError, UnreachableError
 
 _BUCKET_SCHEMES = ("s3", "gs", "az")

@@ -7,8 +7,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from typing import IO
 
-from dkv.errors import Misconfigured
-from dkv.limits import MIB
+from dkv._errors import Misconfigured
+from dkv._limits import MIB
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.catalog import BackupObject, Kind, Timeline, find_timelines
 from dkv_services.backup.download_cache import DownloadCache

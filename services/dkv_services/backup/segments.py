@@ -10,8 +10,8 @@ from typing import IO
 
 import msgspec
 
-from dkv.packing import unpack
-from dkv.protocol.results import BackupLease
+from dkv._packing import unpack
+from dkv._protocol.results import BackupLease
 from dkv_actors.core.kv.access import unpack_access
 from dkv_actors.core.kv.reads.backup import access_rules_tag
 from dkv_actors.core.kv.version import Version

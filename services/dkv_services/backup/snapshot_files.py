@@ -9,9 +9,9 @@ from os.path import isdir
 from pathlib import Path
 from typing import IO
 
-from dkv.errors import Misconfigured
-from dkv.host.files import input_name, open_input
-from dkv.host.output_files import is_stream, open_output
+from dkv._errors import Misconfigured
+from dkv._host.files import input_name, open_input
+from dkv._host.output_files import is_stream, open_output
 from dkv_services.backup.catalog import find_timelines
 from dkv_services.backup.encryption import AGE_MAGIC, Identity, decrypting, unencrypted_warning
 from dkv_services.backup.object_store import (

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from dkv.host.extras import require_backup_extra
+from dkv._host.extras import require_backup_extra
 from dkv_services.backup.directory_store import DirectoryStore
 from dkv_services.backup.object_store import ObjectStore, parse_url
 

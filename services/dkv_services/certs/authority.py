@@ -12,16 +12,16 @@ from pathlib import Path
 
 from nacl.signing import SigningKey
 
-from dkv.packing import pack
-from dkv.security.certificate import (
+from dkv._packing import pack
+from dkv._security.certificate import (
     FORMAT_VERSION,
     SIGNATURE_PREFIX,
     Certificate,
     check_subject,
     decode_certificate,
 )
-from dkv.security.secrets import read_secret
-from dkv.security.trust_file import AUTHORITY_SIGNATURE_PREFIX, AuthorityCertificate, Trust
+from dkv._security.secrets import read_secret
+from dkv._security.trust_file import AUTHORITY_SIGNATURE_PREFIX, AuthorityCertificate, Trust
 from dkv_services.certs.writing import write_secret
 
 _KEY_KIND = "authority"

@@ -28,8 +28,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple
 
-from dkv.host.file_lock import lock_directory
-from dkv.security.certificate import (
+from dkv._host.file_lock import lock_directory
+from dkv._security.certificate import (
     CLIENT_ROLES,
     NO_ROLE,
     Certificate,
@@ -37,12 +37,12 @@ from dkv.security.certificate import (
     fingerprint,
     read_certificate,
 )
-from dkv.security.dates import expires_soon, format_date
-from dkv.security.errors import CertificateError, CorruptFileError
-from dkv.security.files import file_stem, read_file
-from dkv.security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND, renewal_hint
-from dkv.security.secrets import derive_curve_pair, is_encrypted, read_secret
-from dkv.security.trust_file import AuthorityCertificate, Trust, load_trust
+from dkv._security.dates import expires_soon, format_date
+from dkv._security.errors import CertificateError, CorruptFileError
+from dkv._security.files import file_stem, read_file
+from dkv._security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND, renewal_hint
+from dkv._security.secrets import derive_curve_pair, is_encrypted, read_secret
+from dkv._security.trust_file import AuthorityCertificate, Trust, load_trust
 from dkv_services.certs.authority import (
     AUTHORITY_DAYS,
     CERTIFICATE_DAYS,

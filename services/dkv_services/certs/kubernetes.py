@@ -15,13 +15,13 @@ from base64 import b64encode
 from collections.abc import Iterable
 from pathlib import Path
 
-from dkv.errors import Misconfigured
-from dkv.limits import MAX_MEMBERS
-from dkv.security.certificate import fingerprint
-from dkv.security.errors import CertificateError
-from dkv.security.files import read_file
-from dkv.security.secrets import is_encrypted
-from dkv.security.trust_file import MAX_TRUST_FILE_BYTES, load_trust
+from dkv._errors import Misconfigured
+from dkv._limits import MAX_MEMBERS
+from dkv._security.certificate import fingerprint
+from dkv._security.errors import CertificateError
+from dkv._security.files import read_file
+from dkv._security.secrets import is_encrypted
+from dkv._security.trust_file import MAX_TRUST_FILE_BYTES, load_trust
 from dkv_services.certs.revocation_file import read_revocations
 
 BACKUP_AGENT = "backup-agent"  # The client name of the chart's backup agent.

@@ -5,11 +5,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dkv.host.clock import now_ms
-from dkv.host.extras import missing_extra
-from dkv.security.certificate import CLIENT_ROLES, Certificate
-from dkv.security.dates import format_date
-from dkv.security.errors import CertificateError
+from dkv._host.clock import now_ms
+from dkv._host.extras import missing_extra
+from dkv._security.certificate import CLIENT_ROLES, Certificate
+from dkv._security.dates import format_date
+from dkv._security.errors import CertificateError
 from dkv_services.certs.directory import (
     ADMIN,
     CertificateDirectory,

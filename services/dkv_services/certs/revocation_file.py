@@ -8,10 +8,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.limits import MIB
-from dkv.security.certificate import Certificate
-from dkv.security.errors import CertificateError
-from dkv.security.files import read_file
+from dkv._limits import MIB
+from dkv._security.certificate import Certificate
+from dkv._security.errors import CertificateError
+from dkv._security.files import read_file
 from dkv_services.certs.writing import replace_file
 
 _FILE_NAME = "revoked"

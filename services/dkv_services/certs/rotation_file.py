@@ -3,8 +3,8 @@
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.security.errors import CertificateError
-from dkv.security.files import read_file
+from dkv._security.errors import CertificateError
+from dkv._security.files import read_file
 from dkv_services.certs.writing import replace_file
 
 STEPS = ("start", "clients", "nodes", "finish")

@@ -6,12 +6,12 @@ from pathlib import Path
 from nacl import pwhash, secret
 from nacl.public import PrivateKey
 
-from dkv.host.files import FileError
-from dkv.host.output_files import open_output
-from dkv.packing import pack
-from dkv.security.armor import encode_pem
-from dkv.security.errors import CertificateError
-from dkv.security.secrets import KEY_PEM_LABEL, CurvePair, KeyRecord, derive_encryption_key
+from dkv._host.files import FileError
+from dkv._host.output_files import open_output
+from dkv._packing import pack
+from dkv._security.armor import encode_pem
+from dkv._security.errors import CertificateError
+from dkv._security.secrets import KEY_PEM_LABEL, CurvePair, KeyRecord, derive_encryption_key
 
 _ARGON2_OPS = pwhash.argon2id.OPSLIMIT_INTERACTIVE
 _ARGON2_MEMORY = pwhash.argon2id.MEMLIMIT_INTERACTIVE

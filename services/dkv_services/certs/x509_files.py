@@ -24,13 +24,13 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from dkv.ids import check_name, check_user_name
-from dkv.limits import MIB
-from dkv.security.certificate import fingerprint
-from dkv.security.dates import expires_soon, format_date
-from dkv.security.errors import CertificateError
-from dkv.security.files import file_stem, read_file
-from dkv.security.identity import AUTHORITY_KEY_FILE
+from dkv._ids import check_name, check_user_name
+from dkv._limits import MIB
+from dkv._security.certificate import fingerprint
+from dkv._security.dates import expires_soon, format_date
+from dkv._security.errors import CertificateError
+from dkv._security.files import file_stem, read_file
+from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv_services.certs.authority import AUTHORITY_DAYS, BACKDATE_S, CERTIFICATE_DAYS, DAY_S
 from dkv_services.certs.directory import ADMIN, CertificateDirectory
 from dkv_services.certs.revocation_file import describe_skipped, read_revocations

@@ -5,8 +5,8 @@ An admin receives all access rules. Any other user receives only its own.
 
 import asyncio
 
+from dkv._protocol.access import AccessList, Revocation, User
 from dkv.client import AsyncClient, RequestError
-from dkv.protocol.access import AccessList, Revocation, User
 from dkv_actors.core.kv.access import format_range
 from dkv_services.dashboard.model import ClusterModel
 from dkv_services.dashboard.payloads import AccessTables, RevocationRow, RoleRow, UserRow

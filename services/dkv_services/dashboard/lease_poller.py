@@ -10,10 +10,10 @@ contender is displayed, and is not read again until it changes.
 
 import asyncio
 
+from dkv._protocol import ops
+from dkv._protocol.results import LeasesResult, LeaseStatus
 from dkv.client import AsyncClient, Denied, Item, RequestError
-from dkv.client.locks.contenders import parse_lock_name, sort_contenders
-from dkv.protocol import ops
-from dkv.protocol.results import LeasesResult, LeaseStatus
+from dkv.client._locks.contenders import parse_lock_name, sort_contenders
 from dkv_services.dashboard.model import ClusterModel
 from dkv_services.dashboard.payloads import Contender, LeaseRow, LeaseTables, LockRow
 from dkv_services.formatting.json_values import to_json_value

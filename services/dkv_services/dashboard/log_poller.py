@@ -9,11 +9,11 @@ leases exist. Both would crowd out the writes.
 
 import asyncio
 
+from dkv._errors import Code
+from dkv._host.clock import now_ms
+from dkv._protocol import ops
+from dkv._protocol.results import CommandSummary, EntrySummary, TailResult
 from dkv.client import AsyncClient, Denied, RequestError
-from dkv.errors import Code
-from dkv.host.clock import now_ms
-from dkv.protocol import ops
-from dkv.protocol.results import CommandSummary, EntrySummary, TailResult
 from dkv_services.admin.monitoring.log_tail import was_rolled_back
 from dkv_services.dashboard.model import ClusterModel, NodeView
 from dkv_services.dashboard.recent_log import CommandView, EntryTiming, EntryView

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from statistics import quantiles
 
+from dkv._protocol.results import TailResult
+from dkv._protocol.status import CertificateInfo
+from dkv._security.dates import EXPIRY_WARNING_S
 from dkv.client import NodeStatus
-from dkv.protocol.results import TailResult
-from dkv.protocol.status import CertificateInfo
-from dkv.security.dates import EXPIRY_WARNING_S
 from dkv_actors.core.messages.address import ACTOR_NAMES
 from dkv_services.admin.monitoring.health_rules import self_reported_problem
 from dkv_services.admin.monitoring.rates import Rates

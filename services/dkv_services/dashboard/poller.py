@@ -8,9 +8,9 @@ import asyncio
 import time
 from typing import Any
 
+from dkv._host.clock import now_ms
+from dkv._protocol.status import MemberReport
 from dkv.client import AsyncClient, Denied, RequestError
-from dkv.host.clock import now_ms
-from dkv.protocol.status import MemberReport
 from dkv_services.admin.monitoring.health_rules import problem_seen_by_leader
 from dkv_services.admin.monitoring.node_set import NodeSet
 from dkv_services.admin.monitoring.rates import Sample, compute_rates

@@ -16,9 +16,7 @@ from urllib.parse import parse_qsl, quote
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from dkv.client import AsyncClient, Item
-from dkv.client.results import Event, to_event
-from dkv.errors import (
+from dkv._errors import (
     Code,
     Compacted,
     ConditionFailed,
@@ -29,10 +27,12 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
-from dkv.host.clock import now_ms
-from dkv.limits import INT_MAX, MAX_VALUE_BYTES
-from dkv.protocol import ops
-from dkv.protocol.results import HistoryResult, LeasesResult
+from dkv._host.clock import now_ms
+from dkv._limits import INT_MAX, MAX_VALUE_BYTES
+from dkv._protocol import ops
+from dkv._protocol.results import HistoryResult, LeasesResult
+from dkv.client import AsyncClient, Item
+from dkv.client._results import Event, to_event
 from dkv_actors.core.kv.revision_gaps import gaps_from_pairs
 from dkv_services.dashboard.auth import Auth, HttpError
 from dkv_services.dashboard.feed import Feed

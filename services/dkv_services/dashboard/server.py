@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
+from dkv._errors import Misconfigured
+from dkv._host.resources import request_open_files
+from dkv._host.signals import add_signal_handlers, existing_signals
+from dkv._host.tcp_port import describe_listen_error, find_local_ips
+from dkv._ids import Address
 from dkv.client import AsyncClient
-from dkv.errors import Misconfigured
-from dkv.host.resources import request_open_files
-from dkv.host.signals import add_signal_handlers, existing_signals
-from dkv.host.tcp_port import describe_listen_error, find_local_ips
-from dkv.ids import Address
 from dkv_services.dashboard.auth import Auth
 from dkv_services.dashboard.listener import Listener
 from dkv_services.dashboard.model import ClusterModel

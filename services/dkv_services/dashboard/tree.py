@@ -11,9 +11,9 @@ from base64 import b64encode
 from contextlib import suppress
 from typing import NamedTuple
 
+from dkv._errors import Code, Compacted
+from dkv._protocol.ranges import end_of_prefix
 from dkv.client import AsyncClient, Item, RequestError
-from dkv.errors import Code, Compacted
-from dkv.protocol.ranges import end_of_prefix
 from dkv_services.admin.access_rules import caller_permissions
 from dkv_services.dashboard.payloads import FolderRow, KeyRow, TreeListing
 

@@ -21,8 +21,8 @@ from collections.abc import Callable
 from enum import IntEnum, auto
 from time import monotonic
 
-from dkv import limits
-from dkv.host.heap import trim_heap
+from dkv import _limits as limits
+from dkv._host.heap import trim_heap
 from dkv_services.etcd.memory import MemoryAccount, MemoryPool, UnauthenticatedPool
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.scheduler import RunQueue

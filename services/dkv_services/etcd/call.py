@@ -8,11 +8,11 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+from dkv._limits import KIB
+from dkv._protocol import ops
+from dkv._protocol.txn import TxnBody, classify_txn
 from dkv.client import AsyncClient, Code, RequestError
-from dkv.client.results import Response
-from dkv.limits import KIB
-from dkv.protocol import ops
-from dkv.protocol.txn import TxnBody, classify_txn
+from dkv.client._results import Response
 from dkv_services.etcd.auth.caller_client import CallerClient
 from dkv_services.etcd.budgets import FLAT_MESSAGE_BYTES, Budgets, RequestKind, ResourceAccount
 from dkv_services.etcd.errors import no_leader

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from dkv.protocol.status import CertificateInfo
+from dkv._protocol.status import CertificateInfo
 from dkv_actors.runtime.net.certificate_usage import REPORT_INTERVAL_S, RecentClients, UsageReport
 from dkv_services.etcd.auth.authenticator import common_name
 from dkv_services.etcd.transport.connection import Connections

@@ -17,12 +17,12 @@ from typing import Protocol, TypeVar
 
 from google.protobuf.message import Message
 
-from dkv.client import RequestError
-from dkv.limits import (
+from dkv._limits import (
     ETCD_MAX_ABANDONED_BYTES,
     ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES,
     MAX_REQUEST_TTL_MS,
 )
+from dkv.client import RequestError
 from dkv_services.etcd.auth.authenticator import PUBLIC_METHODS, Authenticator
 from dkv_services.etcd.auth.caller import Caller
 from dkv_services.etcd.auth.caller_client import CallerClient

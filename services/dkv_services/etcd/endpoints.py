@@ -5,7 +5,7 @@ import os
 
 from prometheus_client import CollectorRegistry, generate_latest
 
-from dkv.protocol.status import redact_status
+from dkv._protocol.status import redact_status
 from dkv_actors.runtime.process.etcd_metrics import EtcdCollector, Measurements
 from dkv_actors.runtime.process.etcd_probes import HttpResponse, ProbeQuery
 from dkv_actors.runtime.process.etcd_version import cluster_version

@@ -5,8 +5,8 @@ etcd clients recognize an error by its exact message, so these messages must not
 
 from typing import NamedTuple
 
+from dkv._limits import MIB
 from dkv.client import Code, RequestError
-from dkv.limits import MIB
 
 # gRPC's status codes
 OK = 0

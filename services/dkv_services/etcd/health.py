@@ -13,10 +13,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Generic, TypeVar
 
+from dkv._host.child_start import HEARTBEAT, HEARTBEAT_S
+from dkv._protocol import ops
+from dkv._protocol.status import NodeStatus
 from dkv.client import RequestError
-from dkv.host.child_start import HEARTBEAT, HEARTBEAT_S
-from dkv.protocol import ops
-from dkv.protocol.status import NodeStatus
 from dkv_actors.core import health
 from dkv_actors.runtime.process.etcd_call_stats import CallStats
 from dkv_actors.runtime.process.etcd_probes import (

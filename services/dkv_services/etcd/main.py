@@ -13,11 +13,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from dkv.errors import FatalError
-from dkv.host.heap import configure_heap
-from dkv.host.tcp_port import listen
-from dkv.limits import MAX_LIST_BYTES
-from dkv.security.errors import CertificateError
+from dkv._errors import FatalError
+from dkv._host.heap import configure_heap
+from dkv._host.tcp_port import listen
+from dkv._limits import MAX_LIST_BYTES
+from dkv._security.errors import CertificateError
 from dkv_services.etcd.auth.authenticator import Authenticator
 from dkv_services.etcd.certificates import monitor_certificates
 from dkv_services.etcd.dispatcher import Dispatcher

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from time import monotonic
 from weakref import WeakValueDictionary
 
-from dkv.limits import (
+from dkv._limits import (
     ETCD_FAST_BYTES_PER_S,
     ETCD_MAX_LAG_S,
     ETCD_SMALL_MESSAGE_BYTES,

@@ -5,8 +5,8 @@ import copy
 from typing import Self
 
 from dkv.client import AsyncClient
-from dkv.client.config.credentials import CurveKeys
-from dkv.client.loop_driver import LoopDriver
+from dkv.client._config.credentials import CurveKeys
+from dkv.client._loop_driver import LoopDriver
 
 MAX_BATCH_DELAY_S = 0.015
 

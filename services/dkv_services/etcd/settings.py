@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
-from dkv.ids import Address
-from dkv.limits import DEFAULT_REQUEST_TTL_MS, ETCD_DEFAULT_MEMORY_BYTES
+from dkv._ids import Address
+from dkv._limits import DEFAULT_REQUEST_TTL_MS, ETCD_DEFAULT_MEMORY_BYTES
 from dkv_actors.runtime.process.etcd_version import DEFAULT_VERSION
 
 

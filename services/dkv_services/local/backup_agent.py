@@ -6,8 +6,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from dkv.host.clock import now_ms
-from dkv.host.parent_death import ParentWatchdog
+from dkv._host.clock import now_ms
+from dkv._host.parent_death import ParentWatchdog
 from dkv_services.certs.directory import CertificateDirectory
 from dkv_services.local.console import Console
 from dkv_services.local.logs import Logs

@@ -12,16 +12,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from dkv._errors import DkvError, ExitCode, FatalError, Misconfigured, ObsoleteDirectoryError
+from dkv._host.file_lock import lock_file
+from dkv._host.parent_death import ParentWatchdog
+from dkv._host.tcp_port import listen
+from dkv._ids import Address, ClusterSeed
+from dkv._security.errors import CertificateError
+from dkv._security.trust_file import load_trust
 from dkv.client import Client
-from dkv.client.config.contexts import Context
-from dkv.client.config.target import TargetOptions
-from dkv.errors import DkvError, ExitCode, FatalError, Misconfigured, ObsoleteDirectoryError
-from dkv.host.file_lock import lock_file
-from dkv.host.parent_death import ParentWatchdog
-from dkv.host.tcp_port import listen
-from dkv.ids import Address, ClusterSeed
-from dkv.security.errors import CertificateError
-from dkv.security.trust_file import load_trust
+from dkv.client._config.contexts import Context
+from dkv.client._config.target import TargetOptions
 from dkv_actors.core.backoff_timer import BackoffTimer
 from dkv_actors.runtime.storage.restore_marker import has_data
 from dkv_actors.runtime.storage.watermark import is_obsolete_directory

@@ -12,11 +12,11 @@ from http.client import HTTPException, HTTPSConnection
 from itertools import count
 from pathlib import Path
 
+from dkv._errors import DkvError
+from dkv._host.extras import require_etcd_extra
+from dkv._host.tcp_port import listen
+from dkv._ids import Address
 from dkv.client import Client
-from dkv.errors import DkvError
-from dkv.host.extras import require_etcd_extra
-from dkv.host.tcp_port import listen
-from dkv.ids import Address
 from dkv_actors.core.backoff_timer import BackoffTimer
 from dkv_actors.core.kv.access import ADMIN
 from dkv_actors.runtime.process.child import CHILD_NAME

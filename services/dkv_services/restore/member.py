@@ -9,8 +9,8 @@ from pathlib import Path
 from random import SystemRandom
 from typing import NamedTuple
 
-from dkv.ids import ClusterSeed
-from dkv.limits import MIB
+from dkv._ids import ClusterSeed
+from dkv._limits import MIB
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.file_format import BackupSummary
 from dkv_services.restore.new_directory import restore

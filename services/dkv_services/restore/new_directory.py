@@ -22,9 +22,9 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from random import Random
 
-from dkv.errors import Misconfigured
-from dkv.ids import ClusterSeed, generate_id
-from dkv.limits import INITIAL_REVISION
+from dkv._errors import Misconfigured
+from dkv._ids import ClusterSeed, generate_id
+from dkv._limits import INITIAL_REVISION
 from dkv_actors.core.kv.access import unpack_access
 from dkv_actors.core.kv.leases import LeaseRecord, Leases
 from dkv_actors.core.kv.records import ACCESS_RECORD, GAPS_RECORD, Records

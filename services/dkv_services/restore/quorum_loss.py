@@ -14,8 +14,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from dkv.errors import ExitCode, FatalError, Misconfigured
-from dkv.limits import StateLimits
+from dkv._errors import ExitCode, FatalError, Misconfigured
+from dkv._limits import StateLimits
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.key_index import is_live
 from dkv_actors.core.kv.reads.backup import backup_metadata

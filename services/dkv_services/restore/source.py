@@ -13,7 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, NamedTuple
 
-from dkv.errors import ExitCode, FatalError, Misconfigured
+from dkv._errors import ExitCode, FatalError, Misconfigured
 from dkv_actors.core.kv.access import Access
 from dkv_actors.core.kv.revision_gaps import RevisionGaps
 from dkv_actors.core.kv.version import Version

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.errors import ExitCode, FatalError
-from dkv.host.output_files import open_output
+from dkv._errors import ExitCode, FatalError
+from dkv._host.output_files import open_output
 from dkv_actors.runtime.storage.inspection import copy_data_directory
 from dkv_services.restore.quorum_loss import (
     Survivor,

@@ -12,10 +12,10 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.errors import ExitCode, FatalError, Misconfigured
-from dkv.host.files import inherited_descriptor
-from dkv.ids import Address
-from dkv.limits import INT_MAX, MAX_RESTORE_AHEAD_HOURS
+from dkv._errors import ExitCode, FatalError, Misconfigured
+from dkv._host.files import inherited_descriptor
+from dkv._ids import Address
+from dkv._limits import INT_MAX, MAX_RESTORE_AHEAD_HOURS
 from dkv_actors.core.messages.entries import EntryKind
 from dkv_actors.runtime.process.join_client import PeerCredentials, ask_peers
 from dkv_actors.runtime.process.joining import JoinPendingError

@@ -1,11 +1,11 @@
 """Mutants of the shortcuts that make the work queue fast."""
 
-from dkv.client.lease import TxnLease
+from dkv.client._lease import TxnLease
 from dkv.recipes import AsyncJob, AsyncWorker
-from dkv.recipes.work_queue import claim, claimer, search
-from dkv.recipes.work_queue.claim import Claim
-from dkv.recipes.work_queue.claimer import Claimer
-from dkv.recipes.work_queue.search import Candidate
+from dkv.recipes._work_queue import claim, claimer, search
+from dkv.recipes._work_queue.claim import Claim
+from dkv.recipes._work_queue.claimer import Claimer
+from dkv.recipes._work_queue.search import Candidate
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.recipes import busy_queue
 from tests.simulation.recipes.cancellation import cancel_clients

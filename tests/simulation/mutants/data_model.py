@@ -8,9 +8,9 @@ randomized simulation. A lock's fence is the condition that makes a transaction 
 the lock is held.
 """
 
-from dkv.client.lease import AsyncLease
-from dkv.client.locks.contenders import QueuePosition
-from dkv.client.locks.lock_permit import LockPermit
+from dkv.client._lease import AsyncLease
+from dkv.client._locks.contenders import QueuePosition
+from dkv.client._locks.lock_permit import LockPermit
 from dkv_actors.core.kv import compaction
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.entry_budget import EntryBudget

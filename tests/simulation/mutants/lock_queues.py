@@ -1,6 +1,6 @@
 """Mutants of the index of lock queues, and of the way in which a waiter confirms its turn."""
 
-from dkv.client.locks.lock_permit import LockPermit
+from dkv.client._locks.lock_permit import LockPermit
 from dkv_actors.core.kv import lock_queues
 from dkv_actors.core.kv.keys import Keys
 from tests.simulation.mutants import Edit, Mutant

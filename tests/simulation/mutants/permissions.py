@@ -8,7 +8,7 @@ A move renames all keys under a prefix.
 
 from collections.abc import Callable
 
-from dkv.protocol.txn import TxnBody
+from dkv._protocol.txn import TxnBody
 from dkv_actors.core.cluster.address_book import AddressBook
 from dkv_actors.core.kv import access
 from dkv_actors.core.kv.access import changes, permissions

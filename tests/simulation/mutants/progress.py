@@ -6,9 +6,9 @@ edits of the form (module or class, function, old source, new source).
 
 from collections.abc import Callable
 
-from dkv.client.engine.node_selector import NodeSelector
-from dkv.client.engine.retries import RetryEngine
-from dkv.limits import MS
+from dkv._limits import MS
+from dkv.client._engine.node_selector import NodeSelector
+from dkv.client._engine.retries import RetryEngine
 from dkv_actors.core.kv import retention
 from dkv_actors.core.raft import log_retention, member_health, proposals
 from dkv_actors.core.raft.progress import ReportedStatus

@@ -4,7 +4,7 @@ Each mutant is a deliberate bug: a name, a description, the simulation that must
 edits of the form (module or class, function, old source, new source).
 """
 
-from dkv.client.watch_stream import WatchStream
+from dkv.client._watch_stream import WatchStream
 from dkv_actors.core.kv.reads.watch_poll import WatchPoll
 from dkv_actors.state_machine.watches import Watches, _Poll
 from tests.simulation.mutants import Edit, Mutant

@@ -1,20 +1,14 @@
 """Mutants of the recipes: at least one for each combination of a recipe and a fault."""
 
-from dkv.recipes import (
-    AsyncCache,
-    AsyncJob,
-    AsyncLeaderTask,
-    AsyncRegistration,
-    AsyncWorkQueue,
-    permit,
-)
-from dkv.recipes.base import AsyncBackgroundRecipe
-from dkv.recipes.permit import SharedPermit
-from dkv.recipes.snapshot import StateBuilder
-from dkv.recipes.waiting_line import Contender, WaitingLine
-from dkv.recipes.work_queue import search
-from dkv.recipes.work_queue.claim import Claim
-from dkv.recipes.work_queue.claimer import Claimer
+from dkv.recipes import AsyncCache, AsyncJob, AsyncLeaderTask, AsyncRegistration, AsyncWorkQueue
+from dkv.recipes import _permit as permit
+from dkv.recipes._base import AsyncBackgroundRecipe
+from dkv.recipes._permit import SharedPermit
+from dkv.recipes._snapshot import StateBuilder
+from dkv.recipes._waiting_line import Contender, WaitingLine
+from dkv.recipes._work_queue import search
+from dkv.recipes._work_queue.claim import Claim
+from dkv.recipes._work_queue.claimer import Claimer
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.recipes.cache import CacheWorkload
 from tests.simulation.recipes.cancellation import cancel_clients

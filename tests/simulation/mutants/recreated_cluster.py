@@ -6,7 +6,7 @@ A random nonce, chosen at bootstrap, normally distinguishes clusters with identi
 mutant is a deliberate bug, and each `Edit` replaces a fragment of a function's source.
 """
 
-from dkv.client import txn
+from dkv.client import _txn as txn
 from dkv_actors.core.kv.incarnation import Incarnation
 from dkv_actors.core.kv.sessions import Sessions
 from dkv_actors.core.kv.state import State

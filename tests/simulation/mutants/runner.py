@@ -3,7 +3,7 @@
 import re
 from typing import NamedTuple
 
-from dkv.errors import DkvError
+from dkv._errors import DkvError
 from tests.simulation.mutants import Mutant, Simulation, StaleEditError, apply_mutant
 from tests.support.simulator.randomized.focus import Focus
 from tests.support.simulator.randomized.runner import SeedRun

@@ -1,7 +1,7 @@
 """Mutants of how a client leaves a leader that is silent and has been replaced."""
 
-from dkv.client.engine.leader_probe import LeaderProbe
-from dkv.client.engine.retries import RetryEngine
+from dkv.client._engine.leader_probe import LeaderProbe
+from dkv.client._engine.retries import RetryEngine
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.test_silent_leader import check_frozen_leader
 

@@ -6,8 +6,8 @@ messages that serves to check determinism.
 
 from typing import Any
 
-from dkv.protocol.frames import pack_message
-from dkv.protocol.schema import RawOp
+from dkv._protocol.frames import pack_message
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import FromClient
 from tests.support.model.permissions import Identity

@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 import msgpack
 from msgspec.structs import astuple
 
-from dkv.limits import MAX_SUB_REVISIONS
-from dkv.protocol.ops import OPERATIONS, named_arguments
-from dkv.protocol.schema import RawOp
+from dkv._limits import MAX_SUB_REVISIONS
+from dkv._protocol.ops import OPERATIONS, named_arguments
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.entries import Caller, Entry, EntryKind, read_batch
 from tests.simulation.permissions.authenticated_world import AuthenticatedWorld
 from tests.simulation.permissions.read_model import ModelState, ReadModel

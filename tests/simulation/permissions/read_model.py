@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 import msgpack
 from msgspec.structs import replace
 
-from dkv.limits import MAX_SUB_REVISIONS
-from dkv.protocol.ops import named_arguments, operation
-from dkv.protocol.results import LeaseStatus
-from dkv.protocol.schema import RawOp
+from dkv._limits import MAX_SUB_REVISIONS
+from dkv._protocol.ops import named_arguments, operation
+from dkv._protocol.results import LeaseStatus
+from dkv._protocol.schema import RawOp
 from tests.support.model.interpreter import (
     Interpreter,
     RejectedError,

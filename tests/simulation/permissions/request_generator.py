@@ -16,11 +16,11 @@ from typing import Any, TypeVar
 
 import msgpack
 
-from dkv.limits import MAX_SUB_REVISIONS
-from dkv.protocol.cursor import read_cursor
-from dkv.protocol.ops import named_arguments, operation
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.schema import RawOp
+from dkv._limits import MAX_SUB_REVISIONS
+from dkv._protocol.cursor import read_cursor
+from dkv._protocol.ops import named_arguments, operation
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.schema import RawOp
 from tests.support.access import grant_op
 from tests.support.model.generator import KEYS, PREFIXES, ROOT, TxnGenerator
 from tests.support.model.interpreter import Item

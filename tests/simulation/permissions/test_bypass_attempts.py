@@ -14,11 +14,11 @@ from unittest.mock import patch
 import msgpack
 import pytest
 
-from dkv.limits import KIB, MAX_SUB_REVISIONS, MS, SECOND
-from dkv.protocol.cursor import read_cursor
-from dkv.protocol.ops import operation
-from dkv.protocol.results import LeaseStatus
-from dkv.protocol.schema import RawOp
+from dkv._limits import KIB, MAX_SUB_REVISIONS, MS, SECOND
+from dkv._protocol.cursor import read_cursor
+from dkv._protocol.ops import operation
+from dkv._protocol.results import LeaseStatus
+from dkv._protocol.schema import RawOp
 from tests.simulation.permissions.authenticated_world import ROOT, AuthenticatedWorld
 from tests.simulation.permissions.request_generator import FAR_FUTURE_S
 from tests.support.access import grant_op, remove_op

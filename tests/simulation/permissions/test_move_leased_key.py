@@ -3,9 +3,9 @@
 A move renames all keys under a prefix.
 """
 
-from dkv.errors import Code
-from dkv.protocol import ops
-from dkv.release import CURRENT_RELEASE
+from dkv._errors import Code
+from dkv._protocol import ops
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, EntryKind, pack_bootstrapped
 from tests.support.access import grant_op
 from tests.support.replica import Replica, write_as

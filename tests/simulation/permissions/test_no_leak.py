@@ -16,7 +16,7 @@ from random import Random
 
 import pytest
 
-from dkv.protocol.schema import RawOp
+from dkv._protocol.schema import RawOp
 from tests.simulation.permissions.authenticated_world import ROOT, AuthenticatedWorld
 from tests.simulation.permissions.checker import Message, PermissionChecker
 from tests.simulation.permissions.request_generator import RequestGenerator

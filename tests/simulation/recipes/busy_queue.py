@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+from dkv._limits import DEFAULT_VALUE_BYTES, KIB, MAX_TXN_LIST_LENGTH, MS, SECOND
 from dkv.client import Do, LeaseLost, Uncertain
-from dkv.limits import DEFAULT_VALUE_BYTES, KIB, MAX_TXN_LIST_LENGTH, MS, SECOND
 from dkv.recipes import AsyncJob, AsyncWorkQueue
 from dkv_actors.core.kv.retention import StorageLimits
 from tests.simulation.recipes.work_queue import LONGEST_NAME

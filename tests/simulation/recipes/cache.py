@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
+from dkv._limits import SECOND
 from dkv.client import Do
-from dkv.limits import SECOND
 from dkv.recipes import AsyncCache, AsyncRegistration, CacheChange, CacheSnapshot
 from tests.simulation.recipes.workload import OUTAGE_ERRORS, Workload, started
 from tests.support.simulator.client_process import ClientProcess

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Container
 from itertools import count
 
-from dkv.limits import SECOND
+from dkv._limits import SECOND
 from tests.simulation.recipes.workload import Workload
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from dkv.limits import SECOND
+from dkv._limits import SECOND
 from tests.simulation.recipes.workload import OUTAGE_ERRORS, Workload
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World

@@ -11,8 +11,8 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 from unittest.mock import Mock, patch
 
+from dkv._limits import MS, SECOND
 from dkv.client import AsyncWatch, Compacted
-from dkv.limits import MS, SECOND
 from dkv.recipes import AsyncCache, AsyncRegistration, AsyncSemaphore, AsyncWorkQueue, CacheChange
 from dkv_actors.core.messages.messages import AppendEntries
 from dkv_actors.gateway.watches import ClientWatches

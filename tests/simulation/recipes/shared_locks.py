@@ -5,8 +5,8 @@ from abc import abstractmethod
 from contextlib import suppress
 from typing import NamedTuple
 
+from dkv._errors import LeaseLost, LockTimeout
 from dkv.client import AsyncBaseLock, AsyncPermit
-from dkv.errors import LeaseLost, LockTimeout
 from dkv.recipes import AsyncReadWriteLock, AsyncSemaphore
 from tests.simulation.recipes.workload import OUTAGE_ERRORS, Workload
 from tests.support.simulator.client_process import ClientProcess

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from dkv.limits import SECOND
+from dkv._limits import SECOND
 from dkv.recipes import AsyncCache
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World

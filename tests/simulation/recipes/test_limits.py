@@ -5,14 +5,14 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from dkv.client import Do, Invalid
-from dkv.limits import (
+from dkv._limits import (
     DEFAULT_VALUE_BYTES,
     MAX_KEY_BYTES,
     MAX_TXN_LIST_LENGTH,
     MAX_TXN_READ_BYTES,
     SECOND,
 )
+from dkv.client import Do, Invalid
 from dkv.recipes import (
     AsyncCache,
     AsyncDiscovery,

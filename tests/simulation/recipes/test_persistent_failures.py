@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from dkv._errors import request_error
+from dkv._limits import MS, SECOND
 from dkv.client import Code, Invalid
-from dkv.client.engine.grouping import Call
-from dkv.errors import request_error
-from dkv.limits import MS, SECOND
+from dkv.client._engine.grouping import Call
 from dkv.recipes import (
     AsyncCache,
     AsyncLeaderTask,

@@ -6,9 +6,9 @@ from itertools import count
 
 import pytest
 
+from dkv._errors import LeaseLost, Uncertain
+from dkv._limits import MS, SECOND
 from dkv.client import Do
-from dkv.errors import LeaseLost, Uncertain
-from dkv.limits import MS, SECOND
 from dkv.recipes import AsyncRegistration, AsyncWorkQueue
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World

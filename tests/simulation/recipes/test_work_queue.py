@@ -8,8 +8,8 @@ from itertools import pairwise
 
 import pytest
 
+from dkv._limits import SECOND, StateLimits
 from dkv.client import ConditionFailed, Do, RequestError
-from dkv.limits import SECOND, StateLimits
 from dkv.recipes import AsyncJob, AsyncWorkQueue
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
@@ -84,7 +84,7 @@ def test_job_that_cannot_be_moved_waits_and_keeps_its_attempts(
     world: World, app: ClientProcess, monkeypatch: pytest.MonkeyPatch, max_attempts: int
 ) -> None:
     # This makes the target key of every move too long.
-    monkeypatch.setattr("dkv.recipes.work_queue.keys._RETRY_SEPARATOR", b"-" * 10_000)
+    monkeypatch.setattr("dkv.recipes._work_queue.keys._RETRY_SEPARATOR", b"-" * 10_000)
     queue = AsyncWorkQueue(app.kv, "q", max_attempts=max_attempts, retry_delay=0)
     app.run(queue.put("job"))
     app.run(app.run(queue.claim()).retry())
@@ -158,7 +158,7 @@ def test_interrupted_job_does_not_overlap_with_others(world: World, app: ClientP
 
 @pytest.fixture
 def short_isolation(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dkv.recipes.work_queue.worker._ISOLATION_TIMEOUT_S", 0.5)
+    monkeypatch.setattr("dkv.recipes._work_queue.worker._ISOLATION_TIMEOUT_S", 0.5)
 
 
 @pytest.mark.usefixtures("short_isolation")

@@ -6,9 +6,9 @@ from contextlib import suppress
 from functools import partial
 from itertools import cycle
 
+from dkv._errors import LeaseLost, Uncertain
+from dkv._limits import DEFAULT_VALUE_BYTES, MAX_TXN_READ_BYTES
 from dkv.client import Do
-from dkv.errors import LeaseLost, Uncertain
-from dkv.limits import DEFAULT_VALUE_BYTES, MAX_TXN_READ_BYTES
 from dkv.recipes import AsyncJob, AsyncWorkQueue
 from tests.simulation.recipes.workload import OUTAGE_ERRORS, Workload, started
 from tests.support.simulator.client_process import ClientProcess

@@ -9,9 +9,9 @@ from itertools import count
 from random import Random
 from typing import Any, Self
 
+from dkv._errors import Unavailable, Uncertain
+from dkv._limits import MAX_SUB_REVISIONS, MS, SECOND
 from dkv.client import Compare, Do
-from dkv.errors import Unavailable, Uncertain
-from dkv.limits import MAX_SUB_REVISIONS, MS, SECOND
 from dkv_actors.core.kv.version import Version
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World

@@ -3,10 +3,10 @@
 from collections.abc import Callable
 from typing import Any, cast
 
+from dkv._errors import parse_error
+from dkv._protocol import ops
 from dkv.client import Client
-from dkv.client.results import Response
-from dkv.errors import parse_error
-from dkv.protocol import ops
+from dkv.client._results import Response
 from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World
 

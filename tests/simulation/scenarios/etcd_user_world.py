@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from dkv.packing import pack
-from dkv.protocol.access import AccessList
-from dkv.protocol.frames import PROTOCOL_VERSION
-from dkv.protocol.schema import RawOp
+from dkv._packing import pack
+from dkv._protocol.access import AccessList
+from dkv._protocol.frames import PROTOCOL_VERSION
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.access import access_from_result, password_id
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import FromClient

@@ -10,7 +10,7 @@ from contextlib import suppress
 from itertools import count
 from typing import Any
 
-from dkv.limits import MS, SECOND
+from dkv._limits import MS, SECOND
 from dkv_actors.core.cluster import discovery
 from dkv_actors.core.cluster.discovery import Adopt, Join, NodeInfo, Stage, Wait
 from dkv_actors.core.messages.messages import Apply

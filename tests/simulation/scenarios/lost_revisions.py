@@ -13,8 +13,8 @@ revisions that were written after the backup are lost.
 from random import Random
 from typing import NamedTuple
 
-from dkv.limits import SECOND
-from dkv.protocol.ops import operation
+from dkv._limits import SECOND
+from dkv._protocol.ops import operation
 from tests.support.requests import execute_op, poll, txn
 from tests.support.results import parse_watch
 from tests.support.simulator.backups import RESTORE_ID, restore_world, take_backup

@@ -2,11 +2,11 @@
 
 from typing import Any, NamedTuple
 
-from dkv.limits import INT_MAX, MS
-from dkv.protocol.frames import pack_message
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import Role
-from dkv.release import CURRENT_RELEASE
+from dkv._limits import INT_MAX, MS
+from dkv._protocol.frames import pack_message
+from dkv._protocol.ops import operation
+from dkv._protocol.schema import Role
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import Apply, CloseConnections, FromClient
 from dkv_actors.gateway.admission import Verifier

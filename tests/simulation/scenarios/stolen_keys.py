@@ -1,6 +1,6 @@
 """What an attacker with a stolen peer key sends, and the check that it has no effect."""
 
-from dkv.limits import MS
+from dkv._limits import MS
 from dkv_actors.core.messages.address import Local, Peer
 from dkv_actors.core.messages.codec import encode_frame
 from dkv_actors.core.messages.messages import (

@@ -5,7 +5,7 @@
 
 from typing import Any
 
-from dkv.protocol.results import CommandSummary
+from dkv._protocol.results import CommandSummary
 from tests.support.outcome import Outcome
 from tests.support.simulator.world import World
 

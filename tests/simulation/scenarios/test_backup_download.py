@@ -6,9 +6,9 @@ from unittest.mock import patch
 
 import pytest
 
+from dkv._errors import Compacted, RequestError
+from dkv._limits import MS, SECOND
 from dkv.client import Client
-from dkv.errors import Compacted, RequestError
-from dkv.limits import MS, SECOND
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.version import Version
 from dkv_actors.core.messages.messages import DiskPressure

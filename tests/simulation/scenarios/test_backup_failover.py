@@ -1,7 +1,7 @@
 """A backup stays on one node, but not on one that responds and cannot serve it."""
 
-from dkv.limits import SECOND
-from dkv.protocol import ops
+from dkv._limits import SECOND
+from dkv._protocol import ops
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 

@@ -11,8 +11,8 @@ from functools import partial
 
 import pytest
 
-from dkv.errors import Code, EvictedError, ExitCode, FatalError
-from dkv.limits import SECOND
+from dkv._errors import Code, EvictedError, ExitCode, FatalError
+from dkv._limits import SECOND
 from dkv_actors.core.messages.messages import AppendEntries, PreVote
 from tests.simulation.scenarios.helpers import held_frames_to
 from tests.support.seeds import seeds

@@ -9,9 +9,9 @@ The mutation tests also call the scenario functions that take a seed.
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import MS, SECOND
-from dkv.protocol.status import NodeStatus
+from dkv._errors import Code
+from dkv._limits import MS, SECOND
+from dkv._protocol.status import NodeStatus
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import AppendEntries, Apply
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from dkv.limits import MS, SECOND
-from dkv.protocol import ops
-from dkv.protocol.results import LeaseStatus
+from dkv._limits import MS, SECOND
+from dkv._protocol import ops
+from dkv._protocol.results import LeaseStatus
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 

@@ -4,7 +4,7 @@ A session numbers a client's writes, so that the cluster can deduplicate retries
 simulated cluster that runs in virtual time.
 """
 
-from dkv.limits import SECOND, StateLimits
+from dkv._limits import SECOND, StateLimits
 from tests.support.requests import session_header
 from tests.support.simulator.world import World
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import ExitCode, FatalError, Misconfigured
-from dkv.ids import ClusterSeed
-from dkv.limits import SECOND
+from dkv._errors import ExitCode, FatalError, Misconfigured
+from dkv._ids import ClusterSeed
+from dkv._limits import SECOND
 from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import KEY_OVERHEAD_BYTES, MS, SECOND
-from dkv.protocol.status import NodeStatus
+from dkv._errors import Code
+from dkv._limits import KEY_OVERHEAD_BYTES, MS, SECOND
+from dkv._protocol.status import NodeStatus
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.steps import StepSizes
 from tests.simulation.scenarios.helpers import is_purged

@@ -7,8 +7,8 @@ from contextlib import suppress
 
 import pytest
 
+from dkv._limits import SECOND
 from dkv.client import AsyncClient, ConnectionState, RequestError
-from dkv.limits import SECOND
 from tests.support.client_log import read_client_log
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World

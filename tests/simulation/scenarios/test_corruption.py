@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from dkv.errors import ExitCode, FatalError
-from dkv.limits import SECOND
+from dkv._errors import ExitCode, FatalError
+from dkv._limits import SECOND
 from tests.support.requests import session_header
 from tests.support.results import parse_list
 from tests.support.seeds import seeds

@@ -12,7 +12,7 @@ A step is one disk operation. A `FaultInjector` records the steps, and cuts the 
 
 import pytest
 
-from dkv.limits import MS, SECOND
+from dkv._limits import MS, SECOND
 from tests.support.simulator.world import World
 from tests.support.stores import FaultInjector
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from dkv.limits import MS, SECOND
+from dkv._limits import MS, SECOND
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import AppendEntries, Apply, Commit, Heartbeat, LeaderAlive
 from tests.support.seeds import seeds

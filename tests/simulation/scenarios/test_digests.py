@@ -16,11 +16,11 @@ import pytest
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
-from dkv.errors import Code
-from dkv.limits import INT_MAX
-from dkv.packing import unpack
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.schema import RawOp
+from dkv._errors import Code
+from dkv._limits import INT_MAX
+from dkv._packing import unpack
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.entries import Request
 from dkv_actors.core.messages.messages import Propose

@@ -2,10 +2,10 @@
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import MAX_IMPLICIT_DELETE_BYTES, MIB, MS, SECOND, SPACE_AMPLIFICATION
-from dkv.protocol.ops import explicit_arguments
-from dkv.protocol.schema import RawOp
+from dkv._errors import Code
+from dkv._limits import MAX_IMPLICIT_DELETE_BYTES, MIB, MS, SECOND, SPACE_AMPLIFICATION
+from dkv._protocol.ops import explicit_arguments
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.messages import DiskSpaceChanged
 from dkv_actors.core.raft.disk_reservations import DiskReservations
 from tests.support.requests import execute_op, pick_follower, txn

@@ -5,8 +5,8 @@
 
 import pytest
 
-from dkv.errors import ExitCode, FatalError
-from dkv.limits import MIB, MS, SECOND
+from dkv._errors import ExitCode, FatalError
+from dkv._limits import MIB, MS, SECOND
 from dkv_actors.core.messages.entries import WINDOW_BYTES
 from dkv_actors.core.messages.messages import MAX_APPEND_BYTES, DiskPressure
 from tests.support.requests import session_header

@@ -6,8 +6,8 @@ from contextlib import suppress
 
 import pytest
 
+from dkv._limits import KIB, SECOND
 from dkv.client import Code, Unavailable
-from dkv.limits import KIB, SECOND
 from dkv.recipes import AsyncJob, AsyncSemaphore, AsyncWorkQueue
 from dkv_actors.core.kv import quota
 from dkv_actors.core.kv.retention import StorageLimits

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dkv.limits import MS, SECOND
+from dkv._limits import MS, SECOND
 from dkv_actors.core.messages.messages import AppendAccepted, AppendEntries, RequestVote
 from tests.support.simulator.world import World
 

@@ -7,7 +7,7 @@ from itertools import permutations
 
 import pytest
 
-from dkv.limits import MS, SECOND
+from dkv._limits import MS, SECOND
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.codec import encode_frame
 from dkv_actors.core.messages.messages import (

@@ -15,11 +15,11 @@ import msgpack
 import pytest
 from msgspec.structs import replace
 
-from dkv.errors import Code, ExitCode, FatalError
-from dkv.limits import SECOND
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.txn import TARGETS
-from dkv.release import CURRENT_RELEASE, Release
+from dkv._errors import Code, ExitCode, FatalError
+from dkv._limits import SECOND
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.txn import TARGETS
+from dkv._release import CURRENT_RELEASE, Release
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState
 from dkv_actors.core.raft.configuration import pack_configuration, unpack_configuration
 from tests.support.next_release import NEXT

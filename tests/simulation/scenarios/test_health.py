@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import MS, SECOND
-from dkv.protocol.status import MemberList
+from dkv._errors import Code
+from dkv._limits import MS, SECOND
+from dkv._protocol.status import MemberList
 from dkv_actors.core.health import STATE
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import CheckDisk, DiskPressure, StallChanged

@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from dkv.client import AsyncClient, Do
-from dkv.errors import Code
-from dkv.limits import (
+from dkv._errors import Code
+from dkv._limits import (
     DEFAULT_VALUE_BYTES,
     KIB,
     MAX_KEY_BYTES,
@@ -18,6 +17,7 @@ from dkv.limits import (
     SECOND,
     RequestLimits,
 )
+from dkv.client import AsyncClient, Do
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_services.admin.import_export.export_format import KeyValue, SkippedItem
 from dkv_services.admin.import_export.importer import Importer

@@ -5,8 +5,8 @@ Certificate 0 of each node belongs to the old CA, and certificate 1 to the new o
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import MS, SECOND
+from dkv._errors import Code
+from dkv._limits import MS, SECOND
 from dkv_actors.core.cluster.key_rotation import CertificateChecks
 from dkv_actors.core.messages.messages import IntroducedMember, MemberAddress
 from tests.simulation.scenarios.stolen_keys import (

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.limits import MS, SECOND
+from dkv._limits import MS, SECOND
 from dkv.recipes import AsyncCache
 from tests.support.requests import execute_writes, leased_put, pick_follower, session_header
 from tests.support.simulator.backups import restore_node, take_backup

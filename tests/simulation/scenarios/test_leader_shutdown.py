@@ -6,7 +6,7 @@ its `peer_filter` returns False.
 
 import pytest
 
-from dkv.limits import MS, SECOND
+from dkv._limits import MS, SECOND
 from dkv_actors.core.messages.messages import Hello, PreVote, RequestVote, VoteResponse
 from tests.support.requests import session_header
 from tests.support.seeds import seeds

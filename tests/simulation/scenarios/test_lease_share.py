@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
+from dkv._errors import Code
+from dkv._limits import StateLimits
 from dkv.client import Do, Rejected
-from dkv.errors import Code
-from dkv.limits import StateLimits
 from dkv.recipes import AsyncRegistration, AsyncWorkQueue
 from dkv_actors.core.kv.leases import is_short
 from dkv_actors.core.messages.entries import EntryKind

@@ -10,7 +10,7 @@ its `peer_filter` returns False.
 
 import pytest
 
-from dkv.limits import MS, SECOND
+from dkv._limits import MS, SECOND
 from dkv_actors.core.kv.leases import MAX_EXPIRED_LEASES_PER_ENTRY
 from dkv_actors.core.messages.entries import EntryKind
 from dkv_actors.core.messages.messages import AppendEntries, DiskPressure

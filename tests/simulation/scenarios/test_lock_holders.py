@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from dkv._errors import LeaseLost, Unavailable, Uncertain
+from dkv._limits import MS, SECOND
 from dkv.client import Do
-from dkv.errors import LeaseLost, Unavailable, Uncertain
-from dkv.limits import MS, SECOND
 from tests.support.seeds import seeds
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from dkv._limits import MS, SECOND
 from dkv.client import Do, LeaseLost
-from dkv.limits import MS, SECOND
 from dkv.recipes import AsyncSemaphore
 from tests.support.seeds import seeds
 from tests.support.simulator.backups import restore_node, take_backup

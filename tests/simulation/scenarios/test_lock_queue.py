@@ -12,8 +12,8 @@ from unittest.mock import patch
 
 import pytest
 
+from dkv._limits import MS, SECOND
 from dkv.client import AsyncClient, AsyncPermit, Do, Item
-from dkv.limits import MS, SECOND
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 
@@ -130,7 +130,7 @@ def test_late_response_does_not_grant_lock(change: str, delay: str) -> None:
 
 def test_reattached_key_does_not_get_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     # Each write resets the age of the key, so the response would usually count as late anyway.
-    monkeypatch.setattr("dkv.client.locks.lock_permit._MAX_HANDOVER_DELAY_S", 1)
+    monkeypatch.setattr("dkv.client._locks.lock_permit._MAX_HANDOVER_DELAY_S", 1)
     with prepare_handover() as (_world, anna, ben, permit, waiter, item):
         anna.run(anna.kv.put(item.key, ""))
         anna.run(anna.kv.put(item.key, "", lease=item.lease))

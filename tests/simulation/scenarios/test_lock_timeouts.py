@@ -2,8 +2,8 @@
 
 import pytest
 
-from dkv.errors import Unavailable
-from dkv.limits import SECOND
+from dkv._errors import Unavailable
+from dkv._limits import SECOND
 from dkv.recipes import AsyncSemaphore
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World

@@ -13,7 +13,7 @@ import io
 
 import pytest
 
-from dkv.limits import SECOND, LogRetention
+from dkv._limits import SECOND, LogRetention
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.revision_gaps import Gap
 from dkv_actors.core.kv.version import id_at

@@ -10,7 +10,7 @@ its `peer_filter` returns False.
 
 import pytest
 
-from dkv.limits import MS, SECOND, StateLimits
+from dkv._limits import MS, SECOND, StateLimits
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.messages.messages import DiskPressure
 from tests.support.seeds import seeds

@@ -14,8 +14,8 @@ from random import Random
 
 import pytest
 
-from dkv.limits import MS, SECOND, StateLimits
-from dkv.release import CURRENT_RELEASE, Release
+from dkv._limits import MS, SECOND, StateLimits
+from dkv._release import CURRENT_RELEASE, Release
 from dkv_actors.core.messages.messages import HeartbeatResponse
 from tests.simulation.scenarios.helpers import (
     PUT_NEW,

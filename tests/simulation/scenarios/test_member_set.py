@@ -11,10 +11,10 @@ from random import Random
 import msgpack
 import pytest
 
-from dkv.client.results import Response
-from dkv.errors import Code, request_error
-from dkv.limits import MAX_MEMBERS, MS, SECOND
-from dkv.protocol import ops
+from dkv._errors import Code, request_error
+from dkv._limits import MAX_MEMBERS, MS, SECOND
+from dkv._protocol import ops
+from dkv.client._results import Response
 from dkv_actors.core.messages.messages import DiskPressure
 from dkv_services.admin.membership.reconciler import MembershipReconciler
 from dkv_services.tool_errors import PreconditionError, UnreachableError

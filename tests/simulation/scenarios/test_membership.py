@@ -16,8 +16,8 @@ from unittest.mock import patch
 import pytest
 from msgspec import structs
 
-from dkv.errors import Code, EvictedError, ExitCode
-from dkv.limits import MS, SECOND
+from dkv._errors import Code, EvictedError, ExitCode
+from dkv._limits import MS, SECOND
 from dkv_actors.core.cluster.admin import Admin
 from dkv_actors.core.cluster.admin_requests import AdminRequest, pack_request
 from dkv_actors.core.messages.messages import (

@@ -8,8 +8,8 @@ simulated cluster that runs in virtual time.
 
 import pytest
 
-from dkv.limits import KIB, MS
-from dkv.protocol.ops import operation
+from dkv._limits import KIB, MS
+from dkv._protocol.ops import operation
 from tests.support.requests import session_header
 from tests.support.results import parse_list
 from tests.support.seeds import seeds

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from dkv.limits import (
+from dkv._limits import (
     KIB,
     MAX_BACKLOG_BYTES,
     MAX_REQUESTS_PER_PRINCIPAL,
@@ -20,9 +20,9 @@ from dkv.limits import (
     SECOND,
     RequestLimits,
 )
-from dkv.protocol.frames import pack_message
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
+from dkv._protocol.frames import pack_message
+from dkv._protocol.ops import operation
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.entries import WINDOW_BYTES, entry_bytes
 from dkv_actors.core.messages.messages import Apply, FromClient

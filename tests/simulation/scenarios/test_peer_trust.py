@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dkv.errors import Code, ExitCode
-from dkv.limits import MS, SECOND
-from dkv.release import CURRENT_RELEASE
+from dkv._errors import Code, ExitCode
+from dkv._limits import MS, SECOND
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.cluster.admin_requests import AdminRequest, pack_request
 from dkv_actors.core.messages.address import Local, Peer
 from dkv_actors.core.messages.codec import decode_frame, encode_frame

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from dkv.limits import MS
+from dkv._limits import MS
 from tests.support.seeds import seeds
 from tests.support.simulator.progress import workloads
 from tests.support.simulator.progress.cluster import FAULTS, MBIT, Conditions

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.limits import SECOND, TOMBSTONE_KEY_WEIGHT
+from dkv._limits import SECOND, TOMBSTONE_KEY_WEIGHT
 from dkv_actors.core.kv.compaction import compact
 from dkv_actors.core.kv.version import Version
 from dkv_actors.state_machine.watches import Watches

@@ -18,10 +18,10 @@ from typing import Any, get_args, get_origin, get_type_hints
 
 import pytest
 
-from dkv.limits import MS, SECOND, StateLimits
-from dkv.packing import pack
-from dkv.protocol.ops import OPERATIONS, named_arguments, operation
-from dkv.protocol.schema import RawOp
+from dkv._limits import MS, SECOND, StateLimits
+from dkv._packing import pack
+from dkv._protocol.ops import OPERATIONS, named_arguments, operation
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.leases import LeasedKeys, Leases
 from dkv_actors.core.kv.sorted_set import SortedSet
 from dkv_actors.core.kv.state import State

@@ -5,9 +5,9 @@
 
 import pytest
 
-from dkv.limits import SECOND, LogRetention
-from dkv.protocol.status import ClusterInfo
-from dkv.release import CURRENT_RELEASE
+from dkv._limits import SECOND, LogRetention
+from dkv._protocol.status import ClusterInfo
+from dkv._release import CURRENT_RELEASE
 from tests.simulation.scenarios.recreated_cluster import (
     check_accepted,
     check_recreated_cluster,

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from dkv.limits import INT_MAX, SECOND
-from dkv.protocol.schema import Role
+from dkv._limits import INT_MAX, SECOND
+from dkv._protocol.schema import Role
 from dkv_actors.gateway.principal import Principal
 from dkv_services.backup.file_format import save_backup
 from tests.simulation.scenarios import interrupted_restore

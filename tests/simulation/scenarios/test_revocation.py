@@ -15,11 +15,11 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import INT_MAX, MS, SECOND
-from dkv.protocol.frames import pack_message
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.status import NodeStatus
+from dkv._errors import Code
+from dkv._limits import INT_MAX, MS, SECOND
+from dkv._protocol.frames import pack_message
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.status import NodeStatus
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import AdminCall, FromClient, Refused
 from dkv_actors.gateway.gateway import REVOKED_GRACE_US

@@ -7,8 +7,8 @@ are numbered, starting with 0 for the original. A `SecuredWorld` also authentica
 ROOT is an admin's certificate.
 """
 
-from dkv.errors import Code
-from dkv.limits import INT_MAX, MS, SECOND
+from dkv._errors import Code
+from dkv._limits import INT_MAX, MS, SECOND
 from tests.simulation.scenarios.secured_world import ROOT, SecuredWorld, is_revoked
 from tests.support.requests import pick_follower
 from tests.support.simulator.intruder import verify

@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
-from dkv.ids import ETCD_PORT_NAME
-from dkv.protocol import ops
-from dkv.protocol.access import AccessList
-from dkv.protocol.schema import RawOp
+from dkv._ids import ETCD_PORT_NAME
+from dkv._protocol import ops
+from dkv._protocol.access import AccessList
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.access import NO_RULES, access_from_result
 from dkv_actors.core.messages.entries import Caller
 from tests.simulation.scenarios.etcd_user_world import GET, PUT, EtcdUserWorld

@@ -14,8 +14,8 @@ from typing import NamedTuple
 import pytest
 from msgspec.structs import replace
 
-from dkv.errors import Code, ExitCode, FatalError
-from dkv.limits import SECOND, LogRetention, StateLimits
+from dkv._errors import Code, ExitCode, FatalError
+from dkv._limits import SECOND, LogRetention, StateLimits
 from dkv_actors.core.messages.entries import LogPosition
 from dkv_actors.core.messages.messages import AppendEntries, Heartbeat, InstallSnapshot, PreVote
 from tests.support.seeds import seeds

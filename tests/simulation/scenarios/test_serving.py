@@ -6,7 +6,7 @@ its `peer_filter` returns False.
 
 import pytest
 
-from dkv.limits import MS, SECOND
+from dkv._limits import MS, SECOND
 from dkv_actors.core.messages.messages import PreVoteResponse
 from tests.support.simulator.world import World, accept_all
 

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from dkv.limits import INT_MAX, KIB, MIB, MS
-from dkv.packing import pack
-from dkv.protocol.ops import operation
+from dkv._limits import INT_MAX, KIB, MIB, MS
+from dkv._packing import pack
+from dkv._protocol.ops import operation
 from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller
 from dkv_actors.core.messages.messages import AwaitChanges, ReadResponse, WatchPush
 from dkv_actors.state_machine.job_runner import JobRunner

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from dkv.limits import MS, SECOND
+from dkv._limits import MS, SECOND
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 

@@ -6,8 +6,8 @@ lost its data directory. With other members, that would be a split brain.
 `world` is a simulated cluster that runs in virtual time.
 """
 
-from dkv.errors import Code
-from dkv.limits import SECOND
+from dkv._errors import Code
+from dkv._limits import SECOND
 from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import World
 

@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
+from dkv._errors import Code
+from dkv._limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH, SECOND, RequestLimits
+from dkv._packing import pack
+from dkv._protocol.schema import RawOp
 from dkv.client import Do, Invalid, Uncertain
-from dkv.errors import Code
-from dkv.limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH, SECOND, RequestLimits
-from dkv.packing import pack
-from dkv.protocol.schema import RawOp
 from tests.support.requests import session_header
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World

@@ -12,8 +12,8 @@ of the state machine that receives it, and its `last_id` is the last version rec
 
 import pytest
 
-from dkv.limits import MS, SECOND
-from dkv.protocol.status import NodeStatus
+from dkv._limits import MS, SECOND
+from dkv._protocol.status import NodeStatus
 from dkv_actors.core.kv.compaction import compact, is_compaction_due
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.steps import StepSizes

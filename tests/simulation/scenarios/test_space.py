@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from dkv.limits import KIB, MS, NEVER_US, SECOND, StateLimits
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE
+from dkv._limits import KIB, MS, NEVER_US, SECOND, StateLimits
+from dkv._protocol.ops import operation
+from dkv._protocol.schema import RawOp
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.state import State

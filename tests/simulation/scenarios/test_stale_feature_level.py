@@ -9,8 +9,8 @@ its `peer_filter` returns False.
 
 import pytest
 
-from dkv.limits import SECOND
-from dkv.protocol.schema import RawOp
+from dkv._limits import SECOND
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.messages import AppendEntries
 from tests.support.next_release import NEXT
 from tests.support.requests import txn

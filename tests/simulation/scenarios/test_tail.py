@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from dkv.limits import MS, SECOND, TAIL_HISTORY_BYTES
-from dkv.protocol.results import CommandSummary, EntrySummary
+from dkv._limits import MS, SECOND, TAIL_HISTORY_BYTES
+from dkv._protocol.results import CommandSummary, EntrySummary
 from tests.simulation.scenarios.helpers import SHORT_LOG
 from tests.simulation.scenarios.tail_reader import TailReader
 from tests.support.entry_budget import MAX_KEYS, small_budget

@@ -7,11 +7,11 @@ docs/decisions/data-model.md lists the failure modes that these tests cover.
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import KIB, SECOND
-from dkv.protocol.ops import operation
-from dkv.protocol.results import CommandSummary, TxnResult
-from dkv.protocol.schema import RawOp
+from dkv._errors import Code
+from dkv._limits import KIB, SECOND
+from dkv._protocol.ops import operation
+from dkv._protocol.results import CommandSummary, TxnResult
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.messages import DiskPressure
 from tests.support.next_release import NEXT
 from tests.support.outcome import GetResult

@@ -12,7 +12,7 @@ if `message_filter` returns False.
 
 from typing import Any
 
-from dkv.limits import SECOND
+from dkv._limits import SECOND
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import AppendEntries, Persist, Persisted
 from tests.support.simulator.world import World

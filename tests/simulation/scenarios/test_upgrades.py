@@ -14,9 +14,9 @@ from random import Random
 
 import pytest
 
-from dkv.errors import ExitCode
-from dkv.limits import MS, RETENTION, SECOND, LogRetention, StateLimits
-from dkv.release import CURRENT_RELEASE
+from dkv._errors import ExitCode
+from dkv._limits import MS, RETENTION, SECOND, LogRetention, StateLimits
+from dkv._release import CURRENT_RELEASE
 from tests.simulation.scenarios.helpers import (
     PUT_NEW,
     SHORT_LOG,

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from dkv.limits import INT_MAX
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
+from dkv._limits import INT_MAX
+from dkv._protocol.ops import operation
+from dkv._protocol.schema import RawOp
 from tests.simulation.scenarios.etcd_user_world import ETCD_SERVER, GET, PUT, EtcdUserWorld
 from tests.simulation.scenarios.secured_world import ROOT
 

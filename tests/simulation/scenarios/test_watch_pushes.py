@@ -11,11 +11,11 @@ from unittest.mock import patch
 
 import pytest
 
+from dkv._limits import INT_MAX, KIB, MIB, MS, SECOND
+from dkv._protocol.frames import pack_message
+from dkv._protocol.ops import operation
 from dkv.client import AsyncWatch, Denied
-from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES
-from dkv.limits import INT_MAX, KIB, MIB, MS, SECOND
-from dkv.protocol.frames import pack_message
-from dkv.protocol.ops import operation
+from dkv.client._watch_stream import DEFAULT_CREDIT_BYTES
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.messages.messages import CancelReads, FromClient, LeaderAlive, WatchPush
 from tests.simulation.scenarios.secured_world import SecuredWorld

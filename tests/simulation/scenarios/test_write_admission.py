@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
+from dkv._errors import Code
+from dkv._limits import KIB, MAX_CONDITION_BYTES, MS, SECOND
+from dkv._protocol.schema import RawOp
 from dkv.client import Do, If
-from dkv.client.engine.grouping import MAX_GROUP_BYTES
-from dkv.errors import Code
-from dkv.limits import KIB, MAX_CONDITION_BYTES, MS, SECOND
-from dkv.protocol.schema import RawOp
+from dkv.client._engine.grouping import MAX_GROUP_BYTES
 from dkv_actors.core.messages.messages import DiskPressure
 from tests.support.outcome import parse_outcomes
 from tests.support.requests import execute_op, pick_follower, session_header, txn

@@ -11,7 +11,7 @@ its `peer_filter` returns False.
 
 import pytest
 
-from dkv.limits import MS, SECOND, StateLimits
+from dkv._limits import MS, SECOND, StateLimits
 from dkv_actors.core.messages.messages import AppendEntries, PreVote, Propose
 from tests.support.requests import session_header
 from tests.support.seeds import seeds

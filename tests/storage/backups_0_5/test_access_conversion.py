@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import Misconfigured
-from dkv.ids import ClusterSeed
-from dkv.limits import MAX_USERS
-from dkv.packing import pack
-from dkv.protocol.ranges import end_of_prefix
+from dkv._errors import Misconfigured
+from dkv._ids import ClusterSeed
+from dkv._limits import MAX_USERS
+from dkv._packing import pack
+from dkv._protocol.ranges import end_of_prefix
 from dkv_actors.core.kv.access import unpack_access
 from dkv_actors.core.messages.entries import Caller
 from dkv_services.backup.file_format import BackupHeader, BackupSummary

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from dkv._limits import MS, SECOND
+from dkv._protocol import ops
 from dkv.client import Client
-from dkv.limits import MS, SECOND
-from dkv.protocol import ops
 from dkv_actors.core.kv.access import Access, password_id, unpack_access
 from dkv_actors.core.kv.key_index import is_live
 from dkv_actors.core.messages.entries import Caller, Credential

@@ -12,7 +12,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from dkv.ids import ClusterSeed
+from dkv._ids import ClusterSeed
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState, Watermark
 from dkv_actors.core.messages.entries import (
     Entry,

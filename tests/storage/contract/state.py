@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from dkv.limits import MAX_SUB_REVISIONS
+from dkv._limits import MAX_SUB_REVISIONS
 from dkv_actors.core.kv.store import Meta, RecordId
 from dkv_actors.core.kv.version import Version, id_at
 from dkv_actors.runtime.storage.state_db import SqliteStateStore

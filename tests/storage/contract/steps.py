@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple, Protocol
 
-from dkv.errors import FatalError
+from dkv._errors import FatalError
 from tests.support.scratch import scratch_directory
 
 

@@ -12,8 +12,8 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from dkv.errors import ExitCode, FatalError
-from dkv.ids import ClusterSeed
+from dkv._errors import ExitCode, FatalError
+from dkv._ids import ClusterSeed
 from dkv_actors.core.kv.store import Meta, RecordId, RecordKind
 from dkv_actors.core.kv.version import Version, id_at
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState, Watermark

@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.limits import MS
+from dkv._limits import MS
 from dkv_actors.core.messages.messages import Apply, Persist, Stop
 from dkv_actors.log.log import MAINTENANCE_INTERVAL_US
 from tests.support.storage_workload.history import History

@@ -16,10 +16,10 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from dkv.errors import FatalError, Misconfigured
-from dkv.limits import NEVER_US
-from dkv.packing import pack, unpack_fast
-from dkv.protocol.ops import operation
+from dkv._errors import FatalError, Misconfigured
+from dkv._limits import NEVER_US
+from dkv._packing import pack, unpack_fast
+from dkv._protocol.ops import operation
 from dkv_actors.core.kv.compaction import compact
 from dkv_actors.core.kv.store import Store
 from dkv_actors.core.kv.version import Version

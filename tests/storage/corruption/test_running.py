@@ -17,10 +17,10 @@ from random import Random
 
 import pytest
 
-from dkv.errors import FatalError
-from dkv.limits import StateLimits
-from dkv.packing import pack
-from dkv.protocol.ops import operation
+from dkv._errors import FatalError
+from dkv._limits import StateLimits
+from dkv._packing import pack
+from dkv._protocol.ops import operation
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import run_to_completion
 from dkv_actors.core.kv.version import id_at

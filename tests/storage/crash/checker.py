@@ -13,7 +13,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from dkv.errors import FatalError
+from dkv._errors import FatalError
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.entries import Entry, entry_position
 from dkv_actors.runtime.assembly import assemble

@@ -7,11 +7,11 @@ wire names, numbers and positions are recorded, so the source may rename anythin
 from collections.abc import Iterator
 from typing import Any
 
-from dkv import limits
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.schema import OperationKind
-from dkv.protocol.txn import RELATIONS, TARGETS, Compare, TxnBody
-from dkv.release import CURRENT_RELEASE
+from dkv import _limits as limits
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.schema import OperationKind
+from dkv._protocol.txn import RELATIONS, TARGETS, Compare, TxnBody
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.kv.access import BUILT_IN_ROLES
 from dkv_actors.core.kv.access.changes import Conflict
 from dkv_actors.core.kv.store import RecordKind

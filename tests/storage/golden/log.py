@@ -11,12 +11,12 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.ids import ClusterSeed
-from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS
-from dkv.packing import pack, unpack
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE
+from dkv._ids import ClusterSeed
+from dkv._limits import SEQUENCE_WINDOW, SESSION_IDLE_MS
+from dkv._packing import pack, unpack
+from dkv._protocol.ops import operation
+from dkv._protocol.schema import RawOp
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.kv import access
 from dkv_actors.core.kv.apply import Applier, EntryResults
 from dkv_actors.core.kv.response import OperationFailure, unpack_response

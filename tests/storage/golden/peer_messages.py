@@ -9,7 +9,7 @@ import types
 from collections.abc import Iterator
 from typing import Any, get_args, get_type_hints
 
-from dkv.ids import CLUSTER_ID_BYTES
+from dkv._ids import CLUSTER_ID_BYTES
 from dkv_actors.core.messages.codec import encode_frame
 from dkv_actors.core.messages.entries import CHECKSUM_BYTES
 from dkv_actors.core.messages.messages import PEER_MESSAGE_TYPES, Envelope

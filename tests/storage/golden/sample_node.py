@@ -13,11 +13,11 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from dkv._protocol import ops
+from dkv._protocol.cursor import Cursor, read_cursor
+from dkv._protocol.ops import operation
+from dkv._protocol.results import WatchResult
 from dkv.client import Client
-from dkv.protocol import ops
-from dkv.protocol.cursor import Cursor, read_cursor
-from dkv.protocol.ops import operation
-from dkv.protocol.results import WatchResult
 from dkv_actors.runtime.storage import start_checks
 from dkv_actors.runtime.storage.data_dir import DataDirectory
 from tests.storage.golden.peer_messages import from_json, to_json

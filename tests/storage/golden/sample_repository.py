@@ -4,8 +4,8 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+from dkv._protocol import ops
 from dkv.client import Client
-from dkv.protocol import ops
 from dkv_services.backup.encryption import Identity
 from tests.storage.golden import sample_node
 from tests.support.processes.cluster import Cluster

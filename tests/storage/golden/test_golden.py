@@ -20,11 +20,11 @@ import msgpack
 import pytest
 from msgspec.msgpack import encode
 
-from dkv.errors import Code
-from dkv.packing import unpack
-from dkv.protocol import txn as txn_protocol
-from dkv.protocol import validation
-from dkv.protocol.ops import OPERATIONS
+from dkv._errors import Code
+from dkv._packing import unpack
+from dkv._protocol import txn as txn_protocol
+from dkv._protocol import validation
+from dkv._protocol.ops import OPERATIONS
 from dkv_actors.core.kv import access, apply, quota, sessions, state, txn
 from dkv_actors.core.messages.codec import decode_frame, encode_frame
 from dkv_actors.core.messages.entries import Entry, EntryKind, read_batch

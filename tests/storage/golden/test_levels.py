@@ -8,8 +8,8 @@ import pytest
 from packaging.version import Version
 
 from dkv import __version__
-from dkv.protocol.txn import TARGETS, Target
-from dkv.release import CURRENT_RELEASE
+from dkv._protocol.txn import TARGETS, Target
+from dkv._release import CURRENT_RELEASE
 from tests.storage.golden import levels
 from tests.support.releases import CURRENT, RELEASES, is_released
 
@@ -59,7 +59,7 @@ def test_only_a_prerelease_has_an_open_level() -> None:
 def test_this_release_supports_every_declared_level() -> None:
     features = levels.generate_record()["features"]
     too_new = [name for name, level in features.items() if level > CURRENT_RELEASE.level]
-    assert not too_new, "raise the level of CURRENT_RELEASE in dkv/release.py"
+    assert not too_new, "raise the level of CURRENT_RELEASE in dkv/_release.py"
 
 
 def test_addition_to_a_released_level_fails_with_advice(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from tests.storage.golden import OBSOLETE_RELEASES, sample_node
 from tests.support.processes.cluster import NODE_COMMAND, Cluster
 from tests.support.releases import RELEASES

@@ -9,10 +9,10 @@ increments a counter, and "copy" copies a prefix, or moves it if its last argume
 
 from typing import Any
 
-from dkv.limits import INT_MAX, MAX_IMPLICIT_KEYS, MAX_TXN_LIST_LENGTH
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
-from dkv.protocol.txn import RELATIONS, TARGETS
+from dkv._limits import INT_MAX, MAX_IMPLICIT_KEYS, MAX_TXN_LIST_LENGTH
+from dkv._protocol.ops import operation
+from dkv._protocol.schema import RawOp
+from dkv._protocol.txn import RELATIONS, TARGETS
 from tests.support.requests import txn
 
 

@@ -9,8 +9,9 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.errors import DkvError
-from dkv.testing import MemoryCluster, node
+from dkv._errors import DkvError
+from dkv.testing import MemoryCluster
+from dkv.testing import _node as node
 from dkv_actors.core.messages.address import Instant
 from dkv_services.backup.agent.agent import AgentSettings, BackupAgent
 from dkv_services.backup.agent.status import Clock

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from dkv.protocol.results import BackupLease
+from dkv._protocol.results import BackupLease
 from dkv_actors.core.kv.reads.backup import access_rules_tag
 from dkv_actors.core.kv.version import Version, id_at
 from dkv_services.backup.catalog import BackupObject, Kind, tag_recipients

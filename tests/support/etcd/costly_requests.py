@@ -2,8 +2,8 @@
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
-from dkv.limits import MAX_TXN_LIST_LENGTH
-from dkv.protocol.ranges import end_of_prefix
+from dkv._limits import MAX_TXN_LIST_LENGTH
+from dkv._protocol.ranges import end_of_prefix
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.reflection import is_repeated
 from tests.support.etcd.messages import MessageDict

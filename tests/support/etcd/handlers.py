@@ -11,8 +11,8 @@ from typing import Any, NamedTuple, cast
 import pytest
 from google.protobuf.message import Message
 
+from dkv._ids import Address
 from dkv.client import AsyncClient, RequestError
-from dkv.ids import Address
 from dkv.testing import MemoryCluster
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
 from dkv_services.etcd.call import Call

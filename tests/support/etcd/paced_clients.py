@@ -15,11 +15,11 @@ from h2 import events
 from h2.connection import H2Connection
 from h2.settings import SettingCodes
 
+from dkv._ids import Address
+from dkv._limits import KIB, RequestLimits
+from dkv._protocol import ops
 from dkv.client import ClusterInfo
-from dkv.client.results import Response
-from dkv.ids import Address
-from dkv.limits import KIB, RequestLimits
-from dkv.protocol import ops
+from dkv.client._results import Response
 from dkv_services.etcd.dispatcher import Dispatcher
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto.methods import METHODS

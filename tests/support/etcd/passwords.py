@@ -2,7 +2,7 @@
 
 from nacl.pwhash import argon2id
 
-from dkv.limits import KIB
+from dkv._limits import KIB
 
 
 def cheap_hash(password: str, passes: int = 1, memory_bytes: int = 8 * KIB) -> str:

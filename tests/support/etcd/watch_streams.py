@@ -10,10 +10,10 @@ from contextlib import AsyncExitStack
 from functools import wraps
 from typing import Any
 
-from dkv.client.results import Response
-from dkv.ids import Address
-from dkv.protocol import ops
-from dkv.protocol.txn import TxnBody
+from dkv._ids import Address
+from dkv._protocol import ops
+from dkv._protocol.txn import TxnBody
+from dkv.client._results import Response
 from dkv.testing import MemoryCluster
 from dkv_services.etcd.budgets import Budgets
 from dkv_services.etcd.call import Call

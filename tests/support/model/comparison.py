@@ -11,8 +11,8 @@ from typing import Any
 
 from msgspec.structs import astuple
 
-from dkv.errors import Code
-from dkv.limits import MAX_SUB_REVISIONS
+from dkv._errors import Code
+from dkv._limits import MAX_SUB_REVISIONS
 from dkv_actors.core.kv.apply import EntryResults
 from dkv_actors.core.kv.response import is_rejection, unpack_response
 from dkv_actors.core.messages.entries import Entry, EntryKind, Request, read_batch

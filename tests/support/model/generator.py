@@ -8,10 +8,10 @@ from typing import Any
 
 import msgpack
 
-from dkv.protocol.ops import operation
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.schema import RawOp
-from dkv.protocol.txn import RELATIONS, TARGETS
+from dkv._protocol.ops import operation
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.schema import RawOp
+from dkv._protocol.txn import RELATIONS, TARGETS
 from tests.support.model.interpreter import Item
 from tests.support.model.store import ModelStore
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from dkv.protocol.ops import named_arguments
+from dkv._protocol.ops import named_arguments
 
 # Two operations of a transaction conflict. This matches any error code, because dkv may detect a
 # different error first.

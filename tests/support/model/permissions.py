@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from dkv.protocol.ops import named_arguments
-from dkv.protocol.ranges import end_of_prefix
+from dkv._protocol.ops import named_arguments
+from dkv._protocol.ranges import end_of_prefix
 from dkv_actors.core.messages.entries import Entry
 from tests.support.model.interpreter import RejectedError, is_within
 from tests.support.model.store import ModelStore

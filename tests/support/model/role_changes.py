@@ -3,7 +3,7 @@
 from itertools import product
 from random import Random
 
-from dkv.protocol.schema import RawOp
+from dkv._protocol.schema import RawOp
 from tests.support.model.permissions import Rules
 
 USERS = ("web", "a:b@c")

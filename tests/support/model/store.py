@@ -5,7 +5,7 @@ Lease deadlines are in cluster time. The leader appends an EXPIRE entry when a d
 
 from typing import Any
 
-from dkv.protocol.ops import OPERATIONS, named_arguments
+from dkv._protocol.ops import OPERATIONS, named_arguments
 from dkv_actors.core.messages.entries import Entry
 from tests.support.model.interpreter import Interpreter, Item, RejectedError, reject_if
 

@@ -18,12 +18,12 @@ from msgspec.structs import replace
 from zmq.utils import z85
 from zmq.utils.monitor import recv_monitor_message
 
-from dkv.limits import DEFAULT_REQUEST_TTL_MS
-from dkv.protocol.frames import Reply, pack_message, read_replies
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
-from dkv.security.identity import CURVE_KEY_KIND
-from dkv.security.secrets import CurvePair, derive_curve_pair, read_secret
+from dkv._limits import DEFAULT_REQUEST_TTL_MS
+from dkv._protocol.frames import Reply, pack_message, read_replies
+from dkv._protocol.ops import operation
+from dkv._protocol.schema import RawOp
+from dkv._security.identity import CURVE_KEY_KIND
+from dkv._security.secrets import CurvePair, derive_curve_pair, read_secret
 from dkv_actors.core.messages.codec import decode_frame, encode_frame
 from dkv_actors.core.messages.messages import Envelope
 from dkv_services.certs.writing import generate_curve_pair

@@ -3,9 +3,9 @@
 import signal
 from pathlib import Path
 
-from dkv.security.certificate import Certificate
-from dkv.security.identity import CURVE_KEY_KIND
-from dkv.security.secrets import derive_curve_pair, read_secret
+from dkv._security.certificate import Certificate
+from dkv._security.identity import CURVE_KEY_KIND
+from dkv._security.secrets import derive_curve_pair, read_secret
 from dkv_services.certs.authority import DAY_S, load_authority
 from dkv_services.certs.writing import replace_file
 from tests.support.processes.cluster import Cluster, issue

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 from click.testing import CliRunner
 
+from dkv._errors import DkvError
+from dkv._host.clock import now_ms
+from dkv._host.platforms import IS_WINDOWS
+from dkv._security.certificate import Certificate
+from dkv._security.identity import CURVE_KEY_KIND
 from dkv.client import AsyncClient, Client
-from dkv.errors import DkvError
-from dkv.host.clock import now_ms
-from dkv.host.platforms import IS_WINDOWS
-from dkv.security.certificate import Certificate
-from dkv.security.identity import CURVE_KEY_KIND
 from dkv_cli.ctl.main import cli
 from dkv_services.certs.authority import Authority
 from dkv_services.certs.directory import CertificateDirectory

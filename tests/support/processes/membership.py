@@ -3,10 +3,10 @@
 import shutil
 from contextlib import suppress
 
+from dkv._errors import Code, ExitCode
+from dkv._protocol import ops
+from dkv._protocol.status import MemberReport
 from dkv.client import Client, RequestError
-from dkv.errors import Code, ExitCode
-from dkv.protocol import ops
-from dkv.protocol.status import MemberReport
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until

@@ -25,8 +25,8 @@ import asyncio, atexit, gc, os, signal, sys, threading, time, warnings
 # Python 3.12 and later warn when a multi-threaded process forks.
 warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 from dkv.client import *
-from dkv.errors import DkvError
-from dkv.protocol import ops
+from dkv._errors import DkvError
+from dkv._protocol import ops
 LONG_POLL = ops.Watch(b"quiet", b"quieu", revision=1, wait_ms=1000)
 ENDPOINT = os.environ["ENDPOINT"]
 NODE = int(os.environ["NODE"])

@@ -10,10 +10,10 @@ from typing import Any
 
 import msgpack
 
-from dkv.errors import Code
-from dkv.limits import MS, SECOND
-from dkv.protocol.status import JoinResult, MemberList
-from dkv.release import CURRENT_RELEASE, Release
+from dkv._errors import Code
+from dkv._limits import MS, SECOND
+from dkv._protocol.status import JoinResult, MemberList
+from dkv._release import CURRENT_RELEASE, Release
 from dkv_actors.core.cluster.admin_requests import AdminRequest, pack_request
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import (

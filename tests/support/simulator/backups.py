@@ -3,8 +3,8 @@
 import io
 from collections.abc import Callable
 
-from dkv.ids import ClusterSeed, generate_id
-from dkv.protocol.results import BackupMetadata
+from dkv._ids import ClusterSeed, generate_id
+from dkv._protocol.results import BackupMetadata
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.file_format import (
     BackupReader,

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from greenlet import getcurrent, greenlet
 
-from dkv.errors import DkvError
+from dkv._errors import DkvError
 from tests.support.simulator.client_process import ClientProcess
 
 T = TypeVar("T")

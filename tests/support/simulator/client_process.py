@@ -19,13 +19,13 @@ from functools import partial
 from random import Random
 from typing import Any, Self, TypeVar
 
+from dkv._limits import INT_MAX, MS, NEVER_US, SECOND
 from dkv.client import AsyncClient
-from dkv.client.connection_state import ConnectionMonitor
-from dkv.client.engine.calls import LINEARIZABLE, CallSpec
-from dkv.client.engine.core import closed_error
-from dkv.client.engine.grouping import Call, DoneCallback
-from dkv.client.engine.retries import RetryEngine
-from dkv.limits import INT_MAX, MS, NEVER_US, SECOND
+from dkv.client._connection_state import ConnectionMonitor
+from dkv.client._engine.calls import LINEARIZABLE, CallSpec
+from dkv.client._engine.core import closed_error
+from dkv.client._engine.grouping import Call, DoneCallback
+from dkv.client._engine.retries import RetryEngine
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import FromClient
 from tests.support.simulator.uplink import Uplink

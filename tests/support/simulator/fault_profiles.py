@@ -9,7 +9,7 @@ the interval between faults. A `Focus` runs selected client applications under s
 and `loss` is the maximum probability of losing a message. `settings` configures the nodes.
 """
 
-from dkv.limits import KIB, LogRetention
+from dkv._limits import KIB, LogRetention
 from dkv_actors.core.kv.retention import StorageLimits
 from tests.support.simulator.randomized.focus import Focus
 from tests.support.simulator.randomized.production import SMALL_QUOTA, Production

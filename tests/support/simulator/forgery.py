@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from random import Random
 from typing import Any
 
-from dkv.ids import generate_id
+from dkv._ids import generate_id
 from dkv_actors.core.cluster.admin_requests import AdminRequest, pack_request
 from dkv_actors.core.messages.codec import encode_frame
 from dkv_actors.core.messages.entries import EntryKind, pack_batch

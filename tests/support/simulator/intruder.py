@@ -9,11 +9,11 @@ Certificates in the simulator are plain text of the form `name:role[:serial[:key
 from random import Random
 from typing import Any
 
-from dkv.limits import INT_MAX
-from dkv.packing import pack
-from dkv.protocol.frames import pack_message
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.schema import Argument, Role
+from dkv._limits import INT_MAX
+from dkv._packing import pack
+from dkv._protocol.frames import pack_message
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.schema import Argument, Role
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import FromClient
 from dkv_actors.gateway.principal import Principal

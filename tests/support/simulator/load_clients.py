@@ -14,7 +14,7 @@ simulated cluster.
 from collections.abc import Callable
 from random import Random
 
-from dkv.limits import MS, SECOND
+from dkv._limits import MS, SECOND
 from tests.support.outcome import Outcome
 from tests.support.simulator.world import World
 

@@ -16,7 +16,7 @@ from random import Random
 
 from msgspec import Struct
 
-from dkv.limits import MS
+from dkv._limits import MS
 from dkv_actors.runtime.net.sockets import PEER_HWM
 from tests.support.simulator.uplink import Uplink
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from typing import Protocol
 
-from dkv.limits import SECOND
+from dkv._limits import SECOND
 
 
 class Scheduler(Protocol):

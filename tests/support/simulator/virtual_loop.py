@@ -11,7 +11,7 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any, NamedTuple
 
-from dkv.limits import SECOND
+from dkv._limits import SECOND
 from tests.support.simulator.network import Network
 
 # More callbacks than this at one virtual instant indicate a busy loop.

@@ -27,9 +27,9 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
-from dkv.errors import DkvError, FatalError, Misconfigured
-from dkv.ids import ClusterSeed
-from dkv.limits import (
+from dkv._errors import DkvError, FatalError, Misconfigured
+from dkv._ids import ClusterSeed
+from dkv._limits import (
     MS,
     NEVER_US,
     READ_CACHE_BYTES,
@@ -40,9 +40,9 @@ from dkv.limits import (
     StateLimits,
     Timing,
 )
-from dkv.protocol.frames import pack_message
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
+from dkv._protocol.frames import pack_message
+from dkv._protocol.ops import operation
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.cluster.key_rotation import CertificateChecks
 from dkv_actors.core.kv.steps import STEP_SIZES, StepSizes
 from dkv_actors.core.messages.address import ClientConnection, Instant, Local, PeerConnection

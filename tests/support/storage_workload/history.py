@@ -1,6 +1,6 @@
 """Derives from a workload's progress records (marks) what a node must recover after a crash."""
 
-from dkv.limits import StateLimits
+from dkv._limits import StateLimits
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.key_index import is_live
 from dkv_actors.core.kv.state import State

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from msgspec.msgpack import encode
 
-from dkv import packing
+from dkv import _packing as packing
 from dkv_actors.core.log_store import Watermark
 from dkv_actors.core.messages.entries import Entry
 

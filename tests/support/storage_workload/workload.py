@@ -22,12 +22,12 @@ from threading import Event
 from types import SimpleNamespace
 from typing import Any
 
-from dkv.errors import FatalError
-from dkv.ids import ClusterSeed
-from dkv.limits import KIB, MS
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE
+from dkv._errors import FatalError
+from dkv._ids import ClusterSeed
+from dkv._limits import KIB, MS
+from dkv._protocol.ops import operation
+from dkv._protocol.schema import RawOp
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.entries import (
     Entry,

@@ -4,7 +4,7 @@ import sqlite3
 from pathlib import Path
 from typing import Any
 
-from dkv.errors import FatalError
+from dkv._errors import FatalError
 from dkv_actors.runtime.storage.errors import storage_error
 from tests.support.stores.corruption import CorruptItem
 from tests.support.stores.disk import SimDisk

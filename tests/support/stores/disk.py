@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, NamedTuple
 
-from dkv.limits import INT_MAX
+from dkv._limits import INT_MAX
 from dkv_actors.core.kv.store import Meta, RecordId
 from dkv_actors.core.kv.version import Version, version_bytes
 from dkv_actors.core.log_store import HardState, Watermark

@@ -6,7 +6,7 @@ crash roll back uncommitted writes.
 
 from collections.abc import Iterable, Iterator
 
-from dkv.errors import ExitCode, FatalError
+from dkv._errors import ExitCode, FatalError
 from dkv_actors.core.log_store import HardState, LogStats
 from dkv_actors.core.messages.entries import Entry
 from tests.support.stores.base import MemoryStoreBase

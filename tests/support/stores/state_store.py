@@ -14,9 +14,9 @@ from zlib import crc32
 from msgspec.structs import astuple
 from sortedcontainers import SortedList
 
-from dkv.errors import ExitCode, FatalError
-from dkv.limits import INT_MAX, SPACE_AMPLIFICATION
-from dkv.packing import new_packer
+from dkv._errors import ExitCode, FatalError
+from dkv._limits import INT_MAX, SPACE_AMPLIFICATION
+from dkv._packing import new_packer
 from dkv_actors.core.kv.store import Meta, RecordId, StoreSizes
 from dkv_actors.core.kv.version import Version, version_bytes
 from tests.support.stores.base import MemoryStoreBase

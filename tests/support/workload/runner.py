@@ -11,7 +11,7 @@ from secrets import token_hex
 from threading import Event, Thread
 from typing import Protocol, Self
 
-from dkv.errors import ConditionFailed, Unavailable
+from dkv._errors import ConditionFailed, Unavailable
 from dkv_services.check.linearizability import Operation
 from tests.support.waiting import wait_until
 from tests.support.workload.checks import (

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode, RequestError
+from dkv._errors import ExitCode, RequestError
 from tests.support.processes.cluster import Cluster
 
 _OPEN_DATABASES_SCRIPT = """

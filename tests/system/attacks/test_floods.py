@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import zmq
 
-from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MAX_UNREAD_BYTES_PER_CONNECTION, MIB
-from dkv.protocol.frames import pack_message
-from dkv.protocol.ops import operation
+from dkv._limits import CLIENT_WINDOW_BYTES, KIB, MAX_UNREAD_BYTES_PER_CONNECTION, MIB
+from dkv._protocol.frames import pack_message
+from dkv._protocol.ops import operation
 from dkv_actors.runtime.net.descriptors import raise_open_file_limit
 from tests.support.processes.attackers import (
     Dealer,

@@ -17,11 +17,11 @@ from typing import Any
 import msgpack
 import pytest
 
+from dkv._errors import Code
+from dkv._protocol import ops
+from dkv._protocol.status import ConsensusStatus, NodeStatus
 from dkv.client import RequestError
-from dkv.client.sync_client import NodeClient
-from dkv.errors import Code
-from dkv.protocol import ops
-from dkv.protocol.status import ConsensusStatus, NodeStatus
+from dkv.client._sync_client import NodeClient
 from dkv_actors.core.cluster import admin_requests
 from dkv_actors.core.cluster.admin_requests import AdminRequest
 from dkv_actors.core.messages.entries import CONFIGURATION_KINDS, read_genesis

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from dkv_cli.exit_codes import Exit
 from dkv_services.formatting.json_values import JsonObject
 from tests.support.processes.admin_shell import AdminShell

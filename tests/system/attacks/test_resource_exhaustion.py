@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import zmq
 
-from dkv.limits import MAX_OPERATIONS_PER_MESSAGE, MIB
-from dkv.protocol.ops import operation
+from dkv._limits import MAX_OPERATIONS_PER_MESSAGE, MIB
+from dkv._protocol.ops import operation
 from tests.support.processes.attackers import ProtocolClient, reply_code
 from tests.support.processes.cluster import Cluster, issue, ulimit
 from tests.support.waiting import wait_until

@@ -7,7 +7,7 @@ persist each member's acknowledged index in a file named "watermark".
 import shutil
 from contextlib import closing
 
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from dkv_actors.runtime.storage.watermark import FileWatermarkStore
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until

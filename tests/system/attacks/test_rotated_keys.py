@@ -4,7 +4,7 @@ from typing import Any
 
 from zmq.utils import z85
 
-from dkv.release import CURRENT_RELEASE
+from dkv._release import CURRENT_RELEASE
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from tests.support.processes.attackers import (
     ProtocolClient,

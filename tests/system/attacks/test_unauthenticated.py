@@ -16,11 +16,11 @@ from contextlib import ExitStack, closing, suppress
 
 import zmq
 
-from dkv.ids import Address
-from dkv.limits import MAX_UNAUTHENTICATED_MESSAGES
-from dkv.protocol.frames import pack_message
-from dkv.protocol.ops import operation
-from dkv.protocol.status import ConnectionCounts
+from dkv._ids import Address
+from dkv._limits import MAX_UNAUTHENTICATED_MESSAGES
+from dkv._protocol.frames import pack_message
+from dkv._protocol.ops import operation
+from dkv._protocol.status import ConnectionCounts
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.runtime.net.authenticator import ZapHandler

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 import zmq
 
-from dkv.limits import MIB
-from dkv.protocol import ops
-from dkv.protocol.ops import operation
+from dkv._limits import MIB
+from dkv._protocol import ops
+from dkv._protocol.ops import operation
 from tests.support.processes.attackers import ProtocolClient
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.memory import MemoryMonitor

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until

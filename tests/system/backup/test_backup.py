@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from dkv._errors import ExitCode
+from dkv._protocol import ops
 from dkv.client import Client, Item
-from dkv.errors import ExitCode
-from dkv.protocol import ops
 from dkv.recipes import WorkQueue
 from dkv_actors.core.kv.revision_gaps import FIXED_JUMP
 from dkv_actors.core.kv.state import MAX_RECENT_HASHES

@@ -14,7 +14,7 @@ from random import Random
 
 import pytest
 
-from dkv.errors import Misconfigured
+from dkv._errors import Misconfigured
 from dkv_services.backup.bucket_store import BucketStore
 from dkv_services.backup.object_store import (
     BucketUrl,

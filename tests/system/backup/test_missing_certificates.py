@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import DkvError
+from dkv._errors import DkvError
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.restore import restore, run_dkv
 

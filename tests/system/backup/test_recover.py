@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from dkv._errors import DkvError, ExitCode
 from dkv.client import Client
-from dkv.errors import DkvError, ExitCode
 from dkv_actors.core.kv.revision_gaps import FIXED_JUMP
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.restore import run_dkv

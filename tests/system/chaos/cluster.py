@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from tests.support.privileges import WITHOUT_CAPABILITIES
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.disk import Disk

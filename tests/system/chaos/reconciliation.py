@@ -19,7 +19,7 @@ from collections import Counter, defaultdict
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.limits import StateLimits
+from dkv._limits import StateLimits
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.version import Version

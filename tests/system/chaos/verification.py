@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.errors import DkvError
+from dkv._errors import DkvError
 from dkv_services.check.linearizability import Operation
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until

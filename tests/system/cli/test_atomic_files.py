@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.shell import Shell

@@ -12,7 +12,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 # The time is the size of the file `clock`. Each scan creates a file for every pid that it finds.
 GUARD = """
 import os, pathlib, sys
-from dkv.host import process_tree
+from dkv._host import process_tree
 from dkv_services.admin.supervisor import guard
 
 class RecordingTree(process_tree.ProcessTree):

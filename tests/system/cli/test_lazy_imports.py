@@ -36,7 +36,7 @@ SLOW_MODULES = {
     "dkv_services.check.bench",
     "dkv_actors.core.raft",
 }
-CLIENT_MODULES = {"dkv.client", "dkv.security.identity", "nacl", "zmq"}
+CLIENT_MODULES = {"dkv.client", "dkv._security.identity", "nacl", "zmq"}
 
 
 def _trace_imports(shell: Shell, program: str, *args: str, **env: str) -> set[str]:
@@ -58,7 +58,7 @@ def test_get_with_a_saved_context_loads_only_what_it_needs(shell: Shell) -> None
     assert shell.ctl("context", "save", "here").returncode == Exit.OK
     assert shell.ctl("put", "k", "v").returncode == Exit.OK
     modules = _trace_imports(shell, "dkvctl", "get", "k")
-    assert modules >= {"dkv.client", "dkv.client.config.contexts"}
+    assert modules >= {"dkv.client", "dkv.client._config.contexts"}
     assert modules & SLOW_MODULES == set()
 
 

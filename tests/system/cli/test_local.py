@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from dkv import Client
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from tests.support.platforms import linux_only
 from tests.support.processes.local import Local
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until

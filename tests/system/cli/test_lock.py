@@ -28,8 +28,8 @@ from signal import (
 
 import pytest
 
+from dkv._host.process_identity import describe_process
 from dkv.client import Client
-from dkv.host.process_identity import describe_process
 from dkv_cli.exit_codes import Exit
 from tests.support.platforms import linux_only
 from tests.support.processes.shell import Shell

@@ -72,7 +72,7 @@ asyncio.run(main())
 def test_close_fails_calls_in_flight(programs: Programs) -> None:
     """The node is paused and the timeout is very long, so only `close` can finish the calls."""
     output = programs.run("""
-from dkv.client.engine.grouping import CallGroup
+from dkv.client._engine.grouping import CallGroup
 
 kv = client(timeout=600)
 outcomes = []

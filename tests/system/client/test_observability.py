@@ -84,7 +84,7 @@ with client() as kv:
     print("opentelemetry" in sys.modules)
     from opentelemetry import trace
     kv.get("k")
-    print("dkv.client.spans" in sys.modules)
+    print("dkv.client._spans" in sys.modules)
     from opentelemetry.sdk.trace import TracerProvider, export
     provider = TracerProvider()
     exporter = export.ConsoleSpanExporter(formatter=lambda span: span.name)

@@ -10,7 +10,7 @@ def test_threads_time_out_independently(programs: Programs) -> None:
     """No node responds. Each call gets its deadline at once, rather than after other calls."""
     output = programs.run("""
 from concurrent.futures import ThreadPoolExecutor
-from dkv.client.engine.grouping import Call
+from dkv.client._engine.grouping import Call
 
 def count_calls():
     return sum(type(obj) is Call and obj.name == "get" for obj in gc.get_objects())

@@ -15,8 +15,8 @@ from itertools import islice
 
 import pytest
 
+from dkv._protocol.cursor import read_cursor
 from dkv.client import Client, Compacted, Do, Rejected
-from dkv.protocol.cursor import read_cursor
 from dkv.testing import MemoryCluster
 from tests.support.waiting import WAIT_TIMEOUT_S
 

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
+from dkv._errors import DkvError
+from dkv._security.identity import load_identity
 from dkv.client import Client
-from dkv.errors import DkvError
-from dkv.security.identity import load_identity
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from dkv_services.check.linearizability.recorder import Recorder
 from tests.support import next_release

@@ -1,6 +1,6 @@
 """A rolling upgrade of the Docker Compose cluster, under load."""
 
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from tests.support.waiting import wait_until
 from tests.support.workload.runner import Workload
 from tests.system.compose.project import (

@@ -6,9 +6,9 @@ from contextlib import closing
 
 import pytest
 
-from dkv.protocol.status import MemberList
-from dkv.release import CURRENT_RELEASE
-from dkv.security.identity import load_identity
+from dkv._protocol.status import MemberList
+from dkv._release import CURRENT_RELEASE
+from dkv._security.identity import load_identity
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from tests.support.processes.cluster import Cluster
 from tests.support.raw_client import RawClient, RawConnection

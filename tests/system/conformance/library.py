@@ -16,6 +16,7 @@ import sys
 from collections.abc import Coroutine
 from typing import Any
 
+from dkv._errors import DkvError
 from dkv.client import (
     AsyncClient,
     AsyncLease,
@@ -26,7 +27,6 @@ from dkv.client import (
     Rejected,
     RequestError,
 )
-from dkv.errors import DkvError
 
 JsonObject = dict[str, Any]
 held_resources: list[AsyncLease | AsyncPermit] = []  # The driver holds at most one lease or lock.

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from bindings.conformance.__main__ import main
-from dkv.client.config.target import TargetOptions
+from dkv.client._config.target import TargetOptions
 from dkv_services.admin.bundles import write_bundle
 from tests.support.processes.cluster import Cluster
 

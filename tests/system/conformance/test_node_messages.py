@@ -8,8 +8,8 @@ from typing import Any
 
 import msgpack
 
-from dkv.errors import CODE_BY_NAME, RULES
-from dkv.limits import (
+from dkv._errors import CODE_BY_NAME, RULES
+from dkv._limits import (
     INT_MAX,
     MAX_LIST_LIMIT,
     MAX_MESSAGE_BYTES,
@@ -19,8 +19,8 @@ from dkv.limits import (
     MAX_TXN_LIST_LENGTH,
     RequestLimits,
 )
-from dkv.protocol.frames import PROTOCOL_VERSION
-from dkv.protocol.ops import OPERATIONS, operation
+from dkv._protocol.frames import PROTOCOL_VERSION
+from dkv._protocol.ops import OPERATIONS, operation
 from tests.support.raw_client import (
     RawClient,
     RawConnection,

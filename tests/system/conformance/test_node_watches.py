@@ -11,12 +11,12 @@ from typing import Any
 
 import msgpack
 
-from dkv.limits import (
+from dkv._limits import (
     MAX_REQUEST_TTL_MS,
 )
-from dkv.protocol.frames import PROTOCOL_VERSION
-from dkv.protocol.ops import operation
-from dkv.protocol.ranges import end_of_prefix
+from dkv._protocol.frames import PROTOCOL_VERSION
+from dkv._protocol.ops import operation
+from dkv._protocol.ranges import end_of_prefix
 from tests.support.raw_client import RawClient, RawConnection, expect_ok, expect_rejected
 from tests.support.requests import txn
 from tests.support.waiting import wait_until

@@ -8,12 +8,12 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.limits import RequestLimits
-from dkv.protocol.frames import Reply, RequestMessage, read_message, read_replies
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.txn import decode_txn, pack_txn
-from dkv.protocol.validation import Validator
-from dkv.release import CURRENT_RELEASE
+from dkv._limits import RequestLimits
+from dkv._protocol.frames import Reply, RequestMessage, read_message, read_replies
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.txn import decode_txn, pack_txn
+from dkv._protocol.validation import Validator
+from dkv._release import CURRENT_RELEASE
 from tests.system.conformance.vectors import from_json, load_vectors
 
 VECTORS = {vector["name"]: vector for vectors in load_vectors().values() for vector in vectors}

@@ -13,9 +13,9 @@ from typing import Any
 
 import msgpack
 
-from dkv.errors import Code
-from dkv.protocol.frames import PROTOCOL_VERSION, build_error
-from dkv.protocol.ops import OPERATIONS
+from dkv._errors import Code
+from dkv._protocol.frames import PROTOCOL_VERSION, build_error
+from dkv._protocol.ops import OPERATIONS
 from tests.support.releases import CURRENT, is_released
 from tests.support.results import result_fields, wire_type
 

@@ -17,8 +17,8 @@ pytest.importorskip("axe_core_python", reason="axe-core-python is not installed"
 
 from playwright.sync_api import Browser, Page, expect
 
+from dkv._protocol import ops
 from dkv.client import Client
-from dkv.protocol import ops
 from tests.support.dashboard.accessibility import find_violations
 from tests.support.dashboard.browser import (
     assert_no_console_errors,

@@ -12,9 +12,9 @@ pytest.importorskip("playwright", reason="playwright is not installed")
 
 from playwright.sync_api import Browser, Locator, Page, expect
 
+from dkv._host.clock import now_ms
+from dkv._protocol.status import CertificateInfo
 from dkv.client import NodeStatus
-from dkv.host.clock import now_ms
-from dkv.protocol.status import CertificateInfo
 from dkv_services.admin.monitoring.rates import Sample, compute_rates
 from dkv_services.dashboard.feed import Feed
 from dkv_services.dashboard.model import ClusterModel, NodeView

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.request import Request, urlopen
 
-from dkv.protocol.status import actor_counters
+from dkv._protocol.status import actor_counters
 from tests.support.dashboard.process import Dashboard
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.metrics import read_samples

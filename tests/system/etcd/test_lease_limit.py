@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.limits import MAX_LEASES, RESERVED_LEASES
-from dkv.protocol.results import BackupLease
+from dkv._limits import MAX_LEASES, RESERVED_LEASES
+from dkv._protocol.results import BackupLease
 from dkv_actors.core.kv.leases import NO_OWNER
 from dkv_actors.core.kv.reads.backup import backup_metadata
 from dkv_services.backup.file_format import header_from_metadata, pack_backup

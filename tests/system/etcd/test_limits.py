@@ -15,8 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.client import Do
-from dkv.limits import (
+from dkv._limits import (
     ETCD_MAX_ABANDONED_BYTES,
     ETCD_MAX_HEADER_BYTES,
     ETCD_MAX_LAG_S,
@@ -26,6 +25,7 @@ from dkv.limits import (
     MIB,
     RequestLimits,
 )
+from dkv.client import Do
 from dkv_services.certs.provisioning import provision_cluster
 from dkv_services.etcd.errors import EtcdError
 from tests.support.etcd import raw

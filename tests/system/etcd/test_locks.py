@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from dkv._protocol import ops
 from dkv.client import Do
-from dkv.protocol import ops
 from dkv_services.etcd.errors import EtcdError
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from dkv.protocol import ops
+from dkv._protocol import ops
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from dkv_services.etcd.errors import EtcdError
 from tests.support.etcd.clients import GrpcClient

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.limits import ETCD_DEFAULT_MEMORY_BYTES, ETCD_MIN_MEMORY_BYTES, MIB
+from dkv._limits import ETCD_DEFAULT_MEMORY_BYTES, ETCD_MIN_MEMORY_BYTES, MIB
 from dkv_services.etcd.errors import OK, RESOURCE_EXHAUSTED, EtcdError
 from tests.support.etcd import raw
 from tests.support.etcd.clients import Endpoint

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dkv.limits import MIB
+from dkv._limits import MIB
 from dkv_services.etcd.errors import EtcdError
 from dkv_services.etcd.proto.etcd_pb2 import HealthCheckResponse
 from tests.support.etcd.clients import GrpcClient, JsonClient

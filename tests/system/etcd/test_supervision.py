@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode
-from dkv.security.trust_file import load_trust
+from dkv._errors import ExitCode
+from dkv._security.trust_file import load_trust
 from dkv_services.certs.writing import replace_file
 from tests.support.processes.certificates import (
     install_staged_certificate,

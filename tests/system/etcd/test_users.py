@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 from nacl.pwhash import argon2id
 
-from dkv.limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
+from dkv._limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
 from dkv_cli.exit_codes import Exit
 from dkv_services.etcd.errors import EtcdError
 from dkv_services.etcd.services.registry import HANDLERS

@@ -11,9 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from dkv._errors import LeaseLost, Unavailable
+from dkv._protocol import ops
 from dkv.client import AsyncClient, AsyncPermit, Outcome
-from dkv.errors import LeaseLost, Unavailable
-from dkv.protocol import ops
 from tests.system.guarantees.client_pool import read_arguments, report
 
 LOCK = "lock"

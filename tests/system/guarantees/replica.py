@@ -8,8 +8,8 @@ import threading
 from contextlib import suppress
 from functools import partial
 
+from dkv._errors import LeaseLost, Uncertain
 from dkv.client import BaseLock, Client, Do
-from dkv.errors import LeaseLost, Uncertain
 from dkv.recipes import (
     Cache,
     Job,

@@ -6,8 +6,8 @@ The test's writes are deterministic, so `generate_changes` can compute those of 
 
 from typing import Any
 
+from dkv._errors import Compacted, Unavailable
 from dkv.client import Client, Watch
-from dkv.errors import Compacted, Unavailable
 from tests.system.guarantees.changes import Change, generate_changes
 from tests.system.guarantees.client_pool import read_arguments, report
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from tests.support.markdown import ROOT
 from tests.support.processes.systemd_unit import read_unit
 

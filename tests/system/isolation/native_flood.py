@@ -14,13 +14,13 @@ from typing import Any, NamedTuple
 
 import zmq
 
-from dkv.limits import (
+from dkv._limits import (
     KIB,
     SEQUENCE_WINDOW,
     StateLimits,
 )
-from dkv.protocol.frames import pack_message
-from dkv.protocol.ops import operation
+from dkv._protocol.frames import pack_message
+from dkv._protocol.ops import operation
 from dkv_services.certs.writing import generate_curve_pair
 from tests.support.costly_operations import build_operation, build_setup, fill_message
 from tests.support.processes.attackers import (

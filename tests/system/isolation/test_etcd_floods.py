@@ -9,7 +9,7 @@ from itertools import chain, count, cycle, product, repeat
 
 import pytest
 
-from dkv.protocol import ops
+from dkv._protocol import ops
 from dkv_services.etcd.auth.passwords import hash_password
 from dkv_services.etcd.proto.methods import METHODS
 from tests.support.etcd import raw

@@ -7,8 +7,8 @@ from itertools import cycle, repeat
 
 import pytest
 
-from dkv.protocol.frames import pack_message
-from dkv.protocol.ops import OPERATIONS
+from dkv._protocol.frames import pack_message
+from dkv._protocol.ops import OPERATIONS
 from tests.support.processes.attackers import read_certificate_file
 from tests.support.processes.cluster import Cluster
 from tests.system.isolation.harness import (

@@ -8,7 +8,7 @@ import json
 from functools import partial
 from pathlib import Path
 
-from dkv.release import CURRENT_RELEASE
+from dkv._release import CURRENT_RELEASE
 from tests.support.external_commands import eventually
 from tests.support.next_release import NEXT
 from tests.system.kubernetes.images import build_next_image

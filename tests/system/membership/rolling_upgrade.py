@@ -19,8 +19,8 @@ import tempfile
 from contextlib import AbstractContextManager
 from pathlib import Path
 
+from dkv._release import CURRENT_RELEASE
 from dkv.client import Client
-from dkv.release import CURRENT_RELEASE
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator

@@ -13,12 +13,12 @@ from threading import Event
 
 import pytest
 
+from dkv._errors import ExitCode
+from dkv._protocol import ops
+from dkv._protocol.status import NodeStatus
+from dkv._release import CURRENT_RELEASE, MIN_SUPPORTED_LEVEL
+from dkv._security.identity import load_identity
 from dkv.client import Client, Do
-from dkv.errors import ExitCode
-from dkv.protocol import ops
-from dkv.protocol.status import NodeStatus
-from dkv.release import CURRENT_RELEASE, MIN_SUPPORTED_LEVEL
-from dkv.security.identity import load_identity
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from tests.support.next_release import NEXT, copy_source
 from tests.support.processes.cluster import Cluster

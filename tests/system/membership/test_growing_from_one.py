@@ -7,7 +7,7 @@ bootstrap a second cluster after losing its disk. dkv therefore refuses to grow 
 import shutil
 from pathlib import Path
 
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.admin_shell import AdminShell
 from tests.support.processes.cluster import Cluster

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.admin_shell import COMMAND_TIMEOUT_S, AdminShell

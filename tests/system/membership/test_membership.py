@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from dkv._errors import Code, ExitCode
+from dkv._protocol import ops
+from dkv._release import CURRENT_RELEASE
 from dkv.client import RequestError
-from dkv.errors import Code, ExitCode
-from dkv.protocol import ops
-from dkv.release import CURRENT_RELEASE
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from dkv_services.check.linearizability.recorder import Recorder
 from tests.support.processes.cluster import Cluster

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
-from dkv.client.sync_client import NodeClient
-from dkv.errors import ExitCode
-from dkv.protocol import ops
-from dkv.release import CURRENT_RELEASE
+from dkv._errors import ExitCode
+from dkv._protocol import ops
+from dkv._release import CURRENT_RELEASE
+from dkv.client._sync_client import NodeClient
 from dkv_actors.runtime.storage import archive
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from tests.support.processes.cluster import Cluster

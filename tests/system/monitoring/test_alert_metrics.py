@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from dkv._errors import Code
+from dkv._protocol.ops import OPERATIONS
 from dkv.client import Client
-from dkv.errors import Code
-from dkv.protocol.ops import OPERATIONS
 from dkv_actors.core.cluster import peer_filter
 from tests.support.alerts import RULES
 from tests.support.etcd.ports import CertFiles

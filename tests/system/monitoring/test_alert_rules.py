@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import Code
+from dkv._errors import Code
 from tests.support.alerts import ROOT, RULES, RULES_FILE
 
 RUNBOOKS = "docs/operations/runbooks.md"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from tests.support.processes.cluster import Cluster, StartCluster
 from tests.support.processes.metrics import probe, read_metric, wait_for_status
 from tests.support.waiting import wait_until

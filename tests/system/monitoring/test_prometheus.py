@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from dkv._ids import Address
 from dkv.client import ConditionFailed, Denied
-from dkv.ids import Address
 from dkv_services.backup.agent.metrics import serving_metrics
 from dkv_services.backup.agent.status import AgentStatus, Clock
 from tests.support.processes.cluster import Cluster

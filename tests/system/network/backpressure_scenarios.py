@@ -18,8 +18,8 @@ import time
 
 import zmq
 
-from dkv.ids import Address
-from dkv.limits import MIB
+from dkv._ids import Address
+from dkv._limits import MIB
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.runtime.net.authenticator import ZapHandler

@@ -14,8 +14,8 @@ import threading
 import time
 from pathlib import Path
 
-from dkv.errors import DkvError
-from dkv.protocol import ops
+from dkv._errors import DkvError
+from dkv._protocol import ops
 from tests.support.privileges import drop_capabilities, privileges
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.network import run_privileged

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import DkvError
-from dkv.protocol import ops
+from dkv._errors import DkvError
+from dkv._protocol import ops
 from tests.support.processes.cluster import Cluster, ulimit
 from tests.support.waiting import wait_until
 

@@ -15,9 +15,9 @@ import pytest
 import zmq
 from zmq.utils import z85
 
-from dkv.host.resolver import Resolver
-from dkv.ids import Address
-from dkv.limits import MIB, MS, SECOND
+from dkv._host.resolver import Resolver
+from dkv._ids import Address
+from dkv._limits import MIB, MS, SECOND
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.messages import MemberAddress, PeerList
 from dkv_actors.runtime.net.authenticator import ZapHandler

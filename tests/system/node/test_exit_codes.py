@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from tests.support.processes.cluster import Cluster
 

@@ -11,8 +11,8 @@ import sys
 
 import pytest
 
+from dkv._errors import ExitCode
 from dkv.client import AsyncClient
-from dkv.errors import ExitCode
 from dkv_services.check.linearizability.recorder import Recorder
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import async_wait_until

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from dkv._errors import Code
+from dkv._limits import MIB
 from dkv.client import Do, Unavailable
-from dkv.errors import Code
-from dkv.limits import MIB
 from dkv_actors.runtime.storage.sqlite import Database
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.disk import Disk

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from dkv._limits import MAX_VALUE_BYTES
 from dkv.client import Do, Invalid
-from dkv.limits import MAX_VALUE_BYTES
 from tests.support.processes.admin_shell import AdminShell
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from tests.support.processes.cluster import Cluster
 
 

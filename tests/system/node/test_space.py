@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from dkv._errors import Code
 from dkv.client import Client, Rejected, Unavailable
-from dkv.errors import Code
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 

@@ -6,9 +6,9 @@ from typing import Any
 
 from click.testing import CliRunner, Result
 
-from dkv.security.certificate import CLIENT_ROLES, Certificate
-from dkv.security.identity import load_certificate
-from dkv.security.trust_file import load_trust
+from dkv._security.certificate import CLIENT_ROLES, Certificate
+from dkv._security.identity import load_certificate
+from dkv._security.trust_file import load_trust
 from dkv_cli.ctl.main import cli
 from tests.support.processes.cluster import Cluster
 

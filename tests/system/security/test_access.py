@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
+from dkv._protocol import ops
 from dkv.client import Client, Denied, Invalid, LeaseLost
-from dkv.client.sync_client import NodeClient
-from dkv.protocol import ops
+from dkv.client._sync_client import NodeClient
 from dkv_cli.exit_codes import Exit
 from dkv_services.certs.authority import AUTHORITY_DAYS
 from tests.support.dkvctl import Ctl

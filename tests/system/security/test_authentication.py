@@ -23,15 +23,15 @@ import pytest
 import zmq
 from zmq.utils import z85
 
+from dkv._ids import Address
+from dkv._protocol.ops import OPERATIONS, operation
+from dkv._release import CURRENT_RELEASE
+from dkv._security.certificate import Certificate
+from dkv._security.errors import CertificateError
+from dkv._security.identity import CURVE_KEY_KIND
+from dkv._security.secrets import CurvePair
+from dkv._security.trust_file import load_trust
 from dkv.client import AsyncClient, Client, Code, Denied, Unavailable
-from dkv.ids import Address
-from dkv.protocol.ops import OPERATIONS, operation
-from dkv.release import CURRENT_RELEASE
-from dkv.security.certificate import Certificate
-from dkv.security.errors import CertificateError
-from dkv.security.identity import CURVE_KEY_KIND
-from dkv.security.secrets import CurvePair
-from dkv.security.trust_file import load_trust
 from dkv_actors.core.counters import Counters
 from dkv_actors.runtime.net.connections import Connections
 from dkv_actors.runtime.net.mailbox import Context

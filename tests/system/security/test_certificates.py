@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
+from dkv._security.identity import CURVE_KEY_KIND
 from dkv.client import Client, Code, Denied
-from dkv.client.config.target import TargetOptions
-from dkv.security.identity import CURVE_KEY_KIND
+from dkv.client._config.target import TargetOptions
 from dkv_services.admin.bundles import write_bundle
 from dkv_services.certs.authority import DAY_S
 from dkv_services.certs.writing import generate_curve_pair, write_secret

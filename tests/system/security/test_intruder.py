@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from dkv._protocol import ops
 from dkv.client import Denied
-from dkv.protocol import ops
 from dkv_cli.exit_codes import Exit
 from dkv_services.etcd.auth.passwords import hash_password
 from tests.support.processes.cluster import Cluster

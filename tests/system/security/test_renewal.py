@@ -4,8 +4,8 @@ import shutil
 import time
 from pathlib import Path
 
-from dkv.security.identity import load_certificate
-from dkv.security.trust_file import load_trust
+from dkv._security.identity import load_certificate
+from dkv._security.trust_file import load_trust
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 

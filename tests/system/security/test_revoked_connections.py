@@ -14,13 +14,13 @@ import pytest
 import zmq
 from zmq.utils import z85
 
+from dkv._host.resolver import Resolver
+from dkv._protocol import ops
+from dkv._protocol.frames import pack_message
+from dkv._security.identity import load_identity
 from dkv.client import Denied
-from dkv.client.config.credentials import CurveKeys
-from dkv.client.engine.node_socket import NodeSocket
-from dkv.host.resolver import Resolver
-from dkv.protocol import ops
-from dkv.protocol.frames import pack_message
-from dkv.security.identity import load_identity
+from dkv.client._config.credentials import CurveKeys
+from dkv.client._engine.node_socket import NodeSocket
 from dkv_cli.exit_codes import Exit
 from tests.support.outcome import parse_outcomes
 from tests.support.processes.cluster import Cluster, issue

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from dkv import Client
-from dkv.client.config.contexts import config_directory
-from dkv.errors import DkvError
-from dkv.host.platforms import IS_WINDOWS
+from dkv._errors import DkvError
+from dkv._host.platforms import IS_WINDOWS
+from dkv.client._config.contexts import config_directory
 from dkv.testing import MemoryCluster
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S

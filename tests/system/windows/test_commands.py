@@ -10,8 +10,8 @@ from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
 import pytest
 
 from dkv import Client
-from dkv.host.output_files import open_output
-from dkv.host.platforms import IS_WINDOWS
+from dkv._host.output_files import open_output
+from dkv._host.platforms import IS_WINDOWS
 from dkv.testing import MemoryCluster
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.cluster import Cluster

@@ -3,7 +3,7 @@
 import click
 import pytest
 
-from dkv.errors import Misconfigured
+from dkv._errors import Misconfigured
 from dkv_cli.backup_options import TIME, resolve_recipients
 from dkv_services.backup.encryption import Identity
 

@@ -11,9 +11,9 @@ from typing import get_args
 import pytest
 import zmq
 
-from dkv.client.engine.connections import describe_socket_error
-from dkv.errors import RULES, Applied, Code, Misconfigured, request_error
-from dkv.host import platforms
+from dkv._errors import RULES, Applied, Code, Misconfigured, request_error
+from dkv._host import platforms
+from dkv.client._engine.connections import describe_socket_error
 from dkv_cli.exit_codes import to_command_error
 from dkv_services.formatting.text import join_sentences
 

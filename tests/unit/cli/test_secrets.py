@@ -17,13 +17,13 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from dkv._ids import Address
+from dkv._packing import pack
+from dkv._redaction import redact
 from dkv.client import Client
-from dkv.client.config.bundle import load_bundle
-from dkv.client.config.credentials import CredentialFiles
-from dkv.client.config.target import VARIABLES, find_target
-from dkv.ids import Address
-from dkv.packing import pack
-from dkv.redaction import redact
+from dkv.client._config.bundle import load_bundle
+from dkv.client._config.credentials import CredentialFiles
+from dkv.client._config.target import VARIABLES, find_target
 from dkv_actors.core.messages.entries import Entry, EntryKind
 from dkv_actors.runtime.net.sockets import KeyPair
 from dkv_actors.runtime.process.crash_dump import write_crash_dump

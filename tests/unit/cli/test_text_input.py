@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from tests.support.processes.ports import free_ports
 from tests.support.processes.shell import CommandResult, Shell
 

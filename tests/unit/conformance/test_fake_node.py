@@ -8,8 +8,8 @@ import pytest
 
 from bindings.conformance.fake_node import FakeNode
 from bindings.conformance.fake_store import FakeStore
-from dkv.protocol.frames import pack_message
-from dkv.protocol.ops import operation
+from dkv._protocol.frames import pack_message
+from dkv._protocol.ops import operation
 
 
 @pytest.mark.parametrize("serializable", [False, True])

@@ -14,11 +14,11 @@ import msgpack
 import pytest
 from msgspec.structs import astuple, replace
 
-from dkv.errors import Misconfigured
-from dkv.ids import ClusterSeed, check_name, parse_members
-from dkv.limits import INT_MAX, KIB, RequestLimits, Timing
-from dkv.packing import pack
-from dkv.protocol.ops import OPERATIONS
+from dkv._errors import Misconfigured
+from dkv._ids import ClusterSeed, check_name, parse_members
+from dkv._limits import INT_MAX, KIB, RequestLimits, Timing
+from dkv._packing import pack
+from dkv._protocol.ops import OPERATIONS
 from dkv_actors.consensus.consensus import Consensus
 from dkv_actors.core.cluster import admin_requests
 from dkv_actors.core.cluster.admin_requests import AdminRequest

@@ -7,8 +7,8 @@ import zmq
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.errors import Misconfigured
-from dkv.ids import Address, parse_address, parse_members
+from dkv._errors import Misconfigured
+from dkv._ids import Address, parse_address, parse_members
 
 
 def get_parse_error(text: str, **options: bool) -> str:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dkv.packing import UnpackError, new_packer, pack, pack_array_header, unpack
+from dkv._packing import UnpackError, new_packer, pack, pack_array_header, unpack
 
 VALUE = {"a": [1, -2, 2**63, b"bytes", "text", None, True, 1.5], "b": {}}
 

@@ -1,7 +1,7 @@
 """When a `RetryLog` warns."""
 
-from dkv.errors import Code, DkvError, LeaseLost, Unavailable, Uncertain
-from dkv.retry_log import RetryLog
+from dkv._errors import Code, DkvError, LeaseLost, Unavailable, Uncertain
+from dkv._retry_log import RetryLog
 
 TIMEOUT = Uncertain(Code.TIMEOUT, "too slow")
 QUOTA = Unavailable(Code.QUOTA_EXCEEDED, "too full")

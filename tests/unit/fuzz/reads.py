@@ -4,8 +4,8 @@ The state machine executes a long read in small steps, and serves watches as bac
 `JobRunner`.
 """
 
-from dkv.packing import pack
-from dkv.protocol.schema import RawOp
+from dkv._packing import pack
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.address import GATEWAY
 from dkv_actors.core.messages.entries import Caller
 from dkv_actors.core.messages.messages import AwaitChanges

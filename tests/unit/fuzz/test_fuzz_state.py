@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import (
+from dkv._errors import Code
+from dkv._limits import (
     INT_MAX,
     MAX_TXN_LIST_LENGTH,
     MAX_VALUE_BYTES,
@@ -18,10 +18,10 @@ from dkv.limits import (
     RequestLimits,
     StateLimits,
 )
-from dkv.packing import pack
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.ops import named_arguments, operation
-from dkv.protocol.schema import RawOp
+from dkv._packing import pack
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.ops import named_arguments, operation
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.reads.txn import FILL
 from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.kv.sessions import CachedResponse

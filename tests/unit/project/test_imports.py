@@ -14,10 +14,10 @@ import dkv.lowlevel
 TESTS = Path(__file__).parents[2]
 RECIPES = sorted((TESTS.parent / "dkv" / "recipes").rglob("*.py"))
 _UNRELATED_TO_THE_CLIENT = (
-    "dkv.errors.",
-    "dkv.host.process_identity.",
-    "dkv.missing_attribute.",
-    "dkv.retry_log.",
+    "dkv._errors.",
+    "dkv._host.process_identity.",
+    "dkv._missing_attribute.",
+    "dkv._retry_log.",
 )
 
 

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from bindings.conformance import rules
-from dkv import limits
-from dkv.limits import INT_MAX, MIB, RequestLimits
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.schema import Argument, OperationKind, Role
-from dkv.protocol.txn import RELATIONS, TARGETS
+from dkv import _limits as limits
+from dkv._limits import INT_MAX, MIB, RequestLimits
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.schema import Argument, OperationKind, Role
+from dkv._protocol.txn import RELATIONS, TARGETS
 from tests.support.results import result_fields, wire_type
 
 DOCS = Path(__file__).parents[3] / "docs"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode
+from dkv._errors import ExitCode
 from dkv_cli.exit_codes import Exit
 
 ROOT = Path(__file__).parents[3]

@@ -31,8 +31,8 @@ It therefore uses the configuration that it received when joining, until its log
 
 from typing import NamedTuple
 
-from dkv.ids import is_valid_address, is_valid_name
-from dkv.limits import MAX_MEMBERS
+from dkv._ids import is_valid_address, is_valid_name
+from dkv._limits import MAX_MEMBERS
 from dkv_actors.core.cluster.key_rotation import CertificateChecks, is_key_superseded
 from dkv_actors.core.kv.access import NO_RULES, Access
 from dkv_actors.core.messages.entries import Caller

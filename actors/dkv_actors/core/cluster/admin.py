@@ -10,10 +10,10 @@ from typing import Literal, NamedTuple
 from msgspec.msgpack import encode
 from msgspec.structs import asdict, replace
 
-from dkv.errors import Code
-from dkv.limits import MS
-from dkv.protocol.results import LeaderTransferResult
-from dkv.protocol.status import JoinResult
+from dkv._errors import Code
+from dkv._limits import MS
+from dkv._protocol.results import LeaderTransferResult
+from dkv._protocol.status import JoinResult
 from dkv_actors.core.cluster import bootstrap_guard
 from dkv_actors.core.cluster.address_book import AddressBook
 from dkv_actors.core.cluster.admin_requests import (

@@ -9,8 +9,8 @@ import dataclasses
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from dkv.ids import is_valid_address
-from dkv.packing import pack, unpack
+from dkv._ids import is_valid_address
+from dkv._packing import pack, unpack
 
 
 @dataclass(frozen=True)

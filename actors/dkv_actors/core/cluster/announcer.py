@@ -5,9 +5,9 @@ from contextlib import suppress
 from msgspec import DecodeError
 from msgspec.msgpack import decode
 
-from dkv.errors import Code
-from dkv.ids import UNKNOWN
-from dkv.limits import MS
+from dkv._errors import Code
+from dkv._ids import UNKNOWN
+from dkv._limits import MS
 from dkv_actors.core.backoff_timer import BackoffTimer
 from dkv_actors.core.cluster.address_book import AddressBook
 from dkv_actors.core.cluster.admin import INTERNAL_BATCH_ID, Admin

@@ -11,7 +11,7 @@ the surviving nodes readable after the quorum is lost. A new member may have rec
 oldest part of the log, so it also has to know that the entry that added it is committed.
 """
 
-from dkv.limits import INT_MAX
+from dkv._limits import INT_MAX
 from dkv_actors.core.messages.address import STATE_MACHINE
 from dkv_actors.core.messages.messages import CatchUpTo
 from dkv_actors.core.raft.core import Raft

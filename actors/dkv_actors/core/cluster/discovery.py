@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from enum import StrEnum, auto
 from typing import NamedTuple
 
-from dkv.ids import ClusterSeed
-from dkv.protocol.results import JoinInfoResult
-from dkv.release import CURRENT_RELEASE
+from dkv._ids import ClusterSeed
+from dkv._protocol.results import JoinInfoResult
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.raft.core import Raft
 
 UNFINISHED_RESTORE = (

@@ -3,7 +3,7 @@
 from hashlib import blake2b
 from typing import NamedTuple
 
-from dkv.ids import ClusterSeed
+from dkv._ids import ClusterSeed
 from dkv_actors.core.messages.messages import ClusterMismatched
 
 _FINGERPRINT_BYTES = 8

@@ -1,7 +1,7 @@
 """Keeps the gateway informed about the current leader.
 
 The gateway also learns the cluster's feature level. An operator can cap that level to keep a
-downgrade possible (see `dkv.release`).
+downgrade possible (see `dkv._release`).
 """
 
 from collections.abc import Mapping

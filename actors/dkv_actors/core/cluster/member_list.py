@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
-from dkv.limits import MS
-from dkv.protocol.status import MemberList, MemberReport
+from dkv._limits import MS
+from dkv._protocol.status import MemberList, MemberReport
 from dkv_actors.core.cluster import bootstrap_guard
 from dkv_actors.core.cluster.address_book import AddressBook
 from dkv_actors.core.raft.configuration import MemberRecord

@@ -31,8 +31,8 @@ when it comes from a majority of the other voters, and DiskReplaced from a major
 from enum import Enum, auto
 from typing import NamedTuple
 
-from dkv.errors import EvictedError, ExitCode, FatalError
-from dkv.ids import UNKNOWN
+from dkv._errors import EvictedError, ExitCode, FatalError
+from dkv._ids import UNKNOWN
 from dkv_actors.core.cluster.address_book import AddressBook
 from dkv_actors.core.cluster.identity import ClusterIdentity
 from dkv_actors.core.messages.address import Local, Peer

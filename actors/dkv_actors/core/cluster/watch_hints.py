@@ -15,7 +15,7 @@ acknowledged. A follower repeats its hint, and the leader forgets a hint that is
 
 from typing import NamedTuple
 
-from dkv.limits import SECOND
+from dkv._limits import SECOND
 from dkv_actors.core.messages.address import STATE_MACHINE, Peer
 from dkv_actors.core.messages.messages import MemberWatches, WatchHint
 from dkv_actors.core.raft.core import Raft

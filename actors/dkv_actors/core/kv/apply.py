@@ -3,7 +3,7 @@
 All replicas must reach the same state, even if they run different releases. The effect of an
 operation, including whether it is rejected, may therefore depend only on the log, the cluster-wide
 limits and the feature level at that log position. Like etcd's cluster version, that level rises
-only when all members support it (`dkv.release`). Existing behavior must never change; new behavior
+only when all members support it (`dkv._release`). Existing behavior must never change; new behavior
 needs a higher level. The tests enforce this by replaying recorded logs. For the same reason, expiry
 uses cluster time.
 
@@ -24,19 +24,19 @@ from typing import Any, get_args
 
 from msgspec import Struct
 
-from dkv.errors import Code, ExitCode, FatalError
-from dkv.limits import (
+from dkv._errors import Code, ExitCode, FatalError
+from dkv._limits import (
     INITIAL_REVISION,
     KIB,
     MAX_SESSION_CACHE_BYTES,
     MAX_SUB_REVISIONS,
 )
-from dkv.packing import pack
-from dkv.protocol import ops
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.results import CompactResult, DeleteRangeResult, OpenSessionResult, TxnResult
-from dkv.protocol.schema import Operation, RawOp
-from dkv.protocol.txn import TxnBody, decode_txn
+from dkv._packing import pack
+from dkv._protocol import ops
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.results import CompactResult, DeleteRangeResult, OpenSessionResult, TxnResult
+from dkv._protocol.schema import Operation, RawOp
+from dkv._protocol.txn import TxnBody, decode_txn
 from dkv_actors.core.kv.access import AccessChange, apply_change
 from dkv_actors.core.kv.entry_budget import EntryBudget, EntryFullError, ImplicitWrites
 from dkv_actors.core.kv.leases import lease_owner

@@ -24,7 +24,7 @@ from collections.abc import Iterator
 from heapq import merge
 from itertools import islice
 
-from dkv.limits import MAX_SUB_REVISIONS, TOMBSTONE_KEY_WEIGHT
+from dkv._limits import MAX_SUB_REVISIONS, TOMBSTONE_KEY_WEIGHT
 from dkv_actors.core.kv.keys import KeyLog
 from dkv_actors.core.kv.state import PurgeRound, State
 from dkv_actors.core.kv.steps import STEP_SIZES

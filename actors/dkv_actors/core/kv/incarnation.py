@@ -8,7 +8,7 @@ cluster id, session ids and page tokens all depend on that nonce.
 
 from typing import NamedTuple
 
-from dkv.ids import CLUSTER_ID_BYTES
+from dkv._ids import CLUSTER_ID_BYTES
 from dkv_actors.core.kv.revision_gaps import NO_GAPS, RevisionGaps
 
 

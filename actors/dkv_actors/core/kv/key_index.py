@@ -14,7 +14,7 @@ collector nothing to track.
 from collections.abc import Iterable, Iterator
 from itertools import chain
 
-from dkv.limits import MAX_SUB_REVISIONS
+from dkv._limits import MAX_SUB_REVISIONS
 
 # Resizing a dict of a million keys would stall the node for 100 ms, so the index is split into
 # shards that resize at different times. The count is prime because a dict picks slots by the low

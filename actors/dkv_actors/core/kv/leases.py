@@ -20,8 +20,8 @@ from types import MappingProxyType
 from msgspec import Struct
 from msgspec.msgpack import Decoder, encode
 
-from dkv.ids import INSECURE_PRINCIPAL
-from dkv.limits import MAX_LEASE_ID, MAX_SHORT_LEASE_TTL_MS, StateLimits
+from dkv._ids import INSECURE_PRINCIPAL
+from dkv._limits import MAX_LEASE_ID, MAX_SHORT_LEASE_TTL_MS, StateLimits
 from dkv_actors.core.kv.records import Records
 from dkv_actors.core.kv.sorted_set import SortedSet
 from dkv_actors.core.kv.store import RecordId, RecordKind

@@ -11,8 +11,8 @@ that their keys need.
 
 from hashlib import sha256
 
-from dkv.limits import INT_MAX
-from dkv.protocol.results import LockQueueResult
+from dkv._limits import INT_MAX
+from dkv._protocol.results import LockQueueResult
 from dkv_actors.core.kv.key_index import unpack_latest
 from dkv_actors.core.kv.sorted_set import SortedSet
 

@@ -14,8 +14,8 @@ Its end is replicated, so that restarts and elections cannot move it.
 
 from typing import NamedTuple
 
-from dkv.errors import Code
-from dkv.limits import (
+from dkv._errors import Code
+from dkv._limits import (
     KEY_OVERHEAD_BYTES,
     MAX_CLAIM_BYTES,
     MAX_CLAIM_LEASE_KEYS,
@@ -23,8 +23,8 @@ from dkv.limits import (
     QUOTA_LOCK_RESERVE_BYTES,
     QUOTA_MARGIN_DIVISOR,
 )
-from dkv.protocol import ops
-from dkv.protocol.txn import TxnBody
+from dkv._protocol import ops
+from dkv._protocol.txn import TxnBody
 from dkv_actors.core.kv.key_index import is_live, value_size
 from dkv_actors.core.kv.lock_queues import is_contender
 from dkv_actors.core.kv.records import MARGIN_RECORD, Records

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 from msgspec.msgpack import encode
 
-from dkv.errors import Code
-from dkv.packing import unpack_fast
+from dkv._errors import Code
+from dkv._packing import unpack_fast
 
 _MSGPACK_NIL = 0xC0
 _MSGPACK_ARRAY_OF_ONE = 0x91

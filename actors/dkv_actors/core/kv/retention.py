@@ -7,7 +7,7 @@ paces its own purging. `dkv_actors.core.kv.usage` defines the terms.
 from collections import deque
 from typing import NamedTuple
 
-from dkv.limits import (
+from dkv._limits import (
     DEFAULT_HISTORY_BYTES,
     DEFAULT_HISTORY_VERSIONS,
     DEFAULT_QUOTA_BYTES,

@@ -21,15 +21,15 @@ from zlib import crc32
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from dkv.errors import Code
-from dkv.limits import (
+from dkv._errors import Code
+from dkv._limits import (
     INT_MAX,
     MAX_SESSION_BYTES_PER_PRINCIPAL,
     SEQUENCE_WINDOW,
     SESSION_IDLE_MS,
     StateLimits,
 )
-from dkv.packing import pack, unpack
+from dkv._packing import pack, unpack
 from dkv_actors.core.kv.records import Records
 from dkv_actors.core.kv.store import RecordId, RecordKind
 

@@ -9,7 +9,7 @@ sessions (see `dkv_actors.core.kv.records`).
 from collections.abc import Sequence
 from hashlib import blake2b
 
-from dkv.packing import pack, unpack
+from dkv._packing import pack, unpack
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.store import Meta
 from dkv_actors.core.messages.entries import CHECKSUM_BYTES

@@ -11,14 +11,14 @@ from itertools import islice
 from typing import NamedTuple
 from zlib import crc32
 
-from dkv.errors import Code, ExitCode, FatalError
-from dkv.limits import INT_MAX, KIB, READ_CACHE_BYTES, StateLimits
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.results import LockQueueResult
-from dkv.protocol.schema import Operation
-from dkv.protocol.txn import TxnBody
-from dkv.protocol.validation import Validator
-from dkv.release import BOOTSTRAP_LEVEL
+from dkv._errors import Code, ExitCode, FatalError
+from dkv._limits import INT_MAX, KIB, READ_CACHE_BYTES, StateLimits
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.results import LockQueueResult
+from dkv._protocol.schema import Operation
+from dkv._protocol.txn import TxnBody
+from dkv._protocol.validation import Validator
+from dkv._release import BOOTSTRAP_LEVEL
 from dkv_actors.core.kv.access import Access, Denial, Permissions, unpack_access
 from dkv_actors.core.kv.cache import Cache
 from dkv_actors.core.kv.incarnation import Incarnation
@@ -177,7 +177,7 @@ class State:
     # -- queries ---------------------------------------------------------------------------------
     @property
     def feature_level(self) -> int:
-        """The cluster's feature level (see `dkv.release`) at the current log position."""
+        """The cluster's feature level (see `dkv._release`) at the current log position."""
         return self.validator.level
 
     @property

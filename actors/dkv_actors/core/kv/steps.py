@@ -12,7 +12,7 @@ reads has not been compacted.
 from collections.abc import Generator
 from typing import NamedTuple, TypeVar
 
-from dkv.limits import MIB, MS
+from dkv._limits import MIB, MS
 from dkv_actors.core.messages.messages import CHUNK_BYTES
 
 T = TypeVar("T")

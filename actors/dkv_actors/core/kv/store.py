@@ -17,9 +17,9 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import NamedTuple, Protocol
 
-from dkv.errors import FatalError
-from dkv.limits import INITIAL_REVISION, INT_MAX, KIB
-from dkv.release import BOOTSTRAP_LEVEL
+from dkv._errors import FatalError
+from dkv._limits import INITIAL_REVISION, INT_MAX, KIB
+from dkv._release import BOOTSTRAP_LEVEL
 from dkv_actors.core.kv.version import Version
 from dkv_actors.core.messages.entries import WINDOW_BYTES
 
@@ -79,7 +79,7 @@ class Meta(NamedTuple):
         cluster_time_ms: The last applied entry's time on the cluster's replicated clock.
         snapshot_index: The log index of the snapshot that this state was installed from, or 0.
         configuration: The serialized cluster membership as of `snapshot_index`.
-        feature_level: The version of the feature set in use (`dkv.release`) as of `applied_index`.
+        feature_level: The version of the feature set in use (`dkv._release`) as of `applied_index`.
             It is `BOOTSTRAP_LEVEL`, the lowest, until the cluster has been bootstrapped.
     """
 

@@ -18,8 +18,8 @@ from typing import Any
 
 from msgspec import Struct
 
-from dkv.errors import Code
-from dkv.limits import (
+from dkv._errors import Code
+from dkv._limits import (
     INT_MAX,
     MAX_IMPLICIT_KEY_BYTES,
     MAX_IMPLICIT_KEYS,
@@ -28,10 +28,10 @@ from dkv.limits import (
     MAX_TXN_READ_BYTES,
     MIN_LEASE_TTL_MS,
 )
-from dkv.protocol import ops
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.results import BranchResult, LockQueueResult
-from dkv.protocol.txn import RELATIONS, Compare, TxnBody
+from dkv._protocol import ops
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.results import BranchResult, LockQueueResult
+from dkv._protocol.txn import RELATIONS, Compare, TxnBody
 from dkv_actors.core.kv.entry_budget import ImplicitWrites
 from dkv_actors.core.kv.key_index import is_live, latest_id, mod_revision, unpack_latest
 from dkv_actors.core.kv.response import OperationRejectedError

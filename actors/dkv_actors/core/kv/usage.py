@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from dkv.limits import INT_MAX, KEY_OVERHEAD_BYTES, MAX_SUB_REVISIONS, TOMBSTONE_KEY_WEIGHT
+from dkv._limits import INT_MAX, KEY_OVERHEAD_BYTES, MAX_SUB_REVISIONS, TOMBSTONE_KEY_WEIGHT
 from dkv_actors.core.kv.key_index import is_live, latest_id, value_size
 from dkv_actors.core.kv.steps import KEYS_PER_STEP
 from dkv_actors.core.kv.version import Version, last_compacted_id

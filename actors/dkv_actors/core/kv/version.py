@@ -19,9 +19,9 @@ from zlib import crc32
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from dkv.limits import MAX_SUB_REVISIONS
-from dkv.packing import pack, unpack_fast
-from dkv.protocol.results import Item
+from dkv._limits import MAX_SUB_REVISIONS
+from dkv._packing import pack, unpack_fast
+from dkv._protocol.results import Item
 
 # The approximate serialized size of a version without its key and value.
 VERSION_OVERHEAD_BYTES = 32

@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 from msgspec import Raw, Struct
 from msgspec.msgpack import encode
 
-from dkv.ids import INSECURE_PRINCIPAL, ClusterSeed
-from dkv.limits import INT_MAX, MIB
-from dkv.packing import pack, pack_array_header, unpack, unpack_fast
+from dkv._ids import INSECURE_PRINCIPAL, ClusterSeed
+from dkv._limits import INT_MAX, MIB
+from dkv._packing import pack, pack_array_header, unpack, unpack_fast
 
 CHECKSUM_BYTES = 8
 NO_CHECKSUM = bytes(CHECKSUM_BYTES)
@@ -321,7 +321,7 @@ def pack_bootstrapped(feature_level: int, nonce: bytes = b"") -> bytes:
     """Pack the payload of a BOOTSTRAPPED entry.
 
     Args:
-        feature_level: The cluster's initial feature level (see `dkv.release`).
+        feature_level: The cluster's initial feature level (see `dkv._release`).
         nonce: Random bytes that distinguish the cluster from earlier ones with the same settings.
     """
     return pack((feature_level, nonce))

@@ -26,8 +26,8 @@ from zlib import crc32
 
 from msgspec import Meta, Struct
 
-from dkv.limits import INT_MAX, KIB, MAX_SUMMARY_BOUND_BYTES, MAX_SUMMARY_RANGES, MIB
-from dkv.release import BOOTSTRAP_LEVEL
+from dkv._limits import INT_MAX, KIB, MAX_SUMMARY_BOUND_BYTES, MAX_SUMMARY_RANGES, MIB
+from dkv._release import BOOTSTRAP_LEVEL
 from dkv_actors.core.messages.entries import Caller, Entry, LogPosition
 
 MAX_APPEND_BYTES = 1 * MIB  # Entry bytes per AppendEntries. A larger entry is sent alone.
@@ -279,7 +279,7 @@ class AdminCall(PeerMessage, frozen=True, tag=122):
 
 # == Consensus → gateway. Responses to forwarded requests return through the follower. ============
 class Refused(PeerMessage, frozen=True, tag=20):
-    """The batch was neither appended nor forwarded. `code` is a `dkv.errors.Code`."""
+    """The batch was neither appended nor forwarded. `code` is a `dkv._errors.Code`."""
 
     batch: Uint
     code: Uint
@@ -306,7 +306,7 @@ class AdminResponse(PeerMessage, frozen=True, tag=24):
 
     Attributes:
         batch: The batch number of the call.
-        code: A `dkv.errors.Code`.
+        code: A `dkv._errors.Code`.
         result: A packed map on success, otherwise a packed error message.
         applied: Whether the change took effect: "no", "yes" or "unknown".
     """

@@ -16,7 +16,7 @@ In a restored cluster, one member starts with a state and a compacted log. The o
 INITIAL_CONFIG after a snapshot, so step 3 also proves that all members have the state.
 """
 
-from dkv.ids import NONCE_BYTES
+from dkv._ids import NONCE_BYTES
 from dkv_actors.core.messages.entries import EntryKind, pack_bootstrapped
 from dkv_actors.core.raft import membership, proposals
 from dkv_actors.core.raft.configuration import pack_members

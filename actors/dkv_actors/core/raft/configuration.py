@@ -13,7 +13,7 @@ and is undone if it is truncated (§4.1):
 
     INITIAL_CONFIG  records the disk ids of the initial members; see
     `dkv_actors.core.raft.bootstrap` BOOTSTRAPPED    completes the bootstrap, and sets the first
-    feature level (`dkv.release`) CONFIG_CHANGE   holds a complete new member list and feature
+    feature level (`dkv._release`) CONFIG_CHANGE   holds a complete new member list and feature
     level. At most one member differs
                     from the previous list, so the old and the new majorities overlap.
 """
@@ -23,9 +23,9 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from dkv.ids import UNKNOWN
-from dkv.packing import pack, unpack
-from dkv.release import BOOTSTRAP_LEVEL, MIN_SUPPORTED_LEVEL
+from dkv._ids import UNKNOWN
+from dkv._packing import pack, unpack
+from dkv._release import BOOTSTRAP_LEVEL, MIN_SUPPORTED_LEVEL
 from dkv_actors.core.messages.entries import NO_CHECKSUM, Entry, EntryKind, read_level
 from dkv_actors.core.raft.quorum import majority
 

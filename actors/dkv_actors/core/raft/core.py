@@ -15,9 +15,9 @@ from collections.abc import Callable
 from random import Random
 from typing import NamedTuple, NoReturn
 
-from dkv.errors import Code, ExitCode, FatalError
-from dkv.ids import UNKNOWN
-from dkv.limits import NEVER_US
+from dkv._errors import Code, ExitCode, FatalError
+from dkv._ids import UNKNOWN
+from dkv._limits import NEVER_US
 from dkv_actors.core.counters import Counters, Histogram
 from dkv_actors.core.messages.address import GATEWAY, LOG, Destination, Instant, Outbox, Peer
 from dkv_actors.core.messages.entries import CONFIGURATION_KINDS, Entry, LogPosition

@@ -9,8 +9,8 @@ from collections import deque
 
 from msgspec import Struct
 
-from dkv.errors import Code
-from dkv.limits import MAX_IMPLICIT_DELETE_BYTES, SPACE_AMPLIFICATION
+from dkv._errors import Code
+from dkv._limits import MAX_IMPLICIT_DELETE_BYTES, SPACE_AMPLIFICATION
 from dkv_actors.core.messages.messages import DiskSpaceChanged
 
 

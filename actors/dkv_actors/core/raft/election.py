@@ -16,8 +16,8 @@ this, each node remembers the highest committed index that each disk id has ackn
 candidate whose log ends before its acknowledged index has lost entries, and is refused the vote.
 """
 
-from dkv.limits import MS
-from dkv.packing import pack
+from dkv._limits import MS
+from dkv._packing import pack
 from dkv_actors.core.messages.address import Local, Peer
 from dkv_actors.core.messages.entries import EntryKind
 from dkv_actors.core.messages.messages import (

@@ -6,7 +6,7 @@ between nodes that disagree about the leader.
 
 from msgspec.structs import replace
 
-from dkv.errors import Code
+from dkv._errors import Code
 from dkv_actors.core.messages.address import GATEWAY, Peer
 from dkv_actors.core.messages.messages import (
     DiskPressure,

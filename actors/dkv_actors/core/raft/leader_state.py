@@ -4,7 +4,7 @@ from collections import deque
 
 from msgspec import Struct
 
-from dkv.limits import NEVER_US, Timing
+from dkv._limits import NEVER_US, Timing
 from dkv_actors.core.messages.address import Destination
 
 

@@ -6,7 +6,7 @@ expiry time. When that time has come, the leader appends an EXPIRE entry, and ap
 performs the expiry.
 """
 
-from dkv.limits import EXPIRY_GRACE_US, MS, Timing
+from dkv._limits import EXPIRY_GRACE_US, MS, Timing
 from dkv_actors.core.messages.messages import NextExpiry
 
 

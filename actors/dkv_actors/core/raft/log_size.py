@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from dkv.limits import MIB
+from dkv._limits import MIB
 
 _SEGMENT_BYTES = 1 * MIB
 

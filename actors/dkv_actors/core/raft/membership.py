@@ -7,15 +7,15 @@ An operator first invites a member. The node then joins as a learner, which regi
 Once it has caught up, it can be promoted to a voter.
 
 Rolling upgrades use the same mechanism. When all members support a newer set of features, the
-leader enables it with a change that only raises the configuration's feature level (`dkv.release`).
+leader enables it with a change that only raises the configuration's feature level (`dkv._release`).
 """
 
 from contextlib import suppress
 from typing import NamedTuple
 
-from dkv.errors import Code, EvictedError, ExitCode
-from dkv.ids import UNKNOWN, is_valid_name
-from dkv.limits import MAX_MEMBERS
+from dkv._errors import Code, EvictedError, ExitCode
+from dkv._ids import UNKNOWN, is_valid_name
+from dkv._limits import MAX_MEMBERS
 from dkv_actors.core.health import quorum_problem
 from dkv_actors.core.messages.entries import EntryKind
 from dkv_actors.core.raft import proposals

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 
 from msgspec import Struct
 
-from dkv.ids import UNKNOWN
-from dkv.limits import MS
-from dkv.release import Release
+from dkv._ids import UNKNOWN
+from dkv._limits import MS
+from dkv._release import Release
 from dkv_actors.core.messages.address import Peer
 from dkv_actors.core.messages.entries import MAX_COMMANDS_PER_ENTRY, WINDOW_BYTES
 from dkv_actors.core.messages.messages import DiskPressure, HeartbeatResponse

@@ -21,8 +21,8 @@ from disk. Those through `raft.log.base` are compacted, so a member that needs t
 snapshot instead.
 """
 
-from dkv.ids import UNKNOWN
-from dkv.limits import MS, take_within_size
+from dkv._ids import UNKNOWN
+from dkv._limits import MS, take_within_size
 from dkv_actors.core.messages.address import LOG, Peer
 from dkv_actors.core.messages.entries import Entry, entry_bytes
 from dkv_actors.core.messages.messages import (

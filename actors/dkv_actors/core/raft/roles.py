@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from dkv.ids import UNKNOWN
-from dkv.limits import Timing
+from dkv._ids import UNKNOWN
+from dkv._limits import Timing
 from dkv_actors.core.counters import Histogram
 from dkv_actors.core.messages.address import Peer
 from dkv_actors.core.messages.messages import DiskPressure, RequestVote

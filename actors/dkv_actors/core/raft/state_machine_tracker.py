@@ -1,6 +1,6 @@
 """Sends committed entries to the local state machine, and tracks what it reports back."""
 
-from dkv.limits import MAX_TAIL_ENTRIES
+from dkv._limits import MAX_TAIL_ENTRIES
 from dkv_actors.core.messages.address import LOG, STATE_MACHINE, Outbox
 from dkv_actors.core.messages.entries import WINDOW_BYTES, Entry
 from dkv_actors.core.messages.messages import (

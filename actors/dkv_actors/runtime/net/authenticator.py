@@ -32,12 +32,12 @@ from typing import NamedTuple
 import zmq
 from zmq.utils import z85
 
-from dkv.host.heap import trim_heap
-from dkv.host.resources import count_page_faults
-from dkv.host.tcp_traffic import is_traffic_counted, read_traffic
-from dkv.limits import MIB
-from dkv.protocol.status import ConnectionCounts
-from dkv.security.certificate import PUBLIC_KEY_BYTES
+from dkv._host.heap import trim_heap
+from dkv._host.resources import count_page_faults
+from dkv._host.tcp_traffic import is_traffic_counted, read_traffic
+from dkv._limits import MIB
+from dkv._protocol.status import ConnectionCounts
+from dkv._security.certificate import PUBLIC_KEY_BYTES
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.gateway.principal import KeyHolder

@@ -8,8 +8,8 @@ from collections.abc import Collection, Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dkv.limits import KIB, MAX_CONNECTIONS
-from dkv.protocol.status import CertificateInfo
+from dkv._limits import KIB, MAX_CONNECTIONS
+from dkv._protocol.status import CertificateInfo
 
 REPORT_INTERVAL_S = 5.0
 MAX_REPORTED_CLIENTS = 100

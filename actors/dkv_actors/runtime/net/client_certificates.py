@@ -10,11 +10,11 @@ import time
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 
-from dkv.limits import INT_MAX, MAX_CONNECTIONS
-from dkv.protocol.status import CertificateInfo
-from dkv.security.certificate import Certificate, fingerprint, read_certificate
-from dkv.security.errors import CertificateError
-from dkv.security.trust_file import Trust
+from dkv._limits import INT_MAX, MAX_CONNECTIONS
+from dkv._protocol.status import CertificateInfo
+from dkv._security.certificate import Certificate, fingerprint, read_certificate
+from dkv._security.errors import CertificateError
+from dkv._security.trust_file import Trust
 from dkv_actors.gateway.principal import Principal
 from dkv_actors.runtime.net.certificate_usage import RecentClients, UsageReport
 

@@ -37,8 +37,8 @@ from hmac import compare_digest
 from itertools import count
 from typing import NamedTuple
 
-from dkv.host.tcp_traffic import Traffic, read_traffic
-from dkv.limits import KIB, MAX_ORPHANED_FRAMES, MS, SECOND
+from dkv._host.tcp_traffic import Traffic, read_traffic
+from dkv._limits import KIB, MAX_ORPHANED_FRAMES, MS, SECOND
 from dkv_actors.core.client_limiter import ClientLimiter
 from dkv_actors.gateway.principal import KeyHolder
 from dkv_actors.runtime.net.descriptors import ConnectionLimits

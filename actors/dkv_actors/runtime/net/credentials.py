@@ -19,14 +19,14 @@ from typing import NamedTuple
 import zmq
 from zmq.utils import z85
 
-from dkv.errors import Code
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.schema import Role
-from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
-from dkv.security.dates import describe_expiry
-from dkv.security.errors import CertificateError
-from dkv.security.identity import Identity, load_identity, load_node_certificates, renewal_hint
-from dkv.security.trust_file import Trust
+from dkv._errors import Code
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.schema import Role
+from dkv._security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
+from dkv._security.dates import describe_expiry
+from dkv._security.errors import CertificateError
+from dkv._security.identity import Identity, load_identity, load_node_certificates, renewal_hint
+from dkv._security.trust_file import Trust
 from dkv_actors.core.messages.messages import CertificatesLoaded, MemberCertificate, PeerList
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
 from dkv_actors.runtime.net.sockets import KeyPair

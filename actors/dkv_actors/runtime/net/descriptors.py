@@ -8,9 +8,9 @@ import os
 import socket
 from typing import NamedTuple
 
-from dkv.host.resources import request_open_files
-from dkv.ids import Address
-from dkv.limits import MAX_CONNECTIONS, MAX_PEER_CONNECTIONS
+from dkv._host.resources import request_open_files
+from dkv._ids import Address
+from dkv._limits import MAX_CONNECTIONS, MAX_PEER_CONNECTIONS
 
 _NODE_DESCRIPTORS = 64  # A node without any connections uses about 57.
 # For outgoing connections (links): eight other members, up to two links each, and two descriptors

@@ -15,8 +15,8 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from dkv.host.resolver import Resolver
-from dkv.limits import MS, NEVER_US, SECOND
+from dkv._host.resolver import Resolver
+from dkv._limits import MS, NEVER_US, SECOND
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.messages import LogLine, PeerDown, PeerList, ProbePeer
 from dkv_actors.runtime.net.mailbox import Context

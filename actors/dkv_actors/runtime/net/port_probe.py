@@ -8,8 +8,8 @@ accepted and then closed, because whatever reset the member's other connections 
 import socket
 from enum import Enum, auto
 
-from dkv.ids import parse_address
-from dkv.limits import MS
+from dkv._ids import parse_address
+from dkv._limits import MS
 
 # A later result would hardly be faster than the default election timeout.
 _TIMEOUT_US = 500 * MS

@@ -1,6 +1,6 @@
 """Counts rejected connections, and limits how often they are logged."""
 
-from dkv.limits import SECOND
+from dkv._limits import SECOND
 from dkv_actors.core.backoff_timer import BackoffTimer
 
 _INTERVAL_US = 10 * SECOND

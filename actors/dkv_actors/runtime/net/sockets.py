@@ -19,11 +19,11 @@ from typing import Literal, NamedTuple
 import zmq
 from zmq.utils import z85
 
-from dkv.errors import ExitCode, FatalError, Misconfigured
-from dkv.host.resolver import Resolver, Route
-from dkv.host.tcp_port import find_local_ips
-from dkv.ids import Address
-from dkv.limits import MAX_REQUESTS_PER_CONNECTION, MAX_UNAUTHENTICATED_MESSAGES, SECOND
+from dkv._errors import ExitCode, FatalError, Misconfigured
+from dkv._host.resolver import Resolver, Route
+from dkv._host.tcp_port import find_local_ips
+from dkv._ids import Address
+from dkv._limits import MAX_REQUESTS_PER_CONNECTION, MAX_UNAUTHENTICATED_MESSAGES, SECOND
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.messages import FromClient, FromPeer
 from dkv_actors.core.unsent import UnsentResponses

@@ -13,8 +13,8 @@ privileges.
 from collections import Counter
 from collections.abc import Callable
 
-from dkv.host.tcp_traffic import Traffic
-from dkv.limits import (
+from dkv._host.tcp_traffic import Traffic
+from dkv._limits import (
     KIB,
     MAX_UNAUTHENTICATED_UNREAD_BYTES,
     MAX_UNREAD_BYTES,

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Iterator
 
 from msgspec.structs import replace
 
-from dkv.protocol.status import RETIRED_ISSUER, CertificateInfo, ProcessStatus
-from dkv.security.certificate import fingerprint
-from dkv.security.dates import describe_expiry
-from dkv.security.trust_file import Trust
+from dkv._protocol.status import RETIRED_ISSUER, CertificateInfo, ProcessStatus
+from dkv._security.certificate import fingerprint
+from dkv._security.dates import describe_expiry
+from dkv._security.trust_file import Trust
 from dkv_actors.core.raft.configuration import MemberRecord
 from dkv_actors.runtime.net.certificate_usage import UsageReport, select_clients
 from dkv_actors.runtime.net.client_certificates import describe_certificate, read_if_trusted

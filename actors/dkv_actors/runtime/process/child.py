@@ -21,10 +21,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from dkv.host.child_start import HEARTBEAT, HEARTBEAT_S
-from dkv.host.parent_death import ParentWatchdog
-from dkv.ids import Address
-from dkv.limits import SECOND
+from dkv._host.child_start import HEARTBEAT, HEARTBEAT_S
+from dkv._host.parent_death import ParentWatchdog
+from dkv._ids import Address
+from dkv._limits import SECOND
 from dkv_actors.core.messages.messages import LogLine, Stopped
 from dkv_actors.runtime.net.certificate_usage import MAX_REPORT_BYTES, UsageReport
 from dkv_actors.runtime.net.credentials import NodeCredentials
@@ -133,7 +133,7 @@ class ChildSupervisor(threading.Thread):
         """Run one child until it exits or the configuration changes, and describe how it exited."""
         try:
             process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "dkv.host.child_start", self._module],
+                [sys.executable, "-P", "-m", "dkv._host.child_start", self._module],
                 bufsize=0,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from dkv.limits import SECOND
+from dkv._limits import SECOND
 from dkv_actors.core.counters import Histogram
 
 # Starts each line of a report, to distinguish it from the port's log output.

@@ -11,7 +11,7 @@ from msgspec.structs import asdict
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from dkv.protocol.status import NodeStatus
+from dkv._protocol.status import NodeStatus
 from dkv_actors.runtime.process.etcd_call_stats import MethodStats
 from dkv_actors.runtime.process.etcd_version import cluster_version
 from dkv_actors.runtime.process.metric_families import (

@@ -2,7 +2,7 @@
 
 import re
 
-from dkv.errors import Misconfigured
+from dkv._errors import Misconfigured
 
 DEFAULT_VERSION = "3.5.26"  # kubeadm 1.34 requires at least 3.5.24.
 

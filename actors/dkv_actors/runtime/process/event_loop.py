@@ -24,7 +24,7 @@ from typing import Any
 
 from zmq.backend import zmq_poll
 
-from dkv.limits import MIB, MS, NEVER_US, SECOND
+from dkv._limits import MIB, MS, NEVER_US, SECOND
 from dkv_actors.core.actor import Actor
 from dkv_actors.core.health import EVENT_LOOP, VITAL_PARTS
 from dkv_actors.core.messages.address import (

@@ -9,7 +9,7 @@ import gc
 import time
 from typing import Any
 
-from dkv.protocol.status import GcStats
+from dkv._protocol.status import GcStats
 
 _GEN0_THRESHOLD = 50_000
 

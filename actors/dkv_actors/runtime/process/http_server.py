@@ -30,10 +30,10 @@ from http.server import BaseHTTPRequestHandler
 from io import BytesIO
 from typing import NamedTuple
 
-from dkv.host.tcp_port import drop_stalled_clients, listen, try_set_option
-from dkv.ids import Address
-from dkv.limits import KIB
-from dkv.protocol.status import NodeStatus
+from dkv._host.tcp_port import drop_stalled_clients, listen, try_set_option
+from dkv._ids import Address
+from dkv._limits import KIB
+from dkv._protocol.status import NodeStatus
 from dkv_actors.core.health import PARTS, PROBE_CACHE_S, VITAL_PARTS, lacks_space
 from dkv_actors.runtime.process.etcd_probes import LINEARIZABLE_READ, ProbeQuery, health_response
 from dkv_actors.runtime.process.health_check import HealthCheck, StartupHealthCheck

@@ -12,12 +12,20 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
-from dkv.errors import Code, Denied, EvictedError, ExitCode, FatalError, Misconfigured, RequestError
-from dkv.ids import WILDCARD_HOSTS, Address
-from dkv.protocol import ops
-from dkv.protocol.results import JoinInfoResult
-from dkv.protocol.status import JoinResult
-from dkv.release import MIN_SUPPORTED_LEVEL
+from dkv._errors import (
+    Code,
+    Denied,
+    EvictedError,
+    ExitCode,
+    FatalError,
+    Misconfigured,
+    RequestError,
+)
+from dkv._ids import WILDCARD_HOSTS, Address
+from dkv._protocol import ops
+from dkv._protocol.results import JoinInfoResult
+from dkv._protocol.status import JoinResult
+from dkv._release import MIN_SUPPORTED_LEVEL
 from dkv_actors.core.cluster.discovery import NodeInfo, Stage
 from dkv_actors.core.raft.configuration import Configuration, unpack_configuration
 from dkv_actors.runtime.process.joining import Answers, JoinPendingError
@@ -146,7 +154,7 @@ def _request(
     op: ops.Operation, contacts: Sequence[Address], credentials: PeerCredentials | None
 ) -> Any:
     # Imported lazily, because most starts do not join.
-    from dkv.client.sync_client import NodeClient
+    from dkv.client._sync_client import NodeClient
 
     endpoints = [str(address) for address in contacts]
     security: dict[str, Any] = credentials._asdict() if credentials else {"insecure": True}

@@ -17,8 +17,8 @@ import time
 from collections import Counter
 from datetime import UTC, datetime
 
-from dkv.host.text import printable
-from dkv.redaction import redact
+from dkv._host.text import printable
+from dkv._redaction import redact
 from dkv_actors.core.messages.messages import Reason
 
 LEVELS = {

@@ -7,9 +7,9 @@ sends back an updated list when it learns more.
 
 from typing import Any
 
-from dkv.errors import FatalError
-from dkv.host.resolver import Resolver, Route
-from dkv.ids import WILDCARD_HOSTS, Address
+from dkv._errors import FatalError
+from dkv._host.resolver import Resolver, Route
+from dkv._ids import WILDCARD_HOSTS, Address
 from dkv_actors.core.messages.messages import MemberAddress, PeerList
 from dkv_actors.core.raft.configuration import (
     Configuration,

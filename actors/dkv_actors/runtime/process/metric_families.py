@@ -7,7 +7,7 @@ from prometheus_client import Metric, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.registry import Collector
 
-from dkv.limits import SECOND
+from dkv._limits import SECOND
 
 # Bucket n of a `Histogram` ends at 2**n µs. The exported buckets range from 64 µs to 34 s.
 _FIRST_BUCKET = 6

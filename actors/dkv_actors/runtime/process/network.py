@@ -6,8 +6,8 @@ from typing import Any
 
 import zmq
 
-from dkv.host.c_random import seed_c_random
-from dkv.limits import MAX_CLIENT_FRAME_BYTES
+from dkv._host.c_random import seed_c_random
+from dkv._limits import MAX_CLIENT_FRAME_BYTES
 from dkv_actors.core.messages.codec import MAX_PEER_FRAME_BYTES
 from dkv_actors.runtime.assembly import Actors
 from dkv_actors.runtime.net.authenticator import ZapHandler

@@ -26,11 +26,11 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from dkv.errors import DkvError, EvictedError, ExitCode, FatalError
-from dkv.host.heap import configure_heap
-from dkv.host.tcp_port import check_available
-from dkv.limits import MAX_LIST_BYTES
-from dkv.protocol.status import CpuTime, Latency, NodeStatus, ProcessStatus
+from dkv._errors import DkvError, EvictedError, ExitCode, FatalError
+from dkv._host.heap import configure_heap
+from dkv._host.tcp_port import check_available
+from dkv._limits import MAX_LIST_BYTES
+from dkv._protocol.status import CpuTime, Latency, NodeStatus, ProcessStatus
 from dkv_actors.core import health
 from dkv_actors.core.backoff_timer import BackoffTimer
 from dkv_actors.core.messages.address import Local

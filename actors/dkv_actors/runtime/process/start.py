@@ -15,10 +15,10 @@ import time
 from collections.abc import Callable
 from random import SystemRandom
 
-from dkv.errors import DkvError, EvictedError, ExitCode, FatalError, Misconfigured
-from dkv.ids import ClusterSeed
-from dkv.protocol.status import ProcessStatus
-from dkv.security.certificate import read_serial
+from dkv._errors import DkvError, EvictedError, ExitCode, FatalError, Misconfigured
+from dkv._ids import ClusterSeed
+from dkv._protocol.status import ProcessStatus
+from dkv._security.certificate import read_serial
 from dkv_actors.core.backoff_timer import BackoffTimer
 from dkv_actors.core.cluster.discovery import (
     UNFINISHED_RESTORE,

@@ -8,7 +8,7 @@ and takes no lock, so it works while other threads hang.
 import time
 from collections.abc import Callable
 
-from dkv.limits import STALL_US
+from dkv._limits import STALL_US
 from dkv_actors.core.health import PARTS
 
 

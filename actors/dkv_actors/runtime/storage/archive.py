@@ -14,9 +14,9 @@ import shutil
 from contextlib import closing
 from pathlib import Path
 
-from dkv.errors import ExitCode, FatalError
-from dkv.host.files import sync_directory
-from dkv.limits import MAX_ARCHIVED_DIRECTORIES
+from dkv._errors import ExitCode, FatalError
+from dkv._host.files import sync_directory
+from dkv._limits import MAX_ARCHIVED_DIRECTORIES
 from dkv_actors.runtime.storage.data_dir import list_node_files
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
 

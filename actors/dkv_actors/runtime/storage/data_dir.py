@@ -22,15 +22,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.errors import (
+from dkv._errors import (
     REPLACE_MEMBER_ADVICE,
     ExitCode,
     FatalError,
     Misconfigured,
     ObsoleteDirectoryError,
 )
-from dkv.host.file_lock import lock_file
-from dkv.host.files import sync_directory
+from dkv._host.file_lock import lock_file
+from dkv._host.files import sync_directory
 from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.runtime.storage.disk_space import FileDiskSpace, has_free_space
 from dkv_actors.runtime.storage.file_guard import FileGuard

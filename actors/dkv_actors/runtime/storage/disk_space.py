@@ -23,8 +23,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from dkv.host.disk import allocate
-from dkv.limits import (
+from dkv._host.disk import allocate
+from dkv._limits import (
     LOW_WATER_DIVISOR,
     MAX_IMPLICIT_DELETE_BYTES,
     MAX_LOW_WATER_BYTES,

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
+from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 
 _PRIMARY_CODE_MASK = 0xFF  # The higher bits of SQLite's extended result codes only add detail.
 

@@ -12,7 +12,7 @@ import os
 import time
 from pathlib import Path
 
-from dkv.errors import ExitCode, FatalError
+from dkv._errors import ExitCode, FatalError
 from dkv_actors.runtime.storage.errors import storage_error
 
 # After the directory changes, every check compares all files for this long, because a second change

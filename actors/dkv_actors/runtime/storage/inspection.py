@@ -11,9 +11,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from dkv.errors import ExitCode, FatalError, Misconfigured, ObsoleteDirectoryError
-from dkv.host.file_lock import lock_file
-from dkv.limits import StateLimits
+from dkv._errors import ExitCode, FatalError, Misconfigured, ObsoleteDirectoryError
+from dkv._host.file_lock import lock_file
+from dkv._limits import StateLimits
 from dkv_actors.core.kv.access import access_summary
 from dkv_actors.core.kv.incarnation import Incarnation
 from dkv_actors.core.kv.records import ACCESS_RECORD, NONCE_RECORD, Records

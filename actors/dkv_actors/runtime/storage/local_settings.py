@@ -22,8 +22,8 @@ from zlib import crc32
 import sqlitedict
 from sqlitedict import SqliteDict
 
-from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
-from dkv.packing import pack, unpack
+from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
+from dkv._packing import pack, unpack
 from dkv_actors.runtime.storage.errors import storage_error
 from dkv_actors.runtime.storage.sqlite import find_corruption
 

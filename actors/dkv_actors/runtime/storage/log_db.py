@@ -11,8 +11,8 @@ from pathlib import Path
 
 from msgspec.structs import astuple
 
-from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, ObsoleteDirectoryError
-from dkv.packing import unpack
+from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, ObsoleteDirectoryError
+from dkv._packing import unpack
 from dkv_actors.core.counters import Histogram
 from dkv_actors.core.log_store import (
     DIRECTORY_FORMAT,

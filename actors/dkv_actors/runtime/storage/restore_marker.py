@@ -8,8 +8,8 @@ lock.
 from contextlib import closing
 from pathlib import Path
 
-from dkv.errors import ExitCode, FatalError
-from dkv.host.files import sync_directory
+from dkv._errors import ExitCode, FatalError
+from dkv._host.files import sync_directory
 from dkv_actors.runtime.storage.data_dir import check_no_node_files, list_node_files
 from dkv_actors.runtime.storage.errors import storage_errors
 from dkv_actors.runtime.storage.log_db import SqliteLogStore

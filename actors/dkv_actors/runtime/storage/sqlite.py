@@ -6,7 +6,7 @@ truncates or removes a database or its WAL. It avoids these pitfalls:
 * Before SQLite 3.51.3, two connections that write or checkpoint can corrupt a WAL database. So only
   one connection does. A second connection may read.
 * With synchronous=NORMAL, a power failure loses acknowledged commits. So FULL is used.
-* On macOS, a sync is only durable with fullfsync=ON (see `dkv.host.disk`). Linux ignores it.
+* On macOS, a sync is only durable with fullfsync=ON (see `dkv._host.disk`). Linux ignores it.
 * locking_mode=EXCLUSIVE keeps other processes out and avoids the -shm file. With two connections,
   the `unix-excl` VFS does the same. Both use POSIX locks, which a process loses by closing *any*
   descriptor of the file. So this module's own descriptor is opened before SQLite's and closed after
@@ -25,9 +25,9 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
-from dkv.host.disk import sync_file
-from dkv.host.files import sync_directory
+from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
+from dkv._host.disk import sync_file
+from dkv._host.files import sync_directory
 from dkv_actors.runtime.storage.errors import storage_error
 from dkv_actors.runtime.storage.file_guard import FileGuard
 

@@ -13,8 +13,8 @@ have forgotten votes or acknowledgements, so it must not take part in Raft. The 
 
 from typing import NamedTuple
 
-from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
-from dkv.ids import ClusterSeed
+from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
+from dkv._ids import ClusterSeed
 from dkv_actors.core.kv.store import Meta
 from dkv_actors.core.log_store import (
     HardState,

@@ -29,9 +29,9 @@ from zlib import crc32
 from msgspec import DecodeError
 from msgspec.msgpack import Decoder
 
-from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
-from dkv.limits import INT_MAX, MAX_LOW_WATER_BYTES, SPACE_AMPLIFICATION, VERSION_METADATA_BYTES
-from dkv.packing import pack, unpack
+from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
+from dkv._limits import INT_MAX, MAX_LOW_WATER_BYTES, SPACE_AMPLIFICATION, VERSION_METADATA_BYTES
+from dkv._packing import pack, unpack
 from dkv_actors.core.counters import Histogram
 from dkv_actors.core.kv.records import record_checksum
 from dkv_actors.core.kv.store import SLICE_BYTES, Meta, RecordId, StoreSizes

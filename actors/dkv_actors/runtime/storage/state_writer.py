@@ -20,7 +20,7 @@ from zlib import crc32
 from msgspec import Struct, field
 from msgspec.msgpack import encode
 
-from dkv.limits import MAX_LOW_WATER_BYTES
+from dkv._limits import MAX_LOW_WATER_BYTES
 from dkv_actors.core.counters import Histogram
 from dkv_actors.core.kv.records import record_checksum
 from dkv_actors.core.kv.store import RecordId

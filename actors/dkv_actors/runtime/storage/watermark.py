@@ -23,8 +23,8 @@ from errno import ENOSPC
 from hashlib import blake2b
 from pathlib import Path
 
-from dkv.host.disk import sync_data, sync_file
-from dkv.host.files import is_same_file, sync_directory
+from dkv._host.disk import sync_data, sync_file
+from dkv._host.files import is_same_file, sync_directory
 from dkv_actors.core.log_store import Watermark
 from dkv_actors.core.messages.entries import CHECKSUM_BYTES
 from dkv_actors.core.messages.messages import DiskAck

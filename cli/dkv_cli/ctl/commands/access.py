@@ -3,13 +3,13 @@
 import click
 from msgspec.structs import asdict, replace
 
+from dkv._errors import after_change
+from dkv._host.text import quote_key
+from dkv._ids import personal_role
+from dkv._protocol.ranges import end_of_prefix
+from dkv._security.certificate import CLIENT_ROLES
 from dkv.client import AccessList, RangePermission, Revocation, User
-from dkv.client.config.caller_identity import load_caller_identity
-from dkv.errors import after_change
-from dkv.host.text import quote_key
-from dkv.ids import personal_role
-from dkv.protocol.ranges import end_of_prefix
-from dkv.security.certificate import CLIENT_ROLES
+from dkv.client._config.caller_identity import load_caller_identity
 from dkv_actors.core.kv.access import BUILT_IN_ROLES
 from dkv_cli.ctl.commands.access_roles import auth, describe_auth, role_group
 from dkv_cli.ctl.commands.access_shared import (

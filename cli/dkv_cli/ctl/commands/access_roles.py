@@ -2,10 +2,10 @@
 
 import click
 
-from dkv.client.config.caller_identity import load_caller_identity
-from dkv.errors import after_change
-from dkv.ids import check_user_name
-from dkv.protocol.ranges import end_of_prefix
+from dkv._errors import after_change
+from dkv._ids import check_user_name
+from dkv._protocol.ranges import end_of_prefix
+from dkv.client._config.caller_identity import load_caller_identity
 from dkv_actors.core.kv.access import format_range
 from dkv_cli.ctl.commands.access_shared import (
     print_remaining_certificate_role,

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import click
 
+from dkv._ids import check_user_name
 from dkv.client import AccessList, Client
-from dkv.ids import check_user_name
 from dkv_actors.core.kv.access import BUILT_IN_ROLES
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit

@@ -4,9 +4,9 @@ import sys
 
 import click
 
+from dkv._errors import after_change
+from dkv._limits import MAX_PASSWORD_BYTES
 from dkv.client import AccessList
-from dkv.errors import after_change
-from dkv.limits import MAX_PASSWORD_BYTES
 from dkv_cli.ctl.commands.access_shared import (
     name_argument,
     print_remaining_certificate_role,

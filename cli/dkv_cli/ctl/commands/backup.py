@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from dkv.host.output_files import is_stdout
+from dkv._host.output_files import is_stdout
 from dkv_cli.backup_options import timeline_option, url_argument
 from dkv_cli.ctl.commands.backup_inspect import export, list_timelines, log, verify
 from dkv_cli.ctl.commands.backup_run import run

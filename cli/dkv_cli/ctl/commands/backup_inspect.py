@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from dkv.host.output_files import open_output
+from dkv._host.output_files import open_output
 from dkv_cli.backup_options import (
     TIME,
     URL,

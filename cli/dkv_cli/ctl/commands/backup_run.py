@@ -9,7 +9,7 @@ from threading import Event
 
 import click
 
-from dkv.ids import parse_address
+from dkv._ids import parse_address
 from dkv_cli.backup_options import encryption_options, resolve_recipients, url_argument
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.log_output import logging_to_stderr

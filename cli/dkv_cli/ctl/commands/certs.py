@@ -17,15 +17,15 @@ from pathlib import Path
 
 import click
 
-from dkv.client.config.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
-from dkv.host.clock import now_ms
-from dkv.host.output_files import is_stdout
-from dkv.security.certificate import CLIENT_ROLES, NO_ROLE, fingerprint, read_certificate
-from dkv.security.dates import describe_expiry
-from dkv.security.files import read_file
-from dkv.security.identity import load_trust_for
-from dkv.security.secrets import is_encrypted
-from dkv.security.trust_file import Trust, describe_key, load_trust
+from dkv._host.clock import now_ms
+from dkv._host.output_files import is_stdout
+from dkv._security.certificate import CLIENT_ROLES, NO_ROLE, fingerprint, read_certificate
+from dkv._security.dates import describe_expiry
+from dkv._security.files import read_file
+from dkv._security.identity import load_trust_for
+from dkv._security.secrets import is_encrypted
+from dkv._security.trust_file import Trust, describe_key, load_trust
+from dkv.client._config.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.entry_point import CommandGroup, LazyCommand
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER

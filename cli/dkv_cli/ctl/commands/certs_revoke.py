@@ -13,10 +13,10 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
+from dkv._ids import check_user_name
+from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv.client import Client, RequestError, User
-from dkv.client.config.caller_identity import CallerIdentity, load_caller_identity
-from dkv.ids import check_user_name
-from dkv.security.identity import AUTHORITY_KEY_FILE
+from dkv.client._config.caller_identity import CallerIdentity, load_caller_identity
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
 from dkv_cli.output import print_note, print_result

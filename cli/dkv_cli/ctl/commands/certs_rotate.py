@@ -4,10 +4,10 @@ from pathlib import Path
 
 import click
 
-from dkv.errors import DkvError
-from dkv.host.clock import now_ms
-from dkv.host.files import open_input
-from dkv.security.identity import AUTHORITY_KEY_FILE
+from dkv._errors import DkvError
+from dkv._host.clock import now_ms
+from dkv._host.files import open_input
+from dkv._security.identity import AUTHORITY_KEY_FILE
 from dkv_cli.ctl.commands.certs import dir_option, open_ca, prompt_replacement_passphrase
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note

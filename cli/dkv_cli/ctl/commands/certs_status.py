@@ -5,8 +5,8 @@ from collections import defaultdict
 import click
 import msgspec
 
-from dkv.protocol.status import CERTIFICATE_KINDS, CertificateInfo
-from dkv.security.dates import format_date
+from dkv._protocol.status import CERTIFICATE_KINDS, CertificateInfo
+from dkv._security.dates import format_date
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note, print_result, print_rows, print_warning
 from dkv_services.admin.certificate_status import (

@@ -11,8 +11,8 @@ from secrets import token_hex
 
 import click
 
-from dkv.errors import Misconfigured
-from dkv.host.files import input_name, open_input
+from dkv._errors import Misconfigured
+from dkv._host.files import input_name, open_input
 from dkv_cli.ctl.options import CtlCommand, CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows, reserve_stdout_for

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import click
 
-from dkv.client.config.bundle import load_bundle
-from dkv.client.config.contexts import Context, all_contexts, current_context, find_context
-from dkv.errors import Misconfigured
-from dkv.host.output_files import is_stream
+from dkv._errors import Misconfigured
+from dkv._host.output_files import is_stream
+from dkv.client._config.bundle import load_bundle
+from dkv.client._config.contexts import Context, all_contexts, current_context, find_context
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_result, print_rows
 from dkv_services.admin.contexts import delete_context, save_context, use_context

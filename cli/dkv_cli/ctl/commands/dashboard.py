@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dkv.host.extras import missing_extra
-from dkv.host.output_files import open_output
-from dkv.host.variables import read_utf8_variable
-from dkv.ids import parse_address
+from dkv._host.extras import missing_extra
+from dkv._host.output_files import open_output
+from dkv._host.variables import read_utf8_variable
+from dkv._ids import parse_address
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note

@@ -17,11 +17,11 @@ from pathlib import Path
 
 import click
 
+from dkv._errors import DkvError
+from dkv._host.platforms import DEFAULT_EDITOR, IS_WINDOWS, split_command
+from dkv._host.signals import existing_signals
+from dkv._host.variables import read_variable
 from dkv.client import Client, ConditionFailed, Item
-from dkv.errors import DkvError
-from dkv.host.platforms import DEFAULT_EDITOR, IS_WINDOWS, split_command
-from dkv.host.signals import existing_signals
-from dkv.host.variables import read_variable
 from dkv_cli.ctl.commands.keys import check_value_size
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit, to_command_error

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from dkv.host.output_files import open_output
+from dkv._host.output_files import open_output
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note
 from dkv_cli.parameter_types import BYTES, FILE

@@ -4,8 +4,8 @@ from typing import Any
 
 import click
 
+from dkv._protocol.status import MemberList
 from dkv.client import Client, RequestError
-from dkv.protocol.status import MemberList
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import click
 
-from dkv.host.files import input_name
-from dkv.host.text import quote_key
+from dkv._host.files import input_name
+from dkv._host.text import quote_key
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit, exit_code_for
 from dkv_cli.output import print_result

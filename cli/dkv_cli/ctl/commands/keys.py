@@ -7,11 +7,11 @@ from typing import Any
 
 import click
 
+from dkv._errors import RequestError
+from dkv._host.files import input_name, open_input
+from dkv._limits import MIB
 from dkv.client import Client
-from dkv.client.locks.contenders import parse_lock_name
-from dkv.errors import RequestError
-from dkv.host.files import input_name, open_input
-from dkv.limits import MIB
+from dkv.client._locks.contenders import parse_lock_name
 from dkv_cli.ctl.argument_parsing import NegativeNumberCommand
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit

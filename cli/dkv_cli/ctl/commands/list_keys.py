@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
+from dkv._limits import DEFAULT_LIST_LIMIT
 from dkv.client import Client, Page
-from dkv.limits import DEFAULT_LIST_LIMIT
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import Table, print_note, print_result, write_raw
 from dkv_cli.parameter_types import BYTES, REVISION

@@ -17,13 +17,13 @@ from pathlib import Path
 import click
 from msgspec.structs import asdict
 
+from dkv._errors import after_change
+from dkv._ids import check_name, parse_address
+from dkv._limits import MAX_MEMBERS
+from dkv._protocol import ops
+from dkv._protocol.status import MemberInfo, MemberList, MemberReport
+from dkv._security.files import read_file
 from dkv.client import Client, RequestError
-from dkv.errors import after_change
-from dkv.ids import check_name, parse_address
-from dkv.limits import MAX_MEMBERS
-from dkv.protocol import ops
-from dkv.protocol.status import MemberInfo, MemberList, MemberReport
-from dkv.security.files import read_file
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_rows

@@ -10,8 +10,8 @@ from pathlib import Path
 import click
 from rich.filesize import decimal
 
-from dkv.errors import Misconfigured
-from dkv.host.output_files import is_stdout
+from dkv._errors import Misconfigured
+from dkv._host.output_files import is_stdout
 from dkv_actors.core.kv.access import access_summary
 from dkv_cli.backup_options import URL, encryption_options, identity_option, resolve_recipients
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions

@@ -2,8 +2,8 @@
 
 import click
 
+from dkv._limits import INT_MAX, KEY_OVERHEAD_BYTES, MAX_SPACE_DEPTH
 from dkv.client import Denied, NodeStatus
-from dkv.limits import INT_MAX, KEY_OVERHEAD_BYTES, MAX_SPACE_DEPTH
 from dkv_actors.core.kv.revision_gaps import gaps_from_pairs
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note, print_result, print_rows

@@ -10,7 +10,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from dkv.host.clock import now_ms
+from dkv._host.clock import now_ms
 from dkv_actors.core.health import lag_problem
 from dkv_actors.core.messages.address import ACTOR_NAMES
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions

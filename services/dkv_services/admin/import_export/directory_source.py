@@ -8,7 +8,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from dkv.host.files import open_untrusted
+from dkv._host.files import open_untrusted
 from dkv_services.admin.import_export.export_format import KeyValue, SizeLimits, SkippedItem
 from dkv_services.formatting.text import escape
 

@@ -13,10 +13,10 @@ from collections.abc import AsyncIterable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from dkv._errors import Code
+from dkv._host.files import open_input
+from dkv._limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH, MIB
 from dkv.client import AsyncClient, Do, If, Invalid, RequestError, Uncertain
-from dkv.errors import Code
-from dkv.host.files import open_input
-from dkv.limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH, MIB
 from dkv_services.admin.import_export.directory_source import read_directory
 from dkv_services.admin.import_export.export_format import (
     ExportProblem,

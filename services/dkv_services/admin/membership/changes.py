@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum, auto
 
+from dkv._errors import Code, after_change
+from dkv._protocol import ops
+from dkv._protocol.results import LeaderTransferResult
+from dkv._protocol.status import MemberList, MemberReport
 from dkv.client import Client, RequestError
-from dkv.errors import Code, after_change
-from dkv.protocol import ops
-from dkv.protocol.results import LeaderTransferResult
-from dkv.protocol.status import MemberList, MemberReport
 from dkv_services.admin.membership import preview
 from dkv_services.admin.monitoring.member_list import VOTING_ROLES, fetch_member_list, find_member
 from dkv_services.tool_errors import OutcomeUnknownError, PreconditionError

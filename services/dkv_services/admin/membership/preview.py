@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from itertools import pairwise
 from typing import NamedTuple
 
-from dkv.limits import MAX_MEMBERS
-from dkv.protocol.status import MemberList
+from dkv._limits import MAX_MEMBERS
+from dkv._protocol.status import MemberList
 from dkv_actors.core.health import MemberHealth, quorum_problem
 from dkv_services.admin.monitoring.member_list import (
     Quorum,

@@ -18,12 +18,12 @@ from collections.abc import Callable, Iterator, Set
 from itertools import pairwise
 from typing import NamedTuple
 
-from dkv.client.results import Response
-from dkv.errors import Denied, Invalid, RequestError, after_change
-from dkv.limits import MAX_MEMBERS
-from dkv.protocol import ops
-from dkv.protocol.results import LeaderTransferResult
-from dkv.protocol.status import MemberList
+from dkv._errors import Denied, Invalid, RequestError, after_change
+from dkv._limits import MAX_MEMBERS
+from dkv._protocol import ops
+from dkv._protocol.results import LeaderTransferResult
+from dkv._protocol.status import MemberList
+from dkv.client._results import Response
 from dkv_actors.core.health import MemberHealth, quorum_problem
 from dkv_services.admin.membership import preview
 from dkv_services.admin.membership.preview import Step

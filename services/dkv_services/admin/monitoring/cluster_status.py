@@ -9,9 +9,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypedDict
 
+from dkv._errors import Code
+from dkv._protocol.status import MemberInfo, MemberList, MemberReport, NodeStatus, actor_counters
 from dkv.client import AsyncClient, Client, RequestError
-from dkv.errors import Code
-from dkv.protocol.status import MemberInfo, MemberList, MemberReport, NodeStatus, actor_counters
 from dkv_actors.core.health import lag_problem
 from dkv_actors.core.messages.address import ACTOR_NAMES
 from dkv_services.admin.monitoring.health_rules import problem_seen_by_leader, self_reported_problem

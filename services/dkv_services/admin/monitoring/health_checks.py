@@ -8,8 +8,8 @@ import asyncio
 from collections.abc import Sequence, Set
 from typing import Any, NamedTuple
 
+from dkv._protocol.status import MemberList, MemberReport, NodeStatus
 from dkv.client import Client, Denied
-from dkv.protocol.status import MemberList, MemberReport, NodeStatus
 from dkv_actors.core.health import (
     PROBE_KEY,
     MemberHealth,

@@ -8,7 +8,7 @@ Each function returns a phrase to follow the member's name, such as "has a full 
 there is no problem.
 """
 
-from dkv.protocol.status import MemberReport, NodeStatus
+from dkv._protocol.status import MemberReport, NodeStatus
 from dkv_actors.core.health import MemberHealth, read_problem, space_problem
 from dkv_services.formatting.text import format_count, format_size
 

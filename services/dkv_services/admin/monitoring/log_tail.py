@@ -8,10 +8,10 @@ import asyncio
 from collections.abc import Iterator
 from typing import Any, NamedTuple, Protocol
 
+from dkv._errors import Code
+from dkv._protocol import ops
+from dkv._protocol.results import CommandSummary, EntrySummary, HashResult, TailResult
 from dkv.client import AsyncClient, Denied, RequestError, Unavailable
-from dkv.errors import Code
-from dkv.protocol import ops
-from dkv.protocol.results import CommandSummary, EntrySummary, HashResult, TailResult
 from dkv_services.admin.monitoring.node_set import NodeSet, query_nodes, select_nodes
 
 _TIMEOUT_S = 2.5

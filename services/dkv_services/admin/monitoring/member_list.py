@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import NamedTuple, Self
 
+from dkv._protocol import ops
+from dkv._protocol.status import MemberList, MemberReport
 from dkv.client import Client
-from dkv.protocol import ops
-from dkv.protocol.status import MemberList, MemberReport
 from dkv_actors.core.health import MemberHealth
 
 VOTING_ROLES = ("leader", "voter")

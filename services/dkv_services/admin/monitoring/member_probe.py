@@ -11,10 +11,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from dkv._protocol import ops
+from dkv._protocol.results import OpenSessionResult
+from dkv._protocol.status import MemberList
 from dkv.client import Client, RequestError
-from dkv.protocol import ops
-from dkv.protocol.results import OpenSessionResult
-from dkv.protocol.status import MemberList
 from dkv_actors.core.health import REPLICATION, MemberHealth
 from dkv_services.admin.access_rules import caller_permissions
 from dkv_services.admin.monitoring.member_list import fetch_member_list

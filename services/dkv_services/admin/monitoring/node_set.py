@@ -14,12 +14,12 @@ from contextlib import suppress
 from functools import cache
 from typing import Any, Self, TypeVar
 
+from dkv._errors import Code, Misconfigured
+from dkv._host.resolver import LookUp, Resolver, look_up
+from dkv._ids import parse_address
+from dkv._protocol import ops
+from dkv._protocol.status import MemberInfo, MemberList, MemberReport
 from dkv.client import AsyncClient, ClusterInfo, Denied, RequestError
-from dkv.errors import Code, Misconfigured
-from dkv.host.resolver import LookUp, Resolver, look_up
-from dkv.ids import parse_address
-from dkv.protocol import ops
-from dkv.protocol.status import MemberInfo, MemberList, MemberReport
 from dkv_services.tool_errors import NotFoundError
 
 logger = logging.getLogger(__name__)

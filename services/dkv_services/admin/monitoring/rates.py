@@ -3,7 +3,7 @@
 from itertools import zip_longest
 from typing import NamedTuple, TypedDict
 
-from dkv.protocol.status import NodeStatus, actor_counters
+from dkv._protocol.status import NodeStatus, actor_counters
 from dkv_actors.core.counters import percentile_us
 from dkv_actors.core.messages.address import ACTOR_NAMES
 

@@ -8,10 +8,10 @@ under a heavy write load the comparison may have to be retried at a newer index.
 from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple
 
+from dkv._errors import Code
+from dkv._protocol import ops
+from dkv._protocol.results import HashResult
 from dkv.client import AsyncClient, RequestError
-from dkv.errors import Code
-from dkv.protocol import ops
-from dkv.protocol.results import HashResult
 from dkv_services.admin.monitoring.node_set import discover_nodes, query_nodes
 from dkv_services.tool_errors import UnhealthyError, UnreachableError
 

@@ -2,13 +2,13 @@
 
 `dkvctl` extends the deadline each time it renews its lock, so the command is also terminated if
 `dkvctl` is killed, stopped or stuck. On Linux, processes cannot escape through `setsid` or a double
-fork (see `dkv.host.process_tree`). Without a deadline (`dkvctl watch`), the command may leave
+fork (see `dkv._host.process_tree`). Without a deadline (`dkvctl watch`), the command may leave
 processes running, such as a service that it has started.
 
 The command stays in the process group of `dkvctl`, and so keeps the terminal. The guard leaves that
 group, so that neither Ctrl-Z nor a signal to the whole group reaches the guard.
 
-The guard runs without site-packages, and must import only the standard library and `dkv.host`.
+The guard runs without site-packages, and must import only the standard library and `dkv._host`.
 """
 
 import math
@@ -21,10 +21,10 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from dkv.host.clock import lease_clock
-from dkv.host.original_environment import read_original_environment
-from dkv.host.parent_death import ParentWatchdog
-from dkv.host.process_tree import ProcessTree
+from dkv._host.clock import lease_clock
+from dkv._host.original_environment import read_original_environment
+from dkv._host.parent_death import ParentWatchdog
+from dkv._host.process_tree import ProcessTree
 
 # From dkvctl to the guard: the deadline, a signal to forward (0 for none), and whether the whole
 # process group has already received that signal.

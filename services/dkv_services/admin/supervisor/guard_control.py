@@ -15,11 +15,11 @@ from pathlib import Path
 
 import dkv
 import dkv_services
-from dkv.host.clock import lease_clock
-from dkv.host.group_signals import GroupSignalDetector
-from dkv.host.memory_file import create_memory_file
-from dkv.host.original_environment import read_original_environment
-from dkv.host.process_tree import ProcessTree
+from dkv._host.clock import lease_clock
+from dkv._host.group_signals import GroupSignalDetector
+from dkv._host.memory_file import create_memory_file
+from dkv._host.original_environment import read_original_environment
+from dkv._host.process_tree import ProcessTree
 from dkv_services.admin.supervisor import guard
 from dkv_services.admin.supervisor.programs import make_start_error
 from dkv_services.tool_errors import OutcomeUnknownError

@@ -15,9 +15,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from dkv._host.clock import lease_clock
+from dkv._host.signals import receive_signals
 from dkv.client import Event
-from dkv.host.clock import lease_clock
-from dkv.host.signals import receive_signals
 from dkv_services.admin.supervisor.guard_control import GuardedCommand
 from dkv_services.formatting.items import watch_event_to_json
 from dkv_services.formatting.json_values import dump_json

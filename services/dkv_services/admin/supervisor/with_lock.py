@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
 from dkv import lowlevel
+from dkv._host.signals import receive_signals
 from dkv.client import AsyncClient, AsyncElection, AsyncPermit, LeaseLost, RequestError
-from dkv.host.signals import receive_signals
 from dkv_services.admin.supervisor.guard_control import GuardedCommand
 from dkv_services.formatting.text import escape, shorten
 from dkv_services.tool_errors import AbortedError, OutcomeUnknownError, PreconditionError

@@ -14,9 +14,9 @@ from functools import partial
 from threading import Event
 from typing import Any, NamedTuple
 
+from dkv._errors import Denied, DkvError
+from dkv._limits import MIB
 from dkv.client import Client
-from dkv.errors import Denied, DkvError
-from dkv.limits import MIB
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.agent.position import Position, is_intact
 from dkv_services.backup.agent.retention import Period, expired_objects

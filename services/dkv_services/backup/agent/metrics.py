@@ -8,8 +8,8 @@ from threading import Thread
 from prometheus_client import CollectorRegistry, Metric, MetricsHandler
 from prometheus_client.registry import Collector
 
-from dkv.host.tcp_port import listen
-from dkv.ids import Address
+from dkv._host.tcp_port import listen
+from dkv._ids import Address
 from dkv_actors.runtime.process.metric_families import MetricDescription, create_family
 from dkv_services.backup.agent.status import AgentStatus
 

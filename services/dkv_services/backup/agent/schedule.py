@@ -3,7 +3,7 @@
 import logging
 import math
 
-from dkv.errors import RequestError
+from dkv._errors import RequestError
 from dkv_services.backup.agent.status import AgentStatus
 from dkv_services.backup.object_store import StorageFullError
 from dkv_services.formatting.text import format_count, join_sentences

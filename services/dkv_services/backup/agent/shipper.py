@@ -3,10 +3,10 @@
 import logging
 import math
 
+from dkv._errors import Compacted
+from dkv._limits import MIB
+from dkv._protocol.results import ChangesMetadata
 from dkv.client import Client
-from dkv.errors import Compacted
-from dkv.limits import MIB
-from dkv.protocol.results import ChangesMetadata
 from dkv_services.backup.agent.position import Position, find_position
 from dkv_services.backup.agent.status import AgentStatus
 from dkv_services.backup.agent.survey import Survey

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from dkv.host.clock import lease_clock, now_ms
+from dkv._host.clock import lease_clock, now_ms
 from dkv_services.backup.catalog import Timeline
 
 

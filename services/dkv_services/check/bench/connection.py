@@ -17,11 +17,11 @@ from typing import Any, NamedTuple
 import zmq
 from zmq.backend import Socket as Backend
 
-from dkv.client.engine.node_socket import NodeSocket
-from dkv.client.engine.session import SessionSequence
-from dkv.errors import Code, RequestError, parse_error
-from dkv.limits import MS
-from dkv.protocol.frames import Reply, pack_message, read_replies
+from dkv._errors import Code, RequestError, parse_error
+from dkv._limits import MS
+from dkv._protocol.frames import Reply, pack_message, read_replies
+from dkv.client._engine.node_socket import NodeSocket
+from dkv.client._engine.session import SessionSequence
 from dkv_services.check.bench.latency import LatencyHistogram
 from dkv_services.check.bench.template import OperationTemplate
 

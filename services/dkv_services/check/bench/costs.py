@@ -6,7 +6,7 @@ rest of the process: ZeroMQ's threads, which encrypt frames, and the threads tha
 
 from typing import NamedTuple
 
-from dkv.protocol.status import CpuTime, NodeStatus
+from dkv._protocol.status import CpuTime, NodeStatus
 from dkv_actors.core.messages.address import ACTOR_NAMES
 from dkv_services.admin.monitoring.rates import counter_delta, ratio
 

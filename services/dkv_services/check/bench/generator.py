@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 import zmq
 from zmq.backend import zmq_poll
 
-from dkv.client.config.credentials import CurveKeys
-from dkv.client.engine.connections import NodeSockets, describe_socket_error
-from dkv.client.engine.node_socket import NodeSocket
-from dkv.errors import Code, Misconfigured, RequestError, request_error
-from dkv.limits import CLIENT_WINDOW_BYTES, MIB, MS, SECOND
+from dkv._errors import Code, Misconfigured, RequestError, request_error
+from dkv._limits import CLIENT_WINDOW_BYTES, MIB, MS, SECOND
+from dkv.client._config.credentials import CurveKeys
+from dkv.client._engine.connections import NodeSockets, describe_socket_error
+from dkv.client._engine.node_socket import NodeSocket
 from dkv_services.check.bench.connection import (
     MAX_IN_FLIGHT_PER_SESSION,
     Load,

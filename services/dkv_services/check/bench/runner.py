@@ -11,13 +11,13 @@ from random import Random
 from secrets import token_hex
 from typing import Any, NamedTuple
 
+from dkv._errors import Misconfigured
+from dkv._host.resources import request_open_files
+from dkv._limits import SECOND
+from dkv._protocol.status import NodeStatus
 from dkv.client import Client, Denied, RequestError
-from dkv.client.config.credentials import CredentialFiles
-from dkv.client.engine.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS
-from dkv.errors import Misconfigured
-from dkv.host.resources import request_open_files
-from dkv.limits import SECOND
-from dkv.protocol.status import NodeStatus
+from dkv.client._config.credentials import CredentialFiles
+from dkv.client._engine.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS
 from dkv_services.admin.monitoring.node_set import client_address, query_nodes
 from dkv_services.check.bench.connection import Load, LoadOperation
 from dkv_services.check.bench.costs import NodeCost, compute_cost

@@ -7,9 +7,9 @@ valid msgpack, because the format does not require the shortest encoding.
 import struct
 from typing import Any, NamedTuple
 
-from dkv.packing import pack
-from dkv.protocol.frames import PROTOCOL_VERSION
-from dkv.protocol.ops import operation
+from dkv._packing import pack
+from dkv._protocol.frames import PROTOCOL_VERSION
+from dkv._protocol.ops import operation
 
 KEY_DIGITS = 8
 MAX_KEYS = 10**KEY_DIGITS

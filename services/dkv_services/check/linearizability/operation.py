@@ -12,7 +12,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from dkv.errors import Misconfigured
+from dkv._errors import Misconfigured
 
 OPS = ("get", "put", "append", "delete", "cas", "cap")
 

@@ -16,12 +16,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from dkv.client.async_client import AsyncClient
-from dkv.client.engine import calls
-from dkv.client.engine.calls import CallSpec
-from dkv.client.engine.grouping import CallResult
-from dkv.client.sync_client import Client
-from dkv.errors import ConditionFailed, Rejected, RequestError
+from dkv._errors import ConditionFailed, Rejected, RequestError
+from dkv.client._async_client import AsyncClient
+from dkv.client._engine import calls
+from dkv.client._engine.calls import CallSpec
+from dkv.client._engine.grouping import CallResult
+from dkv.client._sync_client import Client
 from dkv_services.check.linearizability.operation import Operation
 
 

@@ -7,9 +7,9 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
+from dkv._errors import Code
+from dkv._host.output_files import open_output
 from dkv.client import AsyncClient, RequestError
-from dkv.errors import Code
-from dkv.host.output_files import open_output
 from dkv_services.admin.monitoring.node_set import create_pinned_client, discover_nodes
 from dkv_services.check.linearizability import Operation, write_line
 from dkv_services.check.linearizability.recorder import AsyncRecorder, merge_histories

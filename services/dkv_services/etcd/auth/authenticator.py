@@ -18,13 +18,13 @@ from functools import lru_cache
 from hmac import compare_digest
 from typing import Any
 
+from dkv._ids import ETCD_PORT_NAME, NOBODY, is_valid_user_name
+from dkv._limits import ETCD_MAX_CONNECTIONS, MAX_NAME_BYTES
+from dkv._protocol import ops
+from dkv._protocol.access import User
+from dkv._protocol.results import UNKNOWN_ACCESS_VERSION, WatchResult
+from dkv._retry_log import RetryLog
 from dkv.client import Code, RequestError
-from dkv.ids import ETCD_PORT_NAME, NOBODY, is_valid_user_name
-from dkv.limits import ETCD_MAX_CONNECTIONS, MAX_NAME_BYTES
-from dkv.protocol import ops
-from dkv.protocol.access import User
-from dkv.protocol.results import UNKNOWN_ACCESS_VERSION, WatchResult
-from dkv.retry_log import RetryLog
 from dkv_actors.core.kv.access import ADMIN, NO_RULES, access_from_result, password_id
 from dkv_services.etcd.auth.caller import Caller, Credential, Identity
 from dkv_services.etcd.auth.passwords import Login, PasswordChecker

@@ -5,10 +5,10 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Self
 
+from dkv._protocol import ops
+from dkv._protocol.txn import TxnBody
 from dkv.client import AsyncWatch, Denied
-from dkv.client.results import Response
-from dkv.protocol import ops
-from dkv.protocol.txn import TxnBody
+from dkv.client._results import Response
 from dkv_services.etcd.auth.authenticator import LONG_LIVED_METHODS, Authenticator
 from dkv_services.etcd.auth.caller import Caller
 from dkv_services.etcd.auth.user_clients import PoolEntry

@@ -18,7 +18,7 @@ from nacl.exceptions import CryptoError
 from nacl.pwhash import argon2id
 from nacl.signing import SigningKey
 
-from dkv.limits import (
+from dkv._limits import (
     ETCD_MAX_LOGINS,
     MAX_BCRYPT_COST,
     MAX_PASSWORD_BYTES,
@@ -26,7 +26,7 @@ from dkv.limits import (
     MAX_PASSWORD_PASSES,
     MIB,
 )
-from dkv.protocol.access import User
+from dkv._protocol.access import User
 from dkv_actors.core.kv.access import password_id
 from dkv_services.etcd.errors import too_many_requests
 

@@ -12,8 +12,8 @@ from functools import lru_cache
 from nacl.exceptions import CryptoError
 from nacl.signing import SigningKey, VerifyKey
 
-from dkv.limits import ETCD_MAX_TOKENS_IN_USE, ETCD_TOKEN_IDLE_S, ETCD_TOKEN_TTL_S
-from dkv.protocol.access import User
+from dkv._limits import ETCD_MAX_TOKENS_IN_USE, ETCD_TOKEN_IDLE_S, ETCD_TOKEN_TTL_S
+from dkv._protocol.access import User
 from dkv_actors.core.kv.access import Access
 
 _TOKEN = re.compile(r"(?P<name>.+)\.(?P<expiry>[0-9]{1,12})\.[0-9a-f]{128}")

@@ -2,8 +2,8 @@
 
 from typing import NamedTuple
 
-from dkv.protocol import ops
-from dkv.protocol.access import AccessList
+from dkv._protocol import ops
+from dkv._protocol.access import AccessList
 from dkv_actors.core.kv.access import ADMIN, BUILT_IN_ROLES, ROOT, Access, access_from_result
 from dkv_services.etcd.auth.authenticator import Authenticator
 from dkv_services.etcd.auth.role_view import list_roles, to_etcd_names, to_etcd_permissions

@@ -6,10 +6,10 @@ its request or hashes a password denies non-admins first.
 
 from base64 import b64decode
 
+from dkv._ids import is_valid_user_name
+from dkv._limits import MAX_BCRYPT_COST, MAX_NAME_BYTES, MAX_PASSWORD_BYTES
+from dkv._protocol import ops
 from dkv.client import ConditionFailed
-from dkv.ids import is_valid_user_name
-from dkv.limits import MAX_BCRYPT_COST, MAX_NAME_BYTES, MAX_PASSWORD_BYTES
-from dkv.protocol import ops
 from dkv_actors.core.kv.access import ADMIN, ROOT, Conflict, is_valid_range, is_valid_role_name
 from dkv_services.etcd.auth.authenticator import Authenticator
 from dkv_services.etcd.auth.passwords import is_bcrypt_hash

@@ -11,11 +11,11 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 
+from dkv._errors import Misconfigured
+from dkv._ids import WILDCARD_HOSTS, Address, is_loopback, parse_address
+from dkv._protocol import ops
+from dkv._protocol.status import ClusterInfo, MemberList, MemberReport
 from dkv.client import MemberInfo, RequestError
-from dkv.errors import Misconfigured
-from dkv.ids import WILDCARD_HOSTS, Address, is_loopback, parse_address
-from dkv.protocol import ops
-from dkv.protocol.status import ClusterInfo, MemberList, MemberReport
 from dkv_services.etcd.budgets import RequestKind
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.proto import etcd_pb2 as pb

@@ -5,8 +5,8 @@ a read with other requests, which makes it three times as expensive for the node
 write can be batched. The shape also rules out most of the errors that `check_txn` looks for.
 """
 
-from dkv.errors import ConditionFailed
-from dkv.protocol import ops
+from dkv._errors import ConditionFailed
+from dkv._protocol import ops
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto import etcd_pb2 as pb

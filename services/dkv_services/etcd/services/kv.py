@@ -9,10 +9,10 @@ keys in the request.
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 
-from dkv.errors import Compacted, ConditionFailed, RequestError
-from dkv.limits import MAX_IMPLICIT_KEY_BYTES, MAX_TXN_KEYS, take_within_size
-from dkv.protocol import ops
-from dkv.protocol.results import CompactResult, ListResult, item_from_get
+from dkv._errors import Compacted, ConditionFailed, RequestError
+from dkv._limits import MAX_IMPLICIT_KEY_BYTES, MAX_TXN_KEYS, take_within_size
+from dkv._protocol import ops
+from dkv._protocol.results import CompactResult, ListResult, item_from_get
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.errors import OUT_OF_RANGE, EtcdError, invalid_argument
 from dkv_services.etcd.key_values import fill_key_value

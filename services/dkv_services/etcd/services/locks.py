@@ -17,13 +17,13 @@ from contextlib import aclosing, suppress
 from copy import copy
 from typing import Any, NamedTuple
 
+from dkv._protocol import ops
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.results import ListResult, LockQueueResult, TxnResult, item_from_get
+from dkv._protocol.txn import Compare, TxnBody, pack_txn
+from dkv._retry_log import RetryLog
 from dkv.client import Compacted, Denied, Item, RequestError, Unavailable
-from dkv.client.results import Response
-from dkv.protocol import ops
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.results import ListResult, LockQueueResult, TxnResult, item_from_get
-from dkv.protocol.txn import Compare, TxnBody, pack_txn
-from dkv.retry_log import RetryLog
+from dkv.client._results import Response
 from dkv_services.etcd.budgets import RequestKind
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.errors import UNAVAILABLE, UNKNOWN, EtcdError

@@ -1,8 +1,8 @@
 """The read-only part of etcd's Maintenance service: status, alarms and hashes."""
 
-from dkv.protocol import ops
-from dkv.protocol.results import HashResult
-from dkv.protocol.status import NodeStatus
+from dkv._protocol import ops
+from dkv._protocol.results import HashResult
+from dkv._protocol.status import NodeStatus
 from dkv_actors.core.health import lacks_space, read_problem
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED, EtcdError, no_leader

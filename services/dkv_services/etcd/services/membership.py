@@ -7,10 +7,10 @@ node checks that the user is an admin, and the leader that the change is safe.
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from dkv._ids import is_valid_address
+from dkv._protocol import ops
+from dkv._protocol.status import MemberList
 from dkv.client import Code, RequestError
-from dkv.ids import is_valid_address
-from dkv.protocol import ops
-from dkv.protocol.status import MemberList
 from dkv_services.admin.monitoring.member_list import VOTING_ROLES
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.errors import (

@@ -15,11 +15,11 @@ from typing import NamedTuple, Protocol, cast
 
 from msgspec.structs import replace
 
+from dkv._limits import MAX_LIST_LIMIT, MIB
+from dkv._protocol import ops
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.results import ListResult
 from dkv.client import Item
-from dkv.limits import MAX_LIST_LIMIT, MIB
-from dkv.protocol import ops
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.results import ListResult
 from dkv_services.etcd.call import ITEM_OVERHEAD_BYTES, Call
 from dkv_services.etcd.errors import UNIMPLEMENTED, EtcdError
 from dkv_services.etcd.key_values import fill_key_value

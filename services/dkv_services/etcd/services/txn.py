@@ -11,9 +11,8 @@ revision before the transaction.
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from dkv.client.results import Response
-from dkv.errors import Code, Rejected, RequestError
-from dkv.limits import (
+from dkv._errors import Code, Rejected, RequestError
+from dkv._limits import (
     INT_MAX,
     MAX_IMPLICIT_KEY_BYTES,
     MAX_LIST_BYTES,
@@ -23,9 +22,10 @@ from dkv.limits import (
     MAX_TXN_READ_BYTES,
     MIB,
 )
-from dkv.protocol import ops
-from dkv.protocol.results import BranchResult, ListResult, TxnResult
-from dkv.protocol.txn import RELATIONS, Compare, TxnBody, classify_txn, pack_txn
+from dkv._protocol import ops
+from dkv._protocol.results import BranchResult, ListResult, TxnResult
+from dkv._protocol.txn import RELATIONS, Compare, TxnBody, classify_txn, pack_txn
+from dkv.client._results import Response
 from dkv_services.etcd.call import Call, estimate_result_bytes
 from dkv_services.etcd.errors import (
     INVALID_ARGUMENT,

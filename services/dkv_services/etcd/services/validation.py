@@ -8,7 +8,7 @@ from bisect import bisect_left
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from dkv.limits import KIB
+from dkv._limits import KIB
 from dkv_services.etcd.errors import NOT_FOUND, EtcdError, invalid_argument
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto import etcd_pb2 as pb

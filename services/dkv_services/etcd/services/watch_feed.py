@@ -16,9 +16,9 @@ from collections import Counter, defaultdict, deque
 from time import perf_counter
 from typing import NamedTuple, Protocol
 
-from dkv import limits
+from dkv import _limits as limits
+from dkv._protocol.results import UNKNOWN_ACCESS_VERSION
 from dkv.client import Compacted
-from dkv.protocol.results import UNKNOWN_ACCESS_VERSION
 from dkv_services.etcd.budgets import Budget
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.scheduler import create_shared_task
@@ -57,7 +57,7 @@ class _RecentBatch(NamedTuple):
 
 
 class WatchLimits(NamedTuple):
-    """Limits of the Watch service (see `dkv.limits`). Watches are counted by `watch_weight`.
+    """Limits of the Watch service (see `dkv._limits`). Watches are counted by `watch_weight`.
 
     Attributes:
         stream_bytes: The limit on one stream's queued events.

@@ -13,7 +13,7 @@ import struct
 from collections.abc import Iterator
 from typing import IO, NamedTuple
 
-from dkv.limits import KIB, MIB
+from dkv._limits import KIB, MIB
 
 _MAGIC = 0xED0CDAED
 _FORMAT = 2

@@ -11,8 +11,8 @@ from itertools import groupby, takewhile
 from msgspec import Struct
 from msgspec.msgpack import Decoder
 
-from dkv.host.text import quote_key
-from dkv.limits import (
+from dkv._host.text import quote_key
+from dkv._limits import (
     MAX_KEY_BYTES,
     MAX_REVISION,
     MAX_SUB_REVISIONS,

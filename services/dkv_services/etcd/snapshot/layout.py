@@ -9,7 +9,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from dkv.limits import INT_MAX
+from dkv._limits import INT_MAX
 from dkv_actors.core.kv.revision_gaps import MAX_RESTORABLE_REVISION
 from dkv_services.etcd.snapshot.bolt import CorruptFileError
 

@@ -14,10 +14,10 @@ from typing import IO
 import msgspec
 from google.protobuf.message import DecodeError
 
-from dkv.errors import Misconfigured
-from dkv.host.text import quote_key
-from dkv.ids import CLUSTER_ID_BYTES
-from dkv.limits import (
+from dkv._errors import Misconfigured
+from dkv._host.text import quote_key
+from dkv._ids import CLUSTER_ID_BYTES
+from dkv._limits import (
     MAX_LEASE_ID,
     MAX_LEASE_TTL_MS,
     MAX_LEASES,
@@ -27,8 +27,8 @@ from dkv.limits import (
     MIN_LEASE_TTL_MS,
     RESERVED_LEASES,
 )
-from dkv.packing import unpack
-from dkv.protocol.results import BackupLease
+from dkv._packing import unpack
+from dkv._protocol.results import BackupLease
 from dkv_actors.core.kv.leases import NO_OWNER, is_short
 from dkv_actors.core.kv.store import SUM_MASK
 from dkv_actors.core.kv.version import Version, version_bytes

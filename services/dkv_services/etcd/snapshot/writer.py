@@ -4,8 +4,8 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.msgpack import encode
 
-from dkv.limits import MAX_SUB_REVISIONS
-from dkv.protocol.results import BackupLease
+from dkv._limits import MAX_SUB_REVISIONS
+from dkv._protocol.results import BackupLease
 from dkv_actors.core.kv.store import SUM_MASK
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.file_format import FORMAT, BackupError, BackupHeader

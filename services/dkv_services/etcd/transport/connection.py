@@ -19,7 +19,7 @@ from ssl import SSLContext, SSLError
 from time import perf_counter
 from typing import Any, cast
 
-from dkv.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS, KIB
+from dkv._limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS, KIB
 from dkv_services.etcd.auth.caller import Caller
 from dkv_services.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv_services.etcd.errors import RESOURCE_EXHAUSTED, EtcdError

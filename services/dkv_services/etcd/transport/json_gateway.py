@@ -12,7 +12,7 @@ from typing import cast
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
 
-from dkv.limits import ETCD_MAX_HEADER_BYTES
+from dkv._limits import ETCD_MAX_HEADER_BYTES
 from dkv_services.etcd.budgets import ResourceAccount
 from dkv_services.etcd.dispatcher import Dispatcher, is_browser_request, parse_metadata
 from dkv_services.etcd.endpoints import HttpEndpoints

@@ -5,9 +5,9 @@ import socket
 from collections.abc import Awaitable
 from ssl import SSLContext
 
-from dkv.host.resources import request_open_files
-from dkv.host.tcp_port import set_tcp_options, try_set_option
-from dkv.limits import (
+from dkv._host.resources import request_open_files
+from dkv._host.tcp_port import set_tcp_options, try_set_option
+from dkv._limits import (
     ETCD_LOGIN_CONNECTIONS,
     ETCD_MAX_CONNECTIONS,
     ETCD_MAX_USER_CLIENTS,

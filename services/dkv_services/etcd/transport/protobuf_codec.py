@@ -7,7 +7,7 @@ from typing import TypeVar
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
-from dkv.limits import ETCD_MAX_REQUEST_PARTS, MIB
+from dkv._limits import ETCD_MAX_REQUEST_PARTS, MIB
 from dkv_services.etcd.errors import invalid_argument
 from dkv_services.etcd.proto.reflection import LARGE_NESTED_TYPES, count_list_elements, is_repeated
 from dkv_services.etcd.transport.response_body import ResponseBody

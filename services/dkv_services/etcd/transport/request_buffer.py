@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable
 from typing import TypeVar
 
-from dkv.limits import ETCD_SMALL_MESSAGE_BYTES, KIB, MAX_REQUEST_BYTES
+from dkv._limits import ETCD_SMALL_MESSAGE_BYTES, KIB, MAX_REQUEST_BYTES
 from dkv_services.etcd.errors import too_many_requests
 from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.memory import MemoryAccount

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from dkv.limits import KIB
+from dkv._limits import KIB
 from dkv_services.etcd.budgets import FLAT_MESSAGE_BYTES, ResourceAccount
 
 _CHUNK_BYTES = 32 * KIB  # How much is encoded at once.

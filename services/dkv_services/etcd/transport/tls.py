@@ -11,11 +11,11 @@ from typing import Any
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 
-from dkv.limits import KIB, MAX_NAME_BYTES, MIB
-from dkv.protocol.status import CertificateInfo
-from dkv.security.dates import describe_expiry
-from dkv.security.errors import CertificateError
-from dkv.security.files import read_file
+from dkv._limits import KIB, MAX_NAME_BYTES, MIB
+from dkv._protocol.status import CertificateInfo
+from dkv._security.dates import describe_expiry
+from dkv._security.errors import CertificateError
+from dkv._security.files import read_file
 
 logger = logging.getLogger(__name__)
 

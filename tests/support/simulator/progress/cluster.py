@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any, NamedTuple, Self, TypeVar
 
-from dkv.limits import KIB, MS, RETENTION, SECOND, LogRetention, RequestLimits, Timing
+from dkv._limits import KIB, MS, RETENTION, SECOND, LogRetention, RequestLimits, Timing
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.steps import STEP_SIZES, StepSizes
 from dkv_actors.core.messages.messages import DiskPressure

@@ -6,8 +6,8 @@ from random import Random
 from typing import Any
 
 from dkv import Do
-from dkv.errors import Code, RequestError
-from dkv.limits import (
+from dkv._errors import Code, RequestError
+from dkv._limits import (
     DEFAULT_VALUE_BYTES,
     KIB,
     MAX_KEY_BYTES,
@@ -19,7 +19,7 @@ from dkv.limits import (
     LogRetention,
     RequestLimits,
 )
-from dkv.protocol import ops
+from dkv._protocol import ops
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.steps import StepSizes
 from dkv_actors.core.messages.messages import MAX_CHUNKS_IN_FLIGHT, DiskPressure

@@ -14,8 +14,8 @@ from typing import Any
 
 import msgpack
 
-from dkv.errors import Code
-from dkv.limits import MS
+from dkv._errors import Code
+from dkv._limits import MS
 from dkv_actors.core.messages.messages import AdminResponse
 from dkv_actors.core.raft.configuration import Configuration, initial_configuration
 from tests.support.simulator.world import World

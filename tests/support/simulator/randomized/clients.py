@@ -10,10 +10,10 @@ simulated cluster.
 
 from random import Random
 
-from dkv.limits import MS, SECOND
-from dkv.protocol.ops import Put, named_arguments, operation
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.schema import RawOp
+from dkv._limits import MS, SECOND
+from dkv._protocol.ops import Put, named_arguments, operation
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.schema import RawOp
 from dkv_services.check.linearizability import Operation
 from tests.support.outcome import Outcome
 from tests.support.simulator.randomized.history_check import ClientHistory, SerializableRead

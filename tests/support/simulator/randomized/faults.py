@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from random import Random
 
-from dkv.limits import MS
+from dkv._limits import MS
 from tests.support.simulator.forgery import send_forged_messages
 from tests.support.simulator.intruder import INTRUDERS, send_unauthorized_requests
 from tests.support.simulator.network import Link

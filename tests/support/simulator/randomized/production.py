@@ -6,7 +6,7 @@ The limits are scaled down, so that a run of 30 seconds reaches them several tim
 from random import Random
 from typing import NamedTuple
 
-from dkv.limits import KIB
+from dkv._limits import KIB
 from dkv_actors.core.kv.retention import StorageLimits
 
 SMALL_QUOTA = 256 * KIB

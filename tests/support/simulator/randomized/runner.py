@@ -17,8 +17,8 @@ leases and locks.
 from collections.abc import Iterable
 from random import Random
 
-from dkv.errors import ExitCode
-from dkv.limits import MS, SECOND
+from dkv._errors import ExitCode
+from dkv._limits import MS, SECOND
 from dkv_actors.core.kv.steps import StepSizes
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.entries import pack_request

@@ -4,7 +4,7 @@ A lease must not expire early. Any node may be the leader that measures its TTL,
 checked against the fastest clock.
 """
 
-from dkv.ids import INSECURE_PRINCIPAL
+from dkv._ids import INSECURE_PRINCIPAL
 from dkv_actors.runtime.assembly import NodeSpec
 from tests.support.simulator.intruder import verify
 from tests.support.simulator.node_specs import update_spec

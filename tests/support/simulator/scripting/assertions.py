@@ -22,7 +22,7 @@ import operator
 from collections.abc import Callable
 from typing import Any
 
-from dkv.errors import Code
+from dkv._errors import Code
 from dkv_actors.core.raft.roles import Candidate, Follower, Leader, PreCandidate
 from tests.support.simulator.scripting.cluster import MESSAGE_TYPES, Rule, ScriptCluster
 from tests.support.simulator.scripting.history_check import find_violations

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec import structs
 
-from dkv.limits import (
+from dkv._limits import (
     DEFAULT_REQUEST_TTL_MS,
     MS,
     RETENTION,
@@ -21,7 +21,7 @@ from dkv.limits import (
     StateLimits,
     Timing,
 )
-from dkv.protocol.ops import operation
+from dkv._protocol.ops import operation
 from dkv_actors.core.kv.steps import StepSizes
 from dkv_actors.core.messages.messages import MAX_APPEND_BYTES
 from tests.support.outcome import Outcome

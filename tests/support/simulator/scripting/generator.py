@@ -13,7 +13,7 @@ node's fsync latency. `hold` delays matching messages until `release`, `drop` di
 from random import Random
 from typing import NamedTuple
 
-from dkv.limits import MS
+from dkv._limits import MS
 from tests.support.simulator.scripting.schedule import Schedule, Step
 
 DELAYED_MESSAGE_TYPES = (

@@ -20,8 +20,8 @@ A script is a text file of steps, such as requests and faults, that drives the s
 from collections.abc import Iterator
 from typing import Any
 
-from dkv.errors import ExitCode
-from dkv.protocol.ops import Get, Put
+from dkv._errors import ExitCode
+from dkv._protocol.ops import Get, Put
 from dkv_actors.core.kv.version import Version
 from tests.support.simulator.scripting.cluster import ClientRequest, CompletedOp, ScriptCluster
 

@@ -9,9 +9,9 @@ k + 1. The first two specified entries bootstrap the cluster, and the rest are p
 `world` is the simulated cluster.
 """
 
-from dkv.ids import generate_id
-from dkv.protocol.ops import operation
-from dkv.release import CURRENT_RELEASE
+from dkv._ids import generate_id
+from dkv._protocol.ops import operation
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState, Watermark
 from dkv_actors.core.messages.entries import (
     NO_CHECKSUM,

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.protocol import ops
+from dkv._protocol import ops
 from tests.support.etcd.api_server import NAMESPACE, ApiServer
 from tests.support.external_commands import eventually
 from tests.support.processes.cluster import Cluster, StartCluster

@@ -2,7 +2,7 @@
 
 from random import Random
 
-from dkv.limits import MAX_TXN_DEPTH
+from dkv._limits import MAX_TXN_DEPTH
 from tests.support.etcd.messages import MessageDict
 from tests.system.etcd.differential.state import State
 

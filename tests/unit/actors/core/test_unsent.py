@@ -10,7 +10,7 @@ A principal is an authenticated user. A connection is full when it or its princi
 limit on unsent bytes.
 """
 
-from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION, MIB
+from dkv._limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION, MIB
 from dkv_actors.core.unsent import TRACKING_INTERVAL_BYTES, UnsentResponses
 from tests.support.pipes import FakeTracker, Pipe
 

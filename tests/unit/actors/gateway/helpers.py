@@ -4,9 +4,9 @@ The gateway sends clients' writes to Raft in proposals, each of which is identif
 number. Without certificates, every client is the user "insecure".
 """
 
-from dkv.limits import MIB
-from dkv.protocol.frames import pack_message
-from dkv.protocol.schema import RawOp
+from dkv._limits import MIB
+from dkv._protocol.frames import pack_message
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.messages import Applied, FromClient, Propose
 from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness
 

@@ -5,10 +5,10 @@
 
 import pytest
 
-from dkv.limits import RequestLimits
-from dkv.protocol.frames import pack_message
-from dkv.protocol.schema import RawOp, Role
-from dkv.security.certificate import Certificate
+from dkv._limits import RequestLimits
+from dkv._protocol.frames import pack_message
+from dkv._protocol.schema import RawOp, Role
+from dkv._security.certificate import Certificate
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.messages import FromClient

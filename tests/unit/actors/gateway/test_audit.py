@@ -6,8 +6,8 @@ and `user=` selects the key that sends a request.
 
 import pytest
 
-from dkv.limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
-from dkv.protocol.ops import operation
+from dkv._limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
+from dkv._protocol.ops import operation
 from dkv_actors.runtime.process.logger import log_event
 from tests.support.gateway_harness import AutoReadHarness
 from tests.support.node_logging import configure_logging_with_clock

@@ -4,7 +4,7 @@ import io
 
 import pytest
 
-from dkv.errors import Denied
+from dkv._errors import Denied
 from dkv.testing import MemoryCluster
 from dkv_services.backup.download import SnapshotDownload, fetch_changes, fetch_head
 

@@ -13,12 +13,12 @@ its response repeats. Without certificates, every client is the user "insecure".
 import pytest
 from msgspec.msgpack import encode
 
-from dkv.errors import Code
-from dkv.limits import MAX_REQUESTS_IN_FLIGHT, MS, SECOND
-from dkv.packing import pack, unpack
-from dkv.protocol.frames import Reply, pack_message, read_replies
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
+from dkv._errors import Code
+from dkv._limits import MAX_REQUESTS_IN_FLIGHT, MS, SECOND
+from dkv._packing import pack, unpack
+from dkv._protocol.frames import Reply, pack_message, read_replies
+from dkv._protocol.ops import operation
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.messages.entries import TRUSTED_CALLER, Request
 from dkv_actors.core.messages.messages import (

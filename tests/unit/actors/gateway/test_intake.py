@@ -8,7 +8,7 @@ and `user=` selects the key that sends a request.
 
 import pytest
 
-from dkv.limits import (
+from dkv._limits import (
     CLIENT_WINDOW_BYTES,
     MAX_OPERATIONS_PER_MESSAGE,
     MAX_UNSENT_BYTES_PER_CONNECTION,
@@ -16,8 +16,8 @@ from dkv.limits import (
     MIB,
     SECOND,
 )
-from dkv.protocol.frames import pack_message
-from dkv.protocol.schema import RawOp
+from dkv._protocol.frames import pack_message
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.messages import CancelReads, FromClient
 from dkv_actors.gateway.intake import TURN_BUDGET
 from tests.support.gateway_harness import GatewayHarness

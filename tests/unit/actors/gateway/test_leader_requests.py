@@ -15,10 +15,10 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.errors import Code
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.ops import OPERATIONS, operation
-from dkv.protocol.schema import RawOp, Role
+from dkv._errors import Code
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.ops import OPERATIONS, operation
+from dkv._protocol.schema import RawOp, Role
 from dkv_actors.core.cluster.admin_requests import AdminRequest, read_request
 from dkv_actors.core.messages.messages import (
     AdminCall,

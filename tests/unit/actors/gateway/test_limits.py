@@ -7,10 +7,10 @@ request was applied.
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import MAX_CONNECTIONS, MAX_UNAUTHENTICATED_MESSAGE_BYTES, SECOND
-from dkv.packing import pack
-from dkv.protocol.frames import read_replies
+from dkv._errors import Code
+from dkv._limits import MAX_CONNECTIONS, MAX_UNAUTHENTICATED_MESSAGE_BYTES, SECOND
+from dkv._packing import pack
+from dkv._protocol.frames import read_replies
 from dkv_actors.core.kv.response import OperationFailure
 from dkv_actors.core.messages.messages import Applied, Stop, Stopped
 from tests.support.gateway_harness import GatewayHarness

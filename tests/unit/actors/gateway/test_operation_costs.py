@@ -6,11 +6,11 @@ undercharged operation would therefore make every turn long, and delay all other
 
 import pytest
 
-from dkv.limits import RequestLimits
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.schema import RawOp
-from dkv.protocol.validation import Validator
-from dkv.release import CURRENT_RELEASE
+from dkv._limits import RequestLimits
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.schema import RawOp
+from dkv._protocol.validation import Validator
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.gateway.intake import TURN_BUDGET
 from tests.support.costly_operations import build_operation, fill_message

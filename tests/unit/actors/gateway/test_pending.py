@@ -8,7 +8,7 @@ and `user=` selects the key that sends a request.
 
 import pytest
 
-from dkv.limits import (
+from dkv._limits import (
     KIB,
     MAX_OPERATIONS_PER_MESSAGE,
     MAX_REQUESTS_PER_CONNECTION,
@@ -16,8 +16,8 @@ from dkv.limits import (
     MS,
     SECOND,
 )
-from dkv.protocol.ops import OPERATIONS, operation
-from dkv.protocol.schema import RawOp
+from dkv._protocol.ops import OPERATIONS, operation
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.messages import Propose
 from dkv_actors.gateway.pending import BYTES_PER_COST_UNIT
 from dkv_actors.gateway.window import MAX_WINDOW

@@ -11,8 +11,8 @@ asks the state machine to read once it has applied `index`, so index 0 means at 
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import MS
+from dkv._errors import Code
+from dkv._limits import MS
 from dkv_actors.core.messages.messages import (
     Read,
     ReadIndex,

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import KIB, MAX_MESSAGE_BYTES
-from dkv.packing import pack
-from dkv.protocol.frames import pack_message, read_replies
+from dkv._errors import Code
+from dkv._limits import KIB, MAX_MESSAGE_BYTES
+from dkv._packing import pack
+from dkv._protocol.frames import pack_message, read_replies
 from dkv_actors.core.kv.response import OperationFailure, pack_response
 from dkv_actors.core.messages.messages import Applied, FromClient, Read, ReadResponse
 from dkv_actors.gateway.replies import MAX_REPLY_FRAME_BYTES

@@ -8,8 +8,8 @@ import json
 
 import pytest
 
-from dkv.limits import MS, Timing
-from dkv.protocol.ops import operation
+from dkv._limits import MS, Timing
+from dkv._protocol.ops import operation
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.messages import Applied, LeaderChanged, Stop
 from dkv_actors.gateway.admission import Admission

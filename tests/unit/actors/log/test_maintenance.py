@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dkv.limits import KIB, MS
+from dkv._limits import KIB, MS
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.log_store import Watermark
 from dkv_actors.core.messages.address import Instant

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from dkv.errors import ExitCode, FatalError
-from dkv.limits import MIB, MS
-from dkv.release import CURRENT_RELEASE
+from dkv._errors import ExitCode, FatalError
+from dkv._limits import MIB, MS
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.log_store import HardState, Watermark
 from dkv_actors.core.messages.address import Instant

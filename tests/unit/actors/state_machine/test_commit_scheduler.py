@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from msgspec.structs import astuple
 
-from dkv.errors import ExitCode, FatalError
-from dkv.limits import MIB, NEVER_US, SECOND
-from dkv.packing import pack
-from dkv.protocol.schema import RawOp
+from dkv._errors import ExitCode, FatalError
+from dkv._limits import MIB, NEVER_US, SECOND
+from dkv._packing import pack
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.response import unpack_response

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import (
+from dkv._errors import Code
+from dkv._limits import (
     INT_MAX,
     MAX_IMPLICIT_KEYS,
     MAX_TXN_READ_BYTES,
@@ -21,11 +21,11 @@ from dkv.limits import (
     SECOND,
     WATCH_RESPONSE_BYTES,
 )
-from dkv.packing import pack
-from dkv.protocol.ops import operation
-from dkv.protocol.results import TxnResult
-from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE
+from dkv._packing import pack
+from dkv._protocol.ops import operation
+from dkv._protocol.results import TxnResult
+from dkv._protocol.schema import RawOp
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.kv.state import State

@@ -6,7 +6,7 @@ A job is a generator that yields after each step, and charges the estimated CPU 
 
 from functools import partial
 
-from dkv.limits import NEVER_US
+from dkv._limits import NEVER_US
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import TURN_WORK_US
 from dkv_actors.state_machine.job_runner import Job, JobRunner

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 from msgspec.msgpack import encode
 
-from dkv.errors import Code
-from dkv.limits import NEVER_US
-from dkv.packing import pack
-from dkv.protocol.ops import OPERATIONS
-from dkv.release import CURRENT_RELEASE
-from dkv.testing.store import DictStore
+from dkv._errors import Code
+from dkv._limits import NEVER_US
+from dkv._packing import pack
+from dkv._protocol.ops import OPERATIONS
+from dkv._release import CURRENT_RELEASE
+from dkv.testing._store import DictStore
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.messages.address import Instant

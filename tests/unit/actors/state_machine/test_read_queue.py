@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dkv.limits import (
+from dkv._limits import (
     KIB,
     MAX_OPERATIONS_PER_MESSAGE,
     MAX_UNSENT_BYTES_PER_CONNECTION,
@@ -18,9 +18,9 @@ from dkv.limits import (
     MS,
     SECOND,
 )
-from dkv.protocol.frames import pack_message
-from dkv.protocol.ops import named_arguments, operation
-from dkv.protocol.schema import RawOp
+from dkv._protocol.frames import pack_message
+from dkv._protocol.ops import named_arguments, operation
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.messages import (

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import MAX_DETAILED_ERRORS, MAX_IMPLICIT_KEYS, MIB, NEVER_US, SECOND
-from dkv.packing import pack
-from dkv.protocol.ops import Get, Leases, operation
-from dkv.protocol.schema import RawOp
+from dkv._errors import Code
+from dkv._limits import MAX_DETAILED_ERRORS, MAX_IMPLICIT_KEYS, MIB, NEVER_US, SECOND
+from dkv._packing import pack
+from dkv._protocol.ops import Get, Leases, operation
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.access import Access
 from dkv_actors.core.kv.reads.dispatch import execute_read

@@ -17,7 +17,7 @@ import msgpack
 import pytest
 from msgspec.structs import astuple, replace
 
-from dkv.limits import MAX_SUB_REVISIONS, MIB
+from dkv._limits import MAX_SUB_REVISIONS, MIB
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.snapshot_format import pack_meta, running_checksum
 from dkv_actors.core.kv.state import State

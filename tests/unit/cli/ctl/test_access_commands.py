@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from click.testing import CliRunner
 
-from dkv.protocol.access import User
+from dkv._protocol.access import User
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.commands.access import _build_row
 from dkv_cli.ctl.main import cli

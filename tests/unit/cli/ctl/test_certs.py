@@ -12,13 +12,13 @@ from unittest.mock import patch
 import click
 import pytest
 
-from dkv.host.files import HAS_FILE_MODES
-from dkv.security.certificate import read_certificate
-from dkv.security.errors import CertificateError
-from dkv.security.files import read_file
-from dkv.security.identity import CURVE_KEY_KIND, load_identity
-from dkv.security.secrets import is_encrypted, read_secret
-from dkv.security.trust_file import load_trust
+from dkv._host.files import HAS_FILE_MODES
+from dkv._security.certificate import read_certificate
+from dkv._security.errors import CertificateError
+from dkv._security.files import read_file
+from dkv._security.identity import CURVE_KEY_KIND, load_identity
+from dkv._security.secrets import is_encrypted, read_secret
+from dkv._security.trust_file import load_trust
 from dkv_cli.ctl.commands.certs_revoke import _missing_authority_warning
 from dkv_cli.exit_codes import Exit
 from dkv_services.admin.revocations import NotRevocableError, _check_revocable

@@ -12,15 +12,15 @@ from pathlib import Path
 
 import pytest
 
+from dkv._host.files import HAS_FILE_MODES
+from dkv._security.identity import load_certificate
+from dkv._security.secrets import derive_encryption_key
 from dkv.client import CertificateError, Client, Code, Misconfigured
-from dkv.client.config.bundle import MAX_BUNDLE_BYTES, load_bundle
-from dkv.client.config.caller_identity import load_caller_identity
-from dkv.client.config.contexts import Context
-from dkv.client.config.credentials import CredentialFiles
-from dkv.client.config.target import VARIABLES
-from dkv.host.files import HAS_FILE_MODES
-from dkv.security.identity import load_certificate
-from dkv.security.secrets import derive_encryption_key
+from dkv.client._config.bundle import MAX_BUNDLE_BYTES, load_bundle
+from dkv.client._config.caller_identity import load_caller_identity
+from dkv.client._config.contexts import Context
+from dkv.client._config.credentials import CredentialFiles
+from dkv.client._config.target import VARIABLES
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.exit_codes import Exit
 from dkv_services.admin.contexts import save_context, use_context

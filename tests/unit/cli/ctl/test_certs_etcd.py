@@ -18,8 +18,8 @@ pytest.importorskip("cryptography", reason="cryptography is not installed")
 
 from cryptography import x509
 
-from dkv.host.files import HAS_FILE_MODES
-from dkv.security.errors import CertificateError
+from dkv._host.files import HAS_FILE_MODES
+from dkv._security.errors import CertificateError
 from dkv_cli.exit_codes import Exit
 from dkv_services.certs.authority import DAY_S
 from dkv_services.certs.directory import CertificateDirectory

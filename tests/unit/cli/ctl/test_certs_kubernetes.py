@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.host.clock import now_ms
+from dkv._host.clock import now_ms
 from dkv_cli.exit_codes import Exit
 from dkv_services.certs.revocation_file import RevocationRecord, append_revocations
 from tests.support.certs_cli import CertsCli, parse_secrets

@@ -5,12 +5,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dkv.client.config.bundle import load_bundle
-from dkv.host.clock import now_ms
-from dkv.protocol.status import CertificateInfo
-from dkv.security.certificate import fingerprint
-from dkv.security.secrets import is_encrypted
-from dkv.security.trust_file import Trust, load_trust
+from dkv._host.clock import now_ms
+from dkv._protocol.status import CertificateInfo
+from dkv._security.certificate import fingerprint
+from dkv._security.secrets import is_encrypted
+from dkv._security.trust_file import Trust, load_trust
+from dkv.client._config.bundle import load_bundle
 from dkv_cli.exit_codes import Exit
 from dkv_services.admin.certificate_status import CertificateStatus, MemberCertificates
 from dkv_services.admin.rotation_check import find_blockers

@@ -15,12 +15,12 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner, Result
 
+from dkv._errors import Code, request_error
+from dkv._host.process_identity import describe_process
+from dkv._limits import DEFAULT_LIST_LIMIT, MAX_KEY_BYTES
+from dkv._protocol.status import NodeStatus, StateMachineStatus
 from dkv.client import Client, ConditionFailed, Unavailable, Uncertain
-from dkv.client.results import Response
-from dkv.errors import Code, request_error
-from dkv.host.process_identity import describe_process
-from dkv.limits import DEFAULT_LIST_LIMIT, MAX_KEY_BYTES
-from dkv.protocol.status import NodeStatus, StateMachineStatus
+from dkv.client._results import Response
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit

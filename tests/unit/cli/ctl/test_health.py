@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner
 
-from dkv.protocol.status import (
+from dkv._protocol.status import (
     MemberList,
     MemberReport,
     NodeStatus,

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dkv.client.config.credentials import CredentialFiles
+from dkv.client._config.credentials import CredentialFiles
 from dkv_cli.ctl.main import cli
 from dkv_cli.ctl.options import GlobalOptions
 from tests.support.processes.cluster import make_certificates

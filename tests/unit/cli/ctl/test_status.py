@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv.protocol.status import LogStatus, NodeStatus, ProcessStatus
+from dkv._protocol.status import LogStatus, NodeStatus, ProcessStatus
 from dkv_cli.ctl.commands.status import _format_actor_cells, _print_feature_level_caps
 from dkv_services.admin.monitoring.cluster_status import summarize_actors
 

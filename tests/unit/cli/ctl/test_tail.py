@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 from rich.console import Console
 
-from dkv.errors import Unavailable
-from dkv.protocol.results import CommandSummary, EntrySummary, TailResult
-from dkv.protocol.status import (
+from dkv._errors import Unavailable
+from dkv._protocol.results import CommandSummary, EntrySummary, TailResult
+from dkv._protocol.status import (
     ConsensusStatus,
     CpuTime,
     GatewayStatus,

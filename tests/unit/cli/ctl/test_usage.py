@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.errors import Code, DkvError, Misconfigured, request_error
+from dkv._errors import Code, DkvError, Misconfigured, request_error
 from dkv_cli.ctl.main import COMMANDS_BY_SECTION, cli
 from dkv_cli.exit_codes import Exit, to_command_error
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import DkvError
-from dkv.ids import Address
+from dkv._errors import DkvError
+from dkv._ids import Address
 from dkv_actors.runtime.net.credentials import NodeCredentials
 from dkv_actors.runtime.process.child import ChildSpec
 from dkv_actors.runtime.settings import Settings

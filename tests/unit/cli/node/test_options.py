@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import Misconfigured
-from dkv.limits import SECOND
+from dkv._errors import Misconfigured
+from dkv._limits import SECOND
 from dkv_actors.runtime.settings import Settings, check_settings
 from dkv_cli.node.main import dkv
 from dkv_cli.node.settings import build_settings

@@ -18,18 +18,17 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.errors import ExitCode, FatalError, Misconfigured
-from dkv.ids import ClusterSeed
-from dkv.limits import StateLimits
-from dkv.packing import pack
-from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE
-from dkv_actors.core import log_store as interfaces
+from dkv._errors import ExitCode, FatalError, Misconfigured
+from dkv._ids import ClusterSeed
+from dkv._limits import StateLimits
+from dkv._packing import pack
+from dkv._protocol.schema import RawOp
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.revision_gaps import Gap
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import run_to_completion
-from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState
+from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState, Watermark
 from dkv_actors.core.messages.entries import (
     TRUSTED_CALLER,
     Entry,
@@ -147,9 +146,7 @@ def create_directory(directory: Path, log: Log) -> Path:
     log_store.commit()
     last_committed = entries[log.committed - 1]
     watermark_store.write(
-        interfaces.Watermark(
-            last_committed.index, last_committed.term, last_committed.checksum, 9, 0
-        )
+        Watermark(last_committed.index, last_committed.term, last_committed.checksum, 9, 0)
     )
     state = State(state_store, LIMITS)
     for entry in entries[: log.applied]:

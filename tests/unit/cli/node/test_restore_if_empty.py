@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dkv.errors import Misconfigured
-from dkv.ids import ClusterSeed
-from dkv.limits import MAX_RESTORE_AHEAD_HOURS
+from dkv._errors import Misconfigured
+from dkv._ids import ClusterSeed
+from dkv._limits import MAX_RESTORE_AHEAD_HOURS
 from dkv_actors.core.cluster.discovery import NodeInfo, Stage
 from dkv_actors.core.messages.entries import read_genesis
 from dkv_actors.runtime.storage.data_dir import DataDirectory, list_node_files

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dkv.limits import DEFAULT_VALUE_BYTES
+from dkv._limits import DEFAULT_VALUE_BYTES
 from dkv_cli.node.restore import restore
 from tests.support.replica import Replica
 from tests.support.sample_backup import back_up

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dkv.errors import Misconfigured
+from dkv._errors import Misconfigured
 from dkv_actors.core.kv.revision_gaps import Gap
 from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_cli.node.restore import restore

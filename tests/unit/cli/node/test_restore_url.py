@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dkv.errors import Misconfigured
+from dkv._errors import Misconfigured
 from dkv_cli.node.local import local
 from dkv_cli.node.restore import restore
 from dkv_services.backup.directory_store import DirectoryStore

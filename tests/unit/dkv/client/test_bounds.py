@@ -6,13 +6,13 @@ from typing import TypeVar
 
 import pytest
 
+from dkv._limits import MAX_SUB_REVISIONS, MIB
+from dkv._protocol.cursor import Cursor
 from dkv.client import AsyncClient, SpaceRow
-from dkv.client.blocking.methods import SyncMethods
-from dkv.client.engine.calls import CallSpec
-from dkv.client.engine.grouping import CallResult
-from dkv.client.watch import SharedPolls, WatchSpec, _SharedPoll
-from dkv.limits import MAX_SUB_REVISIONS, MIB
-from dkv.protocol.cursor import Cursor
+from dkv.client._blocking.methods import SyncMethods
+from dkv.client._engine.calls import CallSpec
+from dkv.client._engine.grouping import CallResult
+from dkv.client._watch import SharedPolls, WatchSpec, _SharedPoll
 
 T = TypeVar("T")
 

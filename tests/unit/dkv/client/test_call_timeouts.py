@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from dkv import AccessControl, Client, Invalid, Pipeline, Rejected
-from dkv.client.blocking.methods import SyncMethods
-from dkv.client.engine.core import Engine
-from dkv.limits import SECOND
-from dkv.protocol import ops
+from dkv._limits import SECOND
+from dkv._protocol import ops
+from dkv.client._blocking.methods import SyncMethods
+from dkv.client._engine.core import Engine
 from dkv.testing import MemoryCluster
 
 TIMEOUT_S = 77

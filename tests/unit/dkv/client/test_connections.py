@@ -13,12 +13,12 @@ from socket import MSG_PEEK, create_server
 import pytest
 import zmq
 
-from dkv.client.config.credentials import CurveKeys
-from dkv.client.engine.core import Engine
-from dkv.client.engine.node_socket import ConnectionEvent, NodeSocket
-from dkv.host.resolver import Resolver
-from dkv.ids import Address
-from dkv.limits import MIB
+from dkv._host.resolver import Resolver
+from dkv._ids import Address
+from dkv._limits import MIB
+from dkv.client._config.credentials import CurveKeys
+from dkv.client._engine.core import Engine
+from dkv.client._engine.node_socket import ConnectionEvent, NodeSocket
 from tests.support.platforms import linux_only
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from dkv.client.config.credentials import CredentialFiles
-from dkv.security.secrets import read_secret
+from dkv._security.secrets import read_secret
+from dkv.client._config.credentials import CredentialFiles
 from tests.support.ca_directory import NOW_S, CaFixture
 
 
@@ -20,7 +20,7 @@ def test_unusable_key_is_not_decrypted_at_every_check(
     )
     files.load(NOW_S)
     reader = Mock(wraps=read_secret)
-    monkeypatch.setattr("dkv.security.identity.read_secret", reader)
+    monkeypatch.setattr("dkv._security.identity.read_secret", reader)
     saved = key.replace(tmp_path / "saved")
     (tmp_path / "n1.key").replace(key)
     assert not files.reload_if_changed(NOW_S)

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.client.engine import calls
-from dkv.client.engine.core import Engine
+from dkv.client._engine import calls
+from dkv.client._engine.core import Engine
 from tests.support.processes.cluster import make_certificates
 
 

@@ -116,7 +116,7 @@ def test_second_event_loop_is_told_to_create_its_own_client(store: MemoryCluster
 def test_forked_child_is_told_what_belongs_to_its_parent() -> None:
     program = """
 import os
-from dkv.errors import DkvError
+from dkv._errors import DkvError
 from dkv.testing import MemoryCluster
 with MemoryCluster() as cluster:
     kv = cluster.client(timeout=60)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from dkv.client import AsyncClient, Rejected
-from dkv.client.engine.retries import RetryEngine
+from dkv.client._engine.retries import RetryEngine
 from dkv.recipes import AsyncCache, AsyncRegistration, AsyncSemaphore, AsyncWorkQueue
 from dkv.testing import MemoryCluster
 

@@ -17,8 +17,7 @@ from typing import Any
 
 import pytest
 
-from dkv.client.engine.grouping import MAX_GROUP_CALLS
-from dkv.errors import (
+from dkv._errors import (
     Code,
     Compacted,
     ConditionFailed,
@@ -27,7 +26,8 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
-from dkv.limits import KIB, MS, SECOND, SEQUENCE_WINDOW
+from dkv._limits import KIB, MS, SECOND, SEQUENCE_WINDOW
+from dkv.client._engine.grouping import MAX_GROUP_CALLS
 from tests.support.client_harness import ClientHarness, SentOperation, build_error, build_reply
 
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from dkv._errors import DkvError, Invalid
 from dkv.client import If
-from dkv.errors import DkvError, Invalid
 from dkv.testing import MemoryCluster
 
 

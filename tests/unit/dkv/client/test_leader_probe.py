@@ -2,10 +2,10 @@
 
 import pytest
 
-from dkv.client.engine.grouping import Call
-from dkv.client.engine.leader_probe import SILENCE_US
-from dkv.errors import Code, Uncertain
-from dkv.limits import MS, SECOND
+from dkv._errors import Code, Uncertain
+from dkv._limits import MS, SECOND
+from dkv.client._engine.grouping import Call
+from dkv.client._engine.leader_probe import SILENCE_US
 from tests.support.client_harness import NODES, ClientHarness, SentOperation
 
 N1, N2, N3 = range(3)

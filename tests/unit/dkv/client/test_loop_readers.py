@@ -5,7 +5,7 @@ import sys
 import traceback
 
 from dkv.client import AsyncClient
-from dkv.client.concurrency import loop_readers
+from dkv.client._concurrency import loop_readers
 from dkv.testing import MemoryCluster
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 

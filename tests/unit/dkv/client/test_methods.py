@@ -4,9 +4,9 @@ from unittest.mock import patch
 
 import pytest
 
+from dkv._protocol import ops
 from dkv.client import Client
-from dkv.client.results import Response
-from dkv.protocol import ops
+from dkv.client._results import Response
 
 
 def test_delete_range_continues_after_short_and_empty_batches() -> None:

@@ -6,9 +6,9 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from dkv._errors import Code, ConditionFailed
 from dkv.client import AsyncClient, Client, Difference, Item, RequestError, Unavailable, Uncertain
-from dkv.client.results import Response
-from dkv.errors import Code, ConditionFailed
+from dkv.client._results import Response
 from dkv.testing import MemoryCluster
 
 DISK_LOW = Unavailable(Code.DISK_LOW, "disk is full")
@@ -46,7 +46,7 @@ def test_delete_that_has_changed_nothing_is_rejected() -> None:
 
 def revert_two_keys(kv: Client) -> None:
     changes = [Difference(None, Mock(Item, key=key, lease=0)) for key in (b"a1", b"a2")]
-    with patch.object(kv, "_diff", return_value=changes), patch("dkv.client.txn.revert"):
+    with patch.object(kv, "_diff", return_value=changes), patch("dkv.client._txn.revert"):
         kv.revert_prefix("a", 1)
 
 

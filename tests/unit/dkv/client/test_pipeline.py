@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
-from dkv.client.engine.calls import CallSpec
-from dkv.client.engine.grouping import CallResult, DoneCallback
-from dkv.client.pipeline import Pipeline
-from dkv.client.results import Written
-from dkv.errors import Code, RequestError, Unavailable, request_error
-from dkv.limits import KIB
+from dkv._errors import Code, RequestError, Unavailable, request_error
+from dkv._limits import KIB
+from dkv.client._engine.calls import CallSpec
+from dkv.client._engine.grouping import CallResult, DoneCallback
+from dkv.client._pipeline import Pipeline
+from dkv.client._results import Written
 
 
 class FakeClient:

@@ -14,9 +14,9 @@ import pytest
 
 import dkv.client
 import dkv.testing
+from dkv._missing_attribute import MissingAttribute
 from dkv.client import AsyncClient, Client
-from dkv.client.engine.page_options import PageOptions
-from dkv.missing_attribute import MissingAttribute
+from dkv.client._engine.page_options import PageOptions
 from tools import page_options, sync_methods
 
 EXPORTS = {
@@ -133,7 +133,7 @@ def test_page_options_match_arguments_of_list_operation() -> None:
     )
     docstring = inspect.getdoc(dkv.AsyncClient.page) or ""
     undocumented = [name for name in PageOptions.__annotations__ if f" {name}: " not in docstring]
-    assert not undocumented, "describe these in `page` in dkv/client/async_methods.py"
+    assert not undocumented, "describe these in `page` in dkv/client/_async_methods.py"
 
 
 @pytest.mark.ci

@@ -12,7 +12,7 @@ from msgspec import Struct, structs
 
 import dkv.client
 from dkv import AsyncClient, Client, ConditionFailed, Do, If
-from dkv.protocol.access import AccessList
+from dkv._protocol.access import AccessList
 from dkv.testing import MemoryCluster
 
 EXPORTS = [getattr(dkv.client, name) for name in dkv.client.__all__]

@@ -16,8 +16,7 @@ from typing import Any
 
 import pytest
 
-from dkv.client.engine.grouping import CallResult
-from dkv.errors import (
+from dkv._errors import (
     Code,
     ConditionFailed,
     Denied,
@@ -26,9 +25,10 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
-from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MIB, MS, SECOND, SEQUENCE_WINDOW
-from dkv.packing import pack
-from dkv.protocol import ops
+from dkv._limits import CLIENT_WINDOW_BYTES, KIB, MIB, MS, SECOND, SEQUENCE_WINDOW
+from dkv._packing import pack
+from dkv._protocol import ops
+from dkv.client._engine.grouping import CallResult
 from tests.support.client_harness import NODES, ClientHarness, build_error, build_reply
 
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import zmq
 
-from dkv.client.engine import socket_factory
-from dkv.client.engine.socket_factory import SocketFactory
+from dkv.client._engine import socket_factory
+from dkv.client._engine.socket_factory import SocketFactory
 
 
 @pytest.fixture(autouse=True)

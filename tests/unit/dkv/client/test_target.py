@@ -13,8 +13,8 @@ import pytest
 from click.testing import CliRunner
 
 from dkv.client import AsyncClient, Client, Misconfigured
-from dkv.client.config.contexts import Context
-from dkv.client.config.target import VARIABLES, TargetOptions, find_target
+from dkv.client._config.contexts import Context
+from dkv.client._config.target import VARIABLES, TargetOptions, find_target
 from dkv_cli.ctl.main import cli
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_services.admin.bundles import write_bundle

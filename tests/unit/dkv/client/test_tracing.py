@@ -9,7 +9,8 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from dkv.client import ConditionFailed, tracing
+from dkv.client import ConditionFailed
+from dkv.client import _tracing as tracing
 from dkv.recipes import AsyncLeaderTask, AsyncWorkQueue
 from dkv.testing import MemoryCluster
 from tests.support.waiting import async_wait_until

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dkv.host.disk import allocate, sync_file
+from dkv._host.disk import allocate, sync_file
 
 fcntl = pytest.importorskip("fcntl")
 

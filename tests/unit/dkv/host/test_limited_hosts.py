@@ -12,12 +12,12 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.errors import FatalError
-from dkv.host import tcp_port
-from dkv.host.files import FileError
-from dkv.host.memory_file import create_memory_file
-from dkv.host.output_files import open_output
-from dkv.ids import Address
+from dkv._errors import FatalError
+from dkv._host import tcp_port
+from dkv._host.files import FileError
+from dkv._host.memory_file import create_memory_file
+from dkv._host.output_files import open_output
+from dkv._ids import Address
 from tests.support.processes.ports import free_ports
 
 pytestmark = pytest.mark.posix("the tests replace POSIX system calls")
@@ -40,8 +40,8 @@ def replace_file(path: Path) -> None:
         ("os.fchmod", "ENOTSUP"),
         ("os.fchown", "EINVAL"),
         ("os.listdir", "EACCES"),
-        ("dkv.host.output_files.sync_directory", "ENOTSUP"),
-        ("dkv.host.output_files.sync_directory", "EACCES"),
+        ("dkv._host.output_files.sync_directory", "ENOTSUP"),
+        ("dkv._host.output_files.sync_directory", "EACCES"),
     ],
 )
 def test_file_is_replaced_and_stays_private(tmp_path: Path, function: str, name: str) -> None:
@@ -53,7 +53,7 @@ def test_file_is_replaced_and_stays_private(tmp_path: Path, function: str, name:
 
 
 def test_failed_sync_of_a_directory_is_still_an_error(tmp_path: Path) -> None:
-    with refuse("dkv.host.output_files.sync_directory", "EIO"), pytest.raises(FileError):
+    with refuse("dkv._host.output_files.sync_directory", "EIO"), pytest.raises(FileError):
         replace_file(tmp_path / "backup")
 
 
@@ -80,7 +80,7 @@ def localhost() -> Iterator[Address]:
 
     [port] = free_ports(1)
     ips = (f"[::1]:{port}", f"127.0.0.1:{port}")
-    with patch("socket.socket", Ipv4Socket), patch("dkv.host.resolver.look_up", return_value=ips):
+    with patch("socket.socket", Ipv4Socket), patch("dkv._host.resolver.look_up", return_value=ips):
         yield Address("localhost", port)
 
 

@@ -8,10 +8,10 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from dkv.errors import Misconfigured
-from dkv.host import output_files
-from dkv.host.files import HAS_FILE_MODES, FileError, input_name, open_input
-from dkv.host.output_files import is_stdout, open_output
+from dkv._errors import Misconfigured
+from dkv._host import output_files
+from dkv._host.files import HAS_FILE_MODES, FileError, input_name, open_input
+from dkv._host.output_files import is_stdout, open_output
 
 
 def _write(path: Path, content: bytes, **options: bool) -> None:

@@ -11,8 +11,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from dkv.host.resolver import LookUp, Resolver, Route
-from dkv.ids import Address
+from dkv._host.resolver import LookUp, Resolver, Route
+from dkv._ids import Address
 from tests.support.platforms import linux_only
 from tests.support.waiting import wait_until
 

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dkv.host import group_signals, original_environment, process_tree
+from dkv._host import group_signals, original_environment, process_tree
 
 pytestmark = [pytest.mark.ci, pytest.mark.skipif(not os.path.exists("/bin/ps"), reason="needs ps")]
 DENIED = Mock(side_effect=PermissionError)

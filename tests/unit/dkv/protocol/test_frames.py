@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.errors import Code
-from dkv.limits import INT_MAX, MAX_OPERATIONS_PER_MESSAGE, MAX_REQUEST_TTL_MS, MIB
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.frames import (
+from dkv._errors import Code
+from dkv._limits import INT_MAX, MAX_OPERATIONS_PER_MESSAGE, MAX_REQUEST_TTL_MS, MIB
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.frames import (
     Reply,
     RequestMessage,
     UnreadableFrameError,

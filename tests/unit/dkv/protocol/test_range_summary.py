@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from dkv.limits import MAX_SUMMARY_BOUND_BYTES, MAX_SUMMARY_RANGES
-from dkv.protocol.range_summary import RangeSummary
+from dkv._limits import MAX_SUMMARY_BOUND_BYTES, MAX_SUMMARY_RANGES
+from dkv._protocol.range_summary import RangeSummary
 
 SUFFIXES = [bytes(key) for length in range(4) for key in product(b"\0a\xff", repeat=length)]
 

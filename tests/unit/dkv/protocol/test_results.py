@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv.protocol.results import Item, ListResult
+from dkv._protocol.results import Item, ListResult
 
 
 @pytest.mark.parametrize("unknown_fields", [(), ("from a newer node",)])

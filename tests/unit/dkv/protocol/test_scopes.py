@@ -7,9 +7,9 @@ no permission must also be listed here.
 import pytest
 from msgspec.structs import replace
 
-from dkv.protocol.ops import OPERATIONS, from_wire
-from dkv.protocol.schema import Argument, OperationKind, Role, Scope
-from dkv.protocol.txn import TARGETS, Compare, TxnBody
+from dkv._protocol.ops import OPERATIONS, from_wire
+from dkv._protocol.schema import Argument, OperationKind, Role, Scope
+from dkv._protocol.txn import TARGETS, Compare, TxnBody
 from dkv_actors.core.kv.access import NO_RULES
 from dkv_actors.core.kv.access.permissions import _argument_scopes
 from dkv_actors.core.messages.entries import Caller
@@ -49,7 +49,7 @@ def test_every_operation_and_argument_declares_its_scope() -> None:
         (name, culprit) for name, kind in OPERATIONS.items() for culprit in find_undeclared(kind)
     ]
     assert not undeclared, (
-        "say in dkv/protocol/ops.py which keys or leases these give access to, with "
+        "say in dkv/_protocol/ops.py which keys or leases these give access to, with "
         "`Rules(scope=...)`. If none, use `Scope.NOTHING`, and add a byte string to "
         "_BYTES_THAT_ARE_NO_KEYS as well"
     )

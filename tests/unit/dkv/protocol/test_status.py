@@ -1,6 +1,6 @@
 """The results of `status` and `member_list` can be read across releases."""
 
-from dkv.protocol.status import MemberList, MemberReport, NodeStatus, ProcessStatus
+from dkv._protocol.status import MemberList, MemberReport, NodeStatus, ProcessStatus
 
 
 def test_unknown_fields_are_ignored_and_missing_fields_get_defaults() -> None:

@@ -1,19 +1,19 @@
-"""Everything that handles transactions covers the parts that `dkv.protocol` declares."""
+"""Everything that handles transactions covers the parts that `dkv._protocol` declares."""
 
 import inspect
 from random import Random
 
 import pytest
 
+from dkv._errors import Code
+from dkv._limits import RequestLimits
+from dkv._protocol import ops
+from dkv._protocol import txn as txn_protocol
+from dkv._protocol.errors import FeatureLevelError, InvalidRequestError
+from dkv._protocol.txn import RELATIONS, TARGETS, Compare, TxnBody, decode_txn
+from dkv._protocol.validation import Validator
+from dkv._release import CURRENT_RELEASE, MIN_SUPPORTED_LEVEL
 from dkv.client import Do, If
-from dkv.errors import Code
-from dkv.limits import RequestLimits
-from dkv.protocol import ops
-from dkv.protocol import txn as txn_protocol
-from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
-from dkv.protocol.txn import RELATIONS, TARGETS, Compare, TxnBody, decode_txn
-from dkv.protocol.validation import Validator
-from dkv.release import CURRENT_RELEASE, MIN_SUPPORTED_LEVEL
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv import txn as evaluator
 from dkv_actors.gateway.admission import Admission
@@ -38,7 +38,7 @@ def test_evaluator_has_every_target_and_operation() -> None:
 
 @pytest.mark.parametrize("target", TARGETS)
 def test_client_and_dkvctl_build_every_compare(target: str) -> None:
-    assert hasattr(If, target), "add a method to `If` in dkv/client/txn.py"
+    assert hasattr(If, target), "add a method to `If` in dkv/client/_txn.py"
     assert target == "count" or hasattr(If.all("k"), target), "add it to `_AllKeys`"
     operand = b"1" if TARGETS[target].operand_type is bytes else 1
     for name, relation in RELATIONS.items():
@@ -52,7 +52,7 @@ def test_client_and_dkvctl_build_every_compare(target: str) -> None:
 def test_client_builds_every_operation() -> None:
     missing = {name for name in TXN_OPERATIONS if not hasattr(Do, name)}
     # Only the locks use `lock_queue`.
-    assert missing == {"lock_queue"}, "add a method to `Do` in dkv/client/txn.py"
+    assert missing == {"lock_queue"}, "add a method to `Do` in dkv/client/_txn.py"
 
 
 def test_etcd_compares_map_to_parts_that_every_cluster_has() -> None:

@@ -7,16 +7,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from dkv.client.engine.calls import encode
-from dkv.errors import Code
-from dkv.limits import INT_MAX, MAX_LIST_LIMIT, MAX_RANGE_DELETE_KEYS, RequestLimits
-from dkv.protocol import ops
-from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
-from dkv.protocol.ops import OPERATIONS, named_arguments, operation
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.schema import Argument, Choice, Rules, describe_arguments
-from dkv.protocol.validation import Validator
-from dkv.release import CURRENT_RELEASE
+from dkv._errors import Code
+from dkv._limits import INT_MAX, MAX_LIST_LIMIT, MAX_RANGE_DELETE_KEYS, RequestLimits
+from dkv._protocol import ops
+from dkv._protocol.errors import FeatureLevelError, InvalidRequestError
+from dkv._protocol.ops import OPERATIONS, named_arguments, operation
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.schema import Argument, Choice, Rules, describe_arguments
+from dkv._protocol.validation import Validator
+from dkv._release import CURRENT_RELEASE
+from dkv.client._engine.calls import encode
 
 LIMITS = RequestLimits()
 VALIDATOR = Validator(LIMITS, CURRENT_RELEASE.level)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import dkv.recipes
-from dkv.recipes.base import invoke
+from dkv.recipes._base import invoke
 from dkv.testing import MemoryCluster
 
 

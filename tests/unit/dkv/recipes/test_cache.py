@@ -10,7 +10,7 @@ import pytest
 from dkv.client import AsyncWatch, Code, Denied, Do, Invalid, Rejected
 from dkv.lowlevel import background_runner, current_time
 from dkv.recipes import AsyncCache, Cache, CacheChange
-from dkv.recipes.base import invoke
+from dkv.recipes._base import invoke
 from dkv.testing import MemoryCluster
 from tests.support.waiting import async_wait_until
 from tests.unit.dkv.recipes.either_client import Application, with_either_client

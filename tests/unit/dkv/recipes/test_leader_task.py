@@ -7,8 +7,8 @@ from queue import Queue
 
 import pytest
 
+from dkv._limits import DEFAULT_VALUE_BYTES
 from dkv.client import AsyncClient, Denied, Invalid, LeaseLost
-from dkv.limits import DEFAULT_VALUE_BYTES
 from dkv.recipes import AsyncLeadership, AsyncLeaderTask, Leadership, LeaderTask
 from dkv.testing import MemoryCluster
 from tests.support.memory_cluster import with_memory_cluster

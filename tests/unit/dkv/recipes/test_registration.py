@@ -3,7 +3,7 @@
 import pytest
 
 from dkv.client import Denied, Invalid
-from dkv.recipes.base import invoke
+from dkv.recipes._base import invoke
 from tests.support.waiting import async_wait_until
 from tests.unit.dkv.recipes.either_client import Application, with_either_client
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from dkv._errors import Code
 from dkv.client import (
     AsyncClient,
     AsyncWatch,
@@ -22,8 +23,7 @@ from dkv.client import (
     Rejected,
     Uncertain,
 )
-from dkv.client.loop_driver import LoopDriver
-from dkv.errors import Code
+from dkv.client._loop_driver import LoopDriver
 from dkv.recipes import AsyncReadWriteLock, AsyncSemaphore, ReadWriteLock, Semaphore
 from dkv.testing import MemoryCluster
 from tests.support.memory_cluster import with_memory_cluster

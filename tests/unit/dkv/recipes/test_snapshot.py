@@ -6,7 +6,7 @@ import weakref
 from random import Random
 
 from dkv.client import Event
-from dkv.recipes.snapshot import CacheSnapshot, Entry, State, StateBuilder, Table
+from dkv.recipes._snapshot import CacheSnapshot, Entry, State, StateBuilder, Table
 
 
 def test_states_match_a_model_and_never_change() -> None:

@@ -11,6 +11,7 @@ from unittest.mock import create_autospec, patch
 
 import pytest
 
+from dkv._host.process_identity import describe_process
 from dkv.client import (
     AsyncClient,
     AsyncPermit,
@@ -23,7 +24,6 @@ from dkv.client import (
     Unavailable,
     Uncertain,
 )
-from dkv.host.process_identity import describe_process
 from dkv.recipes import AsyncJob, AsyncWorkQueue, Job, WorkQueue
 from dkv.testing import MemoryCluster
 from tests.support.waiting import WAIT_TIMEOUT_S, async_wait_until, wait_until

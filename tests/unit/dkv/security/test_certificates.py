@@ -20,10 +20,10 @@ from hypothesis import strategies as st
 from nacl.signing import SigningKey
 from zmq.utils import z85
 
-from dkv.errors import Code
-from dkv.limits import INT_MAX
-from dkv.security.armor import encode_pem
-from dkv.security.certificate import (
+from dkv._errors import Code
+from dkv._limits import INT_MAX
+from dkv._security.armor import encode_pem
+from dkv._security.certificate import (
     CERTIFICATE_PEM_LABEL,
     ROLES,
     SIGNATURE_PREFIX,
@@ -31,11 +31,11 @@ from dkv.security.certificate import (
     decode_certificate,
     read_certificate,
 )
-from dkv.security.dates import describe_expiry
-from dkv.security.errors import CertificateError
-from dkv.security.identity import CURVE_KEY_KIND, load_identity, load_node_certificates
-from dkv.security.secrets import CurvePair, derive_curve_pair
-from dkv.security.trust_file import (
+from dkv._security.dates import describe_expiry
+from dkv._security.errors import CertificateError
+from dkv._security.identity import CURVE_KEY_KIND, load_identity, load_node_certificates
+from dkv._security.secrets import CurvePair, derive_curve_pair
+from dkv._security.trust_file import (
     AUTHORITY_PEM_LABEL,
     AUTHORITY_SIGNATURE_PREFIX,
     Trust,

@@ -16,12 +16,12 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from nacl import exceptions, pwhash
 
-from dkv.errors import ExitCode
-from dkv.security.armor import decode_pem, encode_pem
-from dkv.security.errors import CertificateError
-from dkv.security.files import MAX_FILE_BYTES, is_exposed
-from dkv.security.identity import CURVE_KEY_KIND
-from dkv.security.secrets import KeyRecord, is_encrypted, read_secret
+from dkv._errors import ExitCode
+from dkv._security.armor import decode_pem, encode_pem
+from dkv._security.errors import CertificateError
+from dkv._security.files import MAX_FILE_BYTES, is_exposed
+from dkv._security.identity import CURVE_KEY_KIND
+from dkv._security.secrets import KeyRecord, is_encrypted, read_secret
 from dkv_services.certs.writing import create_file, write_secret
 
 SECRET = bytes(range(32))
@@ -135,7 +135,7 @@ def test_tampered_ciphertext_is_rejected(path: Path) -> None:
 @pytest.mark.ci
 def test_lack_of_memory_is_not_blamed_on_the_passphrase(path: Path) -> None:
     write_secret(path, CURVE_KEY_KIND, SECRET, PASSPHRASE)
-    with patch("dkv.security.secrets.derive_encryption_key", side_effect=exceptions.RuntimeError):
+    with patch("dkv._security.secrets.derive_encryption_key", side_effect=exceptions.RuntimeError):
         assert "memory limit" in assert_rejected(path, PASSPHRASE)
 
 

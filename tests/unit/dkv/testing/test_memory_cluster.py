@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
+from dkv._errors import Misconfigured
+from dkv._protocol import ops
 from dkv.client import Denied, Invalid, LeaseLost, Uncertain
-from dkv.errors import Misconfigured
-from dkv.protocol import ops
 from dkv.testing import MemoryCluster
 from tests.support.waiting import WAIT_TIMEOUT_S
 

@@ -7,11 +7,11 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
+from dkv._host.clock import now_ms
+from dkv._protocol import ops
+from dkv._protocol.access import Revocation
+from dkv._security.certificate import Certificate
 from dkv.client import Client
-from dkv.host.clock import now_ms
-from dkv.protocol import ops
-from dkv.protocol.access import Revocation
-from dkv.security.certificate import Certificate
 from dkv_actors.core.kv.access import ADMIN, NO_RULES, Access, apply_change
 from dkv_actors.core.messages.entries import Caller
 from dkv_services.admin.access_reset import (

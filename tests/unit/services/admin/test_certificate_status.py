@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv.protocol.status import (
+from dkv._protocol.status import (
     CERTIFICATE_KINDS,
     CertificateInfo,
     MemberReport,

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.client.config.contexts import Context, all_contexts, current_name, find_context
-from dkv.errors import Misconfigured
+from dkv._errors import Misconfigured
+from dkv.client._config.contexts import Context, all_contexts, current_name, find_context
 from dkv_services.admin.contexts import delete_context, offer_context, save_context, use_context
 
 PRODUCTION = Context("production", ("kv.example:3000",), "/p/me.cert", "/p/me.key", "/p/trust")

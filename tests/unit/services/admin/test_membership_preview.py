@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from dkv.protocol.status import MemberList, MemberReport
+from dkv._protocol.status import MemberList, MemberReport
 from dkv_cli.ctl.commands.member import _step_to_json, format_start_instructions
 from dkv_services.admin.membership import preview
 from dkv_services.admin.monitoring.member_list import unknown_member_problem

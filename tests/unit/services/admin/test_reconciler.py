@@ -5,8 +5,8 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from dkv.errors import Code, Denied, Unavailable, Uncertain
-from dkv.protocol.status import MemberList, MemberReport
+from dkv._errors import Code, Denied, Unavailable, Uncertain
+from dkv._protocol.status import MemberList, MemberReport
 from dkv_services.admin.membership.reconciler import MembershipReconciler
 from dkv_services.tool_errors import PreconditionError
 

@@ -8,17 +8,17 @@ from typing import Any
 
 import pytest
 
-from dkv.client import Do
-from dkv.client.results import Response
-from dkv.errors import Code, Denied, Unavailable
-from dkv.limits import (
+from dkv._errors import Code, Denied, Unavailable
+from dkv._limits import (
     DEFAULT_VALUE_BYTES,
     MAX_KEY_BYTES,
     MAX_SUB_REVISIONS,
     MAX_TXN_LIST_LENGTH,
     MIB,
 )
-from dkv.protocol import ops
+from dkv._protocol import ops
+from dkv.client import Do
+from dkv.client._results import Response
 from dkv.testing import MemoryCluster
 from dkv_services.backup.agent.agent import MAINTENANCE_INTERVAL_S
 from dkv_services.backup.agent.schedule import Schedule

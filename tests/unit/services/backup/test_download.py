@@ -2,9 +2,9 @@
 
 from unittest.mock import Mock
 
-from dkv.client.results import Response
-from dkv.limits import MAX_SUB_REVISIONS
-from dkv.protocol.results import BackupMetadata, SnapshotResult
+from dkv._limits import MAX_SUB_REVISIONS
+from dkv._protocol.results import BackupMetadata, SnapshotResult
+from dkv.client._results import Response
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.download import fetch_versions
 

@@ -11,8 +11,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from dkv.errors import Misconfigured
-from dkv.redaction import redact
+from dkv._errors import Misconfigured
+from dkv._redaction import redact
 from dkv_services.backup.encryption import (
     DecryptionError,
     Identity,

@@ -12,7 +12,7 @@ import pytest
 from msgspec import defstruct
 from msgspec.structs import replace
 
-from dkv.packing import pack
+from dkv._packing import pack
 from dkv_actors.core.kv.incarnation import Incarnation
 from dkv_actors.core.kv.reads.backup import backup_metadata
 from dkv_actors.core.kv.version import Version

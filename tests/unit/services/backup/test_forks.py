@@ -8,12 +8,12 @@ from typing import Any, NamedTuple, cast
 import pytest
 from click.testing import CliRunner, Result
 
+from dkv._errors import Code, Compacted, RequestError
+from dkv._protocol import ops
+from dkv._protocol.errors import InvalidRequestError
+from dkv._release import CURRENT_RELEASE
 from dkv.client import Client
-from dkv.client.results import Response
-from dkv.errors import Code, Compacted, RequestError
-from dkv.protocol import ops
-from dkv.protocol.errors import InvalidRequestError
-from dkv.release import CURRENT_RELEASE
+from dkv.client._results import Response
 from dkv_actors.core.kv.apply import EntryResults
 from dkv_actors.core.kv.incarnation import Incarnation
 from dkv_actors.core.kv.reads.backup import read_backup_part

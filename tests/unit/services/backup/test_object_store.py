@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import Misconfigured
+from dkv._errors import Misconfigured
 from dkv_services.backup.bucket_errors import to_storage_error
 from dkv_services.backup.object_store import (
     BucketUrl,
@@ -93,7 +93,7 @@ def test_failed_sync_leaves_no_file(
     def fail(_fd: int) -> None:
         raise OSError(number, os.strerror(number))
 
-    monkeypatch.setattr("dkv.host.output_files.sync_file", fail)
+    monkeypatch.setattr("dkv._host.output_files.sync_file", fail)
     with pytest.raises(expected, match="cannot write"):
         write_object(open_store(str(tmp_path)), "a")
     assert os.listdir(tmp_path) == []

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import astuple, replace
 
-from dkv.limits import MIB
-from dkv.packing import pack
-from dkv.protocol.results import BackupLease
+from dkv._limits import MIB
+from dkv._packing import pack
+from dkv._protocol.results import BackupLease
 from dkv.testing import MemoryCluster
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.batches import decode_batch

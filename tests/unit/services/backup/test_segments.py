@@ -4,7 +4,7 @@ from io import BytesIO
 
 import pytest
 
-from dkv.protocol.results import BackupLease
+from dkv._protocol.results import BackupLease
 from dkv_actors.core.kv.version import Version, id_at
 from dkv_services.backup.catalog import BackupObject, Kind
 from dkv_services.backup.file_format import BackupError

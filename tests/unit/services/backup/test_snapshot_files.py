@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dkv.errors import Misconfigured
+from dkv._errors import Misconfigured
 from dkv_services.backup.object_store import StorageDeniedError
 from dkv_services.backup.snapshot_files import create_snapshot, is_snapshot, open_snapshot
 from tests.support.backup.memory_store import MemoryStore

@@ -7,8 +7,8 @@ milliseconds. The action "" means that a certificate was left unchanged.
 
 import pytest
 
-from dkv.security.certificate import Certificate
-from dkv.security.errors import CertificateError
+from dkv._security.certificate import Certificate
+from dkv._security.errors import CertificateError
 from dkv_services.certs.authority import DAY_S, load_authority
 from dkv_services.certs.revocation_file import RevocationRecord
 from tests.support.ca_directory import NODES, NOW_S, CaFixture, iter_crash_states

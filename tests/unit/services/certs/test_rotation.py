@@ -8,9 +8,9 @@ from itertools import pairwise, permutations
 import pytest
 from cryptography import x509
 
-from dkv.security.certificate import ROLES
-from dkv.security.errors import CertificateError
-from dkv.security.trust_file import read_trust
+from dkv._security.certificate import ROLES
+from dkv._security.errors import CertificateError
+from dkv._security.trust_file import read_trust
 from dkv_services.certs.authority import DAY_S
 from dkv_services.certs.revocation_file import RevocationRecord
 from dkv_services.certs.rotation import rotate

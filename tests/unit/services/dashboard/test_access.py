@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from dkv._protocol import ops
 from dkv.client import Do
-from dkv.protocol import ops
 from dkv.testing import MemoryCluster
 from dkv_services.dashboard.access_poller import MAX_ROWS_PER_TABLE, read_access
 from dkv_services.dashboard.feed import Feed

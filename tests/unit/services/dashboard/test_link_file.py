@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.ids import Address
+from dkv._ids import Address
 from dkv_cli.ctl.commands.dashboard import _announce
 from dkv_services.dashboard.auth import Auth
 from dkv_services.dashboard.server import DashboardOptions, login_link

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from dkv.client.results import Response
-from dkv.protocol.ops import Hash, Tail
-from dkv.protocol.results import CommandSummary
+from dkv._protocol.ops import Hash, Tail
+from dkv._protocol.results import CommandSummary
+from dkv.client._results import Response
 from dkv_services.dashboard.feed import MAX_ROWS_PER_UPDATE, Feed
 from dkv_services.dashboard.leader_history import LeaderHistory
 from dkv_services.dashboard.log_poller import LogPoller

@@ -13,8 +13,8 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.limits import ETCD_TOKEN_TTL_S
-from dkv.protocol import ops
+from dkv._limits import ETCD_TOKEN_TTL_S
+from dkv._protocol import ops
 from dkv_services.etcd.auth.authenticator import Authenticator
 from dkv_services.etcd.errors import INVALID_ARGUMENT, UNAUTHENTICATED, UNAVAILABLE
 from tests.support.etcd.handlers import DENIED, PortFixture, expect_error, with_port

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from dkv._packing import pack
+from dkv._protocol import ops
+from dkv._protocol.schema import RawOp
 from dkv.client import AsyncClient, Denied
-from dkv.packing import pack
-from dkv.protocol import ops
-from dkv.protocol.schema import RawOp
 from dkv_services.etcd.errors import PERMISSION_DENIED, EtcdError
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from tests.support.etcd.handlers import DENIED, PortFixture, with_port

@@ -15,7 +15,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from dkv.limits import MIB
+from dkv._limits import MIB
 from dkv_services.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv_services.etcd.errors import EtcdError
 from dkv_services.etcd.scheduler import SLICE_S, TASK_OWNER, FairLoop

@@ -3,7 +3,7 @@
 The first argument of `etcd` is the common name of the caller's certificate, or "" for none.
 """
 
-from dkv.protocol import ops
+from dkv._protocol import ops
 from dkv_services.etcd.errors import no_leader
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from tests.support.etcd.handlers import DENIED, PortFixture, expect_error, with_port

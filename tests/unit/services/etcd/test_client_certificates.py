@@ -8,9 +8,9 @@ from unittest.mock import Mock, patch
 import pytest
 from msgspec.structs import replace
 
-from dkv.ids import NOBODY
-from dkv.protocol import ops
-from dkv.protocol.status import MemberInfo
+from dkv._ids import NOBODY
+from dkv._protocol import ops
+from dkv._protocol.status import MemberInfo
 from dkv_services.etcd.auth.authenticator import PUBLIC_METHODS, Authenticator
 from dkv_services.etcd.auth.caller_client import CallerClient
 from dkv_services.etcd.call import Call

@@ -5,8 +5,8 @@
 
 import pytest
 
-from dkv.ids import Address
-from dkv.protocol.status import MemberInfo
+from dkv._ids import Address
+from dkv._protocol.status import MemberInfo
 from dkv_services.etcd.services.cluster import client_urls
 from dkv_services.etcd.settings import PortSettings
 

@@ -7,7 +7,7 @@ import pytest
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from dkv.limits import ETCD_MAX_REQUEST_PARTS
+from dkv._limits import ETCD_MAX_REQUEST_PARTS
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
 from dkv_services.etcd.errors import INVALID_ARGUMENT, EtcdError
 from dkv_services.etcd.proto import etcd_pb2 as pb

@@ -15,7 +15,7 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.settings import SettingCodes
 
-from dkv.limits import KIB, MIB
+from dkv._limits import KIB, MIB
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
 from dkv_services.etcd.dispatcher import Dispatcher
 from dkv_services.etcd.transport.connection import Connections

@@ -11,12 +11,12 @@ from unittest.mock import patch
 
 import pytest
 
+from dkv._ids import Address
+from dkv._limits import KIB, MAX_LIST_BYTES, MAX_LIST_LIMIT, MAX_TXN_KEYS, MIB
+from dkv._protocol.ops import Hash, Operation
+from dkv._protocol.txn import TxnBody
 from dkv.client import Code, Do, Uncertain
-from dkv.client.results import Response
-from dkv.ids import Address
-from dkv.limits import KIB, MAX_LIST_BYTES, MAX_LIST_LIMIT, MAX_TXN_KEYS, MIB
-from dkv.protocol.ops import Hash, Operation
-from dkv.protocol.txn import TxnBody
+from dkv.client._results import Response
 from dkv.testing import MemoryCluster
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
 from dkv_services.etcd.call import Call

@@ -13,17 +13,17 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.client import Do
-from dkv.client.results import Response
-from dkv.limits import (
+from dkv._limits import (
     ETCD_MAX_RENEWALS,
     ETCD_MAX_USER_READS,
     ETCD_MAX_USER_RENEWALS,
     MAX_LEASE_ID,
     SEQUENCE_WINDOW,
 )
-from dkv.protocol import ops
-from dkv.protocol.txn import TxnBody
+from dkv._protocol import ops
+from dkv._protocol.txn import TxnBody
+from dkv.client import Do
+from dkv.client._results import Response
 from dkv_services.etcd.budgets import RequestKind
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.errors import FAILED_PRECONDITION, INVALID_ARGUMENT, OUT_OF_RANGE, EtcdError

@@ -15,12 +15,12 @@ from unittest.mock import patch
 import pytest
 from google.protobuf.message import Message
 
+from dkv._limits import DEFAULT_LIST_LIMIT, ETCD_MAX_USER_READS
+from dkv._protocol import ops
+from dkv._protocol.results import ListResult
+from dkv._protocol.txn import TxnBody
 from dkv.client import AsyncClient, Do
-from dkv.client.results import Response
-from dkv.limits import DEFAULT_LIST_LIMIT, ETCD_MAX_USER_READS
-from dkv.protocol import ops
-from dkv.protocol.results import ListResult
-from dkv.protocol.txn import TxnBody
+from dkv.client._results import Response
 from dkv_services.etcd.budgets import RequestKind
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, UNKNOWN

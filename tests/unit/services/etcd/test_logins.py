@@ -16,8 +16,7 @@ import pytest
 from msgspec.structs import replace
 from nacl.signing import SigningKey
 
-from dkv.client import AsyncClient
-from dkv.limits import (
+from dkv._limits import (
     ETCD_MAX_LOGINS,
     ETCD_MAX_TOKENS_IN_USE,
     ETCD_MAX_USER_CLIENTS,
@@ -29,8 +28,9 @@ from dkv.limits import (
     MAX_PASSWORD_MEMORY_BYTES,
     MAX_PASSWORD_PASSES,
 )
-from dkv.protocol import ops
-from dkv.protocol.access import User
+from dkv._protocol import ops
+from dkv._protocol.access import User
+from dkv.client import AsyncClient
 from dkv_actors.core.kv.access import Access, apply_change
 from dkv_actors.core.messages.entries import TRUSTED_CALLER
 from dkv_services.etcd.auth.authenticator import Authenticator

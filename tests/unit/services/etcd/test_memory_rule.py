@@ -9,7 +9,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from dkv.limits import ETCD_MAX_LAG_S, ETCD_TRANSFER_S, KIB, MIB
+from dkv._limits import ETCD_MAX_LAG_S, ETCD_TRANSFER_S, KIB, MIB
 from dkv_services.etcd.errors import OK, RESOURCE_EXHAUSTED, UNAVAILABLE
 from dkv_services.etcd.memory import MemoryAccount, MemoryPool
 from tests.support.etcd.paced_clients import PAGE_BYTES, PacedCall, PacedPort, VirtualTimeLoop

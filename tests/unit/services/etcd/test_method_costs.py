@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 from google.protobuf.message import Message
 
-from dkv.protocol import ops
+from dkv._protocol import ops
 from dkv_services.etcd.auth.authenticator import Authenticator
 from dkv_services.etcd.budgets import ResourceAccount
 from dkv_services.etcd.dispatcher import CallMetadata, Dispatcher

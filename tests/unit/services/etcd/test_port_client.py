@@ -5,8 +5,8 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.client.engine.calls import CallSpec
-from dkv.protocol import ops
+from dkv._protocol import ops
+from dkv.client._engine.calls import CallSpec
 from dkv.testing import MemoryCluster
 from dkv_services.etcd.port_client import MAX_BATCH_DELAY_S, PortClient
 

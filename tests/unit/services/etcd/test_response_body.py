@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 import pytest
 from google.protobuf.message import Message
 
-from dkv.limits import MIB
+from dkv._limits import MIB
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.transport.json_codec import write_json

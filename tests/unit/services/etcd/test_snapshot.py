@@ -10,9 +10,9 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from dkv.limits import MAX_LEASE_ID, MAX_SUB_REVISIONS, MIB
-from dkv.protocol.access import RangePermission, Revocation, User
-from dkv.protocol.results import BackupLease
+from dkv._limits import MAX_LEASE_ID, MAX_SUB_REVISIONS, MIB
+from dkv._protocol.access import RangePermission, Revocation, User
+from dkv._protocol.results import BackupLease
 from dkv_actors.core.kv.access import Access, unpack_access
 from dkv_actors.core.kv.version import Version, id_at
 from dkv_services.backup.file_format import BackupError, BackupHeader, BackupSummary, verify_backup

@@ -14,7 +14,7 @@ pytest.importorskip("cryptography", reason="cryptography is not installed")
 
 from click.testing import CliRunner
 
-from dkv.security.errors import CertificateError
+from dkv._security.errors import CertificateError
 from dkv_cli.ctl.main import cli
 from dkv_services.etcd.budgets import Budgets
 from dkv_services.etcd.transport.connection import Connection, Connections

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dkv.limits import ETCD_MAX_LOGINS, ETCD_TOKEN_IDLE_S, ETCD_TOKEN_TTL_S
+from dkv._limits import ETCD_MAX_LOGINS, ETCD_TOKEN_IDLE_S, ETCD_TOKEN_TTL_S
 from dkv_services.etcd.auth.authenticator import ALARM_METHOD, PUBLIC_METHODS, Authenticator
 from dkv_services.etcd.auth.caller_client import CallerClient
 from dkv_services.etcd.dispatcher import CallMetadata, Dispatcher

@@ -14,10 +14,10 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from dkv._limits import ETCD_MAX_LAG_S, MIB
+from dkv._protocol import ops
+from dkv._protocol.results import WatchResult
 from dkv.client import Do
-from dkv.limits import ETCD_MAX_LAG_S, MIB
-from dkv.protocol import ops
-from dkv.protocol.results import WatchResult
 from dkv.testing import MemoryCluster
 from dkv_actors.core.kv.revision_gaps import Gap, RevisionGaps
 from dkv_services.etcd.budgets import ResourceAccount

@@ -6,9 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from dkv.errors import DkvError, ExitCode, FatalError, Misconfigured
-from dkv.host.file_lock import lock_file
-from dkv.limits import SECOND
+from dkv._errors import DkvError, ExitCode, FatalError, Misconfigured
+from dkv._host.file_lock import lock_file
+from dkv._limits import SECOND
 from dkv_services.local.cluster import LocalCluster, check_no_cluster
 from dkv_services.local.console import Console
 from dkv_services.local.etcd_ports import LocalEtcd

@@ -11,8 +11,8 @@ from random import Random
 
 import pytest
 
-from dkv.errors import ExitCode, FatalError, Misconfigured
-from dkv.limits import MAX_REVISION, StateLimits
+from dkv._errors import ExitCode, FatalError, Misconfigured
+from dkv._limits import MAX_REVISION, StateLimits
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import run_to_completion
 from dkv_actors.core.kv.version import Version

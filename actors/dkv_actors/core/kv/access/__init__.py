@@ -3,14 +3,14 @@
 A credential proves a user's name. Users have roles, a dkv certificate may carry one more, and roles
 have permissions on key ranges. Permissions only add up, and everything else is denied.
 
-    roles, users, revocations  helpers for the rows that `dkv.protocol.access` defines
+    roles, users, revocations  helpers for the rows that `dkv._protocol.access` defines
     rules                      `Access`, the immutable rules in the replicated state
     permissions                what a set of roles permits, and what an operation needs
     denials                    why a request is denied
     changes                    the operations that change the rules
 """
 
-from dkv.ids import personal_role
+from dkv._ids import personal_role
 from dkv_actors.core.kv.access.changes import AccessChange, Conflict, apply_change, reset_access
 from dkv_actors.core.kv.access.denials import Denial, format_range
 from dkv_actors.core.kv.access.permissions import Permissions

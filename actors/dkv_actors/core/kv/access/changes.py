@@ -8,11 +8,11 @@ from enum import IntEnum
 
 from msgspec.structs import replace
 
-from dkv.errors import Code
-from dkv.ids import is_valid_user_name, personal_role
-from dkv.limits import MAX_RESERVED_REVOCATIONS, MAX_REVOCATIONS
-from dkv.protocol import ops
-from dkv.protocol.access import RangePermission, Revocation, User
+from dkv._errors import Code
+from dkv._ids import is_valid_user_name, personal_role
+from dkv._limits import MAX_RESERVED_REVOCATIONS, MAX_REVOCATIONS
+from dkv._protocol import ops
+from dkv._protocol.access import RangePermission, Revocation, User
 from dkv_actors.core.kv.access.revocations import RevocationId, revocation_id
 from dkv_actors.core.kv.access.roles import (
     ADMIN,

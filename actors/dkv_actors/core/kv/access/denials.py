@@ -3,9 +3,9 @@
 import re
 from typing import NamedTuple
 
-from dkv.host.text import MAX_SHOWN_KEY_BYTES, quote_key
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.txn import TARGETS
+from dkv._host.text import MAX_SHOWN_KEY_BYTES, quote_key
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.txn import TARGETS
 from dkv_actors.core.kv.access.roles import ADMIN, BACKUP
 from dkv_actors.core.messages.entries import Caller, Credential
 

@@ -10,11 +10,11 @@ from functools import cache
 from itertools import islice
 from typing import Any
 
-from dkv.protocol import ops
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.schema import Operation, OperationKind, Role, Scope
-from dkv.protocol.txn import Compare, TxnBody
+from dkv._protocol import ops
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.schema import Operation, OperationKind, Role, Scope
+from dkv._protocol.txn import Compare, TxnBody
 from dkv_actors.core.kv.access.denials import Denial, ForeignLease, MissingPermission, MissingRole
 from dkv_actors.core.kv.access.roles import ADMIN, BACKUP, Roles
 

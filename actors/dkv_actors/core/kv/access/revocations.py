@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from dkv.protocol.access import Revocation
+from dkv._protocol.access import Revocation
 
 # The length of `Access.revocations_id`, which tells it from a `password_id` on the wire.
 REVOCATIONS_ID_BYTES = 16

@@ -2,8 +2,8 @@
 
 from collections.abc import Container, Mapping
 
-from dkv.ids import is_valid_user_name, personal_role
-from dkv.protocol.access import RangePermission
+from dkv._ids import is_valid_user_name, personal_role
+from dkv._protocol.access import RangePermission
 
 READER = "reader"
 WRITER = "writer"

@@ -10,11 +10,11 @@ from zlib import crc32
 
 from msgspec.structs import astuple, replace
 
-from dkv.limits import MAX_ACCESS_BYTES, MAX_ASSIGNED_PERMISSIONS, MAX_USERS
-from dkv.packing import pack, unpack
-from dkv.protocol.access import AccessList, RangePermission, Revocation, User
-from dkv.protocol.schema import Operation, OperationKind
-from dkv.protocol.txn import TxnBody
+from dkv._limits import MAX_ACCESS_BYTES, MAX_ASSIGNED_PERMISSIONS, MAX_USERS
+from dkv._packing import pack, unpack
+from dkv._protocol.access import AccessList, RangePermission, Revocation, User
+from dkv._protocol.schema import Operation, OperationKind
+from dkv._protocol.txn import TxnBody
 from dkv_actors.core.kv.access.denials import Denial, Revoked
 from dkv_actors.core.kv.access.permissions import LeaseCheck, Permissions
 from dkv_actors.core.kv.access.revocations import REVOCATIONS_ID_BYTES

@@ -2,8 +2,8 @@
 
 from hashlib import sha256
 
-from dkv.packing import pack
-from dkv.protocol.access import User
+from dkv._packing import pack
+from dkv._protocol.access import User
 
 
 def password_id(user: User) -> bytes:

@@ -19,11 +19,11 @@ from hashlib import blake2b
 
 from msgspec.structs import astuple, replace
 
-from dkv.errors import Code
-from dkv.limits import KIB, MIB
-from dkv.protocol import ops
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.results import (
+from dkv._errors import Code
+from dkv._limits import KIB, MIB
+from dkv._protocol import ops
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.results import (
     BackupLease,
     BackupMetadata,
     ChangesMetadata,

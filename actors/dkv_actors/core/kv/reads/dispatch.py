@@ -14,14 +14,14 @@ from typing import Any
 from msgspec import ValidationError
 from msgspec.msgpack import Decoder
 
-from dkv.errors import Code
-from dkv.limits import MAX_TXN_LIST_LENGTH
-from dkv.packing import unpack_fast
-from dkv.protocol import ops
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.results import HashResult
-from dkv.protocol.schema import Operation
-from dkv.protocol.txn import TxnBody
+from dkv._errors import Code
+from dkv._limits import MAX_TXN_LIST_LENGTH
+from dkv._packing import unpack_fast
+from dkv._protocol import ops
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.results import HashResult
+from dkv._protocol.schema import Operation
+from dkv._protocol.txn import TxnBody
 from dkv_actors.core.kv.reads.backup import read_backup_part
 from dkv_actors.core.kv.reads.history import read_history
 from dkv_actors.core.kv.reads.list_keys import list_keys

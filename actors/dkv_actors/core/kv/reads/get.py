@@ -9,9 +9,9 @@ from collections.abc import Sequence
 
 from msgspec.structs import astuple
 
-from dkv.errors import Code
-from dkv.limits import MAX_DETAILED_ERRORS
-from dkv.protocol.ops import Get
+from dkv._errors import Code
+from dkv._limits import MAX_DETAILED_ERRORS
+from dkv._protocol.ops import Get
 from dkv_actors.core.kv.key_index import is_live, latest_id
 from dkv_actors.core.kv.response import OperationFailure, pack_get_response
 from dkv_actors.core.kv.state import State

@@ -10,13 +10,13 @@ The read is a generator that yields to other work whenever the estimated CPU tim
 has grown by `STEP_US` microseconds.
 """
 
-from dkv.errors import Code
-from dkv.ids import NONCE_BYTES
-from dkv.limits import MAX_LIST_BYTES
-from dkv.protocol import ops
-from dkv.protocol.cursor import VERSION_ID_BYTES
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.results import HistoryResult, Item
+from dkv._errors import Code
+from dkv._ids import NONCE_BYTES
+from dkv._limits import MAX_LIST_BYTES
+from dkv._protocol import ops
+from dkv._protocol.cursor import VERSION_ID_BYTES
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.results import HistoryResult, Item
 from dkv_actors.core.kv.key_index import is_live, latest_id
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.kv.state import State

@@ -21,13 +21,13 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from dkv.errors import Code
-from dkv.limits import INT_MAX, KIB, MAX_LIST_BYTES, MAX_SUB_REVISIONS
-from dkv.packing import pack, unpack
-from dkv.protocol import ops
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.ranges import check_range
-from dkv.protocol.results import BriefItem, BriefListResult, ListResult
+from dkv._errors import Code
+from dkv._limits import INT_MAX, KIB, MAX_LIST_BYTES, MAX_SUB_REVISIONS
+from dkv._packing import pack, unpack
+from dkv._protocol import ops
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.ranges import check_range
+from dkv._protocol.results import BriefItem, BriefListResult, ListResult
 from dkv_actors.core.kv.key_index import latest_id, unpack_latest
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.kv.state import State

@@ -11,9 +11,9 @@ old tokens.
 from collections.abc import Iterator
 from itertools import islice
 
-from dkv.limits import MAX_LIST_BYTES, MAX_LIST_LIMIT, take_within_size
-from dkv.protocol import ops
-from dkv.protocol.results import LeasesResult, LeaseStatus
+from dkv._limits import MAX_LIST_BYTES, MAX_LIST_LIMIT, take_within_size
+from dkv._protocol import ops
+from dkv._protocol.results import LeasesResult, LeaseStatus
 from dkv_actors.core.kv.access import Permissions
 from dkv_actors.core.kv.leases import NO_OWNER
 from dkv_actors.core.kv.response import pack_response

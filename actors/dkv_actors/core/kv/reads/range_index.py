@@ -7,8 +7,8 @@ numbers of prefix lengths and of other ranges are limited.
 
 from bisect import bisect_left
 
-from dkv.limits import MAX_WATCHED_PREFIX_LENGTHS, MAX_WATCHED_RANGES
-from dkv.protocol.ranges import end_of_prefix
+from dkv._limits import MAX_WATCHED_PREFIX_LENGTHS, MAX_WATCHED_RANGES
+from dkv._protocol.ranges import end_of_prefix
 
 # A half-open interval [start, end). An empty end means unbounded.
 KeyRange = tuple[bytes, bytes]

@@ -10,12 +10,12 @@ The result is only informational: keys written during the scan may be counted pa
 
 from typing import NamedTuple
 
-from dkv.errors import Code
-from dkv.limits import INT_MAX, MAX_LIST_BYTES, MAX_SPACE_PREFIXES
-from dkv.packing import pack, unpack
-from dkv.protocol import ops
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.results import SpaceResult, SpaceRow, add_space
+from dkv._errors import Code
+from dkv._limits import INT_MAX, MAX_LIST_BYTES, MAX_SPACE_PREFIXES
+from dkv._packing import pack, unpack
+from dkv._protocol import ops
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.results import SpaceResult, SpaceRow, add_space
 from dkv_actors.core.kv.key_index import latest_id
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.kv.state import State

@@ -13,16 +13,16 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dkv.errors import Code
-from dkv.limits import INT_MAX, MS, TAIL_HISTORY_BYTES, RequestLimits
-from dkv.protocol import ops
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.ops import UNKNOWN_OPERATION, operation_name
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.results import CommandSummary, EntrySummary
-from dkv.protocol.schema import Operation, RawOp
-from dkv.protocol.txn import decode_txn
-from dkv.protocol.validation import Validator
+from dkv._errors import Code
+from dkv._limits import INT_MAX, MS, TAIL_HISTORY_BYTES, RequestLimits
+from dkv._protocol import ops
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.ops import UNKNOWN_OPERATION, operation_name
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.results import CommandSummary, EntrySummary
+from dkv._protocol.schema import Operation, RawOp
+from dkv._protocol.txn import decode_txn
+from dkv._protocol.validation import Validator
 from dkv_actors.core.kv.apply import EntryResults
 from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.messages.address import Instant

@@ -19,13 +19,13 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import astuple
 
-from dkv.errors import Code
-from dkv.limits import MAX_TXN_READ_BYTES
-from dkv.packing import unpack_fast
-from dkv.protocol import ops
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.results import BranchResult, TxnResult
-from dkv.protocol.txn import TxnBody, classify_txn, decode_txn
+from dkv._errors import Code
+from dkv._limits import MAX_TXN_READ_BYTES
+from dkv._packing import unpack_fast
+from dkv._protocol import ops
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.results import BranchResult, TxnResult
+from dkv._protocol.txn import TxnBody, classify_txn, decode_txn
 from dkv_actors.core.kv.reads.list_keys import Page, read_page
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.kv.state import State

@@ -21,13 +21,13 @@ from msgspec import Raw
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
-from dkv.errors import Code
-from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, WATCH_RESPONSE_BYTES
-from dkv.protocol import ops
-from dkv.protocol.cursor import Cursor, read_cursor
-from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.ranges import check_range
-from dkv.protocol.results import NO_LOCK_HOLDER, LockHolder, WatchEvent, WatchResult
+from dkv._errors import Code
+from dkv._limits import INT_MAX, MAX_SUB_REVISIONS, WATCH_RESPONSE_BYTES
+from dkv._protocol import ops
+from dkv._protocol.cursor import Cursor, read_cursor
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.ranges import check_range
+from dkv._protocol.results import NO_LOCK_HOLDER, LockHolder, WatchEvent, WatchResult
 from dkv_actors.core.kv.key_index import latest_id
 from dkv_actors.core.kv.reads.range_index import KeyRange
 from dkv_actors.core.kv.response import OperationRejectedError, pack_response

@@ -14,14 +14,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from dkv._errors import RequestError, Unavailable, Uncertain
+from dkv._limits import KIB, MS
+from dkv._protocol.ops import explicit_arguments, operation
+from dkv._protocol.results import WatchResult
 from dkv.client import AsyncClient
-from dkv.client.engine.calls import CallSpec
-from dkv.client.engine.grouping import Call, CallResult, DoneCallback, PushCallback
-from dkv.client.loop_driver import LoopDriver
-from dkv.errors import RequestError, Unavailable, Uncertain
-from dkv.limits import KIB, MS
-from dkv.protocol.ops import explicit_arguments, operation
-from dkv.protocol.results import WatchResult
+from dkv.client._engine.calls import CallSpec
+from dkv.client._engine.grouping import Call, CallResult, DoneCallback, PushCallback
+from dkv.client._loop_driver import LoopDriver
 from tests.support.access import grant_op
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.randomized.checks.oracle import Oracle

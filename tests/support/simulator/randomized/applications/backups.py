@@ -9,11 +9,11 @@ from collections.abc import Iterable
 from functools import partial
 from typing import cast
 
+from dkv._errors import Compacted
+from dkv._limits import MS, SECOND
+from dkv._protocol import ops
 from dkv.client import Client
-from dkv.client.results import Response
-from dkv.errors import Compacted
-from dkv.limits import MS, SECOND
-from dkv.protocol import ops
+from dkv.client._results import Response
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.agent.agent import AgentSettings, BackupAgent
 from dkv_services.backup.agent.status import Clock

@@ -3,10 +3,10 @@
 import asyncio
 from contextlib import suppress
 
+from dkv._errors import Code, Denied, LeaseLost, Unavailable
+from dkv._limits import KIB
 from dkv.client import Do
-from dkv.client.txn import generate_lease_id
-from dkv.errors import Code, Denied, LeaseLost, Unavailable
-from dkv.limits import KIB
+from dkv.client._txn import generate_lease_id
 from dkv.recipes import AsyncWorkQueue
 from tests.support.simulator.randomized.applications.application import Application
 

@@ -1,7 +1,7 @@
 """An application that tampers with a lock's keys, and then often tries to undo the change."""
 
 from dkv.client import Do, Rejected
-from dkv.client.txn import generate_lease_id
+from dkv.client._txn import generate_lease_id
 from tests.support.simulator.randomized.applications.application import Application
 from tests.support.simulator.randomized.checks.locks import LOCK
 

@@ -3,8 +3,8 @@
 import asyncio
 from contextlib import suppress
 
+from dkv._errors import Code, LeaseLost, Rejected
 from dkv.client import Do
-from dkv.errors import Code, LeaseLost, Rejected
 from tests.support.simulator.randomized.applications.application import Application
 
 _KEYS = [b"app/service/%d" % number for number in range(12)]

@@ -5,8 +5,8 @@ The oracle compares every result with a reference model of the store.
 
 from contextlib import suppress
 
-from dkv.errors import Rejected
-from dkv.protocol import ops
+from dkv._errors import Rejected
+from dkv._protocol import ops
 from tests.support.model.generator import TxnGenerator
 from tests.support.simulator.randomized.applications.application import Application
 

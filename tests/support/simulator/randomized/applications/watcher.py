@@ -12,9 +12,9 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
-from dkv.errors import Compacted
-from dkv.protocol.cursor import read_cursor
-from dkv.protocol.ranges import end_of_prefix
+from dkv._errors import Compacted
+from dkv._protocol.cursor import read_cursor
+from dkv._protocol.ranges import end_of_prefix
 from tests.support.model.generator import KEYS, PREFIXES, ROOT
 from tests.support.simulator.randomized.applications.application import Application
 from tests.support.simulator.randomized.checks.watches import WatchCheck, last_id_before

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from dkv.limits import MS, SECOND
+from dkv._limits import MS, SECOND
 from dkv_actors.core.messages.entries import Entry
 from tests.support.model.store import ModelStore
 from tests.support.simulator.randomized.checks.transactions import CallRecord

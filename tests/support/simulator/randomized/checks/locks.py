@@ -17,7 +17,7 @@ condition (the fence) with which a holder guards its writes.
 from typing import NamedTuple
 
 from dkv.client import AsyncPermit, Do
-from dkv.client.txn import transact
+from dkv.client._txn import transact
 from tests.support.model.interpreter import Item, items_within
 from tests.support.model.store import ModelStore
 

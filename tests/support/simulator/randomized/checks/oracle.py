@@ -6,8 +6,8 @@
 from collections import Counter
 from typing import Any
 
-from dkv.errors import RequestError
-from dkv.protocol.schema import RawOp
+from dkv._errors import RequestError
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.messages.entries import Entry
 from tests.support.model.comparison import Comparison

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from types import FunctionType, MethodType
 from typing import NamedTuple
 
-from dkv.limits import (
+from dkv._limits import (
     INT_MAX,
     KEY_OVERHEAD_BYTES,
     SECOND,

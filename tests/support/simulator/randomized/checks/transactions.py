@@ -11,9 +11,9 @@ the errors of such calls cannot be matched with executions.
 from collections import Counter, defaultdict
 from typing import Any, NamedTuple
 
-from dkv.errors import RequestError, Unavailable
-from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.schema import RawOp
+from dkv._errors import RequestError, Unavailable
+from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.schema import RawOp
 from tests.support.model.interpreter import RejectedError, results_match
 from tests.support.model.store import ModelStore
 

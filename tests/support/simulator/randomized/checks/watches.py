@@ -14,13 +14,13 @@ from typing import Any
 
 from msgspec.structs import asdict, astuple
 
+from dkv._errors import Compacted, RequestError
+from dkv._limits import MAX_SUB_REVISIONS
+from dkv._protocol.cursor import read_cursor
+from dkv._protocol.ops import named_arguments
+from dkv._protocol.results import WatchResult
 from dkv.client import Event
-from dkv.client.watch import RESET_CURSOR
-from dkv.errors import Compacted, RequestError
-from dkv.limits import MAX_SUB_REVISIONS
-from dkv.protocol.cursor import read_cursor
-from dkv.protocol.ops import named_arguments
-from dkv.protocol.results import WatchResult
+from dkv.client._watch import RESET_CURSOR
 from tests.support.model.interpreter import Item, is_within, items_within
 from tests.support.model.store import ModelStore
 from tests.support.simulator.randomized.checks.transactions import CallRecord

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv.ids import ClusterSeed
+from dkv._ids import ClusterSeed
 from dkv_actors.core.cluster.discovery import Adopt, Join, NodeInfo, Stage, Wait, decide
 
 CONFIGURED = ClusterSeed(b"ca", "token", ("n1", "n2", "n3"))

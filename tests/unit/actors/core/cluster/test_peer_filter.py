@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from dkv.ids import ClusterSeed
+from dkv._ids import ClusterSeed
 from dkv_actors.core.cluster.address_book import AddressBook
 from dkv_actors.core.cluster.identity import ClusterIdentity
 from dkv_actors.core.cluster.key_rotation import CertificateChecks

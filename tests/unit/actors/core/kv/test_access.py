@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from dkv.errors import Code
-from dkv.ids import NOBODY
-from dkv.limits import (
+from dkv._errors import Code
+from dkv._ids import NOBODY
+from dkv._limits import (
     INT_MAX,
     KIB,
     MAX_ACCESS_BYTES,
@@ -21,11 +21,11 @@ from dkv.limits import (
     MAX_REVOCATIONS,
     MAX_USERS,
 )
-from dkv.protocol import ops
-from dkv.protocol.access import RangePermission, Revocation, User
-from dkv.protocol.ops import Put
-from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.schema import RawOp
+from dkv._protocol import ops
+from dkv._protocol.access import RangePermission, Revocation, User
+from dkv._protocol.ops import Put
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.access import (
     BUILT_IN_ROLES,
     NO_RULES,

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dkv.errors import Code, ExitCode, FatalError
-from dkv.limits import RequestLimits, StateLimits
-from dkv.protocol.schema import RawOp
+from dkv._errors import Code, ExitCode, FatalError
+from dkv._limits import RequestLimits, StateLimits
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.store import RecordId, RecordKind
 from dkv_actors.core.messages.entries import Entry, EntryKind, pack_state_hash

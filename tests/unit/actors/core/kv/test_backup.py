@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import INT_MAX, KIB, StateLimits
-from dkv.protocol.results import BackupMetadata, ListResult
+from dkv._errors import Code
+from dkv._limits import INT_MAX, KIB, StateLimits
+from dkv._protocol.results import BackupMetadata, ListResult
 from dkv_actors.core.kv.incarnation import Incarnation
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import KEYS_PER_STEP

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from dkv.limits import KIB
-from dkv.protocol.ops import operation
-from dkv.release import CURRENT_RELEASE
+from dkv._limits import KIB
+from dkv._protocol.ops import operation
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.kv.cache import Cache
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import WorkBudget, run_to_completion

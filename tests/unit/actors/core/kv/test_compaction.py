@@ -11,10 +11,10 @@ from unittest.mock import patch
 import msgpack
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import StateLimits
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
+from dkv._errors import Code
+from dkv._limits import StateLimits
+from dkv._protocol.ops import operation
+from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.compaction import compact, is_compaction_due
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.version import id_at

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import MAX_SESSION_CACHE_BYTES
+from dkv._errors import Code
+from dkv._limits import MAX_SESSION_CACHE_BYTES
 from dkv_actors.core.messages.entries import EntryKind, pack_batch, pack_request
 from tests.support.entry_budget import (
     MAX_KEY_BYTES,

@@ -2,9 +2,9 @@
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import MAX_LEASE_ID
-from dkv.protocol.results import LockQueueResult
+from dkv._errors import Code
+from dkv._limits import MAX_LEASE_ID
+from dkv._protocol.results import LockQueueResult
 from dkv_actors.core.kv.leases import NO_OWNER
 from dkv_actors.core.kv.store import RecordKind
 from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, Credential, EntryKind

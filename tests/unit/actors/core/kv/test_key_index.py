@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MIB
+from dkv._limits import INT_MAX, MAX_SUB_REVISIONS, MIB
 from dkv_actors.core.kv.key_index import (
     ABSENT,
     KeyIndex,

@@ -4,11 +4,11 @@ from itertools import count
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import MAX_SHORT_LEASE_TTL_MS, StateLimits
-from dkv.protocol import ops
-from dkv.protocol.ops import operation
-from dkv.protocol.txn import TxnBody, pack_txn
+from dkv._errors import Code
+from dkv._limits import MAX_SHORT_LEASE_TTL_MS, StateLimits
+from dkv._protocol import ops
+from dkv._protocol.ops import operation
+from dkv._protocol.txn import TxnBody, pack_txn
 from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, Credential, EntryKind
 from tests.support.replica import Replica, create_bootstrapped_replica, write_as
 

@@ -4,10 +4,10 @@ from collections.abc import Iterable
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import KIB, MAX_CLAIM_BYTES, MAX_CLAIM_LEASE_KEYS, MIN_QUOTA_MARGIN_BYTES
-from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
+from dkv._errors import Code
+from dkv._limits import KIB, MAX_CLAIM_BYTES, MAX_CLAIM_LEASE_KEYS, MIN_QUOTA_MARGIN_BYTES
+from dkv._protocol.ops import operation
+from dkv._protocol.schema import RawOp
 from tests.support.replica import Replica, create_bootstrapped_replica
 from tests.support.requests import txn
 

@@ -10,10 +10,10 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import MAX_LIST_BYTES
-from dkv.protocol.ops import operation
-from dkv.protocol.results import ListResult
+from dkv._errors import Code
+from dkv._limits import MAX_LIST_BYTES
+from dkv._protocol.ops import operation
+from dkv._protocol.results import ListResult
 from dkv_actors.core.kv.version import Version
 from tests.support.replica import (
     Replica,

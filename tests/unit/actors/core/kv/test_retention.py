@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.limits import KEY_OVERHEAD_BYTES, KIB, TOMBSTONE_KEY_WEIGHT
+from dkv._limits import KEY_OVERHEAD_BYTES, KIB, TOMBSTONE_KEY_WEIGHT
 from dkv_actors.core.kv.retention import (
     UNLIMITED,
     DeletionGrace,

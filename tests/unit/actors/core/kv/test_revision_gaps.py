@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from dkv.limits import INT_MAX, MAX_REVISION
+from dkv._limits import INT_MAX, MAX_REVISION
 from dkv_actors.core.kv.revision_gaps import (
     FIXED_JUMP,
     MAX_RESTORABLE_REVISION,

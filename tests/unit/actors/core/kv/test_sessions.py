@@ -12,14 +12,14 @@ In `sessions_per_name_max`, a name is a principal.
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import (
+from dkv._errors import Code
+from dkv._limits import (
     MAX_SESSION_BYTES_PER_PRINCIPAL,
     SEQUENCE_WINDOW,
     SESSION_IDLE_MS,
     StateLimits,
 )
-from dkv.release import CURRENT_RELEASE
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.records import Records
 from dkv_actors.core.kv.sessions import CachedResponse, Sessions

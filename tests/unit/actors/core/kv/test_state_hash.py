@@ -6,8 +6,8 @@ for index 0 returns the latest hash.
 
 import pytest
 
-from dkv.errors import Code
-from dkv.protocol.results import HashResult
+from dkv._errors import Code
+from dkv._protocol.results import HashResult
 from dkv_actors.core.kv.state import MAX_RECENT_HASHES
 from dkv_actors.core.messages.entries import EntryKind
 from dkv_cli.exit_codes import Exit, exit_code_for

@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from dkv.errors import Code
-from dkv.release import CURRENT_RELEASE
+from dkv._errors import Code
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.reads.txn import FILL
 from dkv_actors.core.messages.entries import (

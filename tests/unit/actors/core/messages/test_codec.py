@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from msgspec.msgpack import Ext, encode
 from msgspec.structs import astuple, replace
 
-from dkv.ids import CLUSTER_ID_BYTES
-from dkv.limits import INT_MAX
+from dkv._ids import CLUSTER_ID_BYTES
+from dkv._limits import INT_MAX
 from dkv_actors.core.messages.codec import (
     MAX_ARRAY_ITEMS,
     MAX_MESSAGES_PER_FRAME,

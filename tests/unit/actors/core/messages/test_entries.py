@@ -1,6 +1,6 @@
 """Decoding the payloads of log entries."""
 
-from dkv.packing import pack
+from dkv._packing import pack
 from dkv_actors.core.messages.entries import Request, pack_batch, read_batch
 
 

@@ -6,7 +6,7 @@ and the BOOTSTRAPPED entry completes the bootstrap.
 
 from dataclasses import replace
 
-from dkv.release import BOOTSTRAP_LEVEL, CURRENT_RELEASE
+from dkv._release import BOOTSTRAP_LEVEL, CURRENT_RELEASE
 from dkv_actors.core.messages.entries import (
     NO_CHECKSUM,
     Entry,

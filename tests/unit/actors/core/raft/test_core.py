@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dkv.errors import Code, ExitCode, FatalError
-from dkv.limits import MS
-from dkv.release import CURRENT_RELEASE
+from dkv._errors import Code, ExitCode, FatalError
+from dkv._limits import MS
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.messages.address import Instant, Local, Peer
 from dkv_actors.core.messages.entries import EntryKind, entry_position
 from dkv_actors.core.messages.messages import (

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from dkv.errors import Code
-from dkv.limits import MAX_MEMBERS
+from dkv._errors import Code
+from dkv._limits import MAX_MEMBERS
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.messages import HeartbeatResponse
 from dkv_actors.core.raft import membership

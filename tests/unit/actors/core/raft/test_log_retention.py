@@ -12,7 +12,7 @@ terms.
 
 import pytest
 
-from dkv.limits import MIB, RETENTION, LogRetention
+from dkv._limits import MIB, RETENTION, LogRetention
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import (
     AdvanceBase,

@@ -4,7 +4,7 @@
 through which to trim.
 """
 
-from dkv.limits import MIB
+from dkv._limits import MIB
 from dkv_actors.core.raft.log_size import LogSize
 
 

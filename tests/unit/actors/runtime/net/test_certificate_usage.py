@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from dkv.protocol.status import CertificateInfo
+from dkv._protocol.status import CertificateInfo
 from dkv_actors.runtime.net.certificate_usage import MAX_REPORTED_CLIENTS, RecentClients
 
 DAY_S = 86_400

@@ -5,8 +5,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dkv.protocol.schema import Role
-from dkv.protocol.status import CertificateInfo
+from dkv._protocol.schema import Role
+from dkv._protocol.status import CertificateInfo
 from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.gateway.principal import Principal
 from dkv_actors.runtime.net.certificate_usage import MAX_REPORTED_CLIENTS, UsageReport

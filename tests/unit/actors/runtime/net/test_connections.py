@@ -13,8 +13,8 @@ connections per principal (the quota).
 
 import pytest
 
-from dkv.host.tcp_traffic import Traffic
-from dkv.limits import MS, SECOND
+from dkv._host.tcp_traffic import Traffic
+from dkv._limits import MS, SECOND
 from dkv_actors.gateway.principal import KeyHolder
 from dkv_actors.runtime.net.connections import Connection, Connections
 from dkv_actors.runtime.net.descriptors import ConnectionLimits

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from zmq.utils import z85
 
-from dkv.protocol.errors import InvalidRequestError
-from dkv.security.errors import CertificateError
-from dkv.security.identity import load_certificate
-from dkv.security.trust_file import load_trust
+from dkv._protocol.errors import InvalidRequestError
+from dkv._security.errors import CertificateError
+from dkv._security.identity import load_certificate
+from dkv._security.trust_file import load_trust
 from dkv_actors.runtime.net.credentials import LoadedCredentials, NodeCredentials
 from dkv_actors.runtime.settings import CertificateFiles, Settings
 from dkv_services.certs.authority import DAY_S

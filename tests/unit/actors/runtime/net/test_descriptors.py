@@ -5,8 +5,8 @@ import socket
 
 import pytest
 
-from dkv.host.tcp_traffic import is_traffic_counted, read_traffic
-from dkv.limits import MAX_CONNECTIONS, MAX_PEER_CONNECTIONS
+from dkv._host.tcp_traffic import is_traffic_counted, read_traffic
+from dkv._limits import MAX_CONNECTIONS, MAX_PEER_CONNECTIONS
 from dkv_actors.runtime.net.descriptors import (
     SocketHandle,
     capacity_advice,

@@ -5,7 +5,7 @@ from unittest.mock import MagicMock, Mock, patch
 
 import zmq
 
-from dkv.ids import Address
+from dkv._ids import Address
 from dkv_actors.core.counters import Counters
 from dkv_actors.runtime.net.sockets import PEER_DOMAIN, KeyPair, Port
 
@@ -26,7 +26,7 @@ def test_port_skips_ipv6_if_the_kernel_lacks_it() -> None:
     context = Mock(**{"socket.return_value.bind.side_effect": bind})
     sockets = [OSError(errno.EAFNOSUPPORT, "no IPv6"), MagicMock()]
     with (
-        patch("dkv.host.resolver.look_up", return_value=IPS),
+        patch("dkv._host.resolver.look_up", return_value=IPS),
         patch("socket.socket", side_effect=sockets),
     ):
         open_port(context, Mock(return_value=None))
@@ -36,6 +36,6 @@ def test_port_skips_ipv6_if_the_kernel_lacks_it() -> None:
 def test_keys_are_reloaded_without_dns() -> None:
     context = Mock()
     keys = Mock(side_effect=[KeyPair(b"old", b"old"), KeyPair(b"new", b"new")])
-    with patch("dkv.host.resolver.look_up", side_effect=[IPS[1:], OSError("DNS is down")]):
+    with patch("dkv._host.resolver.look_up", side_effect=[IPS[1:], OSError("DNS is down")]):
         open_port(context, keys).reload_keys()
     assert context.socket.return_value.bind.call_count == 2

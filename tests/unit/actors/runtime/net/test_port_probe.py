@@ -6,7 +6,7 @@ from contextlib import closing, suppress
 
 import pytest
 
-from dkv.limits import SECOND
+from dkv._limits import SECOND
 from dkv_actors.runtime.net.port_probe import PortProbe, ProbeResult
 from tests.support.waiting import wait_until
 

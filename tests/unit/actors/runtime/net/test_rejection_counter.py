@@ -1,6 +1,6 @@
 """Rate limiting of the log message about connections that a full node rejects."""
 
-from dkv.limits import SECOND
+from dkv._limits import SECOND
 from dkv_actors.runtime.net.rejection_counter import RejectionCounter
 
 

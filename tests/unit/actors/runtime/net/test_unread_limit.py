@@ -10,8 +10,8 @@ well-behaved peer or client sends without an acknowledgement.
 
 import pytest
 
-from dkv.host.tcp_traffic import Traffic
-from dkv.limits import (
+from dkv._host.tcp_traffic import Traffic
+from dkv._limits import (
     CLIENT_WINDOW_BYTES,
     KIB,
     MAX_ORPHANED_FRAMES,

@@ -8,7 +8,7 @@ from queue import SimpleQueue
 
 import pytest
 
-from dkv.host.child_start import HEARTBEAT
+from dkv._host.child_start import HEARTBEAT
 from dkv_actors.core.messages.messages import LogLine, Stopped
 from dkv_actors.runtime.process.child import (
     CHILD_NAME,

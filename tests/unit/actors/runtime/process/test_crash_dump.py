@@ -8,7 +8,7 @@ An actor is a component of a node, such as consensus, that is driven by messages
 import runpy
 from pathlib import Path
 
-from dkv.errors import Code
+from dkv._errors import Code
 from dkv_actors.core.messages.entries import Entry, EntryKind
 from dkv_actors.core.messages.messages import Fetched, Refused, Stop
 from dkv_actors.runtime.process.crash_dump import write_crash_dump

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import zmq
 
-from dkv.limits import MAX_UNSENT_BYTES_PER_CONNECTION, NEVER_US
+from dkv._limits import MAX_UNSENT_BYTES_PER_CONNECTION, NEVER_US
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.address import (
     CONSENSUS,

@@ -12,8 +12,8 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from dkv.errors import Code, ExitCode, FatalError
-from dkv.ids import Address
+from dkv._errors import Code, ExitCode, FatalError
+from dkv._ids import Address
 from dkv_actors.core.messages.messages import (
     LeaderChanged,
     Probe,

@@ -5,7 +5,7 @@
 
 from pathlib import Path
 
-from dkv.limits import SECOND
+from dkv._limits import SECOND
 from dkv_actors.core.cluster.address_book import AddressBook
 from dkv_actors.core.cluster.key_rotation import CertificateChecks
 from dkv_actors.core.messages.messages import MemberAddress, PeerList

@@ -8,8 +8,8 @@ from unittest.mock import Mock, patch
 
 import zmq
 
-from dkv.host.resolver import Resolver, Route
-from dkv.ids import Address
+from dkv._host.resolver import Resolver, Route
+from dkv._ids import Address
 from dkv_actors.runtime.net.sockets import Link
 from dkv_actors.runtime.process import member_addresses
 from dkv_actors.runtime.process.member_addresses import MemberAddresses

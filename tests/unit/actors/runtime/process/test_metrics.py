@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from dkv.protocol.status import ConsensusStatus, NodeStatus, StateMachineStatus
+from dkv._protocol.status import ConsensusStatus, NodeStatus, StateMachineStatus
 from dkv_actors.core.counters import Counters, Histogram
 from dkv_actors.core.messages.messages import Applied
 from dkv_actors.gateway.request_stats import ROUTES

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import asdict
 
-from dkv.ids import Address, ClusterSeed
+from dkv._ids import Address, ClusterSeed
 from dkv_actors.core.cluster.discovery import NodeInfo, Stage
 from dkv_actors.runtime.process import join_client
 from dkv_actors.runtime.process.joining import Answers

@@ -2,7 +2,7 @@
 
 from unittest.mock import Mock, patch
 
-from dkv.errors import ExitCode, FatalError
+from dkv._errors import ExitCode, FatalError
 from dkv_actors.runtime.process import start
 
 

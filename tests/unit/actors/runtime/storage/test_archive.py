@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from dkv.ids import ClusterSeed
-from dkv.limits import MAX_ARCHIVED_DIRECTORIES
+from dkv._ids import ClusterSeed
+from dkv._limits import MAX_ARCHIVED_DIRECTORIES
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState
 from dkv_actors.core.messages.entries import genesis
 from dkv_actors.runtime.storage import archive

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dkv.errors import ExitCode, FatalError
-from dkv.ids import ClusterSeed
+from dkv._errors import ExitCode, FatalError
+from dkv._ids import ClusterSeed
 from dkv_actors.core.kv.keys import Keys
 from dkv_actors.core.kv.steps import run_to_completion
 from dkv_actors.core.kv.store import Meta, RecordId, RecordKind

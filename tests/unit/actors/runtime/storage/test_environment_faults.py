@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.errors import ExitCode, FatalError
+from dkv._errors import ExitCode, FatalError
 from dkv_actors.runtime.storage import restore_marker
 from dkv_actors.runtime.storage.data_dir import DataDirectory, open_state
 from dkv_actors.runtime.storage.file_guard import FileGuard

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode, FatalError
-from dkv.limits import MIB
+from dkv._errors import ExitCode, FatalError
+from dkv._limits import MIB
 from dkv_actors.runtime.storage.file_guard import FileGuard
 from tests.support.processes.namespaces import sandbox_skip_reason
 from tests.support.processes.network import run_privileged

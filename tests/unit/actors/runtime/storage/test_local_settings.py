@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-from dkv.errors import FatalError
+from dkv._errors import FatalError
 from dkv_actors.runtime.storage.local_settings import LocalSettings
 
 SETTINGS = {"members": {"n1": ["10.0.0.1", 2380]}, "joined": True}

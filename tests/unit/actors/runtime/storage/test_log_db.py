@@ -12,11 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode, FatalError
-from dkv.release import CURRENT_RELEASE
-from dkv_actors.core import log_store as interfaces
+from dkv._errors import ExitCode, FatalError
+from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.kv.store import Meta
-from dkv_actors.core.log_store import DIRECTORY_FORMAT, LogStore
+from dkv_actors.core.log_store import DIRECTORY_FORMAT, LogStore, Watermark
 from dkv_actors.core.messages.entries import (
     Entry,
     EntryKind,
@@ -264,7 +263,7 @@ def corrupt(path: Path, statement: str) -> SqliteLogStore:
 )
 def test_corrupt_or_missing_row_is_a_storage_fault(file: Path, statement: str) -> None:
     watermark_store = MemoryWatermarkStore(SimDisk())
-    watermark_store.write(interfaces.Watermark(*entry_position(LOG[4]), 0, 0))
+    watermark_store.write(Watermark(*entry_position(LOG[4]), 0, 0))
     log_store = corrupt(file, statement)
     with pytest.raises(FatalError) as caught:
         # `Meta(7)` describes an empty state machine in the data directory with id 7.
@@ -275,7 +274,7 @@ def test_corrupt_or_missing_row_is_a_storage_fault(file: Path, statement: str) -
 
 def test_intact_log_is_accepted(file: Path) -> None:
     watermark_store = MemoryWatermarkStore(SimDisk())
-    watermark_store.write(interfaces.Watermark(*entry_position(LOG[0]), 0, 0))
+    watermark_store.write(Watermark(*entry_position(LOG[0]), 0, 0))
     log_store = corrupt(file, "UPDATE entries SET payload = payload")
     recovered = start_checks.verify(log_store, watermark_store, Meta(7))
     assert recovered.last == entry_position(LOG[4])

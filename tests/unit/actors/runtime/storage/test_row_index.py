@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from dkv.limits import INT_MAX
+from dkv._limits import INT_MAX
 from dkv_actors.runtime.storage import row_index
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode, FatalError
+from dkv._errors import ExitCode, FatalError
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from dkv_actors.runtime.storage.sqlite import Database

@@ -16,7 +16,7 @@ import msgpack
 import pytest
 from msgspec.structs import replace
 
-from dkv.errors import ExitCode, FatalError
+from dkv._errors import ExitCode, FatalError
 from dkv_actors.core.kv.key_index import unpack_latest
 from dkv_actors.core.kv.keys import Keys
 from dkv_actors.core.kv.steps import STEP_US, run_to_completion

@@ -7,7 +7,7 @@ from queue import SimpleQueue
 
 import pytest
 
-from dkv.errors import ExitCode, FatalError
+from dkv._errors import ExitCode, FatalError
 from dkv_actors.core.kv.store import Meta, RecordId, RecordKind
 from dkv_actors.core.kv.version import Version, id_at
 from dkv_actors.runtime.storage.data_dir import DataDirectory

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode, FatalError
-from dkv.ids import ClusterSeed
+from dkv._errors import ExitCode, FatalError
+from dkv._ids import ClusterSeed
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.store import Meta
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState, Watermark, WatermarkStore

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from dkv.limits import MIB
+from dkv._limits import MIB
 from dkv_services.admin.import_export.directory_source import read_directory
 from dkv_services.admin.import_export.export_format import (
     ExportProblem,

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dkv.protocol.status import (
+from dkv._protocol.status import (
     ConnectionCounts,
     ConsensusStatus,
     GatewayStatus,

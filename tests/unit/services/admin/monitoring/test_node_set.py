@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from dkv.ids import Address
+from dkv._ids import Address
 from dkv_services.admin.monitoring.node_set import find_unreachable
 
 

@@ -1,6 +1,6 @@
 """Two sample statuses of one node, from before and after a benchmark."""
 
-from dkv.protocol.status import (
+from dkv._protocol.status import (
     ConsensusStatus,
     CpuTime,
     GatewayStatus,

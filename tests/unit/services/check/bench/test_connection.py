@@ -17,12 +17,12 @@ from typing import Any
 import pytest
 import zmq
 
-from dkv.client.engine.node_socket import NodeSocket
-from dkv.errors import Code, Denied
-from dkv.host.resolver import Resolver
-from dkv.limits import SECOND
-from dkv.packing import pack
-from dkv.protocol.frames import PROTOCOL_VERSION, RequestMessage, read_message
+from dkv._errors import Code, Denied
+from dkv._host.resolver import Resolver
+from dkv._limits import SECOND
+from dkv._packing import pack
+from dkv._protocol.frames import PROTOCOL_VERSION, RequestMessage, read_message
+from dkv.client._engine.node_socket import NodeSocket
 from dkv_services.check.bench.connection import (
     Load,
     LoadConnection,

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.limits import INT_MAX, RequestLimits
-from dkv.protocol.frames import RequestMessage, read_message
-from dkv.protocol.validation import Validator
-from dkv.release import CURRENT_RELEASE
+from dkv._limits import INT_MAX, RequestLimits
+from dkv._protocol.frames import RequestMessage, read_message
+from dkv._protocol.validation import Validator
+from dkv._release import CURRENT_RELEASE
 from dkv_services.check.bench.template import build_template, format_key
 
 PREFIX = b"bench/0a1b2c3d/"

@@ -9,8 +9,8 @@ from collections.abc import Callable
 
 import pytest
 
-from dkv.client.engine.grouping import CallResult
-from dkv.errors import Code, RequestError, request_error
+from dkv._errors import Code, RequestError, request_error
+from dkv.client._engine.grouping import CallResult
 from dkv_services.check.linearizability import Operation
 from dkv_services.check.linearizability.recorder import _Attempt, _BaseRecorder
 

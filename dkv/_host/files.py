@@ -1,0 +1,115 @@
+"""Helpers for opening input files and syncing directories."""
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO
+
+from dkv._errors import Misconfigured
+from dkv._host.disk import sync_file
+from dkv._redaction import SECRET_KEY_ERROR, contains_secret_key
+
+# Windows has access control lists instead, and reports the same mode for all users.
+HAS_FILE_MODES = sys.platform != "win32"
+_STREAMS = {"/dev/stdin": 0, "/dev/stdout": 1, "/dev/stderr": 2}
+_FD_DIRECTORIES = ("/dev/fd/", "/proc/self/fd/")
+
+
+class FileError(Misconfigured):
+    """A file cannot be read or written. The message contains the path and the reason."""
+
+
+@contextmanager
+def open_input(path: Path) -> Iterator[IO[bytes]]:
+    """Open a file for binary reading. The path `-` means standard input.
+
+    Raises:
+        FileError: The file cannot be opened or read.
+    """
+    # A user may paste a secret key in place of a path. An OSError would leak it in its message.
+    if contains_secret_key(str(path)):
+        raise FileError(f"invalid file name: {SECRET_KEY_ERROR}")
+    fd = inherited_descriptor(path, 0)
+    try:
+        with open(path if fd is None else os.dup(fd), "rb") as stream:
+            yield stream
+    except FileNotFoundError as error:
+        if error.filename != str(path):  # The caller's block failed on another file.
+            raise
+        raise FileError(f"{path} does not exist") from None
+    except OSError as error:
+        if error.filename not in (None, str(path)) or isinstance(error, BrokenPipeError):
+            raise
+        raise FileError(f"cannot read {input_name(path)}: {error.strerror}") from error
+
+
+def input_name(path: Path) -> str:
+    """Return how messages should refer to an input file."""
+    return "standard input" if inherited_descriptor(path, 0) == 0 else str(path)
+
+
+def is_same_file(fd: int, path: str | Path) -> bool:
+    """Return whether `path` still refers to the open file `fd`.
+
+    The link count cannot be used for this: on NFS and fuse-overlayfs, a deleted file keeps a link
+    while it is open.
+    """
+    try:
+        return os.path.samestat(os.stat(path), os.fstat(fd))
+    except FileNotFoundError:
+        return False
+
+
+def sync_directory(directory: str | Path) -> None:
+    """Fsync a directory, which makes the creation, renaming and deletion of its files durable."""
+    if sys.platform != "win32":  # Windows cannot open a directory as a file.
+        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            sync_file(fd)
+        finally:
+            os.close(fd)
+
+
+def inherited_descriptor(path: Path, dash_fd: int) -> int | None:
+    """Return the file descriptor that a path such as `-`, /dev/stdout or /dev/fd/63 refers to.
+
+    Callers should duplicate the descriptor instead of opening the path. Reopening would reset the
+    file offset, and this user may not have permission to do so.
+
+    Args:
+        path: The path.
+        dash_fd: The descriptor that `-` stands for.
+
+    Returns:
+        The descriptor, or None for an ordinary path.
+    """
+    text = str(path)
+    if text == "-":
+        return dash_fd
+    for directory in _FD_DIRECTORIES:
+        if text.startswith(directory) and text.removeprefix(directory).isdecimal():
+            return int(text.removeprefix(directory))
+    return _STREAMS.get(text)
+
+
+def open_untrusted(path: str) -> int:
+    """Open a file for reading, without following a symbolic link or waiting for a named pipe.
+
+    Windows has no named pipes in directories, and only privileged users can create links there.
+    """
+    if sys.platform == "win32":
+        flags = os.O_BINARY
+    else:
+        flags = os.O_NONBLOCK | os.O_NOFOLLOW
+    return os.open(path, os.O_RDONLY | flags)
+
+
+def can_chmod(path: Path, owner: int) -> bool:
+    """Return whether this user may change the mode of a file that belongs to the UID `owner`."""
+    if sys.platform != "win32":
+        with suppress(OSError):
+            read_only = os.statvfs(path).f_flag & os.ST_RDONLY
+            return not read_only and os.geteuid() in (0, owner)
+    return True

@@ -1,0 +1,269 @@
+"""Write output files atomically, so that a file is either complete or absent.
+
+1. The data goes to `NAME.XXXXXXXX.partial` in the target directory. The writer holds a file lock.
+2. After fsync, the temporary file is moved to its final name. An existing file is untouched until
+   then.
+3. On error the temporary file is deleted. A killed process leaves the file behind, unlocked, and
+   the next write to the same name deletes it.
+
+Standard output (`-`), pipes and devices are written directly.
+
+On Windows, an open file cannot be deleted, which takes the place of the lock. A file is private
+there if `mode` says so, whatever the permissions of the file that it replaces.
+"""
+
+import errno
+import io
+import os
+import stat
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO
+
+from dkv._host.disk import UNSUPPORTED_ERRNOS, sync_file
+from dkv._host.file_lock import lock_file
+from dkv._host.files import FileError, inherited_descriptor, is_same_file, sync_directory
+
+if sys.platform == "win32":
+    from dkv._host import windows
+
+TEMP_SUFFIX = ".partial"
+# These errors mean that the directory is not writable, or that the target is a bind mount.
+_CANNOT_REPLACE_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EBUSY)
+# Network and FUSE file systems may not support syncing a directory, and a directory that is not
+# readable cannot be opened for it.
+_CANNOT_SYNC_DIRECTORY_ERRNOS = (*UNSUPPORTED_ERRNOS, errno.EBADF, errno.EACCES)
+# The target's name is truncated in the temporary name, to stay within the file name limit.
+_MAX_STEM_CHARS = 50
+
+
+def is_stream(path: Path) -> bool:
+    """Return whether the path refers to an open file descriptor, such as `-` or /dev/fd/3."""
+    # The second argument is the descriptor that `-` stands for.
+    return inherited_descriptor(path, 0) is not None
+
+
+def is_stdout(path: Path) -> bool:
+    """Return whether the output path refers to standard output."""
+    return inherited_descriptor(path, 1) == 1
+
+
+@contextmanager
+def open_output(
+    path: Path,
+    *,
+    replace: bool = False,
+    mode: int = 0o600,
+    exists_hint: str = "move the existing file",
+) -> Iterator[IO[bytes]]:
+    """Open a stream that durably becomes the file `path` when the `with` block succeeds.
+
+    If the block raises, an existing file is left unchanged.
+
+    Args:
+        path: The target file, or `-` for standard output.
+        replace: Whether an existing file may be replaced. The new file inherits its owner and mode,
+            as far as the file system allows.
+        mode: The permission bits of a file that did not exist before.
+        exists_hint: The remedy that the error suggests if the file exists and `replace` is false.
+
+    Yields:
+        The binary stream to write to.
+
+    Raises:
+        FileError: The file already exists or cannot be written.
+    """
+    try:
+        with _open_target(path, replace, mode) as stream:
+            yield stream
+    except BrokenPipeError:  # The caller handles a closed pipe.
+        raise
+    except FileExistsError:
+        message = f"{path} already exists; choose another name or {exists_hint}"
+        raise FileError(message) from None
+    except OSError as error:
+        message = f"cannot write {path}: {error.strerror}"
+        if error.errno in _CANNOT_REPLACE_ERRNOS and path.is_file() and os.access(path, os.W_OK):
+            message += (
+                " (the file cannot be replaced atomically); pass - as the file name and "
+                "redirect standard output instead"
+            )
+        raise FileError(message) from error
+
+
+@contextmanager
+def _open_target(path: Path, replace: bool, mode: int) -> Iterator[IO[bytes]]:
+    fd = inherited_descriptor(path, 1)
+    if fd is not None or _is_special_file(path):
+        sys.stdout.flush()
+        with _open_stream(path if fd is None else os.dup(fd)) as stream:
+            yield stream
+    else:
+        target = os.path.realpath(path)
+        directory, name = os.path.split(target)
+        with suppress(PermissionError):  # A drop directory can be written, but not listed.
+            remove_abandoned_temp_files(directory, lambda stem: stem == name[:_MAX_STEM_CHARS])
+        with write_atomically(target, replace, mode) as stream:
+            yield stream
+
+
+@contextmanager
+def write_atomically(target: str, replace: bool, mode: int = 0o600) -> Iterator[IO[bytes]]:
+    """Like `open_output` for a regular file, but do not look for abandoned temporary files.
+
+    Raises:
+        FileExistsError: The file exists, and `replace` is false.
+        OSError: The file cannot be written.
+    """
+    if os.path.lexists(target) and not replace:
+        raise FileExistsError
+    directory, name = os.path.split(target)
+    temp_name = f"{name[:_MAX_STEM_CHARS]}.{os.urandom(4).hex()}{TEMP_SUFFIX}"
+    temp_path = os.path.join(directory, temp_name)
+    try:
+        with open(_create_temp_file(temp_path, mode), "wb") as stream:
+            try:
+                yield stream
+            except BaseException:
+                with suppress(OSError):  # A failure to flush must not hide the first error.
+                    stream.close()
+                raise
+            stream.flush()
+            _commit(stream, temp_path, target, replace)
+    except BaseException:
+        with suppress(OSError):
+            os.unlink(temp_path)
+        raise
+    _sync_directory_if_supported(directory or os.curdir)
+
+
+def create_private_directory(path: Path) -> None:
+    """Durably create a directory and its missing parents with mode 700, or raise `OSError`."""
+    for directory in reversed((path, *path.parents)):
+        if not directory.exists():
+            directory.mkdir(mode=0o700, exist_ok=True)
+            _sync_directory_if_supported(directory.parent)
+
+
+def is_disk_full(error: OSError) -> bool:
+    """Return whether a write failed for lack of space or quota."""
+    return error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+def _sync_directory_if_supported(directory: str | Path) -> None:
+    try:
+        sync_directory(directory)
+    except OSError as error:
+        if error.errno not in _CANNOT_SYNC_DIRECTORY_ERRNOS:
+            raise
+
+
+def remove_abandoned_temp_files(directory: str, matches: Callable[[str], object]) -> None:
+    """Delete the temporary files that killed processes have left in a directory.
+
+    Args:
+        directory: The directory to clean.
+        matches: Selects files. It receives the first 50 characters of the file's final name.
+
+    Raises:
+        OSError: The directory cannot be listed.
+    """
+    for file_name in os.listdir(directory):
+        name, _dot, random_part = file_name.removesuffix(TEMP_SUFFIX).rpartition(".")
+        if not file_name.endswith(TEMP_SUFFIX) or len(random_part) != 8 or not matches(name):
+            continue
+        with suppress(OSError):  # The file is still locked, or has just been renamed.
+            _delete_unless_locked(os.path.join(directory, file_name))
+
+
+def _is_special_file(path: Path) -> bool:
+    """Return whether the path is a pipe, device or directory, which must not be replaced."""
+    try:
+        return not stat.S_ISREG(os.stat(path).st_mode)
+    except FileNotFoundError:
+        return False
+
+
+if sys.platform == "win32":
+
+    def _open_stream(file: Path | int) -> IO[bytes]:
+        return io.BufferedWriter(windows.RedirectedStream(file, "w"))
+
+    def _create_temp_file(temp_path: str, mode: int) -> int:
+        return windows.create_file(temp_path, private=not mode & stat.S_IROTH)
+
+    def _delete_unless_locked(path: str) -> None:
+        os.unlink(path)
+
+    def _commit(stream: IO[bytes], temp_path: str, target: str, replace: bool) -> None:
+        sync_file(stream.fileno())
+        stream.close()  # An open file cannot be renamed.
+        windows.move_file(temp_path, target, replace=replace)
+
+else:
+
+    def _open_stream(file: Path | int) -> IO[bytes]:
+        return open(file, "wb")
+
+    def _create_temp_file(temp_path: str, mode: int) -> int:
+        """Create and lock the temporary file, and return its descriptor."""
+        while True:
+            fd = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+            # The lock keeps `remove_abandoned_temp_files` from deleting the file. A file system
+            # without locks is safe too, because that function deletes only files that it can lock.
+            with suppress(OSError):
+                lock_file(fd, wait=True)
+            if is_same_file(fd, temp_path):
+                return fd
+            os.close(fd)  # Another process deleted the file as abandoned before it was locked.
+
+    def _delete_unless_locked(path: str) -> None:
+        fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
+        try:
+            lock_file(fd)
+            os.unlink(path)
+        finally:
+            os.close(fd)
+
+    def _commit(stream: IO[bytes], temp_path: str, target: str, replace: bool) -> None:
+        _copy_permissions(stream.fileno(), target)
+        sync_file(stream.fileno())
+        # Move the file while it is locked, so that no other process deletes it.
+        _move_into_place(temp_path, target, replace)
+
+    def _copy_permissions(fd: int, target: str) -> None:
+        """Copy owner, group and mode from the file that will be replaced, if there is one.
+
+        Some file systems refuse these changes. The file then keeps the mode that it was created
+        with, which the caller has chosen as safe for its content.
+        """
+        with suppress(FileNotFoundError):
+            old = os.stat(target)
+            for owner, group in ((old.st_uid, -1), (-1, old.st_gid)):
+                with suppress(OSError):
+                    os.fchown(fd, owner, group)
+            same_group = os.fstat(fd).st_gid == old.st_gid
+            with suppress(OSError):
+                os.fchmod(fd, stat.S_IMODE(old.st_mode) & (0o777 if same_group else 0o707))
+
+    def _move_into_place(temp_path: str, target: str, replace: bool) -> None:
+        """Move the temporary file to its final name.
+
+        Raises:
+            FileExistsError: The target was created in the meantime, and `replace` is false.
+        """
+        if replace:
+            os.replace(temp_path, target)
+            return
+        try:
+            os.link(temp_path, target)
+        except FileExistsError:
+            raise
+        except OSError:  # The file system has no hard links.
+            if os.path.lexists(target):
+                raise FileExistsError from None
+            os.rename(temp_path, target)
+        else:
+            os.unlink(temp_path)

@@ -1,0 +1,1053 @@
+"""Methods of `Client`. Do not edit: `make regenerate` generates them from `async_methods.py`."""
+
+# ruff: noqa: I001, UP028
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from random import Random, SystemRandom
+from typing import TypeVar, Unpack
+
+from msgspec.structs import replace
+
+from dkv.client import _txn as txn
+from dkv.client._engine import calls
+from dkv.client._engine.calls import (
+    LINEARIZABLE,
+    CallSpec,
+    HasId,
+    Key,
+    ListOptions,
+    Prefixes,
+    RowPage,
+    as_bytes,
+)
+from dkv.client._engine.page_options import PageOptions
+from dkv.client._results import (
+    LazyResults,
+    Deleted,
+    Difference,
+    Event,
+    LeaseInfo,
+    Outcome,
+    Page,
+    Response,
+    Written,
+)
+from dkv.client._txn import Compare, Do
+from dkv._errors import Code, ConditionFailed, Invalid, Rejected, RequestError, after_change
+from dkv._host.text import quote_key
+from dkv._limits import MAX_TXN_KEYS
+from dkv._protocol import ops
+from dkv._protocol.access import AccessList
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.results import DeleteRangeResult, Item, SpaceRow, add_space
+from dkv._protocol.status import ClusterInfo, NodeStatus
+from dkv._protocol.txn import TxnBody
+
+T = TypeVar("T")
+
+
+class SyncMethods(ABC):
+    """Methods for keys, transactions, history, leases, access control and the cluster.
+
+    A subclass implements `_call` to execute the requests.
+    """
+
+    timeout: float
+    consistency: str
+    # Generates lease ids. `SystemRandom` has no state, so a forked child does not repeat its
+    # parent's ids.
+    _rng: Random = SystemRandom()
+
+    # -- keys ------------------------------------------------------------------------------------
+    def put(
+        self,
+        key: Key,
+        value: Key,
+        *,
+        expected: int | None = None,
+        lease: HasId | int | None = None,
+        ttl: float | None = None,
+        ignore_lease: bool = False,
+        timeout: float | None = None,
+    ) -> Written:
+        """Set a key.
+
+        At most one of `lease`, `ttl` and `ignore_lease` may be given. Without any of them, the put
+        detaches the key from its current lease.
+
+        Args:
+            key: The key. Text is encoded as UTF-8.
+            value: The new value. Text is encoded as UTF-8.
+            expected: Write only if the key has this `mod_revision`, or with 0, does not exist.
+            lease: A lease or lease id. The key is deleted when the lease expires or is revoked.
+            ttl: Delete the key after this many seconds, using a new lease that is not renewed.
+            ignore_lease: Keep the key attached to its current lease.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            A result with the key's new `mod_revision`.
+
+        Raises:
+            ConditionFailed: The key is not at the revision `expected`.
+            Rejected: The lease does not exist, or the cluster is out of space.
+        """
+        return self._call(
+            txn.put(key, value, expected, lease, ttl, ignore_lease, self._rng), timeout
+        )
+
+    def get(
+        self,
+        key: Key,
+        *,
+        consistency: str | None = None,
+        revision: int | None = None,
+        timeout: float | None = None,
+    ) -> Item | None:
+        """Read one key.
+
+        Args:
+            key: The key. Text is encoded as UTF-8.
+            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+            revision: Read as of this revision. Default: the latest.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            The item, or None if the key does not exist.
+
+        Raises:
+            Compacted: The revision has been compacted.
+        """
+        return self._call(calls.get(key, consistency or self.consistency, revision), timeout)
+
+    def delete(
+        self, key: Key, *, expected: int | None = None, timeout: float | None = None
+    ) -> Deleted:
+        """Delete a key if it exists.
+
+        Args:
+            key: The key.
+            expected: Delete only if the key has this `mod_revision`.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            A result that is true if the key existed.
+
+        Raises:
+            ConditionFailed: The key is not at the revision `expected`.
+        """
+        return self._call(calls.delete(key, expected), timeout)
+
+    def delete_range(self, start: Key, end: Key = b"", *, timeout: float | None = None) -> int:
+        """Delete all keys in a range. Many keys take several batches, so this is not atomic.
+
+        If a batch fails, the earlier ones remain applied. `Do.delete_range` in a transaction is
+        atomic, but limited to 4,096 keys.
+
+        Args:
+            start: The first key of the range.
+            end: The exclusive end of the range. If empty, the range has no upper bound.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            The number of deleted keys.
+
+        Raises:
+            Uncertain: Some keys may have been deleted. Repeat the call to delete the rest.
+        """
+        op = ops.DeleteRange(as_bytes(start), as_bytes(end))
+        total = 0
+        has_more = True
+        while has_more:
+            with after_change(f"deleting {total:,} of the keys" if total else ""):
+                response = self.execute(op, timeout=timeout)
+            batch = DeleteRangeResult.from_wire(response.result)
+            total += batch.deleted
+            has_more = batch.more
+        return total
+
+    def delete_prefix(self, prefix: Key, *, timeout: float | None = None) -> int:
+        """Delete all keys under a prefix, in batches like `delete_range`.
+
+        Args:
+            prefix: The prefix.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            The number of deleted keys.
+
+        Raises:
+            Uncertain: Some keys may have been deleted. Repeat the call to delete the rest.
+        """
+        return self.delete_range(prefix, end_of_prefix(as_bytes(prefix)), timeout=timeout)
+
+    def page(
+        self,
+        prefix: Key | None = None,
+        *,
+        consistency: str | None = None,
+        timeout: float | None = None,
+        **options: Unpack[PageOptions],
+    ) -> Page:
+        """Read one page of the keys under a prefix or in a range.
+
+        Args:
+            prefix: The prefix. It cannot be combined with `start` or `end`.
+            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+            **options: The keyword arguments below.
+
+        Keyword Args:
+            start: The first key of the range.
+            end: The exclusive end of the range. If empty, the range has no upper bound.
+            limit: The maximum number of keys in the page.
+            token: The `token` of the previous page.
+            revision: Read as of this revision. Default: the latest.
+            keys_only: Omit the values.
+            count_only: Omit the items, and only count the keys.
+            full: Include all metadata in each `Item`.
+            total: Also count the keys of all later pages, in `Page.total`.
+
+        Returns:
+            The page.
+
+        Raises:
+            Compacted: The requested revision, or the token's revision, has been compacted.
+        """
+        return self._call(calls.page(prefix, consistency or self.consistency, options), timeout)
+
+    def list(
+        self,
+        prefix: Key | None = None,
+        *,
+        timeout: float | None = None,
+        **options: Unpack[ListOptions],
+    ) -> Iterator[Item]:
+        """Iterate over all keys under a prefix or in a range, fetching pages as needed.
+
+        Args:
+            prefix: The prefix.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+            **options: The keyword arguments of `page`. `limit` sets the page size.
+
+        Returns:
+            An iterator of the items in key order, all as of the first page's revision.
+
+        Raises:
+            Compacted: That revision was compacted before the last page was read.
+        """
+        return LazyResults(self._list(prefix, timeout, options))
+
+    def _list(
+        self, prefix: Key | None, timeout: float | None, options: ListOptions
+    ) -> Iterator[Item]:
+        while True:
+            page = self.page(prefix, timeout=timeout, **options)
+            for item in page.items:
+                yield item
+            if not page.token:
+                return
+            options["token"] = page.token
+
+    def count(
+        self,
+        prefix: Key | None = None,
+        *,
+        timeout: float | None = None,
+        **options: Unpack[ListOptions],
+    ) -> int:
+        """Count the keys under a prefix or in a range.
+
+        Args:
+            prefix: The prefix.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+            **options: The keyword arguments of `page`.
+
+        Returns:
+            The number of keys.
+
+        Raises:
+            Compacted: The requested revision has been compacted.
+        """
+        options["count_only"] = True
+        page = self.page(prefix, timeout=timeout, **options)
+        return page.count
+
+    # -- transactions -----------------------------------------------------------------------------
+    def txn(
+        self,
+        when: Iterable[Compare] = (),
+        then: Iterable[Do] = (),
+        otherwise: Iterable[Do] = (),
+        *,
+        consistency: str | None = None,
+        timeout: float | None = None,
+    ) -> Outcome:
+        """Execute a transaction atomically, in one revision.
+
+        Args:
+            when: The conditions, built with `If`.
+            then: The operations to execute if all conditions hold, built with `Do`.
+            otherwise: The operations to execute if any condition fails.
+            consistency: As for `get`. It applies only if neither branch writes.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            The outcome, which is true if the conditions held.
+
+        Raises:
+            Invalid: `when`, `then` or `otherwise` has more than 128 elements, a key would be
+                changed twice, or more than 4,096 keys would be changed.
+        """
+        return self._call(
+            txn.transact(Do.txn(when, then, otherwise), consistency or self.consistency), timeout
+        )
+
+    def add(self, key: Key, by: int = 1, *, timeout: float | None = None) -> int:
+        """Atomically add to a counter that is stored as a decimal integer.
+
+        Args:
+            key: The counter's key. A missing key counts as 0.
+            by: The amount to add, which may be negative.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            The new value.
+
+        Raises:
+            ConditionFailed: The old or the new value is not a 64-bit integer.
+        """
+        return self._call(calls.add(key, by), timeout)
+
+    def copy(
+        self, prefix: Key, to: Key, *, move: bool = False, timeout: float | None = None
+    ) -> int:
+        """Copy or move all keys under a prefix, in one revision.
+
+        Unlike `Do.copy`, this first checks that no overwritten key would lose its lease.
+
+        Args:
+            prefix: The source prefix.
+            to: The destination prefix.
+            move: Delete the source keys. Moved keys keep their leases, but copies have none.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            The number of keys copied or moved.
+
+        Raises:
+            ConditionFailed: A destination key would be detached from its lease.
+            Invalid: There are more than 4,096 keys (2,048 for a move) or 1 MiB of values.
+        """
+        request = calls.copy(prefix, to, move)
+        prefix = as_bytes(prefix)
+        to = as_bytes(to)
+        # Maps each destination key to the lease that it will have after the copy.
+        leases: dict[bytes, int] = {}
+        page = None
+        while page is None or (page.token and len(leases) <= MAX_TXN_KEYS):
+            page = self._call(calls.keys_after(page, prefix, end_of_prefix(prefix)), timeout)
+            for item in page.items:
+                leases[to + item.key.removeprefix(prefix)] = item.lease if move else 0
+        # With too many keys the check is skipped, because the cluster rejects the copy anyway.
+        page = None
+        while 0 < len(leases) <= MAX_TXN_KEYS and (page is None or page.token):
+            # The range must include the last destination key. The usual exclusive end, that key
+            # plus a zero byte, could exceed the maximum key length.
+            end = end_of_prefix(max(leases))
+            page = self._call(calls.keys_after(page, min(leases), end), timeout)
+            for item in page.items:
+                if item.lease and item.lease != leases.get(item.key, item.lease):
+                    alternative = "overwrite it with a `copy` operation in a transaction"
+                    raise calls.lease_error(item, alternative)
+        return self._call(request, timeout)
+
+    def update(
+        self,
+        key: Key,
+        change: Callable[[bytes | None], Key | None],
+        *,
+        tries: int = 100,
+        timeout: float | None = None,
+    ) -> Written:
+        """Read, modify and write a key with compare-and-swap. The key keeps its lease.
+
+        Args:
+            key: The key.
+            change: Maps the old value to the new value, where None means that the key does not
+                exist. It is called again if another client changes the key first.
+            tries: The maximum number of attempts.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            A result with the key's new `mod_revision`.
+
+        Raises:
+            ConditionFailed: Every attempt conflicted with another write.
+        """
+        for _ in range(tries):
+            item = self.get(key, consistency=LINEARIZABLE, timeout=timeout)
+            value = change(item.value if item else None)
+            lease = item.lease if item else 0
+            written = self._call(txn.compare_and_swap(key, item, value, lease), timeout)
+            if written is not None:
+                return written
+        message = (
+            f"cannot update key {quote_key(key)}: another client modified it during each of "
+            f"{tries} attempts"
+        )
+        raise ConditionFailed(Code.CONDITION_FAILED, f"{message}; increase `tries` or use a lock")
+
+    # -- history ----------------------------------------------------------------------------------
+    def history(
+        self, key: Key, *, consistency: str | None = None, timeout: float | None = None
+    ) -> Iterator[Event]:
+        """Iterate over the changes of a key that have not been compacted.
+
+        Args:
+            key: The key.
+            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            An iterator of put and delete events, newest first.
+        """
+        build_call = partial(calls.history, key, consistency or self.consistency)
+        return LazyResults(self._paginate(build_call, timeout))
+
+    def diff(
+        self, prefix: Key, first: int, second: int = 0, *, timeout: float | None = None
+    ) -> Iterator[Difference]:
+        """Compare the keys under a prefix at two revisions.
+
+        Args:
+            prefix: The prefix.
+            first: The first revision.
+            second: The second revision, or 0 for the latest.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            An iterator with the old and new item of each key whose value or lease differs.
+
+        Raises:
+            Compacted: One of the revisions has been compacted.
+        """
+        return LazyResults(self._diff(prefix, first, second, self.consistency, timeout))
+
+    def _diff(
+        self, prefix: Key, first: int, second: int, consistency: str, timeout: float | None
+    ) -> Iterator[Difference]:
+        """Merge the sorted keys of both revisions, keeping only one page of each in memory."""
+        calls.check_revision(first)
+        old_items = self._list_at(prefix, first, consistency, timeout)
+        new_items = self._list_at(prefix, second, consistency, timeout)
+        old = next(old_items, None)
+        new = next(new_items, None)
+        while old or new:
+            if old and new and old.key == new.key:
+                if old.value != new.value or old.lease != new.lease:
+                    yield Difference(old, new)
+                old = next(old_items, None)
+                new = next(new_items, None)
+            elif old and (new is None or old.key < new.key):
+                yield Difference(old, None)
+                old = next(old_items, None)
+            else:
+                yield Difference(None, new)
+                new = next(new_items, None)
+
+    def _list_at(
+        self, prefix: Key, revision: int, consistency: str, timeout: float | None
+    ) -> Iterator[Item]:
+        """Yield the items under a prefix as of a revision, with all their metadata."""
+        page = self.page(
+            prefix, revision=revision, full=True, consistency=consistency, timeout=timeout
+        )
+        while True:
+            for item in page.items:
+                yield item
+            if not page.token:
+                return
+            page = self.page(
+                prefix, token=page.token, full=True, consistency=consistency, timeout=timeout
+            )
+
+    def revert(self, key: Key, revision: int, *, timeout: float | None = None) -> Written:
+        """Restore a key to its state at an earlier revision, with a new put or delete.
+
+        Args:
+            key: The key.
+            revision: The revision to restore.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            A result with the key's new `mod_revision`.
+
+        Raises:
+            Compacted: The revision has been compacted.
+            ConditionFailed: The key changed concurrently, or would lose its current lease.
+            Rejected: The lease that the key had at that revision no longer exists.
+        """
+        calls.check_revision(revision)
+        old = self.get(key, consistency=LINEARIZABLE, revision=revision, timeout=timeout)
+        item = self.get(key, consistency=LINEARIZABLE, timeout=timeout)
+        value = old.value if old else None
+        lease = old.lease if old else 0
+        if old and item and item.lease not in (0, lease):
+            raise calls.lease_error(
+                item, f"read its value at revision {revision} and write it back with put()"
+            )
+        written = self._call(txn.compare_and_swap(key, item, value, lease), timeout)
+        if written is not None:
+            return written
+        raise ConditionFailed(
+            Code.CONDITION_FAILED,
+            f"cannot revert key {quote_key(key)}: another client modified it at the same time; "
+            "check its value and retry",
+        )
+
+    def revert_prefix(self, prefix: Key, revision: int, *, timeout: float | None = None) -> int:
+        """Restore the keys under a prefix to their state at an earlier revision.
+
+        Keys that had or have a lease are skipped. The keys are written in atomic batches of up to
+        128 keys or 256 KiB.
+
+        Args:
+            prefix: The prefix.
+            revision: The revision to restore.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            The number of changed keys.
+
+        Raises:
+            Compacted: The revision has been compacted.
+            ConditionFailed: A key changed concurrently, and nothing was reverted.
+            Uncertain: Some keys may have been reverted. Repeat the call to revert the rest.
+        """
+        changes = [
+            change
+            for change in self._diff(prefix, revision, 0, LINEARIZABLE, timeout)
+            if not any(item and item.lease for item in (change.old, change.new))
+        ]
+        count = 0
+        while count < len(changes):
+            with after_change(f"reverting {count:,} of {len(changes):,} keys" if count else ""):
+                outcome = self._call(txn.revert(changes, start=count), timeout)
+                if not outcome:
+                    raise ConditionFailed(
+                        Code.CONDITION_FAILED,
+                        f"another client modified a key under {quote_key(prefix)} during the "
+                        "revert; check its value and retry",
+                    )
+            count += len(outcome.results)
+        return count
+
+    # -- leases without automatic renewal --------------------------------------------------------
+    def lease_grant(self, ttl: float, *, timeout: float | None = None) -> int:
+        """Grant a lease. Unlike the client's `lease` method, this does not renew it automatically.
+
+        Args:
+            ttl: The time to live, in seconds. The cluster raises it to at least 2.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            The lease id.
+
+        Raises:
+            Invalid: `ttl` is out of range.
+        """
+        return self._call(calls.lease_grant(txn.generate_lease_id(self._rng), ttl), timeout)
+
+    def lease_renew(self, lease: HasId | int, *, timeout: float | None = None) -> float:
+        """Renew a lease once.
+
+        Args:
+            lease: The lease or its id.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            The lease's TTL in seconds, or 0 if the lease does not exist.
+        """
+        return self._call(calls.lease_renew(lease), timeout)
+
+    def lease_revoke(self, lease: HasId | int, *, timeout: float | None = None) -> int:
+        """Revoke a lease and delete its keys.
+
+        Args:
+            lease: The lease or its id.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            The number of deleted keys.
+
+        Raises:
+            Rejected: The lease does not exist (code `LEASE_NOT_FOUND`).
+        """
+        return self._call(calls.lease_revoke(lease), timeout)
+
+    def leases(self, *, timeout: float | None = None) -> Iterator[LeaseInfo]:
+        """List all leases.
+
+        Args:
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            An iterator of leases, each with its first four keys.
+        """
+        return LazyResults(self._paginate(partial(calls.leases, 0, self.consistency), timeout))
+
+    def lease_info(self, lease: HasId | int, *, timeout: float | None = None) -> LeaseInfo | None:
+        """Look up one lease.
+
+        Args:
+            lease: The lease or its id.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            The lease with all its keys, or None if it does not exist.
+        """
+        lease = calls.lease_id(lease)
+        if not lease:
+            # Sending the id 0 would list all leases.
+            return None
+        token = b""
+        keys: tuple[bytes, ...] = ()
+        while True:
+            page = self._call(calls.leases(lease, self.consistency, token), timeout)
+            if not page.rows:
+                return None
+            info = page.rows[0]
+            keys += info.keys
+            if not page.token:
+                return replace(info, keys=keys)
+            token = page.token
+
+    # -- space -----------------------------------------------------------------------------------
+    def compact(
+        self, revision: int | None = None, *, keep: int | None = None, timeout: float | None = None
+    ) -> int:
+        """Delete old revisions.
+
+        Args:
+            revision: Delete the history before this revision.
+            keep: Instead, keep this many of the newest revisions. Default: 0.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            The oldest revision that can still be read.
+
+        Raises:
+            Denied: The client is not an admin.
+        """
+        return self._call(calls.compact(revision, keep), timeout)
+
+    def space(
+        self,
+        prefix: Key = b"",
+        *,
+        depth: int = 1,
+        consistency: str | None = None,
+        timeout: float | None = None,
+    ) -> tuple[SpaceRow, ...]:
+        """Report storage use by key prefix, like `du`.
+
+        Args:
+            prefix: Include only the keys under this prefix.
+            depth: Group keys by this many slash-separated components after `prefix`.
+            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            One row per group, sorted by name.
+        """
+        rows = self._paginate(
+            partial(calls.space, prefix, depth, consistency or self.consistency), timeout
+        )
+        totals: dict[bytes, SpaceRow] = {}
+        # The same prefix may occur in several pages.
+        for row in rows:
+            add_space(totals, row)
+        return tuple(totals[name] for name in sorted(totals))
+
+    # -- access ----------------------------------------------------------------------------------
+    @property
+    def access(self) -> "AccessControl":
+        """The methods that read and change users, roles and revocations."""
+        return AccessControl(self)
+
+    # -- the cluster -----------------------------------------------------------------------------
+    def members(self, *, timeout: float | None = None) -> ClusterInfo:
+        """Describe the cluster.
+
+        Args:
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            The members, leader, term and limits, as the responding node knows them.
+        """
+        return self._call(calls.members(), timeout)
+
+    def status(self, endpoint: int | None = None, *, timeout: float | None = None) -> NodeStatus:
+        """Read one node's diagnostics.
+
+        Args:
+            endpoint: The node's index in the client's `endpoints`. Default: any node.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            The status of each of the node's components.
+        """
+        return self._call(calls.status(endpoint), timeout)
+
+    def execute(self, op: ops.Operation | TxnBody, *, timeout: float | None = None) -> Response:
+        """Execute any protocol operation, as in `execute(ops.MemberAdd("n4", learner=True))`.
+
+        This method is provisional, like `dkv.lowlevel`, which exports its types.
+
+        Args:
+            op: An operation from `dkv.lowlevel.ops`, or the body of a read-write transaction.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            The raw result, as docs/protocol.md describes it, and the store's revision.
+        """
+        return self._call(txn.execute(op), timeout)
+
+    def _paginate(
+        self, build_call: Callable[[bytes], CallSpec[RowPage[T]]], timeout: float | None
+    ) -> Iterator[T]:
+        """Yield the rows of all pages of a result. `build_call` takes a page token."""
+        token = b""
+        while True:
+            page = self._call(build_call(token), timeout)
+            for row in page.rows:
+                yield row
+            if not page.token:
+                return
+            token = page.token
+
+    def _call_batch(
+        self, requests: Sequence[CallSpec[T]], timeout: float | None
+    ) -> Sequence[T | RequestError]:
+        """Return the results or errors of several calls. Subclasses batch them into a message."""
+        return [self._try_call(request, timeout) for request in requests]
+
+    def _try_call(self, request: CallSpec[T], timeout: float | None) -> T | RequestError:
+        try:
+            return self._call(request, timeout)
+        except RequestError as error:
+            return error
+
+    @abstractmethod
+    def _call(self, request: CallSpec[T], timeout: float | None = None) -> T:
+        """Make one call, and return its result."""
+
+
+class AccessControl:
+    """Reads and changes the access control rules. Get it from the client's `access` property."""
+
+    def __init__(self, kv: SyncMethods) -> None:
+        self._kv = kv
+
+    def rules(self, *, consistency: str | None = None, timeout: float | None = None) -> AccessList:
+        """Read the access control rules.
+
+        Args:
+            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            All rules for an admin, and otherwise those that concern the client's own user.
+        """
+        return self._kv._call(calls.access(consistency or self._kv.consistency), timeout)
+
+    def grant(
+        self, name: str, *, read: Prefixes = (), write: Prefixes = (), timeout: float | None = None
+    ) -> bool:
+        """Give a user access to the keys under some prefixes, in addition to what it has.
+
+        The permissions go to the user's personal role, "@NAME". The user and that role are created
+        if necessary. Up to 256 prefixes, or 32 KiB, take effect atomically.
+
+        Args:
+            name: The user's name.
+            read: One or more prefixes that it may read. An empty prefix covers all keys.
+            write: One or more prefixes that it may read and write.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            Invalid: No prefix was given, or the rules would become too large.
+            Uncertain: Some prefixes may have been granted. Repeat the call to grant the rest.
+        """
+        changes = calls.grant_prefixes(name, read, write)
+        if not changes:
+            raise Invalid(
+                Code.BAD_REQUEST,
+                "no prefixes to grant; pass at least one in the `read` or `write` argument",
+            )
+        results = self._kv._call_batch(changes, timeout)
+        count = results.count(True)
+        if errors := [result for result in results if isinstance(result, RequestError)]:
+            with after_change(f"granting {count} of {len(changes)} prefixes" if count else ""):
+                # A rejection must not hide that another request may have been applied.
+                raise min(errors, key=lambda error: isinstance(error, Rejected))
+        return count > 0
+
+    def remove(
+        self, name: str, prefixes: Prefixes | None = None, *, timeout: float | None = None
+    ) -> bool:
+        """Undo `grant`. The user keeps its other roles, and any role in its certificate.
+
+        Args:
+            name: The user's name.
+            prefixes: One or more prefixes, exactly as they were granted. Default: all of them.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            Uncertain: Some prefixes may have been removed. Repeat the call to remove the rest.
+        """
+        count = 0
+        for call in calls.remove_prefixes(name, prefixes):
+            progress = f"removing {count} of the prefixes" if count else ""
+            with after_change(progress), suppress(ConditionFailed):
+                count += self._kv._call(call, timeout)
+        return count > 0
+
+    def revoke(
+        self,
+        name: str,
+        *,
+        serial: int,
+        until: int,
+        public_key: bytes | None = None,
+        timeout: float | None = None,
+    ) -> bool:
+        """Revoke certificates.
+
+        Prefer `dkvctl certs revoke`, which also stops the CA from certifying the same key again.
+
+        Args:
+            name: The name in the certificates.
+            serial: Revoke the certificates issued up to this time, in Unix milliseconds.
+            until: A time by which all these certificates have expired, in Unix seconds.
+            public_key: Also revoke all certificates for this 32-byte key.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed. This call is not deduplicated, so it may return False after
+            an internal retry.
+
+        Raises:
+            Denied: The client is not an admin.
+        """
+        op = ops.AccessRevoke(name, serial, until, calls.nullable(public_key))
+        return self._kv._call(calls.change_access(op), timeout)
+
+    def user_add(self, name: str, password_hash: str = "", *, timeout: float | None = None) -> bool:
+        """Create a user without roles.
+
+        Args:
+            name: The user's name.
+            password_hash: As for `set_password`.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The user already exists.
+        """
+        op = ops.AccessUserAdd(name, password_hash)
+        return self._kv._call(calls.change_access(op), timeout)
+
+    def user_delete(self, name: str, *, timeout: float | None = None) -> bool:
+        """Delete a user and its personal role. Its certificates keep any role that they carry.
+
+        Args:
+            name: The user's name.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The user does not exist, or is "root" while `auth` is on.
+        """
+        op = ops.AccessUserDelete(name)
+        return self._kv._call(calls.change_access(op), timeout)
+
+    def set_password(self, name: str, password_hash: str, *, timeout: float | None = None) -> bool:
+        """Set or remove a user's password for the etcd port, which invalidates its auth tokens.
+
+        Args:
+            name: The user's name.
+            password_hash: A hash from `nacl.pwhash.argon2id.str`, or "" for no password.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The user does not exist.
+        """
+        op = ops.AccessPassword(name, password_hash)
+        return self._kv._call(calls.change_access(op), timeout)
+
+    def role_add(self, role: str, *, timeout: float | None = None) -> bool:
+        """Create a role without permissions.
+
+        Args:
+            role: The role's name.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The role already exists, or its name is reserved.
+        """
+        op = ops.AccessRoleAdd(role)
+        return self._kv._call(calls.change_access(op), timeout)
+
+    def role_delete(self, role: str, *, timeout: float | None = None) -> bool:
+        """Delete a role, and take it from its users.
+
+        Args:
+            role: The role's name.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The role does not exist, or is built in.
+        """
+        op = ops.AccessRoleDelete(role)
+        return self._kv._call(calls.change_access(op), timeout)
+
+    def role_grant(
+        self, role: str, start: Key, end: Key, *, write: bool = False, timeout: float | None = None
+    ) -> bool:
+        """Permit a role to access a range of keys. This never takes write permission away.
+
+        Args:
+            role: The role's name.
+            start: The first key.
+            end: The exclusive end of the range, or empty for no upper bound.
+            write: Whether the keys may be written as well as read.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The role does not exist.
+            Invalid: The range is empty, or the roles would become too large.
+        """
+        op = ops.AccessRoleGrant(role, as_bytes(start), as_bytes(end), write)
+        return self._kv._call(calls.change_access(op), timeout)
+
+    def role_remove(self, role: str, start: Key, end: Key, *, timeout: float | None = None) -> bool:
+        """Remove a role's permission for exactly this range.
+
+        Args:
+            role: The role's name.
+            start: The first key.
+            end: The exclusive end of the range, or empty for no upper bound.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The role or the permission does not exist.
+        """
+        op = ops.AccessRoleRemove(role, as_bytes(start), as_bytes(end))
+        return self._kv._call(calls.change_access(op), timeout)
+
+    def assign(self, user: str, role: str, *, timeout: float | None = None) -> bool:
+        """Assign a role to a user.
+
+        Args:
+            user: The user's name.
+            role: "reader", "writer", "backup", "admin", or a role from `role_add`.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The user or the role does not exist.
+        """
+        op = ops.AccessAssign(user, role)
+        return self._kv._call(calls.change_access(op), timeout)
+
+    def unassign(self, user: str, role: str, *, timeout: float | None = None) -> bool:
+        """Take a role from a user.
+
+        Args:
+            user: The user's name.
+            role: The role's name.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The user does not have the role, or `auth` requires it.
+        """
+        op = ops.AccessUnassign(user, role)
+        return self._kv._call(calls.change_access(op), timeout)
+
+    def auth(self, on: bool, *, timeout: float | None = None) -> bool:
+        """Set whether all etcd-compatible ports require a user, like `etcdctl auth enable`.
+
+        Args:
+            on: Whether secured nodes ignore `--etcd-open` and `--etcd-shared-user`.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: `on` is true, but there is no admin user named "root".
+        """
+        op = ops.AccessAuth(on)
+        return self._kv._call(calls.change_access(op), timeout)
+
+    def reset(self, *, timeout: float | None = None) -> bool:
+        """Delete all users and roles, and turn `auth` on. Revocations stay.
+
+        After a key was stolen, use `dkvctl access reset`, which also repairs the revocations.
+
+        Args:
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client's certificate does not carry the admin role.
+        """
+        return self._kv._call(calls.change_access(ops.AccessReset()), timeout)

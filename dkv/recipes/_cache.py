@@ -1,0 +1,708 @@
+"""`Cache`: a live, read-only copy of the keys under a prefix.
+
+A watch delivers the changes, but cannot prove that the copy is current: its node may be cut off
+from the leader, and its events may have waited in a socket while this process was paused. The cache
+therefore works in rounds. Each round notes the time, and asks for the store's revision with a
+linearizable read. Once the cache has reached that revision, it contains every write that was
+acknowledged before that time. This is the idea of ReadIndex (Raft thesis, section 6.4).
+
+The cluster may also lose writes that the cache has applied, in a restore or a rollback of its data.
+The evidence is that a node rejects the cache's cursor, or that a round's revision is below the one
+that the cache had before the round. The cache is then stale until it has loaded all keys again.
+
+A forked child inherits the contents and the cursor, but not the task. Its first use of the cache
+starts a new task, which resumes from that cursor.
+"""
+
+import asyncio
+import inspect
+import math
+import os
+from abc import abstractmethod
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    ItemsView,
+    Iterator,
+    KeysView,
+    Mapping,
+    ValuesView,
+)
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Self
+
+from dkv import lowlevel
+from dkv._host.process_identity import ProcessIdentity, current_process
+from dkv._missing_attribute import MissingAttribute
+from dkv.client import AsyncClient, AsyncWatch, Client, Code, Compacted, Event, Invalid, Rejected
+from dkv.recipes._base import (
+    CURABLE_ERRORS,
+    RETRY_DELAY_S,
+    AsyncBackgroundRecipe,
+    Key,
+    RetryPause,
+    describe_error,
+    invoke,
+    logger,
+    to_bytes,
+    to_text,
+)
+from dkv.recipes._blocking import (
+    BackgroundRecipe,
+    get_background,
+    in_thread,
+    require_plain_function,
+)
+from dkv.recipes._snapshot import (
+    REVISION_ADVICE,
+    CacheChange,
+    CacheSnapshot,
+    DecodeFailure,
+    State,
+    StateBuilder,
+)
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    T = TypeVar("T", default=bytes)
+else:
+    from typing import TYPE_CHECKING, TypeVar
+
+    # Python supports `default` at run time only since 3.13.
+    T = TypeVar("T")
+
+# Several rounds fit into `stale_after`, so that a leader election does not make the cache stale.
+_ROUNDS_PER_PERIOD = 3
+# A large batch is decoded in chunks, between which the event loop can renew leases.
+_CHUNK_EVENTS = 500
+# asyncio's timers stop while the machine is suspended, so look at the clock at least this often.
+_MAX_SLEEP_S = 1.0
+
+# Set while a thread runs a callback. A plain flag would stay set if the callback forks.
+_callback_process: ContextVar[ProcessIdentity | None] = ContextVar("callback_process", default=None)
+# The descriptions of the running caches that have `on_change`, by the cache's `id`.
+_pending_fork_warnings: dict[int, str] = {}
+
+
+def _warn_of_fork() -> None:
+    """Warn once per cache, because a child that only awaits callbacks would never resume it."""
+    for description in _pending_fork_warnings.copy().values():
+        logger.warning(
+            "%s does not call `on_change` in a forked child until the child uses the cache; "
+            "if the child needs the calls, call `sync` there",
+            description,
+        )
+    _pending_fork_warnings.clear()
+
+
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(after_in_parent=_warn_of_fork, after_in_child=_pending_fork_warnings.clear)
+
+
+def _is_in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _run_callback(callback: Callable[..., object], *args: object) -> object:
+    """Call application code on a new thread, whose reads must not wait for the cache."""
+    _callback_process.set(current_process())
+    return callback(*args)
+
+
+@dataclass(frozen=True)
+class _Round:
+    """A check that the cache is current. At `started_at`, the store was at most at `revision`."""
+
+    number: int
+    started_at: float
+    revision: int
+
+
+class _LiveMapping(Mapping[str, T]):
+    """A mapping that serves each read, including a whole iteration, from one snapshot."""
+
+    @abstractmethod
+    def snapshot(self) -> CacheSnapshot[T]:
+        """Return the current contents."""
+
+    @property
+    def store_revision(self) -> int:
+        """The store's revision, up to which the cache has applied all changes."""
+        return self.snapshot().store_revision
+
+    if not TYPE_CHECKING:
+        revision = MissingAttribute(REVISION_ADVICE)
+
+    def __getitem__(self, key: str) -> T:
+        return self.snapshot()[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.snapshot())
+
+    def __len__(self) -> int:
+        return len(self.snapshot())
+
+    def keys(self) -> KeysView[str]:
+        """Return the keys of the current snapshot."""
+        return self.snapshot().keys()
+
+    def values(self) -> ValuesView[T]:
+        """Return the values of the current snapshot."""
+        return self.snapshot().values()
+
+    def items(self) -> ItemsView[str, T]:
+        """Return the keys and values of the current snapshot."""
+        return self.snapshot().items()
+
+
+class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
+    """The asynchronous version of `Cache`, which describes the arguments.
+
+    `decode` and the callbacks run in the event loop. The callbacks may be coroutine functions::
+
+        async with AsyncCache(kv, "config/", decode=Settings) as config:
+            print(config["web"].workers)
+
+    In a forked child, its first use in an event loop resumes it. Reads cannot wait, so they return
+    the inherited contents until it has caught up. Call `sync` to wait for that.
+    """
+
+    def __init__(
+        self,
+        kv: AsyncClient,
+        prefix: Key,
+        *,
+        decode: Callable[[bytes], T] | type[T] = bytes,  # type: ignore[assignment]
+        on_change: Callable[[CacheChange[T]], object] | None = None,
+        on_error: Callable[[str, Exception], object] | None = None,
+        on_stale: Callable[[bool], object] | None = None,
+        stale_after: float = 10.0,
+    ) -> None:
+        self._prefix = to_bytes(prefix)
+        super().__init__(kv, f"cache of {to_text(self._prefix)!r}")
+        if not 0 < stale_after < math.inf:
+            raise Invalid(
+                Code.BAD_REQUEST,
+                f"`stale_after` is {stale_after}; pass a positive number of seconds",
+            )
+        if not callable(decode) or inspect.iscoroutinefunction(decode):
+            raise TypeError("`decode` is not a plain function; pass one that takes bytes")
+        # These would fail silently: `str(b"a")` is "b'a'", and `bool(b"false")` is True.
+        if decode in (str, bool):
+            raise TypeError(
+                f"`decode={decode.__name__}` does not parse bytes; "
+                "pass `bytes.decode` for text, or `json.loads` for true and false"
+            )
+        # The constructor of a pydantic model takes fields, not bytes.
+        parser: Any = getattr(decode, "model_validate_json", decode)
+        self._decode: Callable[[bytes], T] = parser
+        self._on_change = on_change
+        self._on_error = on_error
+        self._on_stale = on_stale
+        self._stale_after = stale_after
+        self._pause = RetryPause(kv, f"update the {self._description}")
+        # Runs application code. The blocking cache replaces it with a call on another thread.
+        self._invoke: Callable[..., Awaitable[Any]] = invoke
+        self._state: State[T] | None = None
+        self._change_count = 0
+        self._watch: AsyncWatch | None = None
+        self._cursor = b""  # Empty if the keys must be loaded.
+        # Whether the contents may include writes that the cluster has lost.
+        self._has_lost_writes = False
+        self._round_count = 0
+        # The last round whose revision the cache has reached.
+        self._confirmed = _Round(number=0, started_at=-math.inf, revision=0)
+        self._is_sync_requested = False
+        self._is_reported_stale = False
+        self._is_logged_stale = False
+        # Whether the task was started by a use after a fork, rather than by `start`.
+        self._is_resumed = False
+        # From that use until the cache is current, or has taken too long.
+        self._is_catching_up = False
+
+    @property
+    def running(self) -> bool:
+        """Whether the cache has started and not stopped. After a fork, this resumes it."""
+        if self._is_inherited and _is_in_event_loop():
+            self._resume()
+        return super().running
+
+    @property
+    def stale(self) -> bool:
+        """Whether the cache has stopped, must reload, or may lag by more than `stale_after`."""
+        return not self.running or self._age(self._confirmed) >= self._stale_after
+
+    @property
+    def errors(self) -> Mapping[str, Exception]:
+        """For each key whose stored value is invalid, the exception that `decode` raised."""
+        state = self._read_state()
+        return CacheSnapshot(state.errors, state.revision)
+
+    async def start(self) -> Self:
+        """Load the keys and begin to follow them, as `async with` does.
+
+        If this fails or is cancelled, nothing keeps running, and you can call it again.
+
+        Returns:
+            The cache.
+
+        Raises:
+            Invalid: This process has already started the cache.
+            RequestError: The first requests failed, or the client is closed.
+        """
+        lowlevel.claim_loop(self._kv)
+        if self._is_inherited or self._is_resumed:
+            self._is_resumed = False
+            await self.close()
+        return await super().start()
+
+    def snapshot(self) -> CacheSnapshot[T]:
+        """Get the current contents in constant time, to read several keys at one revision.
+
+        Returns:
+            A mapping that never changes.
+
+        Raises:
+            Invalid: The cache has never been started, or must resume after a fork but the caller
+                is not in an event loop.
+        """
+        state = self._read_state()
+        return CacheSnapshot(state.values, state.revision)
+
+    async def sync(self, timeout: float | None = None) -> bool:
+        """Wait until all writes acknowledged before this call are applied and reported.
+
+        Args:
+            timeout: Seconds to wait, or None to wait forever.
+
+        Returns:
+            False if the timeout expired.
+
+        Raises:
+            Rejected: The cache has stopped.
+        """
+        lowlevel.claim_loop(self._kv)
+        earlier_rounds = self._round_count
+        self._is_sync_requested = True
+        if self._watch is not None:
+            await self._watch.close()
+        return await self._wait_until(lambda: self._confirmed.number > earlier_rounds, timeout)
+
+    async def wait_for_revision(self, revision: int, timeout: float | None = None) -> bool:
+        """Wait until the cache has reached a revision.
+
+        Args:
+            revision: For example, the `mod_revision` of a put. A revision that changes nothing
+                under the prefix may take a third of `stale_after` to arrive.
+            timeout: Seconds to wait, or None to wait forever.
+
+        Returns:
+            False if the timeout expired.
+
+        Raises:
+            Rejected: The cache has stopped.
+        """
+        return await self._wait_until(
+            lambda: self._loaded_state().revision >= revision and not self._has_lost_writes, timeout
+        )
+
+    async def snapshots(self) -> AsyncIterator[CacheSnapshot[T]]:
+        """Follow the contents until the cache is closed.
+
+        Yields:
+            A snapshot at once, and then after each change. A slow consumer skips to the latest.
+
+        Raises:
+            Rejected: An error has stopped the cache.
+        """
+        while True:
+            seen_count = self._change_count
+            yield self.snapshot()
+            if not await self._wait_for_change(seen_count):
+                return
+
+    async def _wait_for_change(self, seen_count: int) -> bool:
+        """Return True after a further change, or False if the cache is closed first."""
+        await self._wait_until(lambda: self._change_count != seen_count or not self.running)
+        if self._error is not None:
+            raise self._error
+        return self.running
+
+    def _read_state(self) -> State[T]:
+        """Return the state for a read by the application, which is never stale without a log."""
+        # `_monitor_staleness` cannot report that its own task or event loop has stopped.
+        if self._is_ready and self.stale:
+            self._check_not_inherited()
+            self._log_staleness(is_stale=True)
+        return self._loaded_state()
+
+    def _loaded_state(self) -> State[T]:
+        if self._state is None:
+            raise Invalid(
+                Code.BAD_REQUEST,
+                f"{self._description} is not loaded; use it in a `with` block or call `start`",
+            )
+        return self._state
+
+    def _age(self, round_: _Round) -> float:
+        return lowlevel.current_time(self._kv) - round_.started_at
+
+    # -- resuming after a fork -------------------------------------------------------------------
+    def _resume(self) -> None:
+        lowlevel.claim_loop(self._kv)
+        self._is_resumed = True
+        self._is_catching_up = True
+        try:
+            self._start_task()
+        except Rejected:  # The client is closed.
+            self._cancel_resume()
+
+    def _cancel_resume(self) -> None:
+        self._is_closed = True
+        self._is_catching_up = False
+
+    async def _catch_up(self) -> None:
+        """Resume after a fork, and wait for a limited time until the cache is current."""
+        timeout = min(self._stale_after, self._kv.timeout)
+        await self._wait_until(lambda: not self.running or not self._is_catching_up, timeout)
+        self._is_catching_up = False
+        self._notify()
+
+    # -- following the store ---------------------------------------------------------------------
+    async def _run(self) -> None:
+        if self._on_change is not None:
+            _pending_fork_warnings[id(self)] = self._description
+        try:
+            async with self._child_task(self._monitor_staleness()):
+                while True:
+                    await self._run_round()
+        except Exception:
+            if self._is_ready:
+                self._withdraw_confirmation()
+                await self._report_staleness()
+            raise
+        finally:
+            _pending_fork_warnings.pop(id(self), None)
+
+    async def _run_round(self) -> None:
+        try:
+            round_ = await self._begin_round()
+            await self._follow(round_)
+            # A watch reports revisions that leave its keys alone only when it starts, and after
+            # long pauses. If it falls silent short of the round's revision, start another.
+            while self._confirmed is not round_ and self._time_left(round_) > 0:
+                await self._follow(round_)
+        except Compacted as error:
+            # An ordinary compaction removes only history, so the contents are merely behind.
+            if error.oldest_revision <= self._loaded_state().revision + 1:
+                self._distrust_contents("the cluster no longer has the history that it followed")
+            self._cursor = b""
+        except CURABLE_ERRORS as error:
+            if not self._is_ready:
+                raise
+            await self._pause.after(error)
+
+    async def _begin_round(self) -> _Round:
+        self._round_count += 1
+        self._is_sync_requested = False
+        started_at = lowlevel.current_time(self._kv)
+        # Finding a new watch's position is a linearizable read that touches no keys.
+        async with self._kv.watch(prefix=self._prefix, progress=True) as watch:
+            progress = await anext(watch)
+        # Only this task advances the cache, so it had reached its revision before the read began.
+        if self._state is not None and progress.store_revision < self._state.revision:
+            self._distrust_contents(f"the cluster is back at revision {progress.store_revision}")
+        return _Round(self._round_count, started_at, progress.store_revision)
+
+    def _distrust_contents(self, evidence: str) -> None:
+        """Become stale until all keys have been loaded again."""
+        if not self._has_lost_writes:
+            logger.warning(
+                "%s is at revision %d, but %s, as after a restore or a rollback; loading it again",
+                self._description,
+                self._loaded_state().revision,
+                evidence,
+            )
+        self._has_lost_writes = True
+        self._cursor = b""
+        self._withdraw_confirmation()
+
+    def _withdraw_confirmation(self) -> None:
+        self._confirmed = replace(self._confirmed, started_at=-math.inf)
+        self._notify()
+
+    def _time_left(self, round_: _Round) -> float:
+        return self._stale_after / _ROUNDS_PER_PERIOD - self._age(round_)
+
+    async def _follow(self, round_: _Round) -> None:
+        """Catch up with the round's revision, and then apply changes until the round ends."""
+        is_load = not self._cursor
+        async with self._kv.watch(
+            prefix=self._prefix, cursor=self._cursor, initial=is_load, progress=True
+        ) as watch:
+            # The first batch also reveals whether the cluster still has the cursor's history.
+            await self._apply_next_batch(watch, timeout=None)
+            while self._loaded_state().revision < round_.revision:
+                if not await self._apply_next_batch(watch, RETRY_DELAY_S):
+                    return
+            self._confirmed = round_
+            self._pause.record_success()
+            self._is_catching_up = False
+            self._set_ready()
+            if is_load:
+                # This watch would reload by itself, and hide the reason until it has finished.
+                return
+            # From here on, `sync` may close the watch to end the round early.
+            self._watch = watch
+            while not self._is_sync_requested and (timeout := self._time_left(round_)) > 0:
+                await self._apply_next_batch(watch, timeout)
+
+    async def _apply_next_batch(self, watch: AsyncWatch, timeout: float | None) -> bool:
+        """Publish and report the next events. Return False if none arrive in time."""
+        # A batch holds whole revisions, or all keys followed by a progress event.
+        events = await watch.batch(timeout)
+        if not events:
+            return False
+        cursor = watch.cursor
+        builder = StateBuilder(self._state or State(), self._prefix, self._decode)
+        if not self._cursor:
+            builder.add([Event("reset")])
+        await self._decode_events(builder, events)
+        state, change = builder.finish(events[-1].store_revision)
+        has_changed = self._state is None or bool(change.updated or change.deleted)
+        self._state = state
+        self._cursor = cursor
+        self._has_lost_writes = False
+        self._change_count += has_changed
+        self._notify()
+        for failure in builder.failures:
+            await self._report_failure(failure)
+        if has_changed:
+            await self._call_back("on_change", self._on_change, change)
+        return True
+
+    async def _decode_events(self, builder: StateBuilder[T], events: list[Event]) -> None:
+        changes = [event for event in events if event.kind != "progress"]
+        for start in range(0, len(changes), _CHUNK_EVENTS):
+            await self._invoke(builder.add, changes[start : start + _CHUNK_EVENTS])
+            await asyncio.sleep(0)
+
+    # -- reporting -------------------------------------------------------------------------------
+    async def _monitor_staleness(self) -> None:
+        await self._wait_until(lambda: self._is_ready)
+        await self._catch_up()
+        while True:
+            fresh_for = self._stale_after - self._age(self._confirmed)
+            timeout = None if self._is_reported_stale else min(fresh_for + 0.001, _MAX_SLEEP_S)
+            await self._wait_until(lambda: self.stale != self._is_reported_stale, timeout)
+            await self._report_staleness()
+
+    async def _report_staleness(self) -> None:
+        is_stale = self.stale
+        self._log_staleness(is_stale=is_stale)
+        if is_stale != self._is_reported_stale:
+            self._is_reported_stale = is_stale
+            await self._call_back("on_stale", self._on_stale, is_stale)
+
+    def _log_staleness(self, *, is_stale: bool) -> None:
+        if is_stale == self._is_logged_stale:
+            return
+        self._is_logged_stale = is_stale
+        revision = self._loaded_state().revision
+        if is_stale:
+            reason = (
+                "" if self.running else ", because it, its client or its event loop has stopped"
+            )
+            logger.warning(
+                "%s is stale%s; it serves revision %d", self._description, reason, revision
+            )
+        else:
+            logger.info("%s is up to date again at revision %d", self._description, revision)
+
+    async def _report_failure(self, failure: DecodeFailure) -> None:
+        # Log only the error's type, because the messages of pydantic and `int` quote their input.
+        logger.warning(
+            "%s ignores the invalid value of %r at revision %d (%s); store a valid value",
+            self._description,
+            failure.key,
+            failure.revision,
+            type(failure.error).__name__,
+        )
+        await self._call_back("on_error", self._on_error, failure.key, failure.error)
+
+    async def _call_back(
+        self, name: str, callback: Callable[..., object] | None, *args: object
+    ) -> None:
+        if callback is None:
+            return
+        # `gather` runs the callback as a separate task. It can then neither stop the cache by
+        # awaiting something that was cancelled, nor swallow the cache's own cancellation.
+        (result,) = await asyncio.gather(self._invoke(callback, *args), return_exceptions=True)
+        if isinstance(result, BaseException):
+            logger.error("%s: `%s` raised %s", self._description, name, describe_error(result))
+
+
+class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
+    """A thread-safe, read-only mapping that follows the keys under a prefix.
+
+    Starting it loads all keys. Reads never contact the cluster, so they work during an outage::
+
+        with Cache(kv, "config/", decode=json.loads) as config:
+            print(config["web"]["workers"])  # From the key "config/web".
+
+    The cache applies whole revisions, in order. After a compaction, a restore or a rollback of the
+    cluster's data, it loads the keys again, and replaces its contents in one step. Use `snapshot`
+    to read several keys consistently.
+
+    `decode` and the callbacks run on separate threads. The cache applies no further changes until
+    `on_change` and `on_error` have returned, so they must not wait for it, as `sync` does. An
+    exception in a callback is logged, and the cache continues.
+
+    In a forked child, its first use resumes it. Reads then wait until it has caught up, for at most
+    `stale_after` or the client's timeout, whichever is shorter.
+
+    Args:
+        kv: The client, which needs read access to the prefix.
+        prefix: The prefix. The mapping's keys are the text after it. Bytes that are not UTF-8 are
+            represented as by the error handler "surrogateescape".
+        decode: A callable that converts a value's bytes, or a pydantic model for JSON values. If it
+            raises, the key keeps its last valid value, or is absent if it has none. Readers share
+            the result, and must not modify it.
+        on_change: Called with a `CacheChange` for the initial contents, before `start` returns,
+            and then whenever they change. Revisions that arrive together cause one call.
+        on_error: Called with the key and the exception if `decode` raises.
+        on_stale: Called with True when the cache becomes stale, and with False when it recovers.
+        stale_after: The number of seconds by which the cache may lag before `stale` is true.
+
+    Raises:
+        Invalid: `stale_after` is not positive.
+    """
+
+    def __init__(
+        self,
+        kv: Client,
+        prefix: Key,
+        *,
+        decode: Callable[[bytes], T] | type[T] = bytes,  # type: ignore[assignment]
+        on_change: Callable[[CacheChange[T]], object] | None = None,
+        on_error: Callable[[str, Exception], object] | None = None,
+        on_stale: Callable[[bool], object] | None = None,
+        stale_after: float = 10.0,
+    ) -> None:
+        background = get_background(kv, self)
+        for callback in filter(None, (on_change, on_error, on_stale)):
+            require_plain_function(callback)
+        inner = AsyncCache(
+            background.kv,
+            prefix,
+            decode=decode,
+            on_change=on_change,
+            on_error=on_error,
+            on_stale=on_stale,
+            stale_after=stale_after,
+        )
+        super().__init__(background, inner)
+        self._inner._invoke = in_thread(background, _run_callback)
+
+    def _resume_after_fork(self) -> None:
+        """In a forked child, resume the cache and let it catch up. Otherwise, do nothing."""
+        if self._inner._is_inherited:
+            # Gunicorn applies gevent's patches after the fork, and callbacks then need greenlets.
+            self._inner._invoke = in_thread(self._background, _run_callback)
+        elif not self._inner._is_catching_up or _callback_process.get() == current_process():
+            return
+        try:
+            self._background.run(self._inner._catch_up)
+        except Rejected:
+            # Either the client is closed, or the caller is the background thread, such as in a log
+            # handler, and cannot wait.
+            if self._inner._is_inherited:
+                self._inner._cancel_resume()
+
+    @property
+    def running(self) -> bool:
+        """Whether the cache has started and not stopped. After a fork, this resumes it."""
+        self._resume_after_fork()
+        return self._inner.running
+
+    @property
+    def stale(self) -> bool:
+        """Whether the cache has stopped, must reload, or may lag by more than `stale_after`."""
+        self._resume_after_fork()
+        return self._inner.stale
+
+    @property
+    def errors(self) -> Mapping[str, Exception]:
+        """For each key whose stored value is invalid, the exception that `decode` raised."""
+        self._resume_after_fork()
+        return self._inner.errors
+
+    def snapshot(self) -> CacheSnapshot[T]:
+        """Get the current contents in constant time, to read several keys at one revision.
+
+        Returns:
+            A mapping that never changes.
+
+        Raises:
+            Invalid: The cache has never been started.
+        """
+        self._resume_after_fork()
+        return self._inner.snapshot()
+
+    def sync(self, timeout: float | None = None) -> bool:
+        """Wait until all writes acknowledged before this call are applied and reported.
+
+        Args:
+            timeout: Seconds to wait, or None to wait forever.
+
+        Returns:
+            False if the timeout expired.
+
+        Raises:
+            Rejected: The cache has stopped.
+        """
+        return self._background.run(self._inner.sync, timeout)
+
+    def wait_for_revision(self, revision: int, timeout: float | None = None) -> bool:
+        """Wait until the cache has reached a revision.
+
+        Args:
+            revision: For example, the `mod_revision` of a put. A revision that changes nothing
+                under the prefix may take a third of `stale_after` to arrive.
+            timeout: Seconds to wait, or None to wait forever.
+
+        Returns:
+            False if the timeout expired.
+
+        Raises:
+            Rejected: The cache has stopped.
+        """
+        return self._background.run(self._inner.wait_for_revision, revision, timeout)
+
+    def snapshots(self) -> Iterator[CacheSnapshot[T]]:
+        """Follow the contents until the cache is closed.
+
+        Yields:
+            A snapshot at once, and then after each change. A slow consumer skips to the latest.
+
+        Raises:
+            Rejected: An error has stopped the cache.
+        """
+        is_running = True
+        while is_running:
+            seen_count = self._inner._change_count
+            yield self.snapshot()
+            is_running = False
+            # Closing the client is a normal way to stop.
+            with suppress(Rejected):
+                is_running = self._background.run(self._inner._wait_for_change, seen_count)
+        if self.error is not None:
+            raise self.error

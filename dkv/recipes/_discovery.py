@@ -1,0 +1,103 @@
+"""`Discovery`: a cache of the instances that `Registration` announces."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from dkv.client import AsyncClient, Client
+from dkv.recipes._base import Key, name_prefix
+from dkv.recipes._cache import AsyncCache, Cache
+from dkv.recipes._snapshot import CacheChange
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    T = TypeVar("T", default=str)
+else:
+    from typing import TypeVar
+
+    # Python supports `default` at run time only since 3.13.
+    T = TypeVar("T")
+
+
+class AsyncDiscovery(AsyncCache[T]):
+    """The asynchronous version of `Discovery`, which describes the arguments.
+
+    For example::
+
+        async with AsyncDiscovery(kv, "services/web") as web:
+            address = random.choice(web.instances)
+    """
+
+    def __init__(
+        self,
+        kv: AsyncClient,
+        name: Key,
+        *,
+        decode: Callable[[bytes], T] = bytes.decode,  # type: ignore[assignment]
+        on_change: Callable[[CacheChange[T]], object] | None = None,
+        on_error: Callable[[str, Exception], object] | None = None,
+        on_stale: Callable[[bool], object] | None = None,
+        stale_after: float = 10.0,
+    ) -> None:
+        super().__init__(
+            kv,
+            name_prefix(name),
+            decode=decode,
+            on_change=on_change,
+            on_error=on_error,
+            on_stale=on_stale,
+            stale_after=stale_after,
+        )
+
+    @property
+    def instances(self) -> list[T]:
+        """The values of the registered instances, sorted by instance id. The list may be empty."""
+        return list(self.values())
+
+
+class Discovery(Cache[T]):
+    """The registered instances of a service: a `Cache` that maps instance ids to their values.
+
+    During an outage it keeps the last known instances, and `stale` becomes true::
+
+        with Discovery(kv, "services/web") as web:
+            address = random.choice(web.instances)
+
+    Args:
+        kv: The client, which needs read access to `name/`.
+        name: The service's name. Every key under `name/` is an instance.
+        decode: Converts an instance's value. By default, it is decoded as UTF-8.
+        on_change: As for `Cache`.
+        on_error: As for `Cache`.
+        on_stale: As for `Cache`.
+        stale_after: As for `Cache`.
+
+    Raises:
+        Invalid: `name` is empty, or `stale_after` is not positive.
+    """
+
+    def __init__(
+        self,
+        kv: Client,
+        name: Key,
+        *,
+        decode: Callable[[bytes], T] = bytes.decode,  # type: ignore[assignment]
+        on_change: Callable[[CacheChange[T]], object] | None = None,
+        on_error: Callable[[str, Exception], object] | None = None,
+        on_stale: Callable[[bool], object] | None = None,
+        stale_after: float = 10.0,
+    ) -> None:
+        super().__init__(
+            kv,
+            name_prefix(name),
+            decode=decode,
+            on_change=on_change,
+            on_error=on_error,
+            on_stale=on_stale,
+            stale_after=stale_after,
+        )
+
+    @property
+    def instances(self) -> list[T]:
+        """The values of the registered instances, sorted by instance id. The list may be empty."""
+        return list(self.values())

@@ -1,0 +1,223 @@
+"""The immutable contents of a cache, and how watch events turn them into the next contents.
+
+A cache publishes each state by replacing one reference. Readers in other threads therefore need no
+lock, and can neither see half of an update nor delay the thread that renews leases.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from math import isqrt
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+
+from dkv._missing_attribute import MissingAttribute
+from dkv.client import Event
+from dkv.recipes._base import to_text
+
+T = TypeVar("T")
+REVISION_ADVICE = "use `store_revision`. For `expected`, read the key with the client's `get`"
+
+
+class Entry(NamedTuple, Generic[T]):
+    """A stored value, and the result of decoding it."""
+
+    encoded: bytes
+    decoded: T
+
+
+@dataclass(frozen=True, repr=False)
+class Table(Generic[T]):
+    """An immutable map of entries, which shares most of its memory with its earlier versions.
+
+    An update copies only `recent`, which is merged into a copy of `base` when it exceeds the square
+    root of that map's size. This makes the amortised cost of an update O(sqrt(n)).
+
+    Attributes:
+        base: The entries as of the last merge.
+        recent: The changes since then. None marks a deleted key.
+        size: The number of keys.
+    """
+
+    base: dict[str, Entry[T]] = field(default_factory=dict)
+    recent: dict[str, Entry[T] | None] = field(default_factory=dict)
+    size: int = 0
+
+    def get(self, key: str) -> Entry[T] | None:
+        """Return a key's entry, if it has one."""
+        return self.recent[key] if key in self.recent else self.base.get(key)
+
+    def merged(self) -> dict[str, Entry[T]]:
+        """Return all entries in a new dictionary."""
+        entries = self.base.copy()
+        for key, entry in self.recent.items():
+            if entry is None:
+                entries.pop(key, None)
+            else:
+                entries[key] = entry
+        return entries
+
+    def updated(self, changes: dict[str, Entry[T] | None]) -> "Table[T]":
+        """Return a table that includes these changes."""
+        growth = sum(bool(entry) - bool(self.get(key)) for key, entry in changes.items())
+        table = replace(self, recent=self.recent | changes, size=self.size + growth)
+        if len(table.recent) > isqrt(len(table.base)):
+            return Table(base=table.merged(), size=table.size)
+        return table
+
+
+class CacheSnapshot(Mapping[str, T]):
+    """The contents of a cache at one revision: a mapping that never changes, sorted by key.
+
+    Attributes:
+        store_revision: The store's revision.
+    """
+
+    def __init__(self, table: Table[T], revision: int) -> None:
+        self.store_revision = revision
+        self._table = table
+
+    if not TYPE_CHECKING:
+        revision = MissingAttribute(REVISION_ADVICE)
+
+    def __getitem__(self, key: str) -> T:
+        if entry := self._table.get(key):
+            return entry.decoded
+        raise KeyError(key)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(sorted(self._table.merged()))
+
+    def __len__(self) -> int:
+        return self._table.size
+
+    def __repr__(self) -> str:
+        # The values may be secrets.
+        return f"<CacheSnapshot of {len(self)} keys at revision {self.store_revision}>"
+
+
+@dataclass(frozen=True)
+class CacheChange(Generic[T]):
+    """The effect of one or more whole revisions on a cache.
+
+    Attributes:
+        snapshot: The contents after the change.
+        updated: The keys that are new or have another value, sorted.
+        deleted: The keys that are gone, sorted.
+    """
+
+    snapshot: CacheSnapshot[T]
+    updated: tuple[str, ...]
+    deleted: tuple[str, ...]
+
+    @property
+    def store_revision(self) -> int:
+        """The revision of the snapshot."""
+        return self.snapshot.store_revision
+
+    if not TYPE_CHECKING:
+        revision = MissingAttribute(REVISION_ADVICE)
+
+
+@dataclass(frozen=True)
+class State(Generic[T]):
+    """What a cache knows at one revision: the last valid values, and the invalid ones."""
+
+    values: Table[T] = field(default_factory=Table)
+    errors: Table[Exception] = field(default_factory=Table)
+    revision: int = 0
+
+
+class DecodeFailure(NamedTuple):
+    """A put whose value is invalid."""
+
+    key: str
+    revision: int
+    error: Exception
+
+
+class _Draft(Generic[T]):
+    """The pending changes of a table. A change that restores the table's value is dropped."""
+
+    def __init__(self, table: Table[T]) -> None:
+        self.table = table
+        self.changes: dict[str, Entry[T] | None] = {}
+
+    def has_value(self, key: str, encoded: bytes) -> bool:
+        entry = self.changes.get(key, self.table.get(key))
+        return entry is not None and entry.encoded == encoded
+
+    def set(self, key: str, entry: Entry[T] | None) -> None:
+        original = self.table.get(key)
+        if (original and original.encoded) == (entry and entry.encoded):
+            self.changes.pop(key, None)
+        else:
+            self.changes[key] = entry
+
+    def commit(self) -> Table[T]:
+        return self.table.updated(self.changes) if self.changes else self.table
+
+
+class StateBuilder(Generic[T]):
+    """Builds the state that follows from a batch of watch events.
+
+    Attributes:
+        failures: The invalid values that were not known before.
+    """
+
+    def __init__(self, state: State[T], prefix: bytes, decode: Callable[[bytes], T]) -> None:
+        self.failures: list[DecodeFailure] = []
+        self._values = _Draft(state.values)
+        self._errors = _Draft(state.errors)
+        self._prefix = prefix
+        self._decode = decode
+        # After a reset, the keys that have not been delivered again. They are deleted only at the
+        # end, because a key that returns with an invalid value must keep its last valid one.
+        self._vanished: set[str] = set()
+
+    def add(self, events: Iterable[Event]) -> None:
+        """Apply the next events. A reset can only be the first event of a batch."""
+        for event in events:
+            key = to_text(event.key.removeprefix(self._prefix))
+            if event.kind == "reset":
+                self._vanished = {*self._values.table.merged(), *self._errors.table.merged()}
+            elif event.kind == "delete":
+                self._delete(key)
+            elif event.kind == "put":
+                self._vanished.discard(key)
+                self._put(key, event.value or b"", event.mod_revision)
+
+    def finish(self, revision: int) -> tuple[State[T], CacheChange[T]]:
+        """Return the new state, and how it differs from the old one."""
+        for key in self._vanished:
+            self._delete(key)
+        state = State(self._values.commit(), self._errors.commit(), revision)
+        changes = self._values.changes
+        return state, CacheChange(
+            snapshot=CacheSnapshot(state.values, revision),
+            updated=tuple(sorted(key for key, entry in changes.items() if entry)),
+            deleted=tuple(sorted(key for key, entry in changes.items() if not entry)),
+        )
+
+    def _delete(self, key: str) -> None:
+        self._values.set(key, None)
+        self._errors.set(key, None)
+
+    def _put(self, key: str, encoded: bytes, revision: int) -> None:
+        if self._errors.has_value(key, encoded):
+            return
+        self._errors.set(key, None)
+        if self._values.has_value(key, encoded):
+            return
+        try:
+            self._values.set(key, Entry(encoded, self._decode(encoded)))
+        except Exception as error:
+            _drop_tracebacks(error)
+            self._errors.set(key, Entry(encoded, error))
+            self.failures.append(DecodeFailure(key, revision, error))
+
+
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """Keep a stored error and its causes from holding on to the builder, and so to older states."""
+    if error is not None and error.__traceback__ is not None:
+        error.__traceback__ = None
+        _drop_tracebacks(error.__cause__)
+        _drop_tracebacks(error.__context__)

@@ -1,0 +1,307 @@
+"""`AsyncJob`: a claimed job, and the three ways to end the claim.
+
+An acknowledgement is the only write that revokes the claim's lease and deletes the attempts key in
+one revision. If the response is lost, the history of the two keys therefore shows whether this
+worker finished the job, or another one that claimed it later.
+"""
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable, Sequence
+from functools import wraps
+from typing import Any, Self
+
+from dkv import lowlevel
+from dkv.client import AsyncClient, Code, Compare, Do, LeaseLost, RequestError, Uncertain
+from dkv.recipes._base import TRANSIENT_ERRORS, RetryPause, logger, to_text
+from dkv.recipes._work_queue.claim import Claim
+from dkv.recipes._work_queue.retry_policy import check_delay
+
+
+class BaseJob:
+    """The parts of `Job` and `AsyncJob` that make no requests."""
+
+    def __init__(self, claim: Claim) -> None:
+        self._claim = claim
+
+    def __repr__(self) -> str:
+        return f"<{self._description}, attempt {self.attempt}>"
+
+    @property
+    def _description(self) -> str:
+        return self._claim.keys.description
+
+    @property
+    def id(self) -> str:
+        """The id that `put` returned. It is the same in every attempt."""
+        return to_text(self._claim.keys.id)
+
+    @property
+    def value(self) -> bytes:
+        """The value that was passed to `put`."""
+        return self._claim.value
+
+    @property
+    def text(self) -> str:
+        """The value, decoded as UTF-8."""
+        return self.value.decode()
+
+    def json(self) -> Any:
+        """Parse the value as JSON.
+
+        Returns:
+            The parsed value.
+
+        Raises:
+            ValueError: The value is not valid JSON.
+        """
+        return json.loads(self.value)
+
+    @property
+    def attempt(self) -> int:
+        """The number of this attempt: 1, plus the job's failures so far."""
+        return self._claim.failures + 1
+
+    @property
+    def interrupted(self) -> bool:
+        """Whether the last attempt ended without an outcome, as it does if its worker dies."""
+        return self._claim.was_interrupted
+
+    @property
+    def token(self) -> int:
+        """The claim's fencing token. Every later claim has a higher one."""
+        return self._claim.revision
+
+    @property
+    def remaining(self) -> float:
+        """Seconds for which the claim is guaranteed not to expire, or 0 if it has ended."""
+        return self._claim.remaining
+
+    @property
+    def held(self) -> Compare:
+        """A transaction condition that is true only until this claim ends."""
+        return self._claim.held
+
+
+class AsyncJob(BaseJob):
+    """The asynchronous version of `Job`, returned by `AsyncWorkQueue.claim`.
+
+    Attributes:
+        lost: An `asyncio.Event` that is set if the claim expires.
+    """
+
+    def __init__(self, client: AsyncClient, claim: Claim) -> None:
+        super().__init__(claim)
+        self.lost = claim.lease.lost
+        self._kv = client
+        self._is_acknowledged = False
+        # Whether an acknowledgement was sent without a definite response.
+        self._may_be_acknowledged = False
+        # A concurrent `ack` would mistake the first one's success for the loss of the claim.
+        self._ack_lock = asyncio.Lock()
+        self._unfinished_calls: list[Callable[[], Awaitable[None]]] = []
+        self._has_failed_call = False
+        # With a decorator, `unittest.mock` would not see that the class's methods are async.
+        for name in ("ack", "retry", "release"):
+            setattr(self, name, self._track_calls(getattr(self, name)))
+
+    async def ack(self, *operations: Do) -> None:
+        """Acknowledge the job, which removes it from the queue. A second call does nothing.
+
+        During an outage, this retries for as long as the claim lasts.
+
+        Args:
+            *operations: Writes to commit in the same transaction. However often the job is
+                delivered, only one acknowledgement's operations are applied.
+
+        Raises:
+            LeaseLost: The claim has expired or was released. Nothing was applied.
+            Uncertain: The outage outlasted the claim, or the history that shows the outcome.
+                Either everything was applied, or the job will be delivered again. Call `ack` again
+                to find out which.
+            Rejected: The cluster rejected one of `operations`. The job is still claimed. Unless
+                another `ack` succeeds, it is retried when the block ends.
+        """
+        if not all(isinstance(operation, Do) for operation in operations):
+            raise TypeError(
+                '`ack` takes operations as separate arguments, as in ack(Do.put("a", "1")); '
+                "to pass a list, write ack(*operations)"
+            )
+        lowlevel.claim_loop(self._kv)
+        try:
+            async with self._ack_lock:
+                if self._is_acknowledged:
+                    return
+                with self._claim.lease.revoking():
+                    self._is_acknowledged = await self._ack_with_retries(operations)
+        except (Uncertain, asyncio.CancelledError):
+            await self.release()
+            raise
+        if not self._is_acknowledged:
+            await self.release()
+            raise LeaseLost(
+                f"cannot acknowledge {self._description}: its claim has expired or was released; "
+                "leave the job to the next worker"
+            )
+        self._claim.mark_acknowledged()
+
+    async def retry(self, delay: float | None = None) -> None:
+        """Count this attempt as failed, and move the job to the back of the queue with a delay.
+
+        After `max_attempts` failures, the job moves to the dead-letter queue instead. This does
+        nothing if the claim has ended. If the move is rejected, the job stays claimed for the
+        delay. If its outcome is unknown, the job may count as `interrupted`.
+
+        Args:
+            delay: Seconds before the job can be claimed again. The cluster raises any delay but 0
+                to at least 2. Default: the queue's exponential backoff.
+
+        Raises:
+            Invalid: `delay` is out of range.
+        """
+        if delay is None:
+            delay = self._claim.policy.delay_after(self.attempt)
+        check_delay(self._kv, "delay", delay)
+        lowlevel.claim_loop(self._kv)
+        if self._claim.is_cancelled or not self.remaining:
+            await self.release()
+            return
+        try:
+            if self._claim.policy.is_exhausted(self.attempt):
+                await self._claim.move_to_dead_letters(self.attempt)
+            else:
+                await self._claim.move_to_back(self.attempt, delay)
+        except RequestError as error:
+            logger.warning("cannot record the failure of %s: %s", self._description, error)
+
+    async def release(self) -> None:
+        """Return the job to its place without using an attempt, unless the claim has ended.
+
+        If the caller is cancelled or the cluster is unreachable, the release continues in the
+        background. It raises no request errors.
+        """
+        await self._claim.release()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, _type: object, error: BaseException | None, _trace: object) -> None:
+        if isinstance(error, Exception):
+            await self.retry()
+        elif error is not None or self._claim.is_cancelled:
+            await self.release()
+        elif self._unfinished_calls:
+            # If the call fails, the job is treated as if the block had raised the error.
+            async with self:
+                await self._unfinished_calls[0]()
+        elif not self._claim.has_ended and not self._claim.is_inherited:
+            await self._finish()
+
+    async def _finish(self) -> None:
+        """End a claim that has outlasted its block."""
+        if self._has_failed_call:
+            # Acknowledging the job would drop the writes or the retry that the block asked for.
+            logger.warning("%r failed, because its `ack` or `retry` raised an error", self)
+            await self.retry()
+            return
+        try:
+            await self.ack()
+        finally:
+            await self.release()
+
+    def _track_calls(
+        self, method: Callable[..., Awaitable[None]]
+    ) -> Callable[..., Awaitable[None]]:
+        """Wrap a method so that neither a forgotten `await` nor an ignored error loses the job.
+
+        The end of the block may repeat a call that another task is running, so `method` must be
+        idempotent.
+        """
+
+        @wraps(method)
+        def track(*args: object, **kwargs: object) -> Awaitable[None]:
+            @wraps(method)
+            async def run() -> None:
+                try:
+                    await method(*args, **kwargs)
+                except Exception:
+                    self._has_failed_call = True
+                    raise
+                finally:
+                    if run in self._unfinished_calls:
+                        self._unfinished_calls.remove(run)
+
+            self._unfinished_calls.append(run)
+            return run()
+
+        return track
+
+    async def _ack_with_retries(self, operations: Sequence[Do]) -> bool:
+        """Return whether this claim has acknowledged the job, or raise `Uncertain`."""
+        pause = RetryPause(self._kv, f"acknowledge {self._description}")
+        while self.remaining or self._may_be_acknowledged:
+            try:
+                if await self._send_ack(operations):
+                    pause.record_success()
+                    return True
+                # The claim has ended, so no earlier request can still be applied after this read.
+                was_acknowledged = self._may_be_acknowledged and await self._read_outcome()
+            except TRANSIENT_ERRORS as error:
+                if self._may_be_acknowledged and not self.remaining:
+                    raise self._unknown_outcome() from error
+                await pause.after(error)
+                continue
+            except RequestError as error:
+                # The rejection of a retry says nothing about the request before it.
+                if self._may_be_acknowledged:
+                    raise self._unknown_outcome() from error
+                raise
+            if was_acknowledged is None:
+                raise self._unknown_outcome()
+            return was_acknowledged
+        return False
+
+    async def _send_ack(self, operations: Sequence[Do]) -> bool:
+        keys = self._claim.keys
+        then = [
+            *operations,
+            Do.delete(keys.job),
+            Do.delete(keys.attempts),
+            Do.lease_revoke(self._claim.lease),
+        ]
+        try:
+            return bool(await self._kv.txn([self.held], then))
+        except (Uncertain, asyncio.CancelledError):
+            self._may_be_acknowledged = True
+            raise
+
+    async def _read_outcome(self) -> bool | None:
+        """Return whether this claim acknowledged the job, or None if the history cannot tell."""
+        keys = self._claim.keys
+        end = 0
+        async for event in self._kv.history(keys.claim, consistency="linearizable"):
+            if event.lease != self._claim.lease.id:
+                end = event.mod_revision
+            elif event.kind == "delete":
+                return await self._was_deleted_at(keys.attempts, event.mod_revision)
+            else:
+                # The key did not end with its lease. A release does that and keeps the job. But so
+                # does an acknowledgement whose own operations delete the queue.
+                return False if await self._was_deleted_at(keys.job, end) is False else None
+        return None
+
+    async def _was_deleted_at(self, key: bytes, revision: int) -> bool | None:
+        """Return whether a revision deleted a key, or None if it was gone or that is unknown."""
+        async for event in self._kv.history(key, consistency="linearizable"):
+            if event.mod_revision <= revision and event.kind == "put":
+                return False
+            if event.mod_revision <= revision:
+                return True if event.mod_revision == revision else None
+        return None
+
+    def _unknown_outcome(self) -> Uncertain:
+        message = (
+            f"cannot tell whether {self._description} was acknowledged; "
+            "if it was not, it will be delivered again"
+        )
+        return Uncertain(Code.TIMEOUT, message, "unknown")

@@ -1,0 +1,50 @@
+"""`RetryPolicy`: when a failed job runs again, and when it becomes a dead letter."""
+
+from typing import NamedTuple
+
+from dkv.client import AsyncClient, Code, Invalid
+from dkv.recipes._work_queue.keys import QueueKeys
+
+_MAX_DOUBLINGS = 64  # Keeps the delay within the range of a float.
+
+
+class RetryPolicy(NamedTuple):
+    """The options of `WorkQueue` that apply to failed jobs."""
+
+    max_attempts: int | None
+    retry_delay: float
+    max_retry_delay: float
+    dead_letter_queue: QueueKeys
+
+    def is_exhausted(self, failures: int) -> bool:
+        """Return whether a job with this many failures belongs in the dead-letter queue."""
+        return self.max_attempts is not None and failures >= self.max_attempts
+
+    def delay_after(self, failures: int) -> float:
+        """Return the seconds that a job waits after this many failures."""
+        doubled = self.retry_delay * 2.0 ** min(failures - 1, _MAX_DOUBLINGS)
+        return max(min(doubled, self.max_retry_delay), self.retry_delay)
+
+
+def check_count(name: str, count: int) -> None:
+    """Raise `Invalid` unless an argument is a positive integer."""
+    if isinstance(count, bool) or not isinstance(count, int) or count < 1:
+        raise Invalid(Code.BAD_REQUEST, f"`{name}` is {count!r}; pass a positive integer")
+
+
+def check_seconds(name: str, seconds: float) -> None:
+    """Raise `Invalid` unless an argument is a non-negative number."""
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds >= 0:
+        raise Invalid(
+            Code.BAD_REQUEST, f"`{name}` is {seconds!r}; pass a non-negative number of seconds"
+        )
+
+
+def check_delay(kv: AsyncClient, name: str, seconds: float) -> None:
+    """Raise `Invalid` unless an argument is 0, or can be the TTL of a lease."""
+    check_seconds(name, seconds)
+    if seconds:
+        try:
+            kv.lease(seconds)  # This validates the TTL without a request.
+        except Invalid as error:
+            raise Invalid(error.code, f"`{name}` is out of range: {error}") from None

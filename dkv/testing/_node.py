@@ -1,0 +1,243 @@
+"""A node without Raft, sockets or a disk.
+
+It runs two of a real node's actors: the gateway and the state machine. This module routes their
+messages and plays the part of the consensus actor, by committing every proposal immediately.
+"""
+
+import os
+import time
+from collections import deque
+from typing import Any, NamedTuple
+
+from msgspec.msgpack import encode
+from msgspec.structs import replace
+
+from dkv import __version__
+from dkv._errors import Code
+from dkv._ids import NONCE_BYTES, ClusterSeed
+from dkv._limits import MAX_LEASE_TTL_MS, RequestLimits, StateLimits, Timing
+from dkv._packing import pack
+from dkv._protocol import ops
+from dkv._protocol.frames import pack_message
+from dkv._protocol.results import JoinInfoResult
+from dkv._protocol.status import ConsensusStatus, NodeStatus, ProcessStatus
+from dkv._release import CURRENT_RELEASE
+from dkv.testing._certificates import Certificates
+from dkv.testing._store import DictStore
+from dkv_actors.core.counters import Counters
+from dkv_actors.core.kv.state import State
+from dkv_actors.core.messages.address import ClientConnection, Instant, Local
+from dkv_actors.core.messages.entries import (
+    NO_CHECKSUM,
+    TRUSTED_CALLER,
+    Entry,
+    EntryKind,
+    Request,
+    pack_batch,
+    pack_bootstrapped,
+)
+from dkv_actors.core.messages.messages import (
+    AdminCall,
+    AdminResponse,
+    Apply,
+    CatchUpTo,
+    FromClient,
+    LeaderAlive,
+    LeaderChanged,
+    Propose,
+    ReadIndex,
+    ReadIndexResponse,
+)
+from dkv_actors.gateway.admission import Admission
+from dkv_actors.gateway.gateway import Gateway
+from dkv_actors.runtime.assembly import no_certificates
+from dkv_actors.state_machine.state_machine import StateMachine
+
+_NAME = "memory"
+# The connection id that `authenticate` uses. Real connection ids are longer, so none can collide.
+_INTERNAL_CONNECTION = b"own"
+_NO_RAFT = (
+    "MemoryCluster does not support membership operations; use a real cluster, such as `dkv local`"
+)
+# Tests advance the cluster's clock to expire leases. Clients track their sessions with the real
+# clock, and would not expect them to expire too. So sessions get a very long TTL.
+_LIMITS = StateLimits(session_ttl_ms=MAX_LEASE_TTL_MS)
+
+
+class ReplyFrame(NamedTuple):
+    """A frame for a client, and the id of the client's connection."""
+
+    connection: bytes
+    frame: bytes
+
+
+class MemoryNode:
+    """The single node of a `MemoryCluster`, the in-process test cluster. It is not thread-safe.
+
+    Args:
+        token: A unique string from which the cluster id is derived.
+
+    Attributes:
+        state: The key-value state.
+        certificates: Issues and verifies the clients' simulated certificates.
+        cluster_time_ms: The clock by which leases expire. Only the caller advances it.
+        replies: Frames for clients. The caller removes and sends them.
+    """
+
+    def __init__(self, token: str) -> None:
+        store: Any = DictStore()
+        # The cluster id is derived from the CA's key (none here), the token and the member names.
+        seed = ClusterSeed(b"", token, (_NAME,))
+        counters = Counters()
+        self.state = State(store, _LIMITS, seed.cluster_id())
+        self.certificates = Certificates(lambda: _now().wall_ms)
+        # `Admission` authenticates and validates client requests for the gateway.
+        admission = Admission(RequestLimits(), self.certificates.verify, counters)
+        # 1 is the boot id, which identifies a run of the node's process.
+        machine = StateMachine(self.state, store, _NAME, 1, Counters())
+        self._machine = machine
+        gateway = Gateway(
+            _NAME,
+            RequestLimits(),
+            admission,
+            self._status,
+            counters,
+            lambda: JoinInfoResult(_NAME, "bootstrapped", *seed, ()),
+            no_certificates,  # Rejects the certificates of joining nodes.
+            Timing(),
+        )
+        self._actors: dict[Any, Gateway | StateMachine] = {
+            gateway.name: gateway,
+            machine.name: machine,
+        }
+        self.cluster_time_ms = 0
+        self._last_index = 0
+        self._started_ns = time.monotonic_ns()
+        self.replies: deque[ReplyFrame] = deque()
+        # Undelivered messages from the actors, as pairs of recipient and message.
+        self._messages: deque[tuple[Any, Any]] = deque()
+        # This entry marks the cluster as bootstrapped. It enables all features of this release (its
+        # feature level), and has random bytes that distinguish clusters with equal settings.
+        self._append(
+            EntryKind.BOOTSTRAPPED,
+            pack_bootstrapped(CURRENT_RELEASE.level, os.urandom(NONCE_BYTES)),
+        )
+        # The state machine treats its permissions as stale until it has applied this index.
+        self._messages.append((Local.STATE_MACHINE, CatchUpTo(self._last_index)))
+        self.run(
+            LeaderChanged(
+                term=1,
+                leader=_NAME,
+                is_bootstrapped=True,
+                waiting_for=(),
+                feature_level=CURRENT_RELEASE.level,
+            )
+        )
+
+    def idle_us(self) -> int:
+        """Return the time until an actor's next timer is due."""
+        return max(min([actor.deadline for actor in self._actors.values()]) - _now().us, 0)
+
+    def run(self, *messages: Any) -> None:
+        """Deliver messages to the gateway, and run both actors until no message is left."""
+        self._messages += self._actors[Local.GATEWAY].handle(
+            [LeaderAlive(self._last_index), *messages], _now()
+        )
+        self._messages += self._actors[Local.STATE_MACHINE].handle([], _now())
+        while self._messages:
+            recipient, msg = self._messages.popleft()
+            if isinstance(recipient, ClientConnection):
+                self.replies.append(ReplyFrame(recipient.routing_id, msg))
+            elif recipient in self._actors:
+                self._messages += self._actors[recipient].handle([msg], _now())
+            elif response := self._emulate_consensus(msg):
+                self._messages.append((Local.GATEWAY, response))
+
+    def authenticate(self, user: str) -> None:
+        """Authenticate a user id, which stands for a client's public key.
+
+        Test clients connect in insecure mode and send no certificate, so this sends it for them.
+        """
+        frame = pack_message(1, (ops.Authenticate(user.encode()).to_wire(),))
+        self.run(FromClient(client=_INTERNAL_CONNECTION, user_id=user, frame=frame))
+        while not (
+            replies := [reply for reply in self.replies if reply.connection == _INTERNAL_CONNECTION]
+        ):
+            self.run()
+        self.replies.remove(replies[0])
+
+    def write(self, *operations: ops.Operation, user: str = "") -> None:
+        """Apply operations directly, on behalf of a user id or by default of the node itself."""
+        # The caller is the identity whose permissions apply. TRUSTED_CALLER is a built-in admin.
+        caller = self.certificates.owners[user].caller if user else replace(TRUSTED_CALLER, name="")
+        # The request is never retried, so its deduplication fields (the session, two sequence
+        # numbers and the digest) are unused.
+        request = Request(
+            author=caller.name,
+            session=0,
+            first_sequence=0,
+            lowest_sequence=0,
+            digest=b"",
+            ops=tuple(op.to_wire() for op in operations),
+            caller=caller.credentials,
+        )
+        # Nobody awaits a response, so the batch names no proposing node, boot id or batch number.
+        self._append(EntryKind.COMMANDS, pack_batch("", 0, 0, (encode(request),)))
+        self.run()
+
+    def compact(self) -> None:
+        """Compact the history, and delete it now unless an unfinished backup still needs it."""
+        self.write(ops.Compact())
+        while self.state.purged_id < self.state.compacted_id and not self._machine.is_purge_paused:
+            self.run()
+
+    def expire(self) -> None:
+        """Expire the leases that are due."""
+        while 0 < self.state.leases.next_expiry() <= self.cluster_time_ms:
+            self._append(EntryKind.EXPIRE, b"")
+            self.run()
+
+    def _status(self) -> NodeStatus:
+        uptime_us = (time.monotonic_ns() - self._started_ns) // 1_000
+        return NodeStatus(
+            node=ProcessStatus(name=_NAME, pid=os.getpid(), uptime_us=uptime_us),
+            consensus=ConsensusStatus(
+                role="leader",
+                leader=_NAME,
+                term=1,
+                last_index=self._last_index,
+                persisted_index=self._last_index,
+                commit_index=self._last_index,
+                version=__version__,
+            ),
+            state_machine=self._machine.status(),
+        )
+
+    def _append(self, kind: EntryKind, payload: bytes) -> None:
+        self._last_index += 1
+        entry = Entry(
+            index=self._last_index,
+            term=1,
+            kind=kind,
+            cluster_time_ms=self.cluster_time_ms,
+            timestamp_ms=_now().wall_ms,
+            payload=payload,
+            checksum=NO_CHECKSUM,
+        )
+        self._messages.append((Local.STATE_MACHINE, Apply((entry,))))
+
+    def _emulate_consensus(self, msg: Any) -> Any:
+        """Handle a message for the consensus or log actor. Return any response for the gateway."""
+        # The gateway numbers its batches of requests, and each response repeats that number.
+        match msg:
+            case Propose():
+                self._append(EntryKind.COMMANDS, pack_batch(_NAME, 1, msg.batch, msg.requests))
+            case ReadIndex():
+                return ReadIndexResponse(batch=msg.batch, index=self._last_index)
+            case AdminCall():
+                return AdminResponse(batch=msg.batch, code=Code.UNSUPPORTED, result=pack(_NO_RAFT))
+        return None
+
+
+def _now() -> Instant:
+    return Instant(time.monotonic_ns() // 1_000, time.time_ns() // 1_000_000)
