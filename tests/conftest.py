@@ -22,7 +22,7 @@ import pytest
 
 from dkv._host.platforms import IS_WINDOWS
 from dkv._host.resources import request_open_files
-from tests.support.privileges import drop_capabilities
+from tests.support.host.privileges import drop_capabilities
 
 _SYSTEM = Path(__file__).parent / "system"
 _CONTAINER_PATHS = [_SYSTEM / "compose", _SYSTEM / "kubernetes", _SYSTEM / "systemd"]

@@ -17,7 +17,7 @@ from benchmarks.clients.port import PortStore
 from benchmarks.harness import machine
 from benchmarks.harness.results import p99_ms
 from tests.support.etcd.api_server import ApiServer
-from tests.support.external_commands import eventually
+from tests.support.external.external_commands import eventually
 from tests.support.waiting import wait_until
 
 # Kubernetes' defaults, except that it compacts only every five minutes, which a run could miss.

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from benchmarks.clients.interface import Store, require
 from benchmarks.links import delay_line
-from tests.support.privileges import drop_capabilities
+from tests.support.host.privileges import drop_capabilities
 from tests.support.processes.network import run_privileged
 
 _PACKAGES = {"strace": "strace", "ip": "iproute2", "ss": "iproute2", "unshare": "util-linux"}

@@ -21,7 +21,7 @@ from benchmarks.harness.history import repeat_until_compacted
 from benchmarks.harness.idle import IdleGuard
 from benchmarks.harness.results import Metric, Row, Run, Series, build_row
 from benchmarks.harness.rounds import Contender, Settings, run_rounds
-from tests.support.privileges import privileges
+from tests.support.host.privileges import privileges
 
 _STORES: dict[str, type[Store]] = {"dkv": DkvStore, "port": PortStore, "etcd": EtcdStore}
 # All runs in a worker process share one event loop, because grpcio stays bound to the first.

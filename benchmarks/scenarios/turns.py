@@ -15,7 +15,7 @@ from pathlib import Path
 
 from dkv._limits import MAX_LEASES, MS, Timing
 from dkv_actors.runtime.process.gc_settings import GcSettings
-from tests.support.large_state import measure_lease_turns, measure_turns
+from tests.support.actors.large_state import measure_lease_turns, measure_turns
 
 
 def _measure_cpu_us(work: Callable[[], object]) -> int:

@@ -38,8 +38,8 @@ from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import run_to_completion
 from dkv_actors.core.messages.codec import decode_frame, encode_frame
 from dkv_actors.core.messages.entries import Caller, Entry
-from tests.support.golden_limits import LIMITS
-from tests.support.replica import Replica
+from tests.support.actors.replica import Replica
+from tests.support.compatibility.golden_limits import LIMITS
 
 Record = dict[str, Any]
 

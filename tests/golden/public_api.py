@@ -30,8 +30,8 @@ from dkv_actors.runtime.process.etcd_metrics import ETCD_METRICS
 from dkv_actors.runtime.process.logger import configure_logging, log_event
 from dkv_cli.exit_codes import Exit
 from dkv_services.backup.agent.metrics import BACKUP_METRICS
-from tests.support.cli_commands import COMMANDS
-from tests.support.results import result_fields, wire_type
+from tests.support.project.cli_commands import COMMANDS
+from tests.support.protocol.results import result_fields, wire_type
 
 _PROVISIONAL = "execute"
 

@@ -12,7 +12,7 @@ import pytest
 from tests.golden.golden_files import filter_stable, read_golden
 from tests.golden.json_fields import UNRECORDED_COMMANDS, describe_json_fields
 from tests.golden.public_api import GENERATORS
-from tests.support.cli_commands import COMMANDS
+from tests.support.project.cli_commands import COMMANDS
 
 REMOVAL_MESSAGE = "these parts of the stable API (docs/stability.md) were removed or changed"
 ADDITION_MESSAGE = "these additions will become stable API. Review them, then run `make regenerate`"

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from dkv_actors.core.raft.handlers import HANDLERS
 from tests.simulation.mutants.matching import replace_fragment
-from tests.support import next_release
+from tests.support.compatibility import next_release
 from tests.support.simulator.randomized.focus import Focus
 from tests.support.simulator.scripting.generator import Profile
 

@@ -10,7 +10,7 @@ from tests.simulation.mutants import StaleEditError, apply_mutant
 from tests.simulation.mutants.catalogue import BY_NAME
 from tests.simulation.mutants.recorded_seeds import read_seeds, record_seeds
 from tests.simulation.mutants.runner import Detection, FalseAlarmError, SurvivedError, detect
-from tests.support.cores import count_cores
+from tests.support.host.cores import count_cores
 from tests.support.simulator.randomized.focus import Focus
 from tests.support.simulator.randomized.runner import run_seed
 from tests.support.simulator.scripting.explain import explain

@@ -27,7 +27,7 @@ from tests.simulation.scenarios import test_feature_levels
 from tests.simulation.scenarios.test_large_writes import check_deferred_writes_execute_once
 from tests.simulation.scenarios.test_lease_share import check_lease_fair_share
 from tests.simulation.scenarios.test_reads_change_nothing import read_at_one_replica
-from tests.support.entry_budget import check_entries_stay_within_budget
+from tests.support.actors.entry_budget import check_entries_stay_within_budget
 from tests.support.simulator import fault_profiles
 
 # The leader forgets the next expiry deadline as soon as it proposes the EXPIRE entry for it.

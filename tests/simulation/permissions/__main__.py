@@ -11,7 +11,7 @@ from collections import Counter
 from multiprocessing import Pool
 
 from tests.simulation.permissions.workload import find_coverage_gaps, run_workload
-from tests.support.cores import count_cores
+from tests.support.host.cores import count_cores
 
 _COMMAND = "python -m tests.simulation.permissions"
 

@@ -11,7 +11,7 @@ from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import FromClient
 from tests.support.model.permissions import Identity
-from tests.support.outcome import Outcome
+from tests.support.protocol.outcome import Outcome
 from tests.support.simulator.randomized.seed_world import SeedWorld
 
 ROOT = Identity("root", "admin")

@@ -24,7 +24,7 @@ from tests.simulation.permissions.authenticated_world import AuthenticatedWorld
 from tests.simulation.permissions.read_model import ModelState, ReadModel
 from tests.support.model.interpreter import CONFLICT, RejectedError, results_match
 from tests.support.model.permissions import AccessControlledStore, Identity
-from tests.support.outcome import Outcome
+from tests.support.protocol.outcome import Outcome
 from tests.support.simulator.randomized.checks.transactions import CallRecord
 from tests.support.simulator.randomized.checks.watches import check_poll
 

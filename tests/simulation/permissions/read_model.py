@@ -24,7 +24,7 @@ from tests.support.model.interpreter import (
     results_match,
 )
 from tests.support.model.permissions import AccessControlledStore, Identity, Rules
-from tests.support.outcome import Outcome
+from tests.support.protocol.outcome import Outcome
 
 _MAX_LISTED_KEYS = 4  # When all leases are listed, each shows at most this many keys.
 

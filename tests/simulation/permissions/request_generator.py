@@ -21,11 +21,11 @@ from dkv._protocol.cursor import read_cursor
 from dkv._protocol.ops import named_arguments, operation
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.schema import RawOp
-from tests.support.access import grant_op
 from tests.support.model.generator import KEYS, PREFIXES, ROOT, TxnGenerator
 from tests.support.model.interpreter import Item
 from tests.support.model.permissions import AccessControlledStore, Identity
-from tests.support.outcome import Outcome
+from tests.support.protocol.access import grant_op
+from tests.support.protocol.outcome import Outcome
 
 T = TypeVar("T")
 FAR_FUTURE_S = 2**33  # A certificate expiry time that no simulation reaches.

@@ -21,11 +21,11 @@ from dkv._protocol.results import LeaseStatus
 from dkv._protocol.schema import RawOp
 from tests.simulation.permissions.authenticated_world import ROOT, AuthenticatedWorld
 from tests.simulation.permissions.request_generator import FAR_FUTURE_S
-from tests.support.access import grant_op, remove_op
 from tests.support.model.permissions import Identity
-from tests.support.outcome import Outcome
-from tests.support.requests import event_keys, leased_put, session_header, txn
-from tests.support.results import parse_list, parse_watch
+from tests.support.protocol.access import grant_op, remove_op
+from tests.support.protocol.outcome import Outcome
+from tests.support.protocol.requests import event_keys, leased_put, session_header, txn
+from tests.support.protocol.results import parse_list, parse_watch
 
 WEB = Identity("web")
 BANK = Identity("bank")

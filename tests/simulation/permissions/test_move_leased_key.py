@@ -7,8 +7,8 @@ from dkv._errors import Code
 from dkv._protocol import ops
 from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, EntryKind, pack_bootstrapped
-from tests.support.access import grant_op
-from tests.support.replica import Replica, write_as
+from tests.support.actors.replica import Replica, write_as
+from tests.support.protocol.access import grant_op
 
 
 def check_move_of_leased_key(seed: int) -> None:

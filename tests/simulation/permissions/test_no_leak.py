@@ -20,11 +20,11 @@ from dkv._protocol.schema import RawOp
 from tests.simulation.permissions.authenticated_world import ROOT, AuthenticatedWorld
 from tests.simulation.permissions.checker import Message, PermissionChecker
 from tests.simulation.permissions.request_generator import RequestGenerator
-from tests.support.access import grant_op
 from tests.support.model.generator import KEYS, PREFIXES
 from tests.support.model.generator import ROOT as KEY_ROOT
 from tests.support.model.permissions import Identity
-from tests.support.outcome import Outcome, parse_outcomes
+from tests.support.protocol.access import grant_op
+from tests.support.protocol.outcome import Outcome, parse_outcomes
 from tests.support.seeds import seed_ranges
 
 SPY = Identity("spy")  # The restricted client.

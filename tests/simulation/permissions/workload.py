@@ -13,10 +13,10 @@ from dkv._protocol.ops import operation
 from tests.simulation.permissions.authenticated_world import ROOT, AuthenticatedWorld
 from tests.simulation.permissions.checker import Message, PermissionChecker
 from tests.simulation.permissions.request_generator import SHARED_ROLES, RequestGenerator
-from tests.support.access import grant_op
 from tests.support.model.generator import KEYS, PREFIXES
 from tests.support.model.permissions import Identity
-from tests.support.outcome import Outcome
+from tests.support.protocol.access import grant_op
+from tests.support.protocol.outcome import Outcome
 
 # Two clients share the name "web", which is also a prefix of "web2".
 _NAMES = ("web", "web", "web2", "jobs", "ops")

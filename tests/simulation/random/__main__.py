@@ -14,7 +14,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from tests.simulation.random.pool import Failure, run_all
-from tests.support.cores import count_cores
+from tests.support.host.cores import count_cores
 from tests.support.simulator.randomized.report import Totals
 from tests.support.simulator.scripting.seeds import explain_seed
 

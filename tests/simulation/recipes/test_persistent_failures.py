@@ -19,7 +19,7 @@ from dkv.recipes import (
     AsyncSemaphore,
     AsyncWorkQueue,
 )
-from tests.support.client_log import read_client_log
+from tests.support.client.client_log import read_client_log
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 

@@ -11,7 +11,7 @@ from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import FromClient
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
 from tests.simulation.scenarios.secured_world import ROOT, SecuredWorld, parse_certificate
-from tests.support.outcome import Outcome
+from tests.support.protocol.outcome import Outcome
 
 # The fake certificate of the etcd API server. ROOT is the certificate of an ordinary admin.
 ETCD_SERVER = "port"

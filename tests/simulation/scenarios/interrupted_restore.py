@@ -15,7 +15,7 @@ from dkv_actors.core.cluster import discovery
 from dkv_actors.core.cluster.discovery import Adopt, Join, NodeInfo, Stage, Wait
 from dkv_actors.core.messages.messages import Apply
 from dkv_actors.runtime.storage.start_checks import read_seed
-from tests.support.results import parse_list
+from tests.support.protocol.results import parse_list
 from tests.support.simulator.backups import restore_node, restore_world, take_backup
 from tests.support.simulator.world import World
 from tests.support.stores import PowerLossError

@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from dkv._limits import SECOND
 from dkv._protocol.ops import operation
-from tests.support.requests import execute_op, poll, txn
-from tests.support.results import parse_watch
+from tests.support.protocol.requests import execute_op, poll, txn
+from tests.support.protocol.results import parse_watch
 from tests.support.simulator.backups import RESTORE_ID, restore_world, take_backup
 from tests.support.simulator.world import World
 

@@ -24,8 +24,8 @@ from dkv._release import CURRENT_RELEASE, Release
 from dkv.client import Do
 from dkv_actors.core.kv.version import last_id_in
 from dkv_actors.core.messages.address import Local
-from tests.support.requests import execute_op, execute_writes, leased_put
-from tests.support.results import parse_watch
+from tests.support.protocol.requests import execute_op, execute_writes, leased_put
+from tests.support.protocol.results import parse_watch
 from tests.support.simulator.backups import restore_node, take_backup
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World

@@ -11,7 +11,7 @@ from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import Apply, CloseConnections, FromClient
 from dkv_actors.gateway.admission import Verifier
 from dkv_actors.gateway.principal import Principal
-from tests.support.outcome import Outcome
+from tests.support.protocol.outcome import Outcome
 from tests.support.simulator.world import Node, World, accept_all
 
 ROOT = "root:admin:1"

@@ -6,7 +6,7 @@
 from typing import Any
 
 from dkv._protocol.results import CommandSummary
-from tests.support.outcome import Outcome
+from tests.support.protocol.outcome import Outcome
 from tests.support.simulator.world import World
 
 

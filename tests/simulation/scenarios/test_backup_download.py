@@ -22,7 +22,7 @@ from dkv_services.backup.download import (
 )
 from dkv_services.backup.file_format import BackupReader
 from tests.simulation.scenarios.backup_client import connect, single_node
-from tests.support.requests import txn
+from tests.support.protocol.requests import txn
 from tests.support.seeds import seeds
 from tests.support.simulator.backups import restore_node, take_backup
 from tests.support.simulator.world import World

@@ -5,7 +5,7 @@ simulated cluster that runs in virtual time.
 """
 
 from dkv._limits import SECOND, StateLimits
-from tests.support.requests import session_header
+from tests.support.protocol.requests import session_header
 from tests.support.simulator.world import World
 
 TEN_YEARS_MS = 10 * 365 * 86_400_000

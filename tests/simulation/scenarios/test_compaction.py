@@ -13,8 +13,8 @@ from dkv._protocol.status import NodeStatus
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.steps import StepSizes
 from tests.simulation.scenarios.helpers import is_purged
-from tests.support.requests import session_header
-from tests.support.results import parse_list
+from tests.support.protocol.requests import session_header
+from tests.support.protocol.results import parse_list
 from tests.support.seeds import seeds
 from tests.support.simulator.backups import take_backup
 from tests.support.simulator.node_specs import update_spec

@@ -9,7 +9,7 @@ import pytest
 
 from dkv._limits import SECOND
 from dkv.client import AsyncClient, ConnectionState, RequestError
-from tests.support.client_log import read_client_log
+from tests.support.client.client_log import read_client_log
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 

@@ -9,8 +9,8 @@ import pytest
 
 from dkv._errors import ExitCode, FatalError
 from dkv._limits import SECOND
-from tests.support.requests import session_header
-from tests.support.results import parse_list
+from tests.support.protocol.requests import session_header
+from tests.support.protocol.results import parse_list
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 from tests.support.stores.corruption import CORRUPTIONS

@@ -25,8 +25,8 @@ from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.entries import Request
 from dkv_actors.core.messages.messages import Propose
 from tests.simulation.scenarios.tail_reader import TailReader
-from tests.support.replica import Replica
-from tests.support.requests import session_header, txn
+from tests.support.actors.replica import Replica
+from tests.support.protocol.requests import session_header, txn
 from tests.support.simulator.world import World
 
 PUT = ("put", b"k", b"v")

@@ -8,7 +8,7 @@ from dkv._protocol.ops import explicit_arguments
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.messages import DiskSpaceChanged
 from dkv_actors.core.raft.disk_reservations import DiskReservations
-from tests.support.requests import execute_op, pick_follower, txn
+from tests.support.protocol.requests import execute_op, pick_follower, txn
 from tests.support.simulator.world import World
 
 LEASES = range(1, 7)

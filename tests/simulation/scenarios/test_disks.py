@@ -9,8 +9,8 @@ from dkv._errors import ExitCode, FatalError
 from dkv._limits import MIB, MS, SECOND
 from dkv_actors.core.messages.entries import WINDOW_BYTES
 from dkv_actors.core.messages.messages import MAX_APPEND_BYTES, DiskPressure
-from tests.support.requests import session_header
-from tests.support.results import parse_list
+from tests.support.protocol.requests import session_header
+from tests.support.protocol.results import parse_list
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 

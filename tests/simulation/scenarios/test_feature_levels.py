@@ -22,9 +22,9 @@ from dkv._protocol.txn import TARGETS
 from dkv._release import CURRENT_RELEASE, Release
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState
 from dkv_actors.core.raft.configuration import pack_configuration, unpack_configuration
-from tests.support.next_release import NEXT
-from tests.support.replica import create_bootstrapped_replica
-from tests.support.requests import txn
+from tests.support.actors.replica import create_bootstrapped_replica
+from tests.support.compatibility.next_release import NEXT
+from tests.support.protocol.requests import txn
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 

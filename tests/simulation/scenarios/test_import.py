@@ -21,7 +21,7 @@ from dkv.client import AsyncClient, Do
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_services.admin.import_export.export_format import KeyValue, SkippedItem
 from dkv_services.admin.import_export.importer import Importer
-from tests.support.memory_cluster import with_memory_cluster
+from tests.support.client.memory_cluster import with_memory_cluster
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.progress.cluster import MBIT, Cluster, Conditions
 from tests.support.simulator.world import World

@@ -16,7 +16,7 @@ from tests.simulation.scenarios.stolen_keys import (
     get_record,
     to_introduced_members,
 )
-from tests.support.requests import pick_follower
+from tests.support.protocol.requests import pick_follower
 from tests.support.seeds import seeds
 from tests.support.simulator.admin import fake_key, parse_serial
 from tests.support.simulator.world import World

@@ -8,7 +8,7 @@ import pytest
 
 from dkv._limits import MS, SECOND
 from dkv_actors.core.messages.messages import Propose
-from tests.support.requests import session_header
+from tests.support.protocol.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World, accept_all
 

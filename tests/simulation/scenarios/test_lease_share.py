@@ -13,7 +13,7 @@ from dkv.client import Do, Rejected
 from dkv.recipes import AsyncRegistration, AsyncWorkQueue
 from dkv_actors.core.kv.leases import is_short
 from dkv_actors.core.messages.entries import EntryKind
-from tests.support.replica import create_bootstrapped_replica
+from tests.support.actors.replica import create_bootstrapped_replica
 from tests.support.seeds import seeds
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World

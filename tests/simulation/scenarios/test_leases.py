@@ -15,9 +15,9 @@ from dkv_actors.core.kv.leases import MAX_EXPIRED_LEASES_PER_ENTRY
 from dkv_actors.core.messages.entries import EntryKind
 from dkv_actors.core.messages.messages import AppendEntries, DiskPressure
 from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, put_values
-from tests.support.gateway_harness import GatewayHarness
-from tests.support.replica import create_bootstrapped_replica
-from tests.support.requests import (
+from tests.support.actors.gateway_harness import GatewayHarness
+from tests.support.actors.replica import create_bootstrapped_replica
+from tests.support.protocol.requests import (
     event_keys,
     execute_op,
     execute_writes,
@@ -26,7 +26,7 @@ from tests.support.requests import (
     poll,
     txn,
 )
-from tests.support.results import parse_watch
+from tests.support.protocol.results import parse_watch
 from tests.support.seeds import seeds
 from tests.support.simulator.backups import restore_world, take_backup
 from tests.support.simulator.world import World, accept_all

@@ -31,7 +31,7 @@ from dkv_actors.core.messages.messages import (
 )
 from dkv_actors.core.raft.membership import MembershipError
 from tests.simulation.scenarios.helpers import get_exit_code
-from tests.support.requests import session_header
+from tests.support.protocol.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.admin import FIRST_ADMIN_BATCH
 from tests.support.simulator.world import World, accept_all

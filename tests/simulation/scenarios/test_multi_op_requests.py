@@ -10,8 +10,8 @@ import pytest
 
 from dkv._limits import KIB, MS
 from dkv._protocol.ops import operation
-from tests.support.requests import session_header
-from tests.support.results import parse_list
+from tests.support.protocol.requests import session_header
+from tests.support.protocol.results import parse_list
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 

@@ -27,8 +27,8 @@ from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.entries import WINDOW_BYTES, entry_bytes
 from dkv_actors.core.messages.messages import Apply, FromClient
 from dkv_actors.log.log import MAX_FETCH_BYTES
-from tests.support.gateway_harness import GatewayHarness
-from tests.support.requests import execute_op, leased_put, pick_follower, txn
+from tests.support.actors.gateway_harness import GatewayHarness
+from tests.support.protocol.requests import execute_op, leased_put, pick_follower, txn
 from tests.support.seeds import seeds
 from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.world import Node, World

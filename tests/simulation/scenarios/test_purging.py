@@ -13,9 +13,9 @@ from dkv_actors.core.kv.version import Version
 from dkv_actors.state_machine.watches import Watches
 from dkv_services.backup.download import SnapshotDownload
 from tests.simulation.scenarios.backup_client import connect, single_node
-from tests.support.outcome import Outcome
-from tests.support.replica import Replica, create_bootstrapped_replica
-from tests.support.requests import event_keys, poll
+from tests.support.actors.replica import Replica, create_bootstrapped_replica
+from tests.support.protocol.outcome import Outcome
+from tests.support.protocol.requests import event_keys, poll
 from tests.support.seeds import seeds
 
 

@@ -24,7 +24,7 @@ from dkv_actors.core.messages.messages import (
     ReadIndex,
 )
 from tests.simulation.scenarios.helpers import held_frames_to
-from tests.support.requests import pick_follower
+from tests.support.protocol.requests import pick_follower
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 

@@ -26,8 +26,8 @@ from dkv_actors.core.kv.leases import LeasedKeys, Leases
 from dkv_actors.core.kv.sorted_set import SortedSet
 from dkv_actors.core.kv.state import State
 from dkv_actors.state_machine.compactor import BACKUP_TIMEOUT_US
-from tests.support.random_operations import KEYS, WRITES, RandomOperations
-from tests.support.requests import execute_op, leased_put
+from tests.support.protocol.random_operations import KEYS, WRITES, RandomOperations
+from tests.support.protocol.requests import execute_op, leased_put
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 

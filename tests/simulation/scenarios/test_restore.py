@@ -14,9 +14,9 @@ from dkv_actors.gateway.principal import Principal
 from dkv_services.backup.file_format import save_backup
 from tests.simulation.scenarios import interrupted_restore
 from tests.simulation.scenarios.secured_world import SecuredWorld, parse_certificate
-from tests.support.requests import leased_put, session_header
-from tests.support.results import parse_list
-from tests.support.sample_backup import open_backup
+from tests.support.backup.sample_backup import open_backup
+from tests.support.protocol.requests import leased_put, session_header
+from tests.support.protocol.results import parse_list
 from tests.support.seeds import fresh_seeds, seeds
 from tests.support.simulator.backups import restore_node, restore_world, take_backup
 from tests.support.simulator.world import World

@@ -24,7 +24,7 @@ from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import AdminCall, FromClient, Refused
 from dkv_actors.gateway.gateway import REVOKED_GRACE_US
 from tests.simulation.scenarios.secured_world import EVE, ROOT, WEB, SecuredWorld, is_revoked
-from tests.support.requests import event_keys, session_header
+from tests.support.protocol.requests import event_keys, session_header
 from tests.support.simulator.world import accept_all
 
 APP = "app:none:1"  # A certificate without a role.

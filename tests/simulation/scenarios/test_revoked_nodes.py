@@ -10,7 +10,7 @@ ROOT is an admin's certificate.
 from dkv._errors import Code
 from dkv._limits import INT_MAX, MS, SECOND
 from tests.simulation.scenarios.secured_world import ROOT, SecuredWorld, is_revoked
-from tests.support.requests import pick_follower
+from tests.support.protocol.requests import pick_follower
 from tests.support.simulator.intruder import verify
 from tests.support.simulator.world import World
 

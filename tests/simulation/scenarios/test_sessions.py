@@ -7,7 +7,7 @@ simulated cluster that runs in virtual time.
 import pytest
 
 from dkv._limits import MS, SECOND, SESSION_IDLE_MS, StateLimits
-from tests.support.requests import session_header
+from tests.support.protocol.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 

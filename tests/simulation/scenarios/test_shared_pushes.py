@@ -12,8 +12,8 @@ from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller
 from dkv_actors.core.messages.messages import AwaitChanges, ReadResponse, WatchPush
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
-from tests.support.replica import create_bootstrapped_replica, write_as
-from tests.support.requests import txn
+from tests.support.actors.replica import create_bootstrapped_replica, write_as
+from tests.support.protocol.requests import txn
 
 WEB = Caller("web", "reader", serial=2)
 # How a poll differs from the one before it.

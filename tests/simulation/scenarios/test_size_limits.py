@@ -9,7 +9,7 @@ from dkv._limits import MAX_MESSAGE_BYTES, MAX_TXN_LIST_LENGTH, SECOND, RequestL
 from dkv._packing import pack
 from dkv._protocol.schema import RawOp
 from dkv.client import Do, Invalid, Uncertain
-from tests.support.requests import session_header
+from tests.support.protocol.requests import session_header
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 

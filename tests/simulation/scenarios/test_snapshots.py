@@ -30,7 +30,7 @@ from dkv_actors.core.raft.progress import MAX_INFLIGHT_MESSAGES
 from dkv_services.backup.download import SnapshotDownload
 from tests.simulation.scenarios.backup_client import connect
 from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, is_purged, put_values
-from tests.support.requests import session_header
+from tests.support.protocol.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.node_specs import update_spec
 from tests.support.simulator.randomized.checks.space import purge_delay_us

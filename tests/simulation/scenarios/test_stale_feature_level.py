@@ -12,8 +12,8 @@ import pytest
 from dkv._limits import SECOND
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.messages import AppendEntries
-from tests.support.next_release import NEXT
-from tests.support.requests import txn
+from tests.support.compatibility.next_release import NEXT
+from tests.support.protocol.requests import txn
 from tests.support.simulator.world import World
 
 

@@ -8,8 +8,8 @@ from dkv._limits import MS, SECOND, TAIL_HISTORY_BYTES
 from dkv._protocol.results import CommandSummary, EntrySummary
 from tests.simulation.scenarios.helpers import SHORT_LOG
 from tests.simulation.scenarios.tail_reader import TailReader
-from tests.support.entry_budget import MAX_KEYS, small_budget
-from tests.support.requests import session_header
+from tests.support.actors.entry_budget import MAX_KEYS, small_budget
+from tests.support.protocol.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 

@@ -13,11 +13,17 @@ from dkv._protocol.ops import operation
 from dkv._protocol.results import CommandSummary, TxnResult
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.messages import DiskPressure
-from tests.support.next_release import NEXT
-from tests.support.outcome import GetResult
-from tests.support.replica import create_bootstrapped_replica
-from tests.support.requests import execute_op, execute_writes, leased_put, session_header, txn
-from tests.support.results import parse_list
+from tests.support.actors.replica import create_bootstrapped_replica
+from tests.support.compatibility.next_release import NEXT
+from tests.support.protocol.outcome import GetResult
+from tests.support.protocol.requests import (
+    execute_op,
+    execute_writes,
+    leased_put,
+    session_header,
+    txn,
+)
+from tests.support.protocol.results import parse_list
 from tests.support.simulator.world import World
 
 PUT = ("put", b"k", b"v")

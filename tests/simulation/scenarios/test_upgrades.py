@@ -1,7 +1,7 @@
 """Tests that during a rolling upgrade, no member applies an operation that another lacks.
 
-The new release is `tests.support.next_release`, which adds a feature of each kind. `World`
-compares the states of all nodes after every entry.
+The new release is `tests.support.compatibility.next_release`, which adds a feature of each kind.
+`World` compares the states of all nodes after every entry.
 
 `world` is a simulated cluster that runs in virtual time.
 
@@ -23,9 +23,9 @@ from tests.simulation.scenarios.helpers import (
     check_convergence,
     wait_for_upgrade,
 )
-from tests.support.next_release import NEXT
-from tests.support.outcome import Outcome
-from tests.support.requests import execute_op, session_header, txn
+from tests.support.compatibility.next_release import NEXT
+from tests.support.protocol.outcome import Outcome
+from tests.support.protocol.requests import execute_op, session_header, txn
 from tests.support.seeds import seeds
 from tests.support.simulator.load_clients import LoadClient, stop_and_verify
 from tests.support.simulator.world import World

@@ -19,9 +19,9 @@ from dkv.client._watch_stream import DEFAULT_CREDIT_BYTES
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.messages.messages import CancelReads, FromClient, LeaderAlive, WatchPush
 from tests.simulation.scenarios.secured_world import SecuredWorld
-from tests.support.gateway_harness import GatewayHarness
-from tests.support.pipes import Pipe
-from tests.support.requests import event_keys, poll
+from tests.support.actors.gateway_harness import GatewayHarness
+from tests.support.actors.pipes import Pipe
+from tests.support.protocol.requests import event_keys, poll
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 

@@ -20,12 +20,12 @@ from dkv._protocol.ranges import end_of_prefix
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.messages.messages import DiskPressure, LeaderAlive, ReadResponse
 from tests.simulation.scenarios.helpers import SHORT_LOG, is_purged, put_values
-from tests.support.gateway_harness import GatewayHarness
+from tests.support.actors.gateway_harness import GatewayHarness
+from tests.support.actors.pipes import Pipe
+from tests.support.actors.replica import create_bootstrapped_replica
 from tests.support.model.interpreter import Item
-from tests.support.pipes import Pipe
-from tests.support.replica import create_bootstrapped_replica
-from tests.support.requests import event_keys, execute_writes, pick_follower, poll, txn
-from tests.support.results import parse_watch
+from tests.support.protocol.requests import event_keys, execute_writes, pick_follower, poll, txn
+from tests.support.protocol.results import parse_watch
 from tests.support.simulator.backups import restore_node, take_backup
 from tests.support.simulator.world import World
 

@@ -18,8 +18,8 @@ from dkv._protocol.schema import RawOp
 from dkv.client import Do, If
 from dkv.client._engine.grouping import MAX_GROUP_BYTES
 from dkv_actors.core.messages.messages import DiskPressure
-from tests.support.outcome import parse_outcomes
-from tests.support.requests import execute_op, pick_follower, session_header, txn
+from tests.support.protocol.outcome import parse_outcomes
+from tests.support.protocol.requests import execute_op, pick_follower, session_header, txn
 from tests.support.seeds import seeds
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.forgery import send_forged_messages

@@ -13,7 +13,7 @@ import pytest
 
 from dkv._limits import MS, SECOND, StateLimits
 from dkv_actors.core.messages.messages import AppendEntries, PreVote, Propose
-from tests.support.requests import session_header
+from tests.support.protocol.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.load_clients import LoadClient, stop_and_verify
 from tests.support.simulator.world import World

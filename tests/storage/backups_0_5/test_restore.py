@@ -27,8 +27,8 @@ from tests.support.backup.version_0_5 import (
     read_file,
     recorded_states,
 )
-from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.dkvctl import Ctl
 from tests.support.processes.restore import restore
 from tests.support.simulator.backups import restore_node
 from tests.support.simulator.world import World

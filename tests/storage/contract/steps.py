@@ -10,7 +10,7 @@ from random import Random
 from typing import Any, NamedTuple, Protocol
 
 from dkv._errors import FatalError
-from tests.support.scratch import scratch_directory
+from tests.support.host.scratch import scratch_directory
 
 
 class Step(NamedTuple):

@@ -41,7 +41,7 @@ from dkv_actors.runtime.storage import start_checks
 from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_actors.runtime.storage.state_db import SqliteStateStore
 from tests.storage.corruption.baseline import Baseline, Files, write_files
-from tests.support.replica import SteppedRead
+from tests.support.actors.replica import SteppedRead
 from tests.support.storage_workload.history import live_data
 from tests.support.storage_workload.marks import LogState
 from tests.support.storage_workload.workload import build_spec

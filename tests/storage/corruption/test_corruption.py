@@ -26,7 +26,7 @@ from tests.storage.corruption.checker import (
     check_startup,
 )
 from tests.storage.corruption.injection import corrupt_directory
-from tests.support.scratch import scratch_directory
+from tests.support.host.scratch import scratch_directory
 from tests.support.seeds import seed_ranges
 
 BASELINES_PER_MODE = 8

@@ -29,8 +29,8 @@ from dkv_actors.state_machine.state_check import load_state
 from tests.storage.corruption.baseline import Baseline, Files, create_baseline, write_files
 from tests.storage.corruption.checker import READS, Node
 from tests.storage.corruption.injection import CONTENT_CORRUPTIONS, Target
-from tests.support.replica import Replica
-from tests.support.scratch import scratch_directory
+from tests.support.actors.replica import Replica
+from tests.support.host.scratch import scratch_directory
 from tests.support.seeds import seed_ranges
 
 BASELINES = 3

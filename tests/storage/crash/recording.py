@@ -9,7 +9,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.support.c_compiler import find_c_compiler
+from tests.support.external.c_compiler import find_c_compiler
 
 # A trace record starts with its kind, file offset, name length and content length.
 _HEADER = struct.Struct("<cqII")

@@ -16,7 +16,7 @@ import pytest
 from tests.storage.crash.disk import Disk
 from tests.storage.crash.recording import Event, EventKind, Recording, build_recorder
 from tests.storage.crash.replay import check_crash_image, replay_event
-from tests.support.c_compiler import NEEDS_PRELOAD
+from tests.support.external.c_compiler import NEEDS_PRELOAD
 from tests.support.storage_workload.history import History
 from tests.support.storage_workload.marks import (
     FatalErrorRaised,

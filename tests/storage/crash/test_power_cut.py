@@ -20,8 +20,8 @@ from dkv_actors.runtime.storage.sqlite import PAGE_BYTES
 from tests.storage.crash.disk import CRASH_MODES, Disk
 from tests.storage.crash.recording import Event, EventKind, Recording, build_recorder
 from tests.storage.crash.replay import check_crash_image, replay_event
-from tests.support.c_compiler import NEEDS_PRELOAD
-from tests.support.scratch import scratch_directory
+from tests.support.external.c_compiler import NEEDS_PRELOAD
+from tests.support.host.scratch import scratch_directory
 from tests.support.seeds import fresh_seeds
 from tests.support.storage_workload.history import History
 from tests.support.storage_workload.marks import PersistCompleted, unpack

@@ -18,7 +18,7 @@ from packaging.version import Version
 
 from dkv import __version__
 from tests.storage.golden import levels, log, peer_messages, sample_node, sample_repository
-from tests.support.releases import CURRENT, RELEASES, is_released
+from tests.support.compatibility.releases import CURRENT, RELEASES, is_released
 
 
 def main() -> None:

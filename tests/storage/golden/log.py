@@ -35,9 +35,9 @@ from dkv_actors.core.messages.entries import (
 )
 from dkv_actors.core.raft.configuration import MemberRecord, pack_change, pack_members
 from tests.storage.golden import txns_and_leases
-from tests.support.access import grant_op, remove_op
-from tests.support.golden_limits import LIMITS
-from tests.support.replica import Replica
+from tests.support.actors.replica import Replica
+from tests.support.compatibility.golden_limits import LIMITS
+from tests.support.protocol.access import grant_op, remove_op
 
 MEMBERS = (MemberRecord("n1", 1), MemberRecord("n2", 2))
 # The fields are the name, and the certificate's role, serial number and key.

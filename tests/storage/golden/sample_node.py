@@ -21,11 +21,11 @@ from dkv.client import Client
 from dkv_actors.runtime.storage import start_checks
 from dkv_actors.runtime.storage.data_dir import DataDirectory
 from tests.storage.golden.peer_messages import from_json, to_json
-from tests.support.access import grant_op, remove_op
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
-from tests.support.raw_client import RawClient, RawConnection, expect_ok, open_session
-from tests.support.requests import txn
+from tests.support.protocol.access import grant_op, remove_op
+from tests.support.protocol.raw_client import RawClient, RawConnection, expect_ok, open_session
+from tests.support.protocol.requests import txn
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 # The watermark file records the log's commit index, so that a node can detect lost entries.

@@ -36,9 +36,9 @@ from tests.storage.golden import (
     sample_node,
     sample_repository,
 )
+from tests.support.compatibility.releases import RELEASES, is_released
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
-from tests.support.releases import RELEASES, is_released
 
 # These formats are refused.
 OBSOLETE = [RELEASES / release / "directory.tar.gz" for release in OBSOLETE_RELEASES]

@@ -11,7 +11,7 @@ from dkv import __version__
 from dkv._protocol.txn import TARGETS, Target
 from dkv._release import CURRENT_RELEASE
 from tests.storage.golden import levels
-from tests.support.releases import CURRENT, RELEASES, is_released
+from tests.support.compatibility.releases import CURRENT, RELEASES, is_released
 
 
 def check_levels(release: Path) -> None:

@@ -7,8 +7,8 @@ import pytest
 
 from dkv._errors import ExitCode
 from tests.storage.golden import OBSOLETE_RELEASES, sample_node
+from tests.support.compatibility.releases import RELEASES
 from tests.support.processes.cluster import NODE_COMMAND, Cluster
-from tests.support.releases import RELEASES
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 

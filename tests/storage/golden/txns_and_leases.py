@@ -13,7 +13,7 @@ from dkv._limits import INT_MAX, MAX_IMPLICIT_KEYS, MAX_TXN_LIST_LENGTH
 from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
 from dkv._protocol.txn import RELATIONS, TARGETS
-from tests.support.requests import txn
+from tests.support.protocol.requests import txn
 
 
 def _put(key: bytes, value: bytes = b"", **options: Any) -> RawOp:

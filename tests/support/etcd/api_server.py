@@ -11,7 +11,7 @@ from secrets import token_hex
 from typing import Any
 
 from tests.support.etcd.programs import find_program
-from tests.support.external_commands import eventually, run
+from tests.support.external.external_commands import eventually, run
 from tests.support.processes.ports import free_ports
 
 NAMESPACE = "/api/v1/namespaces/t"

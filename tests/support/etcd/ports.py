@@ -4,9 +4,9 @@ import ssl
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from tests.support.certificates.x509_authority import ExternalAuthority
 from tests.support.etcd.clients import Endpoint, GrpcClient, JsonClient
 from tests.support.waiting import wait_until
-from tests.support.x509_authority import ExternalAuthority
 
 if TYPE_CHECKING:
     from tests.support.processes.cluster import Cluster

@@ -17,8 +17,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.support.external_commands import MissingPrerequisiteError, run
-from tests.support.privileges import privileges
+from tests.support.external.external_commands import MissingPrerequisiteError, run
+from tests.support.host.privileges import privileges
 
 _SCRIPT = ("sh", str(Path(__file__).resolve().with_name("cluster.sh")))
 _MAX_VOLUMES_PER_TEST = 10

@@ -9,7 +9,7 @@ import site
 import venv
 from pathlib import Path
 
-from tests.support.privileges import drop_capabilities
+from tests.support.host.privileges import drop_capabilities
 
 
 def create_environment(directory: Path) -> Path:

@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 import zmq
 
-from tests.support.markdown import ROOT, parse
-from tests.support.privileges import privileges
+from tests.support.host.privileges import privileges
 from tests.support.processes.namespaces import sandbox_skip_reason
+from tests.support.project.markdown import ROOT, parse
 
 _PRIVATE_DIRECTORIES = ("etc", "opt", "root", "var/backups", "var/lib")
 _PATH = "/opt/bin:/opt/dkv/bin:/usr/sbin:/usr/bin:/sbin:/bin"

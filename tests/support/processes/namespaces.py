@@ -11,7 +11,7 @@ import subprocess
 import sys
 from typing import Any
 
-from tests.support.privileges import privileges
+from tests.support.host.privileges import privileges
 
 _TOOLS = ("unshare", "mount", "ip", "iptables", "setpriv")
 _UNSHARE = (

@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Iterable
 from pathlib import Path
 
-from tests.support.privileges import privileges
+from tests.support.host.privileges import privileges
 
 # Clients run outside the nodes' namespaces, so their packets come from the bridge's address.
 _BRIDGE_ADDRESS = "10.77.0.1"

@@ -25,8 +25,8 @@ from dkv_actors.core.messages.messages import (
     PeerList,
 )
 from dkv_actors.runtime.assembly import assemble
-from tests.support import next_release
-from tests.support.next_release import NEXT
+from tests.support.compatibility import next_release
+from tests.support.compatibility.next_release import NEXT
 from tests.support.simulator.node_specs import update_spec
 
 # A gateway numbers the batches that it sends to the consensus actor. Admin request ids use the same

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from random import Random
 
 from dkv._limits import MS, SECOND
-from tests.support.outcome import Outcome
+from tests.support.protocol.outcome import Outcome
 from tests.support.simulator.world import World
 
 ATTEMPT_TIMEOUT_MS = 700

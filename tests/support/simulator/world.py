@@ -71,7 +71,7 @@ from dkv_actors.core.raft.roles import Leader
 from dkv_actors.core.raft.settings import RaftSettings
 from dkv_actors.runtime.assembly import Actors, NodeSpec, assemble
 from dkv_actors.runtime.settings import Settings
-from tests.support.outcome import Outcome, parse_outcomes
+from tests.support.protocol.outcome import Outcome, parse_outcomes
 from tests.support.simulator.admin import (
     FIRST_ADMIN_BATCH,
     AdminMixin,

@@ -55,7 +55,7 @@ from dkv_actors.runtime.settings import Settings
 from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_actors.runtime.storage.log_db import CHECKPOINT_PAGES
 from dkv_actors.runtime.storage.state_writer import STATE_CHECKPOINT_PAGES
-from tests.support.requests import txn
+from tests.support.protocol.requests import txn
 from tests.support.storage_workload.marks import (
     ApplyStarted,
     FatalErrorRaised,

@@ -19,8 +19,8 @@ from dkv.recipes import WorkQueue
 from dkv_actors.core.kv.revision_gaps import FIXED_JUMP
 from dkv_actors.core.kv.state import MAX_RECENT_HASHES
 from dkv_cli.exit_codes import Exit
-from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.dkvctl import Ctl
 from tests.support.processes.restore import restore, restore_cluster
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 

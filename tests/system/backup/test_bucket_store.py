@@ -16,8 +16,8 @@ from tests.support.backup.store_contract import (
     read_object,
     write_object,
 )
-from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.dkvctl import Ctl
 
 
 @pytest.fixture

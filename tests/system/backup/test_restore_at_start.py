@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from dkv.recipes import Cache, Registration
+from tests.support.backup.sample_backup import BACKUP, until_option
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.uniform_cluster import (
     INITIAL_MEMBERS,
@@ -19,7 +20,6 @@ from tests.support.processes.uniform_cluster import (
     wait_voting,
     wipe,
 )
-from tests.support.sample_backup import BACKUP, until_option
 from tests.support.waiting import wait_until
 
 # The node options that `dkv restore` also accepts.

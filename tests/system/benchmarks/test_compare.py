@@ -16,7 +16,7 @@ from benchmarks.clients.delays import find_obstacle
 from benchmarks.clients.etcd import EtcdStore
 from benchmarks.clients.workloads import CLIENT_WORKLOADS
 from benchmarks.harness import machine
-from tests.support.privileges import privileges
+from tests.support.host.privileges import privileges
 from tests.support.waiting import wait_until
 
 ALL_ROWS = [workload.name for workload in CLIENT_WORKLOADS]

@@ -12,7 +12,7 @@ from benchmarks.clients.dkv import DkvStore
 from benchmarks.clients.worker import Worker
 from benchmarks.harness.closed_loop import RunFailedError
 from benchmarks.harness.history import FILL_BATCH_KEYS
-from tests.support.privileges import privileges
+from tests.support.host.privileges import privileges
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.nightly

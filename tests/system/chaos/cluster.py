@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from dkv._errors import ExitCode
-from tests.support.privileges import WITHOUT_CAPABILITIES
+from tests.support.host.privileges import WITHOUT_CAPABILITIES
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.disk import Disk
 from tests.support.processes.network import Network

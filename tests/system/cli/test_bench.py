@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from dkv_cli.exit_codes import Exit
-from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.dkvctl import Ctl
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 

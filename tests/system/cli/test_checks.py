@@ -10,8 +10,8 @@ from dkv.testing import MemoryCluster
 from dkv_cli.exit_codes import Exit
 from dkv_services.check.linearizability import KeyVerdict, check, read_history, write_line
 from dkv_services.check.linearizability.recorder import Recorder
-from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.dkvctl import Ctl
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 

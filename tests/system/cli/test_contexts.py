@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from dkv_cli.exit_codes import Exit
-from tests.support.privileges import privileges
+from tests.support.host.privileges import privileges
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.shell import Shell
 

@@ -18,7 +18,7 @@ import pytest
 
 from dkv import Client
 from dkv._errors import ExitCode
-from tests.support.platforms import linux_only
+from tests.support.host.platforms import linux_only
 from tests.support.processes.local import Local
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 

@@ -31,7 +31,7 @@ import pytest
 from dkv._host.process_identity import describe_process
 from dkv.client import Client
 from dkv_cli.exit_codes import Exit
-from tests.support.platforms import linux_only
+from tests.support.host.platforms import linux_only
 from tests.support.processes.shell import Shell
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.cli.background import Start, signal_printer

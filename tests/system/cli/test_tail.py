@@ -18,8 +18,8 @@ import pytest
 from dkv.client import AsyncClient
 from dkv_cli.exit_codes import Exit
 from dkv_services.admin.monitoring.node_set import NodeSet
-from tests.support.dkvctl import Ctl, is_put, read_json_until
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.dkvctl import Ctl, is_put, read_json_until
 from tests.support.processes.membership import Operator
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 

@@ -17,7 +17,7 @@ import pytest
 from dkv.client import Client, Do
 from dkv.testing import MemoryCluster
 from dkv_cli.exit_codes import Exit
-from tests.support.platforms import linux_only
+from tests.support.host.platforms import linux_only
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.cli.background import Start, signal_printer
 

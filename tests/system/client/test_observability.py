@@ -6,7 +6,7 @@ import time
 import pytest
 
 from dkv.client import ConnectionState
-from tests.support.client_log import read_client_log
+from tests.support.client.client_log import read_client_log
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.programs import Programs
 from tests.support.waiting import wait_until

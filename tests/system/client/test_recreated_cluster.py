@@ -11,8 +11,8 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from dkv_cli.node.inspect import inspect
-from tests.support.dkvctl import Ctl, is_put, read_json_until
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.dkvctl import Ctl, is_put, read_json_until
 
 
 def test_clients_and_tail_continue_in_the_new_cluster(tmp_path: Path) -> None:

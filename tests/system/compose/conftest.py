@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.docker import find_base_image
-from tests.support.external_commands import MissingPrerequisiteError
+from tests.support.external.docker import find_base_image
+from tests.support.external.external_commands import MissingPrerequisiteError
 from tests.system.compose.project import Project
 
 

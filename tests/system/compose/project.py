@@ -18,10 +18,10 @@ from dkv._security.identity import load_identity
 from dkv.client import Client
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from dkv_services.check.linearizability.recorder import Recorder
-from tests.support import next_release
-from tests.support.docker import COMPOSE_DIRECTORY, find_compose_command
-from tests.support.external_commands import run
-from tests.support.raw_client import RawClient, RawResponse
+from tests.support.compatibility import next_release
+from tests.support.external.docker import COMPOSE_DIRECTORY, find_compose_command
+from tests.support.external.external_commands import run
+from tests.support.protocol.raw_client import RawClient, RawResponse
 from tests.support.waiting import wait_until
 from tests.support.workload.runner import Workload
 

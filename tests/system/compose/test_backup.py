@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.docker import find_base_image
-from tests.support.external_commands import MissingPrerequisiteError, run
+from tests.support.external.docker import find_base_image
+from tests.support.external.external_commands import MissingPrerequisiteError, run
 from tests.support.processes.metrics import http_get
 from tests.system.compose.project import ALL_NODES, Project
 

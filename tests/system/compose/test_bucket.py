@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from dkv_cli.exit_codes import Exit
-from tests.support.docker import find_base_image
-from tests.support.external_commands import MissingPrerequisiteError, eventually, run
+from tests.support.external.docker import find_base_image
+from tests.support.external.external_commands import MissingPrerequisiteError, eventually, run
 from tests.system.compose.project import INITIAL_MEMBERS, Project
 
 S3 = "dkv-bucket-test-s3"  # The name of the server's container, and of its network.

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from tests.support.external_commands import eventually
+from tests.support.external.external_commands import eventually
 from tests.system.compose.project import INITIAL_MEMBERS, Project
 
 

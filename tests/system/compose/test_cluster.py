@@ -3,7 +3,7 @@
 import re
 from urllib.request import Request, urlopen
 
-from tests.support.external_commands import run
+from tests.support.external.external_commands import run
 from tests.support.waiting import wait_until
 from tests.system.compose.project import (
     DASHBOARD_PORT,

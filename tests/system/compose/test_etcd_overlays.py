@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.external_commands import eventually, run
+from tests.support.external.external_commands import eventually, run
 from tests.support.processes.ports import free_ports
 from tests.system.compose.project import Project
 

@@ -10,8 +10,8 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from tests.support.docker import COMPOSE_DIRECTORY, find_base_image, find_compose_command
-from tests.support.external_commands import MissingPrerequisiteError, run
+from tests.support.external.docker import COMPOSE_DIRECTORY, find_base_image, find_compose_command
+from tests.support.external.external_commands import MissingPrerequisiteError, run
 from tests.support.waiting import wait_until
 
 # The first test also builds the images.

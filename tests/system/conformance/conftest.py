@@ -11,7 +11,7 @@ from dkv._release import CURRENT_RELEASE
 from dkv._security.identity import load_identity
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from tests.support.processes.cluster import Cluster
-from tests.support.raw_client import RawClient, RawConnection
+from tests.support.protocol.raw_client import RawClient, RawConnection
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 

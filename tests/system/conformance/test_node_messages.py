@@ -21,15 +21,15 @@ from dkv._limits import (
 )
 from dkv._protocol.frames import PROTOCOL_VERSION
 from dkv._protocol.ops import OPERATIONS, operation
-from tests.support.raw_client import (
+from tests.support.protocol.raw_client import (
     RawClient,
     RawConnection,
     expect_ok,
     expect_rejected,
     open_session,
 )
-from tests.support.requests import txn
-from tests.support.results import result_fields
+from tests.support.protocol.requests import txn
+from tests.support.protocol.results import result_fields
 
 _TYPES = {"int": int, "bool": bool, "str": str, "bin": bytes, "map": dict, "array": list}
 _WRONG_TYPE_VALUES = {bytes: 7, int: b"7", str: 7, bool: 1}

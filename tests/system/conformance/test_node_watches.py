@@ -17,8 +17,8 @@ from dkv._limits import (
 from dkv._protocol.frames import PROTOCOL_VERSION
 from dkv._protocol.ops import operation
 from dkv._protocol.ranges import end_of_prefix
-from tests.support.raw_client import RawClient, RawConnection, expect_ok, expect_rejected
-from tests.support.requests import txn
+from tests.support.protocol.raw_client import RawClient, RawConnection, expect_ok, expect_rejected
+from tests.support.protocol.requests import txn
 from tests.support.waiting import wait_until
 
 _WAIT_MS = 200

@@ -16,8 +16,8 @@ import msgpack
 from dkv._errors import Code
 from dkv._protocol.frames import PROTOCOL_VERSION, build_error
 from dkv._protocol.ops import OPERATIONS
-from tests.support.releases import CURRENT, is_released
-from tests.support.results import result_fields, wire_type
+from tests.support.compatibility.releases import CURRENT, is_released
+from tests.support.protocol.results import result_fields, wire_type
 
 DIRECTORY = Path(__file__).parents[3] / "docs" / "vectors"
 _SAMPLE_ARGUMENTS: dict[Any, Any] = {bytes: b"\x00key\xff", int: 255, str: "n4", bool: True}

@@ -8,12 +8,12 @@ from ssl import SSLError
 import pytest
 
 from dkv_services.etcd.errors import EtcdError
+from tests.support.certificates.x509_authority import ExternalAuthority
 from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.ports import CertFiles
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until
-from tests.support.x509_authority import ExternalAuthority
 from tests.system.etcd.auth_helpers import (
     DENIED,
     LOG_IN_AGAIN,

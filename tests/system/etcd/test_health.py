@@ -12,7 +12,7 @@ import pytest
 from dkv_cli.exit_codes import Exit
 from dkv_services.admin.monitoring.member_list import fetch_member_list
 from dkv_services.etcd.proto.etcd_pb2 import HealthCheckResponse
-from tests.support.c_compiler import NEEDS_PRELOAD, build_library
+from tests.support.external.c_compiler import NEEDS_PRELOAD, build_library
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.metrics import probe
 from tests.support.waiting import wait_until

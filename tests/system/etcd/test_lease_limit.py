@@ -10,11 +10,11 @@ from dkv_actors.core.kv.leases import NO_OWNER
 from dkv_actors.core.kv.reads.backup import backup_metadata
 from dkv_services.backup.file_format import header_from_metadata, pack_backup
 from dkv_services.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
+from tests.support.actors.replica import create_bootstrapped_replica
 from tests.support.etcd.ports import CertFiles
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.metrics import read_metric
 from tests.support.processes.restore import restore_cluster
-from tests.support.replica import create_bootstrapped_replica
 from tests.system.etcd.etcdctl import Etcdctl, run_in_background
 
 pytestmark = pytest.mark.nightly

@@ -15,7 +15,7 @@ from dkv_services.etcd.errors import OK, RESOURCE_EXHAUSTED, EtcdError
 from tests.support.etcd import raw
 from tests.support.etcd.clients import Endpoint
 from tests.support.etcd.proxies import also_through_proxies
-from tests.support.platforms import IS_LINUX
+from tests.support.host.platforms import IS_LINUX
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.memory import MemoryMonitor
 from tests.support.processes.metrics import read_metric

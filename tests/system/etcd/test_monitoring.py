@@ -15,9 +15,9 @@ from dkv_services.etcd.errors import EtcdError
 from dkv_services.etcd.proto.etcd_pb2 import HealthCheckResponse
 from tests.support.etcd.clients import GrpcClient, JsonClient
 from tests.support.etcd.ports import CertFiles
-from tests.support.platforms import IS_LINUX
+from tests.support.external.prometheus import Prometheus
+from tests.support.host.platforms import IS_LINUX
 from tests.support.processes.cluster import Cluster
-from tests.support.prometheus import Prometheus
 from tests.support.waiting import wait_until
 from tests.system.etcd.etcdctl import Etcdctl
 

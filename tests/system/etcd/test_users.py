@@ -22,10 +22,10 @@ from dkv._limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
 from dkv_cli.exit_codes import Exit
 from dkv_services.etcd.errors import EtcdError
 from dkv_services.etcd.services.registry import HANDLERS
+from tests.support.certificates.x509_authority import ExternalAuthority
 from tests.support.etcd.clients import GrpcClient
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
-from tests.support.x509_authority import ExternalAuthority
 from tests.system.etcd.auth_helpers import (
     BAD_LOGIN,
     BAD_TOKEN,

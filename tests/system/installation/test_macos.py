@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.host.platforms import linux_only
 from tests.support.macos import create_environment
-from tests.support.platforms import linux_only
 
 pytestmark = [
     linux_only("the macOS simulation"),

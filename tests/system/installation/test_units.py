@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from dkv._errors import ExitCode
-from tests.support.markdown import ROOT
 from tests.support.processes.systemd_unit import read_unit
+from tests.support.project.markdown import ROOT
 
 UNIT = ROOT / "docs" / "systemd" / "dkv@.service"
 

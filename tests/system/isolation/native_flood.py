@@ -22,7 +22,6 @@ from dkv._limits import (
 from dkv._protocol.frames import pack_message
 from dkv._protocol.ops import operation
 from dkv_services.certs.writing import generate_curve_pair
-from tests.support.costly_operations import build_operation, build_setup, fill_message
 from tests.support.processes.attackers import (
     ProtocolClient,
     curve_options,
@@ -31,6 +30,7 @@ from tests.support.processes.attackers import (
     reply_code,
 )
 from tests.support.processes.cluster import Cluster
+from tests.support.protocol.costly_operations import build_operation, build_setup, fill_message
 from tests.system.isolation.harness import (
     ATTACKER,
     ATTACKER_PREFIX,

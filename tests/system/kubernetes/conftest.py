@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.external_commands import MissingPrerequisiteError
+from tests.support.external.external_commands import MissingPrerequisiteError
 from tests.support.kubernetes.cluster import Cluster, select_cluster
 from tests.system.kubernetes.images import build_current_image
 from tests.system.kubernetes.namespace import Namespace

@@ -8,9 +8,9 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from tests.support import next_release
-from tests.support.docker import find_base_image
-from tests.support.external_commands import MissingPrerequisiteError, run
+from tests.support.compatibility import next_release
+from tests.support.external.docker import find_base_image
+from tests.support.external.external_commands import MissingPrerequisiteError, run
 from tests.support.kubernetes.cluster import Cluster
 
 ROOT = Path(__file__).resolve().parents[3]

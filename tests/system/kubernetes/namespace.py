@@ -9,7 +9,7 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Any
 
-from tests.support.external_commands import RETRY_TIMEOUT_S, eventually
+from tests.support.external.external_commands import RETRY_TIMEOUT_S, eventually
 from tests.support.kubernetes.cluster import Cluster
 from tests.support.workload.process import (
     PYTHON_ARGUMENTS,

@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from tests.support.external_commands import eventually
+from tests.support.external.external_commands import eventually
 from tests.system.kubernetes.namespace import Namespace
 
 

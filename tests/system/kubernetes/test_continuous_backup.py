@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dkv_cli.exit_codes import Exit
-from tests.support.external_commands import MissingPrerequisiteError, eventually
+from tests.support.external.external_commands import MissingPrerequisiteError, eventually
 from tests.system.kubernetes.images import build_seaweedfs_image
 from tests.system.kubernetes.namespace import ASSIGNED_IDS, INITIAL_MEMBERS, Namespace
 

@@ -5,7 +5,7 @@ The `dkv` fixture is an empty Kubernetes namespace in which the test installs dk
 `dkv.ctl` runs dkvctl in a pod, and `dkv.ctl_outside` runs it on this machine.
 """
 
-from tests.support.external_commands import eventually
+from tests.support.external.external_commands import eventually
 from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
 
 # This program gets the member list from the Service, and then writes through each member.

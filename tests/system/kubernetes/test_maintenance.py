@@ -9,8 +9,8 @@ from functools import partial
 from pathlib import Path
 
 from dkv._release import CURRENT_RELEASE
-from tests.support.external_commands import eventually
-from tests.support.next_release import NEXT
+from tests.support.compatibility.next_release import NEXT
+from tests.support.external.external_commands import eventually
 from tests.system.kubernetes.images import build_next_image
 from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
 

@@ -4,7 +4,7 @@ The `dkv` fixture is an empty Kubernetes namespace in which the test installs dk
 runs clients during its block, and then checks that their history is linearizable.
 """
 
-from tests.support.external_commands import eventually
+from tests.support.external.external_commands import eventually
 from tests.system.kubernetes.namespace import ASSIGNED_IDS, INITIAL_MEMBERS, Namespace
 
 

@@ -20,14 +20,14 @@ from dkv._release import CURRENT_RELEASE, MIN_SUPPORTED_LEVEL
 from dkv._security.identity import load_identity
 from dkv.client import Client, Do
 from dkv_services.admin.monitoring.member_list import fetch_member_list
-from tests.support.next_release import NEXT, copy_source
+from tests.support.compatibility.next_release import NEXT, copy_source
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
 from tests.support.processes.releases import (
     use_source,
 )
-from tests.support.raw_client import RawClient
-from tests.support.requests import txn
+from tests.support.protocol.raw_client import RawClient
+from tests.support.protocol.requests import txn
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 OPTIONS = ("--log-keep-entries=32",)

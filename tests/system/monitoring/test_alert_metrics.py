@@ -11,10 +11,10 @@ from dkv._errors import Code
 from dkv._protocol.ops import OPERATIONS
 from dkv.client import Client
 from dkv_actors.core.cluster import peer_filter
-from tests.support.alerts import RULES
 from tests.support.etcd.ports import CertFiles
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.metrics import probe, read_samples
+from tests.support.project.alerts import RULES
 from tests.support.waiting import wait_until
 
 DAY_S = 86_400

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from dkv._errors import Code
-from tests.support.alerts import ROOT, RULES, RULES_FILE
+from tests.support.project.alerts import ROOT, RULES, RULES_FILE
 
 RUNBOOKS = "docs/operations/runbooks.md"
 DAY_S = 86_400

@@ -13,9 +13,9 @@ from dkv._ids import Address
 from dkv.client import ConditionFailed, Denied
 from dkv_services.backup.agent.metrics import serving_metrics
 from dkv_services.backup.agent.status import AgentStatus, Clock
+from tests.support.external.prometheus import Prometheus
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
-from tests.support.prometheus import Prometheus
 from tests.support.waiting import wait_until
 
 COMPOSE = Path(__file__).resolve().parents[3] / "compose"

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from dkv._errors import DkvError
 from dkv._protocol import ops
-from tests.support.privileges import drop_capabilities, privileges
+from tests.support.host.privileges import drop_capabilities, privileges
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.network import run_privileged
 from tests.support.processes.ports import free_ports

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.c_compiler import NEEDS_PRELOAD, build_library
+from tests.support.external.c_compiler import NEEDS_PRELOAD, build_library
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.metrics import read_metric, wait_for_status
 from tests.support.waiting import wait_until

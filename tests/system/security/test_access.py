@@ -23,8 +23,8 @@ from dkv.client import Client, Denied, Invalid, LeaseLost
 from dkv.client._sync_client import NodeClient
 from dkv_cli.exit_codes import Exit
 from dkv_services.certs.authority import AUTHORITY_DAYS
-from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster, issue
+from tests.support.processes.dkvctl import Ctl
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.security.in_process_ctl import InProcessCtl

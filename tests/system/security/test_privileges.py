@@ -3,8 +3,8 @@
 import os
 from pathlib import Path
 
-from tests.support.platforms import linux_only
-from tests.support.privileges import DAC_OVERRIDE, capabilities, drop_capabilities, privileges
+from tests.support.host.platforms import linux_only
+from tests.support.host.privileges import DAC_OVERRIDE, capabilities, drop_capabilities, privileges
 from tests.support.processes.cluster import Cluster
 
 

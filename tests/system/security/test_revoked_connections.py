@@ -22,8 +22,8 @@ from dkv.client import Denied
 from dkv.client._config.credentials import CurveKeys
 from dkv.client._engine.node_socket import NodeSocket
 from dkv_cli.exit_codes import Exit
-from tests.support.outcome import parse_outcomes
 from tests.support.processes.cluster import Cluster, issue
+from tests.support.protocol.outcome import parse_outcomes
 from tests.support.waiting import wait_until
 
 

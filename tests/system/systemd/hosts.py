@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.external_commands import eventually, run
-from tests.support.markdown import ROOT
+from tests.support.external.external_commands import eventually, run
 from tests.support.processes.machine import Step
+from tests.support.project.markdown import ROOT
 
 # The name of the image and the network, and the label of the containers.
 _PROJECT = "dkv-systemd-test"

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.docker import find_base_image
-from tests.support.external_commands import MissingPrerequisiteError, eventually
+from tests.support.external.docker import find_base_image
+from tests.support.external.external_commands import MissingPrerequisiteError, eventually
 from tests.support.processes.machine import Step, read_steps
 from tests.system.systemd.hosts import Host, Site
 

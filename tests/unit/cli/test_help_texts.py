@@ -6,7 +6,7 @@ from collections import Counter
 import click
 import pytest
 
-from tests.support.cli_commands import COMMANDS
+from tests.support.project.cli_commands import COMMANDS
 
 # Help must refer to other options by name, because readers search it and the order may change.
 POSITIONAL_REFERENCE = r"\b(above|below|the (next|previous|following))\b"

@@ -34,7 +34,7 @@ from dkv_cli.node.main import dkv
 from dkv_services.dashboard.server import DashboardOptions
 from dkv_services.etcd.dispatcher import CallMetadata
 from dkv_services.etcd.settings import PortSettings
-from tests.support.cli_commands import walk_commands
+from tests.support.project.cli_commands import walk_commands
 
 PASSWORD = "swordfish"
 # These commands would start a server, so each gets an invalid option that is validated last.

@@ -44,9 +44,9 @@ from dkv_actors.core.messages.messages import (
 from dkv_actors.core.raft.core import Raft
 from dkv_actors.core.raft.settings import RaftSettings
 from dkv_actors.runtime.process.logger import configure_logging, log_event
-from tests.support.gateway_harness import AutoReadHarness, GatewayHarness
-from tests.support.node_logging import configure_logging_with_clock
-from tests.support.raft_harness import (
+from tests.support.actors.gateway_harness import AutoReadHarness, GatewayHarness
+from tests.support.actors.node_logging import configure_logging_with_clock
+from tests.support.actors.raft_harness import (
     BOOTSTRAP_CHECKSUM,
     build_entry,
     build_log,

@@ -11,7 +11,7 @@ from dkv_actors.core.messages.entries import Caller
 from dkv_actors.core.messages.messages import AwaitChanges
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
-from tests.support.replica import Replica, SteppedRead
+from tests.support.actors.replica import Replica, SteppedRead
 
 _MAX_READ_STEPS = 1_000
 

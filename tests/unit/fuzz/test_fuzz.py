@@ -25,8 +25,8 @@ from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.messages.codec import DecodeError, decode_frame, encode_frame
 from dkv_actors.core.messages.entries import CHECKSUM_BYTES, EntryKind, pack_batch
 from dkv_actors.core.messages.messages import AppendEntries, Envelope, Propose, ReplicatedEntry
-from tests.support.gateway_harness import GatewayHarness
-from tests.support.replica import create_bootstrapped_replica, unpack_op_responses
+from tests.support.actors.gateway_harness import GatewayHarness
+from tests.support.actors.replica import create_bootstrapped_replica, unpack_op_responses
 from tests.unit.fuzz.reads import execute_read
 
 LIMITS = RequestLimits(key_bytes_max=8, value_bytes_max=16)

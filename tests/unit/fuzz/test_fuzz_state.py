@@ -33,8 +33,8 @@ from dkv_actors.core.messages.entries import (
     pack_request,
 )
 from dkv_actors.core.messages.messages import CHUNK_BYTES
-from tests.support.random_operations import WRITES, RandomOperations
-from tests.support.replica import Replica, create_bootstrapped_replica
+from tests.support.actors.replica import Replica, create_bootstrapped_replica
+from tests.support.protocol.random_operations import WRITES, RandomOperations
 from tests.support.seeds import seeds
 from tests.unit.fuzz.reads import execute_read
 

@@ -17,9 +17,9 @@ from dkv_actors.runtime.process.etcd_metrics import ETCD_METRICS
 from dkv_actors.runtime.process.metrics import METRICS
 from dkv_cli.node.main import dkv
 from dkv_services.backup.agent.metrics import BACKUP_METRICS
-from tests.support.alerts import RULES
-from tests.support.docker import COMPOSE_DIRECTORY, find_compose_command
-from tests.support.external_commands import MissingPrerequisiteError
+from tests.support.external.docker import COMPOSE_DIRECTORY, find_compose_command
+from tests.support.external.external_commands import MissingPrerequisiteError
+from tests.support.project.alerts import RULES
 
 COMPOSE_FILES = sorted(COMPOSE_DIRECTORY.glob("*.yaml"))
 DASHBOARD = json.loads((COMPOSE_DIRECTORY / "grafana/dkv.json").read_text())

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.docker import COMPOSE_DIRECTORY
+from tests.support.external.docker import COMPOSE_DIRECTORY
 
 LINK = "http://localhost:9000/?secret=abc"
 # Fails the first command that contains the word in FAIL_ONCE.

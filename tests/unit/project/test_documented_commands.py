@@ -10,7 +10,7 @@ import pytest
 from dkv_cli.ctl.main import cli as dkvctl
 from dkv_cli.entry_point import LazyCommand
 from dkv_cli.node.main import dkv
-from tests.support.markdown import ROOT, find_documents, parse
+from tests.support.project.markdown import ROOT, find_documents, parse
 
 PROGRAMS = {"dkv": dkv, "dkvctl": dkvctl}
 # "dkv" is also the name of a user, a directory and a Helm release, so its position matters.

@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 import pytest
 from markdown_it.token import Token
 
-from tests.support.markdown import MARKDOWN, ROOT, find_documents, parse
+from tests.support.project.markdown import MARKDOWN, ROOT, find_documents, parse
 
 CELL_BORDER = re.compile(r"(?<!\\)\|")
 # Table or link syntax that is left in plain text because the parser did not recognise it.

@@ -12,7 +12,7 @@ from dkv._limits import INT_MAX, MIB, RequestLimits
 from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.schema import Argument, OperationKind, Role
 from dkv._protocol.txn import RELATIONS, TARGETS
-from tests.support.results import result_fields, wire_type
+from tests.support.protocol.results import result_fields, wire_type
 
 DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "protocol.md").read_text()

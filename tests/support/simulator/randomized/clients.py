@@ -15,7 +15,7 @@ from dkv._protocol.ops import Put, named_arguments, operation
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.schema import RawOp
 from dkv_services.check.linearizability import Operation
-from tests.support.outcome import Outcome
+from tests.support.protocol.outcome import Outcome
 from tests.support.simulator.randomized.history_check import ClientHistory, SerializableRead
 from tests.support.simulator.world import World
 

@@ -23,7 +23,7 @@ from dkv_actors.core.kv.steps import StepSizes
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.entries import pack_request
 from dkv_actors.core.messages.messages import Propose
-from tests.support.next_release import NEXT
+from tests.support.compatibility.next_release import NEXT
 from tests.support.simulator.admin import FIRST_ADMIN_BATCH
 from tests.support.simulator.randomized.applications import APPLICATION_TYPES
 from tests.support.simulator.randomized.applications.application import Application

@@ -17,7 +17,7 @@ from dkv_actors.core.messages import messages
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.codec import decode_frame, encode_frame
 from dkv_actors.core.messages.messages import MAX_APPEND_BYTES, Persist, PreVote
-from tests.support.outcome import Outcome
+from tests.support.protocol.outcome import Outcome
 from tests.support.simulator.world import HeldFrame, World
 
 MESSAGE_TYPES = {name: kind for name, kind in vars(messages).items() if isinstance(kind, type)}

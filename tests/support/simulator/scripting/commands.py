@@ -24,7 +24,7 @@ from dkv._limits import (
 from dkv._protocol.ops import operation
 from dkv_actors.core.kv.steps import StepSizes
 from dkv_actors.core.messages.messages import MAX_APPEND_BYTES
-from tests.support.outcome import Outcome
+from tests.support.protocol.outcome import Outcome
 from tests.support.simulator.forgery import send_forged_messages
 from tests.support.simulator.randomized.churn import Churn
 from tests.support.simulator.randomized.plan import Step

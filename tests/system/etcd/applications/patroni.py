@@ -10,8 +10,8 @@ from typing import Any
 
 from tests.support.etcd.clients import JsonClient
 from tests.support.etcd.programs import find_program
-from tests.support.external_commands import run
-from tests.support.privileges import privileges
+from tests.support.external.external_commands import run
+from tests.support.host.privileges import privileges
 from tests.support.processes.ports import free_ports
 
 NAMES = ("pg1", "pg2", "pg3")

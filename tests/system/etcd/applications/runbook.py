@@ -12,13 +12,13 @@ from secrets import randbelow
 
 import pytest
 
+from tests.support.certificates.x509_authority import ExternalAuthority
 from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.ports import CertFiles
 from tests.support.etcd.programs import require_etcd
-from tests.support.markdown import ROOT
 from tests.support.processes.cluster import make_certificates
 from tests.support.processes.machine import Machine, Step, machine_skip_reason, read_steps
-from tests.support.x509_authority import ExternalAuthority
+from tests.support.project.markdown import ROOT
 
 MOVES = ("Move from etcd to dkv", "Move back to etcd")
 _ETCD_PROGRAMS = ("etcd", "etcdctl", "etcdutl")

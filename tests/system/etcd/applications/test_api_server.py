@@ -14,7 +14,7 @@ import pytest
 
 from dkv._protocol import ops
 from tests.support.etcd.api_server import NAMESPACE, ApiServer
-from tests.support.external_commands import eventually
+from tests.support.external.external_commands import eventually
 from tests.support.processes.cluster import Cluster, StartCluster
 
 pytestmark = pytest.mark.nightly

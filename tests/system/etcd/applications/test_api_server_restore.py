@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd.api_server import NAMESPACE, ApiServer
-from tests.support.external_commands import eventually
+from tests.support.external.external_commands import eventually
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
 from tests.support.processes.restore import restore

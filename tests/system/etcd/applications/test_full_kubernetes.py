@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.external_commands import (
+from tests.support.external.external_commands import (
     RETRY_TIMEOUT_S,
     MissingPrerequisiteError,
     eventually,
     run,
 )
+from tests.support.host.privileges import WITHOUT_CAPABILITIES, privileges
 from tests.support.kubernetes.cluster import Cluster, check_machine, temporary_cluster
-from tests.support.privileges import WITHOUT_CAPABILITIES, privileges
 from tests.support.processes.cluster import Cluster as DkvCluster
 
 pytestmark = pytest.mark.nightly

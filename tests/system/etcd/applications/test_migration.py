@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.support.etcd.api_server import NAMESPACE, ApiServer
-from tests.support.external_commands import eventually
+from tests.support.external.external_commands import eventually
 from tests.support.processes.machine import Machine
 from tests.system.etcd.applications.patroni import NAMES, Patroni
 from tests.system.etcd.applications.runbook import MOVES, Runbook

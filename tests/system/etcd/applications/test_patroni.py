@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.external_commands import eventually
+from tests.support.external.external_commands import eventually
 from tests.support.processes.cluster import Cluster
 from tests.system.etcd.applications.patroni import NAMES, Patroni
 

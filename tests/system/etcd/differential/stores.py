@@ -7,9 +7,9 @@ from dkv_services.etcd.errors import EtcdError
 from dkv_services.etcd.proto.methods import METHODS
 from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.messages import MessageDict
+from tests.support.host.scratch import scratch_directory
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
-from tests.support.scratch import scratch_directory
 from tests.system.etcd.auth_helpers import Status
 from tests.system.etcd.differential.state import ROOT, USERS, Call, Outcome
 from tests.system.etcd.real_etcd import real_etcd

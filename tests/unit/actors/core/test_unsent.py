@@ -12,7 +12,7 @@ limit on unsent bytes.
 
 from dkv._limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION, MIB
 from dkv_actors.core.unsent import TRACKING_INTERVAL_BYTES, UnsentResponses
-from tests.support.pipes import FakeTracker, Pipe
+from tests.support.actors.pipes import FakeTracker, Pipe
 
 
 def test_one_message_per_64_kib_is_tracked() -> None:

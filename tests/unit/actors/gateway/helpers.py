@@ -8,7 +8,7 @@ from dkv._limits import MIB
 from dkv._protocol.frames import pack_message
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.messages import Applied, FromClient, Propose
-from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness
+from tests.support.actors.gateway_harness import OK_RESPONSE, GatewayHarness
 
 PUT = ("put", b"k", b"v")
 LARGE_PUT = ("put", b"k", bytes(MIB))

@@ -9,8 +9,8 @@ import pytest
 from dkv._limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
 from dkv._protocol.ops import operation
 from dkv_actors.runtime.process.logger import log_event
-from tests.support.gateway_harness import AutoReadHarness
-from tests.support.node_logging import configure_logging_with_clock
+from tests.support.actors.gateway_harness import AutoReadHarness
+from tests.support.actors.node_logging import configure_logging_with_clock
 
 PUT = ("put", b"k" * 1_000, b"v")
 COMPACT = ("compact", 1)

@@ -35,8 +35,13 @@ from dkv_actors.core.messages.messages import (
     Stop,
     Stopped,
 )
-from tests.support.gateway_harness import OK_RESPONSE, TTL_US, AutoReadHarness, GatewayHarness
-from tests.support.requests import session_header
+from tests.support.actors.gateway_harness import (
+    OK_RESPONSE,
+    TTL_US,
+    AutoReadHarness,
+    GatewayHarness,
+)
+from tests.support.protocol.requests import session_header
 
 SESSION_HEADER = session_header(session=3, sequence=1)
 PUT = ("put", b"k", b"v")

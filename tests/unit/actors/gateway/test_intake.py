@@ -20,9 +20,9 @@ from dkv._protocol.frames import pack_message
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.messages import CancelReads, FromClient
 from dkv_actors.gateway.intake import TURN_BUDGET
-from tests.support.gateway_harness import GatewayHarness
-from tests.support.pipes import Pipe
-from tests.support.requests import txn
+from tests.support.actors.gateway_harness import GatewayHarness
+from tests.support.actors.pipes import Pipe
+from tests.support.protocol.requests import txn
 from tests.unit.actors.gateway.helpers import (
     FLOODING_CLIENT,
     LARGE_PUT,

@@ -20,9 +20,9 @@ from dkv_actors.core.kv.access import NO_RULES
 from dkv_actors.core.messages.messages import AccessChanged, FromClient
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
 from dkv_actors.gateway.window import MAX_WINDOW
-from tests.support.access import build_access
-from tests.support.gateway_harness import GatewayHarness
-from tests.support.pipes import Pipe
+from tests.support.actors.gateway_harness import GatewayHarness
+from tests.support.actors.pipes import Pipe
+from tests.support.protocol.access import build_access
 from tests.unit.actors.gateway.helpers import (
     LARGE_PUT,
     LIGHT_CLIENT,

@@ -28,7 +28,7 @@ from dkv_actors.core.messages.messages import (
     Refused,
 )
 from dkv_actors.gateway.principal import Principal
-from tests.support.gateway_harness import TTL_US, AutoReadHarness, GatewayHarness
+from tests.support.actors.gateway_harness import TTL_US, AutoReadHarness, GatewayHarness
 
 LEADER_OPERATIONS = [op for op, kind in OPERATIONS.items() if kind.route == "leader"]
 MEMBER_REMOVE = ("member_remove", "n2")

@@ -13,7 +13,7 @@ from dkv._packing import pack
 from dkv._protocol.frames import read_replies
 from dkv_actors.core.kv.response import OperationFailure
 from dkv_actors.core.messages.messages import Applied, Stop, Stopped
-from tests.support.gateway_harness import GatewayHarness
+from tests.support.actors.gateway_harness import GatewayHarness
 
 PUT = ("put", b"k", b"v")
 

@@ -13,8 +13,8 @@ from dkv._protocol.validation import Validator
 from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.gateway.intake import TURN_BUDGET
-from tests.support.costly_operations import build_operation, fill_message
-from tests.support.gateway_harness import GatewayHarness
+from tests.support.actors.gateway_harness import GatewayHarness
+from tests.support.protocol.costly_operations import build_operation, fill_message
 from tests.support.work import count_lines
 from tests.unit.actors.gateway.helpers import build_messages
 

@@ -21,7 +21,7 @@ from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.messages import Propose
 from dkv_actors.gateway.pending import BYTES_PER_COST_UNIT
 from dkv_actors.gateway.window import MAX_WINDOW
-from tests.support.gateway_harness import GatewayHarness
+from tests.support.actors.gateway_harness import GatewayHarness
 
 GET = ("get", b"k")
 PUT = ("put", b"k", b"v")

@@ -20,7 +20,7 @@ from dkv_actors.core.messages.messages import (
     ReadResponse,
     Refused,
 )
-from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness
+from tests.support.actors.gateway_harness import OK_RESPONSE, GatewayHarness
 
 GET = ("get", b"k")
 

@@ -2,7 +2,7 @@
 
 from dkv_actors.core.messages.messages import CertificatesLoaded, CloseConnections
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
-from tests.support.gateway_harness import GatewayHarness
+from tests.support.actors.gateway_harness import GatewayHarness
 
 
 def test_only_clients_of_retired_ca_are_disconnected() -> None:

@@ -19,8 +19,8 @@ from dkv._protocol.frames import pack_message, read_replies
 from dkv_actors.core.kv.response import OperationFailure, pack_response
 from dkv_actors.core.messages.messages import Applied, FromClient, Read, ReadResponse
 from dkv_actors.gateway.replies import MAX_REPLY_FRAME_BYTES
-from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness
-from tests.support.requests import session_header
+from tests.support.actors.gateway_harness import OK_RESPONSE, GatewayHarness
+from tests.support.protocol.requests import session_header
 
 PUT = ("put", b"k", b"v")
 SERIALIZABLE_GET = ("get", b"k", True)

@@ -15,14 +15,14 @@ from dkv_actors.core.messages.messages import Applied, LeaderChanged, Stop
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.runtime.process.logger import log_event
-from tests.support.gateway_harness import (
+from tests.support.actors.gateway_harness import (
     JOIN_INFO,
     OK_RESPONSE,
     GatewayHarness,
     fake_actor_status,
     fake_member_key,
 )
-from tests.support.node_logging import configure_logging_with_clock
+from tests.support.actors.node_logging import configure_logging_with_clock
 
 PUT = ("put", b"the-key", b"the-value")
 

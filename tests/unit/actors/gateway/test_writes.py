@@ -19,8 +19,8 @@ from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.messages import Applied, ProposalsLost, Refused
 from dkv_actors.gateway.window import LIGHT_LOAD_OPERATIONS, MAX_WINDOW, MIN_WINDOW
 from dkv_actors.gateway.writes import BATCH_LINGER_US
-from tests.support.gateway_harness import GatewayHarness
-from tests.support.requests import txn
+from tests.support.actors.gateway_harness import GatewayHarness
+from tests.support.protocol.requests import txn
 from tests.unit.actors.gateway.helpers import (
     FLOODING_CLIENT,
     LIGHT_CLIENT,

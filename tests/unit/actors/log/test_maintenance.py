@@ -24,7 +24,7 @@ from dkv_actors.core.messages.messages import (
     Persist,
 )
 from dkv_actors.log.log import IDLE_MAINTENANCE_INTERVAL_US, MAINTENANCE_INTERVAL_US, Log
-from tests.support.sample_log import GENESIS, HARD_STATE
+from tests.support.actors.sample_log import GENESIS, HARD_STATE
 from tests.support.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
 
 

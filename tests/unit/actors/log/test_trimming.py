@@ -30,7 +30,7 @@ from dkv_actors.core.messages.messages import AdvanceBase, Persist
 from dkv_actors.core.raft.configuration import MemberRecord, pack_change, pack_members
 from dkv_actors.log.log import Log
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
-from tests.support.sample_log import GENESIS, HARD_STATE
+from tests.support.actors.sample_log import GENESIS, HARD_STATE
 from tests.support.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
 
 # 7 and 8 are the ids of the members' data directories.

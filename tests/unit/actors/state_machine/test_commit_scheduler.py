@@ -49,7 +49,7 @@ from dkv_actors.core.messages.messages import (
 from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_OPERATIONS, STATE_COMMIT_US
 from dkv_actors.state_machine.snapshot_sender import SnapshotSender
 from dkv_actors.state_machine.state_machine import StateMachine
-from tests.support.replica import Replica
+from tests.support.actors.replica import Replica
 from tests.support.stores import MemoryStateStore, MemoryStores, SimDisk
 from tests.support.stores.disk import STATE
 

@@ -44,8 +44,8 @@ from dkv_actors.core.messages.messages import Apply, AwaitChanges, ClientRead, R
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.state_machine.watches import Watches
-from tests.support.replica import Replica
-from tests.support.requests import txn
+from tests.support.actors.replica import Replica
+from tests.support.protocol.requests import txn
 from tests.support.stores import MemoryStateStore, MemoryStores
 
 

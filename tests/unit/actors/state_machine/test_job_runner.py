@@ -10,7 +10,7 @@ from dkv._limits import NEVER_US
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import TURN_WORK_US
 from dkv_actors.state_machine.job_runner import Job, JobRunner
-from tests.support.replica import Replica
+from tests.support.actors.replica import Replica
 
 
 def record_steps(steps: list[str], name: str, count: int, state: State) -> Job:

@@ -29,8 +29,8 @@ from dkv_actors.core.messages.entries import (
 )
 from dkv_actors.core.messages.messages import Apply, AwaitChanges, ClientRead, Read
 from dkv_actors.state_machine.state_machine import StateMachine
-from tests.support.costly_operations import SESSION, build_operation, build_setup
-from tests.support.replica import Replica, unpack_op_responses, write_as
+from tests.support.actors.replica import Replica, unpack_op_responses, write_as
+from tests.support.protocol.costly_operations import SESSION, build_operation, build_setup
 from tests.support.work import count_lines
 
 # Most operations execute 5 to 10 lines per charged microsecond, and the costliest 12.

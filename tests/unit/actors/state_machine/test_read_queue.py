@@ -32,10 +32,10 @@ from dkv_actors.core.messages.messages import (
     ReadResponse,
 )
 from dkv_actors.state_machine.state_machine import StateMachine
-from tests.support.gateway_harness import GatewayHarness
-from tests.support.outcome import Outcome
-from tests.support.pipes import Pipe
-from tests.support.replica import create_bootstrapped_replica
+from tests.support.actors.gateway_harness import GatewayHarness
+from tests.support.actors.pipes import Pipe
+from tests.support.actors.replica import create_bootstrapped_replica
+from tests.support.protocol.outcome import Outcome
 from tests.support.stores import MemoryStores
 
 TIMEOUT_MS = 60_000

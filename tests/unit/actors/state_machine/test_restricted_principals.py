@@ -33,13 +33,13 @@ from dkv_actors.core.messages.entries import (
 )
 from dkv_actors.core.messages.messages import Apply, AwaitChanges, ClientRead, Read
 from dkv_actors.state_machine.state_machine import StateMachine
-from tests.support.access import grant_op, remove_op
-from tests.support.replica import (
+from tests.support.actors.replica import (
     Replica,
     create_bootstrapped_replica,
     unpack_op_responses,
     write_as,
 )
+from tests.support.protocol.access import grant_op, remove_op
 from tests.support.stores import MemoryStores
 
 WEB = Caller("web", serial=1, key=b"w" * 32)

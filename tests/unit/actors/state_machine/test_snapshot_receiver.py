@@ -30,7 +30,7 @@ from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.state_machine.snapshot_receiver import SnapshotReceiver
 from dkv_actors.state_machine.snapshot_sender import SnapshotSender
-from tests.support.replica import Replica
+from tests.support.actors.replica import Replica
 from tests.support.stores import DiskError, MemoryStores, SimDisk
 
 DISK_ID = 9  # The random id of the node's data directory.

@@ -21,9 +21,9 @@ from dkv_actors.core.messages.entries import Caller
 from dkv_actors.core.messages.messages import AwaitChanges
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
-from tests.support.replica import create_bootstrapped_replica
-from tests.support.requests import txn
-from tests.support.results import WatchEvent
+from tests.support.actors.replica import create_bootstrapped_replica
+from tests.support.protocol.requests import txn
+from tests.support.protocol.results import WatchEvent
 
 
 class Change(NamedTuple):

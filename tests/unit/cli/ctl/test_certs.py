@@ -22,7 +22,7 @@ from dkv._security.trust_file import load_trust
 from dkv_cli.ctl.commands.certs_revoke import _missing_authority_warning
 from dkv_cli.exit_codes import Exit
 from dkv_services.admin.revocations import NotRevocableError, _check_revocable
-from tests.support.certs_cli import CertsCli
+from tests.support.certificates.certs_cli import CertsCli
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ from dkv.client._config.target import VARIABLES
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.exit_codes import Exit
 from dkv_services.admin.contexts import save_context, use_context
-from tests.support.certs_cli import CertsCli
+from tests.support.certificates.certs_cli import CertsCli
 
 WRITE_BUNDLE = ("client", "web", "--bundle=web.dkvkey")
 BUNDLE = Path("web.dkvkey")

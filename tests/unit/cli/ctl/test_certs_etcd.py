@@ -25,7 +25,7 @@ from dkv_services.certs.authority import DAY_S
 from dkv_services.certs.directory import CertificateDirectory
 from dkv_services.certs.revocation_file import RevocationRecord, append_revocations
 from dkv_services.certs.x509_files import X509Issuer
-from tests.support.certs_cli import CertsCli, parse_secrets
+from tests.support.certificates.certs_cli import CertsCli, parse_secrets
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import pytest
 from dkv._host.clock import now_ms
 from dkv_cli.exit_codes import Exit
 from dkv_services.certs.revocation_file import RevocationRecord, append_revocations
-from tests.support.certs_cli import CertsCli, parse_secrets
+from tests.support.certificates.certs_cli import CertsCli, parse_secrets
 
 
 @pytest.fixture

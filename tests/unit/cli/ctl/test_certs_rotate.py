@@ -15,8 +15,8 @@ from dkv_cli.exit_codes import Exit
 from dkv_services.admin.certificate_status import CertificateStatus, MemberCertificates
 from dkv_services.admin.rotation_check import find_blockers
 from dkv_services.certs.authority import DAY_S, Authority
-from tests.support.ca_directory import CaFixture
-from tests.support.certs_cli import CertsCli, CommandResult
+from tests.support.certificates.ca_directory import CaFixture
+from tests.support.certificates.certs_cli import CertsCli, CommandResult
 
 CHECKED_STEPS = ["clients", "nodes", "finish"]
 TRUST = Trust(bytes(32), 2, tuple(Authority(bytes([n]) * 32).self_sign(10_000, 1) for n in (1, 2)))

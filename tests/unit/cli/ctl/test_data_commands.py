@@ -26,7 +26,7 @@ from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from dkv_services.admin.import_export.export_format import KeyValue
 from dkv_services.admin.import_export.importer import Importer
-from tests.support.sample_backup import BACKUP
+from tests.support.backup.sample_backup import BACKUP
 
 
 class Ctl:

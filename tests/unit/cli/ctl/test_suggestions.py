@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from dkv_cli.ctl.main import cli
 from dkv_cli.ctl.suggestions import EQUIVALENTS
 from dkv_cli.exit_codes import Exit
-from tests.support.cli_commands import COMMANDS
+from tests.support.project.cli_commands import COMMANDS
 
 
 def _get_usage_error(line: str) -> str:

@@ -48,7 +48,7 @@ from dkv_cli.node.inspect import inspect
 from dkv_cli.node.recover import describe_loss, recover
 from dkv_services.backup.file_format import verify_backup
 from dkv_services.restore.quorum_loss import Loss, compute_loss, most_up_to_date, replay_directory
-from tests.support.sample_backup import open_backup
+from tests.support.backup.sample_backup import open_backup
 
 LIMITS = StateLimits()
 SEED = ClusterSeed(b"", "token", ("n1", "n2", "n3"))

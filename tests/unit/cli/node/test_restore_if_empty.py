@@ -21,15 +21,15 @@ from dkv_actors.core.messages.entries import read_genesis
 from dkv_actors.runtime.storage.data_dir import DataDirectory, list_node_files
 from dkv_cli.node.restore import restore
 from dkv_services.backup.file_format import BackupError
-from tests.support.processes.cluster import make_certificates
-from tests.support.replica import Replica
-from tests.support.sample_backup import (
+from tests.support.actors.replica import Replica
+from tests.support.backup.sample_backup import (
     back_up,
     read_disk_id,
     read_genesis_entry,
     restore_sample,
     until_option,
 )
+from tests.support.processes.cluster import make_certificates
 
 
 def build_backup(value: bytes) -> bytes:

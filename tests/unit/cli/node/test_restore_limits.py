@@ -7,8 +7,8 @@ from click.testing import CliRunner
 
 from dkv._limits import DEFAULT_VALUE_BYTES
 from dkv_cli.node.restore import restore
-from tests.support.replica import Replica
-from tests.support.sample_backup import back_up
+from tests.support.actors.replica import Replica
+from tests.support.backup.sample_backup import back_up
 
 
 @pytest.mark.parametrize("size", [DEFAULT_VALUE_BYTES, DEFAULT_VALUE_BYTES + 1])

@@ -14,8 +14,8 @@ from dkv_cli.node.restore import restore
 from dkv_services.backup.directory_store import DirectoryStore
 from dkv_services.backup.file_format import BackupReader, pack_backup
 from dkv_services.backup.object_store import StorageError
+from tests.support.backup.sample_backup import read_disk_id, until_option
 from tests.support.backup.scripted_history import ScriptedHistory
-from tests.support.sample_backup import read_disk_id, until_option
 
 UNATTENDED = ("--if-empty", until_option(1))
 OLD = "aa" * 16

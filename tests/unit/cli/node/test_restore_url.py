@@ -10,8 +10,8 @@ from dkv_cli.node.local import local
 from dkv_cli.node.restore import restore
 from dkv_services.backup.directory_store import DirectoryStore
 from dkv_services.backup.encryption import Identity
+from tests.support.backup.sample_backup import until_option
 from tests.support.backup.scripted_history import ScriptedHistory
-from tests.support.sample_backup import until_option
 
 pytest.importorskip("pyrage")
 

@@ -11,7 +11,7 @@ import pytest
 
 from dkv.client import Client, ConnectionState, Unavailable
 from dkv.testing import MemoryCluster
-from tests.support.client_log import read_client_log
+from tests.support.client.client_log import read_client_log
 from tests.support.processes.cluster import issue, make_certificates
 from tests.support.waiting import WAIT_TIMEOUT_S, async_wait_until, wait_until
 

@@ -19,7 +19,7 @@ from dkv._limits import MIB
 from dkv.client._config.credentials import CurveKeys
 from dkv.client._engine.core import Engine
 from dkv.client._engine.node_socket import ConnectionEvent, NodeSocket
-from tests.support.platforms import linux_only
+from tests.support.host.platforms import linux_only
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 

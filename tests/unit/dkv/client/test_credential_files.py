@@ -7,7 +7,7 @@ import pytest
 
 from dkv._security.secrets import read_secret
 from dkv.client._config.credentials import CredentialFiles
-from tests.support.ca_directory import NOW_S, CaFixture
+from tests.support.certificates.ca_directory import NOW_S, CaFixture
 
 
 def test_unusable_key_is_not_decrypted_at_every_check(

@@ -28,7 +28,12 @@ from dkv._errors import (
 )
 from dkv._limits import KIB, MS, SECOND, SEQUENCE_WINDOW
 from dkv.client._engine.grouping import MAX_GROUP_CALLS
-from tests.support.client_harness import ClientHarness, SentOperation, build_error, build_reply
+from tests.support.client.client_harness import (
+    ClientHarness,
+    SentOperation,
+    build_error,
+    build_reply,
+)
 
 
 def create_client(nodes: int = 3, **options: Any) -> ClientHarness:

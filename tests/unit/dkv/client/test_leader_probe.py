@@ -6,7 +6,7 @@ from dkv._errors import Code, Uncertain
 from dkv._limits import MS, SECOND
 from dkv.client._engine.grouping import Call
 from dkv.client._engine.leader_probe import SILENCE_US
-from tests.support.client_harness import NODES, ClientHarness, SentOperation
+from tests.support.client.client_harness import NODES, ClientHarness, SentOperation
 
 N1, N2, N3 = range(3)
 

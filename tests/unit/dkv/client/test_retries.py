@@ -29,7 +29,7 @@ from dkv._limits import CLIENT_WINDOW_BYTES, KIB, MIB, MS, SECOND, SEQUENCE_WIND
 from dkv._packing import pack
 from dkv._protocol import ops
 from dkv.client._engine.grouping import CallResult
-from tests.support.client_harness import NODES, ClientHarness, build_error, build_reply
+from tests.support.client.client_harness import NODES, ClientHarness, build_error, build_reply
 
 
 def assert_succeeded(client: ClientHarness) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from dkv._host.resolver import LookUp, Resolver, Route
 from dkv._ids import Address
-from tests.support.platforms import linux_only
+from tests.support.host.platforms import linux_only
 from tests.support.waiting import wait_until
 
 

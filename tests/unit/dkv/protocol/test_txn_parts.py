@@ -23,7 +23,7 @@ from dkv_services.etcd.services import txn as etcd_txn
 from tests.support.model.generator import TxnGenerator
 from tests.support.model.interpreter import UNMODELLED_ARGUMENTS, Interpreter
 from tests.support.model.store import ModelStore
-from tests.support.requests import txn
+from tests.support.protocol.requests import txn
 
 VALIDATOR = Validator(RequestLimits(), CURRENT_RELEASE.level)
 TXN_OPERATIONS = {name: kind for name, kind in ops.OPERATIONS.items() if kind.txn_level}

@@ -11,7 +11,7 @@ from dkv._limits import DEFAULT_VALUE_BYTES
 from dkv.client import AsyncClient, Denied, Invalid, LeaseLost
 from dkv.recipes import AsyncLeadership, AsyncLeaderTask, Leadership, LeaderTask
 from dkv.testing import MemoryCluster
-from tests.support.memory_cluster import with_memory_cluster
+from tests.support.client.memory_cluster import with_memory_cluster
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 

@@ -26,7 +26,7 @@ from dkv.client import (
 from dkv.client._loop_driver import LoopDriver
 from dkv.recipes import AsyncReadWriteLock, AsyncSemaphore, ReadWriteLock, Semaphore
 from dkv.testing import MemoryCluster
-from tests.support.memory_cluster import with_memory_cluster
+from tests.support.client.memory_cluster import with_memory_cluster
 from tests.support.waiting import WAIT_TIMEOUT_S, async_wait_until
 
 HOLDERS = "app/a/.semaphore/holders/"

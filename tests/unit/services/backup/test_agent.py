@@ -29,8 +29,8 @@ from dkv_services.backup.download import fetch_changes, fetch_head
 from dkv_services.backup.encryption import Identity
 from dkv_services.backup.object_store import StorageDeniedError, StorageUnreachableError
 from dkv_services.backup.repository import IdentityError
-from tests.support.access import toggle_op
 from tests.support.backup.agent_harness import AgentHarness, SteppedAgent, agent_harness
+from tests.support.protocol.access import toggle_op
 
 DAY_S = 86_400
 

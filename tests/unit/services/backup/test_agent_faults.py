@@ -11,8 +11,8 @@ from dkv_services.backup.coverage import Status, find_spans
 from dkv_services.backup.download import fetch_head
 from dkv_services.backup.object_store import StorageUnreachableError
 from dkv_services.backup.repository import Repository
-from tests.support.access import toggle_op
 from tests.support.backup.agent_harness import AgentHarness, SteppedAgent, agent_harness
+from tests.support.protocol.access import toggle_op
 from tests.support.seeds import seeds
 
 RETENTION_S = 100

@@ -26,7 +26,7 @@ from dkv_services.backup.file_format import (
     save_backup,
     verify_backup,
 )
-from tests.support.replica import Replica
+from tests.support.actors.replica import Replica
 
 FIRST_LINE_BYTES = len(b"dkv-backup 5\n")
 CLUSTER_ID = bytes(range(16))

@@ -35,10 +35,10 @@ from dkv_services.backup.object_store import StorageDeniedError, StorageUnreacha
 from dkv_services.backup.repository import Repository
 from dkv_services.backup.restore_point import NotRestorableError, Target, read_point
 from dkv_services.backup.verification import verify_timeline
-from tests.support.access import toggle_op
+from tests.support.actors.replica import Replica, unpack_op_responses, write_as
 from tests.support.backup.agent_harness import ManualExecutor
 from tests.support.backup.memory_store import MemoryStore
-from tests.support.replica import Replica, unpack_op_responses, write_as
+from tests.support.protocol.access import toggle_op
 from tests.support.seeds import seeds
 
 _ticks_ms = count(1)

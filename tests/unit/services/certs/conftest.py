@@ -6,7 +6,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.support.ca_directory import CaFixture
+from tests.support.certificates.ca_directory import CaFixture
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from dkv._security.certificate import Certificate
 from dkv._security.errors import CertificateError
 from dkv_services.certs.authority import DAY_S, load_authority
 from dkv_services.certs.revocation_file import RevocationRecord
-from tests.support.ca_directory import NODES, NOW_S, CaFixture, iter_crash_states
+from tests.support.certificates.ca_directory import NODES, NOW_S, CaFixture, iter_crash_states
 
 
 @pytest.mark.ci

@@ -16,8 +16,8 @@ from dkv_services.certs.revocation_file import RevocationRecord
 from dkv_services.certs.rotation import rotate
 from dkv_services.certs.rotation_file import STEPS
 from dkv_services.certs.x509_files import X509Issuer
-from tests.support.ca_directory import NODES, NOW_S, CaFixture, iter_crash_states
-from tests.support.x509_authority import ExternalAuthority
+from tests.support.certificates.ca_directory import NODES, NOW_S, CaFixture, iter_crash_states
+from tests.support.certificates.x509_authority import ExternalAuthority
 
 LATER_S = NOW_S + 2 * DAY_S
 NAMES = ("server", "admin", *NODES)

@@ -21,7 +21,7 @@ from dkv_services.etcd.proto.methods import METHODS
 from dkv_services.etcd.scheduler import TASK_OWNER
 from tests.support.etcd.costly_requests import ATTACKER_LEASE, LARGE_PREFIX, costly_request
 from tests.support.etcd.handlers import FakeExchange, PortFixture, make_connections, with_port
-from tests.support.requests import txn
+from tests.support.protocol.requests import txn
 from tests.support.waiting import async_wait_until
 from tests.support.work import count_lines
 

@@ -29,7 +29,7 @@ from dkv_services.etcd.snapshot.detection import open_backup
 from dkv_services.etcd.snapshot.writer import SnapshotWriter
 from dkv_services.restore.member import restore_verified
 from dkv_services.restore.source import Reporter, RestoreSource, open_verified
-from tests.support.sample_backup import SEED
+from tests.support.backup.sample_backup import SEED
 
 PAGE = 4_096
 BCRYPT = "$2a$10$" + "." * 53

@@ -19,7 +19,7 @@ from dkv_cli.ctl.main import cli
 from dkv_services.etcd.budgets import Budgets
 from dkv_services.etcd.transport.connection import Connection, Connections
 from dkv_services.etcd.transport.tls import ServerTls, describe_handshake_error
-from tests.support.x509_authority import ExternalAuthority
+from tests.support.certificates.x509_authority import ExternalAuthority
 
 
 def handshake(

@@ -23,7 +23,7 @@ from dkv_services.backup.file_format import (
     BackupError,
 )
 from dkv_services.restore.new_directory import base_position, restore
-from tests.support.sample_backup import (
+from tests.support.backup.sample_backup import (
     BACKUP,
     SEED,
     build_replica,

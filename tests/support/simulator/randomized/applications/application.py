@@ -22,7 +22,7 @@ from dkv.client import AsyncClient
 from dkv.client._engine.calls import CallSpec
 from dkv.client._engine.grouping import Call, CallResult, DoneCallback, PushCallback
 from dkv.client._loop_driver import LoopDriver
-from tests.support.access import grant_op
+from tests.support.protocol.access import grant_op
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.randomized.checks.oracle import Oracle
 

@@ -10,8 +10,8 @@ from dkv._errors import RequestError
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.messages.entries import Entry
+from tests.support.actors.replica import Replica
 from tests.support.model.comparison import Comparison
-from tests.support.replica import Replica
 from tests.support.simulator.randomized.checks.leases import LeaseCheck
 from tests.support.simulator.randomized.checks.locks import LockCheck
 from tests.support.simulator.randomized.checks.space import SpaceCheck

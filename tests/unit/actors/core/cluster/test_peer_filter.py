@@ -32,7 +32,7 @@ from dkv_actors.core.messages.messages import (
     RequestVote,
 )
 from dkv_actors.core.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
-from tests.support.raft_harness import BOOTSTRAP_CHECKSUM, CONFIG, N2, RaftHarness
+from tests.support.actors.raft_harness import BOOTSTRAP_CHECKSUM, CONFIG, N2, RaftHarness
 
 CLUSTER_ID = b"c" * 16
 GENESIS_CHECKSUM = b"g" * 8

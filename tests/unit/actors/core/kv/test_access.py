@@ -40,8 +40,8 @@ from dkv_actors.core.kv.access import (
 )
 from dkv_actors.core.kv.response import OperationRejectedError
 from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, Credential
-from tests.support.access import build_access, grant_op, remove_op
 from tests.support.model.permissions import Identity, Rules
+from tests.support.protocol.access import build_access, grant_op, remove_op
 
 _BYTES = (b"\0", b"\1", b"\2", b"\xfe", b"\xff")
 _SHORT_KEYS = st.lists(st.sampled_from((b"\0", b"\1", b"\xff")), max_size=2).map(b"".join)

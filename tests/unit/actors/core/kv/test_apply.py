@@ -14,8 +14,8 @@ from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.store import RecordId, RecordKind
 from dkv_actors.core.messages.entries import Entry, EntryKind, pack_state_hash
-from tests.support.outcome import GetResult
-from tests.support.replica import Replica, create_bootstrapped_replica
+from tests.support.actors.replica import Replica, create_bootstrapped_replica
+from tests.support.protocol.outcome import GetResult
 
 
 def test_each_put_has_the_next_revision_and_returns_it() -> None:

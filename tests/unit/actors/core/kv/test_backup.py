@@ -22,7 +22,7 @@ from dkv_actors.core.kv.store import Store
 from dkv_actors.core.kv.version import Version, id_at, version_bytes
 from dkv_actors.runtime.storage.state_db import SqliteStateStore
 from dkv_services.backup.file_format import header_from_metadata, save_backup
-from tests.support.replica import (
+from tests.support.actors.replica import (
     Replica,
     SteppedRead,
     create_bootstrapped_replica,

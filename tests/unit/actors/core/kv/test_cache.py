@@ -17,11 +17,11 @@ from dkv_actors.core.kv.steps import WorkBudget, run_to_completion
 from dkv_actors.core.kv.version import Version
 from dkv_actors.core.messages.entries import EntryKind, pack_bootstrapped
 from dkv_actors.runtime.storage.state_db import SqliteStateStore
-from tests.support.replica import (
+from tests.support.actors.replica import (
     Replica,
     create_bootstrapped_replica,
 )
-from tests.support.requests import leased_put, txn
+from tests.support.protocol.requests import leased_put, txn
 
 # The cache has room for about 300 of the keys.
 CACHE_BYTES = 256 * KIB

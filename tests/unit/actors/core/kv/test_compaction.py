@@ -19,7 +19,7 @@ from dkv_actors.core.kv.compaction import compact, is_compaction_due
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.version import id_at
 from dkv_actors.runtime.storage.state_db import SqliteStateStore
-from tests.support.replica import Replica, create_bootstrapped_replica
+from tests.support.actors.replica import Replica, create_bootstrapped_replica
 
 
 def stored_versions(replica: Replica) -> dict[int, bytes]:

@@ -5,14 +5,14 @@ import pytest
 from dkv._errors import Code
 from dkv._limits import MAX_SESSION_CACHE_BYTES
 from dkv_actors.core.messages.entries import EntryKind, pack_batch, pack_request
-from tests.support.entry_budget import (
+from tests.support.actors.entry_budget import (
     MAX_KEY_BYTES,
     MAX_KEYS,
     check_entries_stay_within_budget,
     small_budget,
 )
-from tests.support.replica import Replica, create_bootstrapped_replica, unpack_op_responses
-from tests.support.requests import leased_put, txn
+from tests.support.actors.replica import Replica, create_bootstrapped_replica, unpack_op_responses
+from tests.support.protocol.requests import leased_put, txn
 from tests.support.seeds import seeds
 
 

@@ -8,8 +8,8 @@ from dkv._protocol.results import LockQueueResult
 from dkv_actors.core.kv.leases import NO_OWNER
 from dkv_actors.core.kv.store import RecordKind
 from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, Credential, EntryKind
-from tests.support.access import grant_op
-from tests.support.replica import create_bootstrapped_replica, write_as
+from tests.support.actors.replica import create_bootstrapped_replica, write_as
+from tests.support.protocol.access import grant_op
 
 IDS = [1, 2**62, MAX_LEASE_ID]
 

@@ -10,7 +10,7 @@ from dkv._protocol import ops
 from dkv._protocol.ops import operation
 from dkv._protocol.txn import TxnBody, pack_txn
 from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, Credential, EntryKind
-from tests.support.replica import Replica, create_bootstrapped_replica, write_as
+from tests.support.actors.replica import Replica, create_bootstrapped_replica, write_as
 
 LIMITS = StateLimits(leases_max=110, leases_reserved=10)
 SHORT_MS = MAX_SHORT_LEASE_TTL_MS

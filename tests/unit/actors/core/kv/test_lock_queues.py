@@ -7,8 +7,8 @@ import pytest
 
 from dkv_actors.core.kv.key_index import pack_latest
 from dkv_actors.core.kv.lock_queues import LockQueues
+from tests.support.actors.replica import create_bootstrapped_replica
 from tests.support.model.interpreter import Interpreter, Item
-from tests.support.replica import create_bootstrapped_replica
 
 # Some names are nested.
 NAMES = (b"", b"a", b"a/", b"a/1", b"a/0000000000000009", b"b")

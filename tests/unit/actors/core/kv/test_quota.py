@@ -8,8 +8,8 @@ from dkv._errors import Code
 from dkv._limits import KIB, MAX_CLAIM_BYTES, MAX_CLAIM_LEASE_KEYS, MIN_QUOTA_MARGIN_BYTES
 from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
-from tests.support.replica import Replica, create_bootstrapped_replica
-from tests.support.requests import txn
+from tests.support.actors.replica import Replica, create_bootstrapped_replica
+from tests.support.protocol.requests import txn
 
 LEASE = 0xA
 ABSENT = (("create_revision", "=", 0, b"absent"),)

@@ -15,7 +15,7 @@ from dkv._limits import MAX_LIST_BYTES
 from dkv._protocol.ops import operation
 from dkv._protocol.results import ListResult
 from dkv_actors.core.kv.version import Version
-from tests.support.replica import (
+from tests.support.actors.replica import (
     Replica,
     SteppedRead,
     create_bootstrapped_replica,

@@ -14,7 +14,7 @@ from dkv_actors.core.kv.retention import (
     purge_backlog,
 )
 from dkv_actors.core.kv.usage import HistorySize
-from tests.support.replica import Replica
+from tests.support.actors.replica import Replica
 from tests.support.seeds import seeds
 
 

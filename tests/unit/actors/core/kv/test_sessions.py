@@ -24,7 +24,7 @@ from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.records import Records
 from dkv_actors.core.kv.sessions import CachedResponse, Sessions
 from dkv_actors.core.messages.entries import Caller, EntryKind, create_entry, pack_bootstrapped
-from tests.support.replica import OpResponse, Replica, write_as
+from tests.support.actors.replica import OpResponse, Replica, write_as
 
 LIMITS = StateLimits()
 

@@ -17,7 +17,7 @@ from dkv_services.admin.monitoring.state_hashes import (
     require_agreement,
 )
 from dkv_services.tool_errors import ToolError
-from tests.support.replica import OpResponse, Replica
+from tests.support.actors.replica import OpResponse, Replica
 
 
 def request_hash(replica: Replica, index: int = 0) -> OpResponse:

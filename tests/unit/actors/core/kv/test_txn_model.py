@@ -17,10 +17,10 @@ from dkv_actors.core.messages.entries import (
     pack_bootstrapped,
     pack_request,
 )
+from tests.support.actors.replica import Replica, SteppedRead, unpack_op_responses
 from tests.support.model.comparison import Comparison
 from tests.support.model.generator import TxnGenerator
 from tests.support.model.interpreter import CONFLICT, RejectedError, results_match
-from tests.support.replica import Replica, SteppedRead, unpack_op_responses
 from tests.support.seeds import seeds
 
 OUTCOMES = {

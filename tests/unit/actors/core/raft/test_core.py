@@ -52,7 +52,7 @@ from dkv_actors.core.raft.configuration import pack_change
 from dkv_actors.core.raft.handlers import MAX_TERM
 from dkv_actors.core.raft.progress import MAX_INFLIGHT_MESSAGES
 from dkv_actors.core.raft.roles import Candidate, Follower, Leader, PreCandidate
-from tests.support.raft_harness import (
+from tests.support.actors.raft_harness import (
     N1,
     N2,
     N3,

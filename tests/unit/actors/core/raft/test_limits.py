@@ -15,7 +15,7 @@ from dkv_actors.core.messages.messages import HeartbeatResponse
 from dkv_actors.core.raft import membership
 from dkv_actors.core.raft.configuration import MAX_REMOVED_MEMBERS, Configuration, MemberRecord
 from dkv_actors.core.raft.roles import HEARTBEAT_HISTORY_LENGTH, Leader
-from tests.support.raft_harness import CONFIG, N2, RaftHarness
+from tests.support.actors.raft_harness import CONFIG, N2, RaftHarness
 
 
 def create_leader() -> tuple[RaftHarness, Leader]:

@@ -22,7 +22,7 @@ from dkv_actors.core.messages.messages import (
     Durable,
     Heartbeat,
 )
-from tests.support.raft_harness import (
+from tests.support.actors.raft_harness import (
     N1,
     N2,
     RaftHarness,

@@ -17,7 +17,7 @@ from dkv_actors.core.messages.messages import (
 )
 from dkv_actors.core.raft.configuration import Configuration, MemberRecord
 from dkv_actors.core.raft.rollback_detection import AcknowledgedIndexes
-from tests.support.raft_harness import (
+from tests.support.actors.raft_harness import (
     N2,
     N3,
     RaftHarness,

@@ -18,7 +18,7 @@ from dkv_actors.runtime.process.child import (
     OutputForwarder,
 )
 from dkv_actors.runtime.process.etcd_call_stats import CallStats, MethodStats
-from tests.support.platforms import linux_only
+from tests.support.host.platforms import linux_only
 
 WAIT_TIMEOUT_S = 30
 

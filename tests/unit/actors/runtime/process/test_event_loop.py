@@ -40,7 +40,7 @@ from dkv_actors.core.messages.messages import (
 from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.runtime.net.mailbox import Context, Mailbox, ReadLimit
 from dkv_actors.runtime.process.event_loop import ActorFailed, EventLoop
-from tests.support.pipes import Pipe
+from tests.support.actors.pipes import Pipe
 from tests.support.waiting import wait_until
 
 WAIT_TIMEOUT_S = 10

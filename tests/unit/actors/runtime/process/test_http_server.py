@@ -28,8 +28,8 @@ from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.runtime.process import http_server
 from dkv_actors.runtime.process.health_check import HealthCheck, StartupHealthCheck
 from dkv_actors.runtime.process.http_server import HttpServer
-from tests.support.gateway_harness import GatewayHarness
-from tests.support.platforms import IS_LINUX
+from tests.support.actors.gateway_harness import GatewayHarness
+from tests.support.host.platforms import IS_LINUX
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S
 

@@ -10,7 +10,7 @@ from dkv_actors.core.counters import Counters, Histogram
 from dkv_actors.core.messages.messages import Applied
 from dkv_actors.gateway.request_stats import ROUTES
 from dkv_actors.runtime.process.metrics import METRICS, MetricsCollector, MetricSources
-from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness
+from tests.support.actors.gateway_harness import OK_RESPONSE, GatewayHarness
 
 
 def build_sources(directory: Path, harness: GatewayHarness | None = None) -> MetricSources:

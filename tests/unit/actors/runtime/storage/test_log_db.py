@@ -27,7 +27,7 @@ from dkv_actors.core.raft.configuration import pack_members
 from dkv_actors.runtime.storage import start_checks
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from dkv_actors.runtime.storage.sqlite import PAGE_BYTES
-from tests.support.sample_log import GENESIS, HARD_STATE
+from tests.support.actors.sample_log import GENESIS, HARD_STATE
 from tests.support.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
 
 Reopen = Callable[[], LogStore]

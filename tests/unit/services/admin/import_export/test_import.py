@@ -26,7 +26,7 @@ from dkv_services.admin.import_export.export_format import (
     read_lines,
 )
 from dkv_services.admin.import_export.read_ahead import ReadAhead
-from tests.support.platforms import linux_only
+from tests.support.host.platforms import linux_only
 from tests.support.waiting import WAIT_TIMEOUT_S, async_wait_until, wait_until
 
 LIMITS = SizeLimits(key_bytes=20, value_bytes=10)

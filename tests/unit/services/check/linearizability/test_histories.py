@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from dkv_services.check.linearizability import KeyVerdict, check, read_history, write_line
-from tests.support.histories import KINDS, MUTATIONS, mutate_history, simulate_history
+from tests.support.model.histories import KINDS, MUTATIONS, mutate_history, simulate_history
 
 DIRECTORY = Path(__file__).resolve().with_name("histories")
 VERDICTS = {path.name: path.stem.endswith("-ok") for path in DIRECTORY.glob("*.jsonl")}

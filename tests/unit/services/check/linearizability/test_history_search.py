@@ -16,7 +16,7 @@ from dkv_services.check.linearizability import KeyVerdict, Operation, check
 from dkv_services.check.linearizability.counterexample import Counterexample, _drop_prefix, describe
 from dkv_services.check.linearizability.model import ABSENT
 from dkv_services.check.linearizability.search import search
-from tests.support.histories import simulate_history
+from tests.support.model.histories import simulate_history
 
 VALUES = (b"a", b"b")
 State = tuple[bytes | None, int]  # A key's value, and the revision of its last change.

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from dkv import __version__
 
-RELEASES = Path(__file__).parents[1] / "storage" / "golden"
+RELEASES = Path(__file__).parents[2] / "storage" / "golden"
 # The directory of the version in this source tree. Patch releases share it.
 CURRENT = RELEASES / ".".join(__version__.split(".")[:2])
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from dkv._packing import pack
 from dkv._protocol.schema import RawOp
-from tests.support.outcome import Outcome
+from tests.support.protocol.outcome import Outcome
 from tests.support.simulator.world import World
 
 

@@ -7,7 +7,7 @@ from dkv._packing import pack
 from dkv._protocol.ops import operation
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.schema import RawOp
-from tests.support.requests import txn
+from tests.support.protocol.requests import txn
 
 LEASE = 7
 SESSION = 1

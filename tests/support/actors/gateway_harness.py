@@ -36,7 +36,7 @@ from dkv_actors.core.messages.messages import (
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
-from tests.support.outcome import Outcome, parse_outcomes
+from tests.support.protocol.outcome import Outcome, parse_outcomes
 
 ROLES = {"reader": Role.READER, "writer": Role.WRITER, "admin": Role.ADMIN, "backup": Role.BACKUP}
 TTL_US = 5_000 * MS

@@ -8,7 +8,7 @@ from pathlib import Path
 from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 IGNORED_DIRECTORIES = {"build", "dist", "target", "vendor", "venv"}
 MARKDOWN = MarkdownIt("commonmark").enable("table")
 

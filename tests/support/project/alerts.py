@@ -5,7 +5,7 @@ from typing import Any
 
 import yaml
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 RULES_FILE = ROOT / "compose/alerts.yml"
 RULES: dict[str, dict[str, Any]] = {
     rule["alert"]: rule

@@ -5,9 +5,9 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
-from tests.support.external_commands import MissingPrerequisiteError
+from tests.support.external.external_commands import MissingPrerequisiteError
 
-COMPOSE_DIRECTORY = Path(__file__).resolve().parents[2] / "compose"
+COMPOSE_DIRECTORY = Path(__file__).resolve().parents[3] / "compose"
 
 
 def find_compose_command() -> list[str]:

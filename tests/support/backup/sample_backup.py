@@ -20,7 +20,7 @@ from dkv_services.backup.file_format import (
     verify_backup,
 )
 from dkv_services.restore.new_directory import restore
-from tests.support.replica import Replica
+from tests.support.actors.replica import Replica
 
 # A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members, and a
 # restore id that distinguishes a restored cluster from the original.

@@ -26,7 +26,7 @@ from typing import Any
 from dkv._release import CURRENT_RELEASE, Release
 from dkv_actors.runtime.assembly import Actors
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 NEXT = Release(CURRENT_RELEASE.level + 1, "99.0.0")
 
 

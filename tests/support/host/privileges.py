@@ -18,7 +18,7 @@ from pathlib import Path
 WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set=-all", "--inh-caps=-all")
 DAC_OVERRIDE = 1 << 1
 
-_ROOT = Path(__file__).parents[2]
+_ROOT = Path(__file__).parents[3]
 _IS_LINUX = os.name == "posix" and Path("/proc/self/status").exists()
 _LIBC = ctypes.CDLL(None, use_errno=True) if _IS_LINUX else None
 _CAPSET_VERSION = 0x20080522

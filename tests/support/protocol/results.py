@@ -7,7 +7,7 @@ from msgspec import Struct, structs
 
 from dkv._protocol.results import ArrayResult, WatchResult
 from tests.support.model.interpreter import Item
-from tests.support.outcome import Outcome
+from tests.support.protocol.outcome import Outcome
 
 _WIRE_TYPES: dict[object, str] = {
     None: "nil",

@@ -54,7 +54,7 @@ from dkv_actors.core.messages.messages import (
 )
 from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_actors.state_machine.state_machine import StateMachine
-from tests.support.replica import unpack_op_responses
+from tests.support.actors.replica import unpack_op_responses
 
 # Calls a function, and returns its cost in any unit.
 Meter = Callable[[Callable[[], object]], int]

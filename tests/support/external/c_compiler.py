@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.platforms import linux_only
+from tests.support.host.platforms import linux_only
 
 
 def find_c_compiler() -> str | None:

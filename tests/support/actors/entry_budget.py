@@ -9,8 +9,8 @@ from dkv._errors import Code
 from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.entries import EntryKind
-from tests.support.replica import Replica, create_bootstrapped_replica
-from tests.support.requests import txn
+from tests.support.actors.replica import Replica, create_bootstrapped_replica
+from tests.support.protocol.requests import txn
 
 MAX_KEYS = 6
 MAX_KEY_BYTES = 40

@@ -1,0 +1,1 @@
+"""Drive the Python client without a real cluster, and read its log."""

@@ -1,0 +1,1 @@
+"""The files of earlier releases, and a made-up next one."""

@@ -1,0 +1,1 @@
+"""Find and run programs other than dkv."""

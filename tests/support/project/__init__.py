@@ -1,0 +1,1 @@
+"""Read the project's own pages, commands and alerts."""

@@ -1,0 +1,1 @@
+"""Build operations, send them as frames, and read their results."""
