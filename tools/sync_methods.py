@@ -1,4 +1,4 @@
-"""Generate `dkv/client/_blocking/methods.py`: `async_methods.py` without `async` and `await`.
+"""Generate `dkv/client/_blocking/methods.py`: `_async_methods.py` without `async` and `await`.
 
 `make regenerate` runs this script and formats the result. The methods are generated as source code,
 rather than at run time, so that editors and type checkers can see them.
@@ -8,9 +8,9 @@ import re
 from pathlib import Path
 
 SOURCE = Path(__file__).resolve().parents[1] / "dkv/client/_async_methods.py"
-TARGET = SOURCE.parent / "blocking/methods.py"
+TARGET = SOURCE.parent / "_blocking/methods.py"
 _HEADER = '''\
-"""Methods of `Client`. Do not edit: `make regenerate` generates them from `async_methods.py`."""
+"""Methods of `Client`. Do not edit: `make regenerate` generates them from `_async_methods.py`."""
 
 # ruff: noqa: I001, UP028
 '''

@@ -13,7 +13,7 @@ from dkv_actors.core.kv.version import Version, version_bytes
 
 
 class DictStore:
-    """The part of `dkv_actors.core.kv.store.Store` that is needed without restarts, snapshots or a disk."""
+    """The part of the interface `Store` that is needed without restarts, snapshots or a disk."""
 
     errors = ()  # The exception types that indicate a storage failure.
 

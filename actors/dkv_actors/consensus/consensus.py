@@ -232,7 +232,7 @@ class Consensus:
         self._admin.poll()
 
     def _run_maintenance(self, outbox: Outbox) -> None:
-        """Do the periodic work of Raft and the cluster components; see `dkv_actors.core.raft.turn`."""
+        """Do the periodic work of Raft and the cluster components."""
         raft = self._raft
         if raft.now.us >= raft.role.deadline and not isinstance(raft.role, Leader):
             # The election timer has expired, perhaps because this node has missed a membership

@@ -83,7 +83,7 @@ class ReplySender:
 
     # -- Responses ---------------------------------------------------------------------------------
     def complete(self, request: PendingRequest, response: bytes) -> None:
-        """Close an open request, and reply with a packed response (see `dkv_actors.core.kv.response`)."""
+        """Close an open request, and reply with the state machine's packed response."""
         self._tracker.close(request)
         self.reply(request, response)
 

@@ -61,7 +61,7 @@ class _Backup(NamedTuple):
 
 
 class Compactor:
-    """Runs `dkv_actors.core.kv.compaction` as a background job, which updates the store in small steps."""
+    """Runs the purge as a background job, which updates the store in small steps."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""The state machine's two parts in watch hints, which `dkv_actors.core.cluster.watch_hints` describes.
+"""The state machine's two parts in watch hints (see `dkv_actors.core.cluster.watch_hints`).
 
 `HintReporter` summarises the keys that this node's clients watch. On the leader, `HintMatcher`
 compares each change with the summaries of the other members.

@@ -1,4 +1,4 @@
-"""Methods of `Client`. Do not edit: `make regenerate` generates them from `async_methods.py`."""
+"""Methods of `Client`. Do not edit: `make regenerate` generates them from `_async_methods.py`."""
 
 # ruff: noqa: I001, UP028
 
@@ -11,6 +11,15 @@ from typing import TypeVar, Unpack
 
 from msgspec.structs import replace
 
+from dkv._errors import Code, ConditionFailed, Invalid, Rejected, RequestError, after_change
+from dkv._host.text import quote_key
+from dkv._limits import MAX_TXN_KEYS
+from dkv._protocol import ops
+from dkv._protocol.access import AccessList
+from dkv._protocol.ranges import end_of_prefix
+from dkv._protocol.results import DeleteRangeResult, Item, SpaceRow, add_space
+from dkv._protocol.status import ClusterInfo, NodeStatus
+from dkv._protocol.txn import TxnBody
 from dkv.client import _txn as txn
 from dkv.client._engine import calls
 from dkv.client._engine.calls import (
@@ -36,15 +45,6 @@ from dkv.client._results import (
     Written,
 )
 from dkv.client._txn import Compare, Do
-from dkv._errors import Code, ConditionFailed, Invalid, Rejected, RequestError, after_change
-from dkv._host.text import quote_key
-from dkv._limits import MAX_TXN_KEYS
-from dkv._protocol import ops
-from dkv._protocol.access import AccessList
-from dkv._protocol.ranges import end_of_prefix
-from dkv._protocol.results import DeleteRangeResult, Item, SpaceRow, add_space
-from dkv._protocol.status import ClusterInfo, NodeStatus
-from dkv._protocol.txn import TxnBody
 
 T = TypeVar("T")
 

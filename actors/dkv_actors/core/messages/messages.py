@@ -153,7 +153,7 @@ class ClientRead(Struct, frozen=True, array_like=True, gc=False):
 
 
 class SnapshotRecord(NamedTuple):
-    """A session, lease or other record (see `dkv_actors.core.kv.records`), as sent in a snapshot."""
+    """A session, lease or other record of the state, as sent in a snapshot."""
 
     kind: Uint
     number: Uint

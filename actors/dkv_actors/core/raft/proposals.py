@@ -141,7 +141,7 @@ def propose_housekeeping(raft: Raft, leader: Leader) -> None:
 
 
 def _propose_expiry(raft: Raft, leader: Leader) -> None:
-    """Append an EXPIRE entry if a lease or session is due; see `dkv_actors.core.raft.lease_timer`."""
+    """Append an EXPIRE entry if a lease or session is due; see `lease_timer`."""
     expiry = raft.state_machine.next_expiry
     if not expiry.cluster_time_ms:
         return

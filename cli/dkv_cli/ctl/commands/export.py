@@ -1,4 +1,4 @@
-"""`dkvctl export`: write keys and values as JSON lines, using `dkv_services.admin.import_export`."""
+"""`dkvctl export`: write keys and values as JSON lines."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""`dkvctl health`: run a check from `dkv_services.admin.monitoring.health_checks`, and set the exit code."""
+"""`dkvctl health`: run a health check, and set the exit code."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""`dkvctl import`: put keys from a directory or JSON lines, using `dkv_services.admin.import_export`."""
+"""`dkvctl import`: put keys from a directory or JSON lines."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`dkvctl status`: print the state of every node, from `dkv_services.admin.monitoring.cluster_status`."""
+"""`dkvctl status`: print the state of every node."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""`dkvctl top`: a live view of every node's load, as measured by `dkv_services.admin.monitoring.load`."""
+"""`dkvctl top`: a live view of every node's load."""
 
 import asyncio
 import sys

@@ -112,7 +112,8 @@ def test_file_open_in_another_process_is_refused(tmp_path: Path, shared: bool) -
     (tmp_path / "copy").mkdir()
     for name in ("log.db", "log.db-wal"):
         (tmp_path / "copy" / name).hardlink_to(tmp_path / name)
-    code = "import sys; from pathlib import Path; from dkv_actors.runtime.storage.sqlite import Database; "
+    code = "import sys; from pathlib import Path; "
+    code += "from dkv_actors.runtime.storage.sqlite import Database; "
     code += f"Database(Path(sys.argv[1]), 1_024, shared={shared})"
     command = [sys.executable, "-c", code, tmp_path / "copy" / "log.db"]
     stderr = subprocess.run(command, capture_output=True, text=True).stderr
