@@ -35,7 +35,7 @@ from benchmarks.harness.results import Row
 from benchmarks.harness.rounds import Settings
 from benchmarks.harness.workloads import WORKLOADS
 from dkv._errors import DkvError
-from dkv._limits import DEFAULT_HISTORY_VERSIONS
+from dkv_actors.core.kv.retention import DEFAULT_HISTORY_VERSIONS
 from tests.support.host.privileges import drop_capabilities
 
 _DELAYS = {"sync-1ms": Delays(1, 0.5), "sync-5ms": Delays(5, 2)}

@@ -17,8 +17,8 @@ from typing import Literal
 from benchmarks.clients.interface import PAGE_KEYS, KeyRange, in_background, require
 from benchmarks.harness import machine
 from benchmarks.systems.dkv import DkvHistory, put_all
-from dkv._limits import DEFAULT_HISTORY_VERSIONS
 from dkv.client import AsyncClient, AsyncWatch, Client, Do, If
+from dkv_actors.core.kv.retention import DEFAULT_HISTORY_VERSIONS
 from tests.support.processes.cluster import Cluster
 
 

@@ -30,7 +30,7 @@ from benchmarks.systems.etcd import (
     node_command,
     put_all,
 )
-from dkv._limits import DEFAULT_HISTORY_VERSIONS
+from dkv_actors.core.kv.retention import DEFAULT_HISTORY_VERSIONS
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until

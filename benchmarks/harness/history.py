@@ -15,7 +15,7 @@ from typing import Protocol
 from benchmarks.harness.closed_loop import RunFailedError
 from benchmarks.harness.results import Run
 from benchmarks.harness.workloads import VALUE_BYTES
-from dkv._limits import DEFAULT_HISTORY_VERSIONS
+from dkv_actors.core.kv.retention import DEFAULT_HISTORY_VERSIONS
 
 FILL_BATCH_KEYS = 100
 _FILL_THREADS = 4

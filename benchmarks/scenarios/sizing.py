@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.harness import cleanup, machine, sizing
-from dkv._limits import KEY_OVERHEAD_BYTES, MIB
+from dkv._limits import MIB
 from dkv.client import Client, Do
 from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.core.limits import KEY_OVERHEAD_BYTES
 from tests.support.processes.cluster import Cluster
 
 _BATCH_KEYS = 1_000

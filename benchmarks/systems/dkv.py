@@ -27,10 +27,11 @@ from benchmarks.harness.workloads import (
     warmup_s,
 )
 from dkv._errors import DkvError, RequestError
-from dkv._limits import DEFAULT_HISTORY_VERSIONS, SECOND
+from dkv._limits import SECOND
 from dkv.client import AsyncClient, Client, Do
 from dkv.client._config.credentials import CredentialFiles
 from dkv.client._engine.grouping import MAX_GROUP_CALLS
+from dkv_actors.core.kv.retention import DEFAULT_HISTORY_VERSIONS
 from dkv_services.check.bench import connection
 from dkv_services.check.bench.generator import Concurrency, LoadGenerator, Target
 from dkv_services.check.bench.template import build_template

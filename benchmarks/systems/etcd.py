@@ -32,7 +32,7 @@ from benchmarks.harness.workloads import (
 from benchmarks.systems import h2load, http2, kubernetes
 from benchmarks.systems.dkv import DkvHistory
 from dkv._errors import DkvError
-from dkv._limits import DEFAULT_HISTORY_VERSIONS
+from dkv_actors.core.kv.retention import DEFAULT_HISTORY_VERSIONS
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import METHODS
 from tests.support.processes.cluster import Cluster

@@ -10,12 +10,13 @@ from typing import Any, NamedTuple
 import msgpack
 from msgspec import to_builtins
 
-from dkv._limits import INITIAL_REVISION, MAX_SUB_REVISIONS, MIN_LEASE_TTL_MS
+from dkv._limits import MAX_SUB_REVISIONS, MIN_LEASE_TTL_MS
 from dkv._protocol.cursor import Cursor, read_cursor
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.ops import named_arguments
 from dkv._protocol.results import WatchResult
 from dkv._protocol.schema import RawOp
+from dkv_actors.core.limits import INITIAL_REVISION
 
 # Every write is attributed to this principal and this wall-clock time.
 _AUTHOR = "app"

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from dkv import __version__
 from dkv._errors import Code
 from dkv._ids import NONCE_BYTES, ClusterSeed
-from dkv._limits import MAX_LEASE_TTL_MS, RequestLimits, StateLimits, Timing
+from dkv._limits import MAX_LEASE_TTL_MS, RequestLimits
 from dkv._packing import pack
 from dkv._protocol import ops
 from dkv._protocol.frames import pack_message
@@ -26,6 +26,7 @@ from dkv.testing._certificates import Certificates
 from dkv.testing._store import DictStore
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.state import State
+from dkv_actors.core.limits import StateLimits, Timing
 from dkv_actors.core.messages.address import ClientConnection, Instant, Local
 from dkv_actors.core.messages.entries import (
     NO_CHECKSUM,

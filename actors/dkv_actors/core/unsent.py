@@ -11,9 +11,13 @@ Limits apply per connection, per principal (the authenticated name of a client) 
 from collections import deque
 from typing import NamedTuple, Protocol
 
-from dkv._limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION
+from dkv._limits import KIB, MIB
 from dkv_actors.core.client_limiter import ClientLimiter
 from dkv_actors.core.messages.messages import Backpressure
+
+# Unsent responses. Above these limits, reads wait. One principal may use a quarter of the total.
+MAX_UNSENT_BYTES_PER_CONNECTION = 8 * MIB
+MAX_UNSENT_BYTES = 256 * MIB
 
 TRACKING_INTERVAL_BYTES = 64 * KIB  # A tracked message costs several times as much as a plain one.
 _MAX_BYTES_PER_PRINCIPAL = MAX_UNSENT_BYTES // 4

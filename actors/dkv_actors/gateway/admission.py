@@ -18,14 +18,7 @@ from msgspec.structs import replace
 
 from dkv._errors import Code
 from dkv._ids import NOBODY
-from dkv._limits import (
-    INT_MAX,
-    MAX_CONNECTIONS,
-    MAX_UNAUTHENTICATED_MESSAGE_BYTES,
-    REQUEST_CEILINGS,
-    SEQUENCE_WINDOW,
-    RequestLimits,
-)
+from dkv._limits import INT_MAX, KIB, SEQUENCE_WINDOW, RequestLimits
 from dkv._protocol import ops
 from dkv._protocol.errors import FeatureLevelError, InvalidRequestError
 from dkv._protocol.frames import (
@@ -45,6 +38,7 @@ from dkv._protocol.writes import classify_writes
 from dkv._release import BOOTSTRAP_LEVEL
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.access import NO_RULES, REVOCATIONS_ID_BYTES, Access, Denial
+from dkv_actors.core.limits import MAX_CONNECTIONS, REQUEST_CEILINGS
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.entries import Credential
 from dkv_actors.core.messages.messages import FromClient
@@ -55,6 +49,8 @@ from dkv_actors.gateway.principal import (
     ETCD_PORT_PRINCIPAL,
     Principal,
 )
+
+MAX_UNAUTHENTICATED_MESSAGE_BYTES = 16 * KIB
 
 # Verifies a certificate, given its text, the connection's CURVE key (Z85) and the Unix time in
 # seconds. It returns the certificate's owner, or raises `InvalidRequestError`.

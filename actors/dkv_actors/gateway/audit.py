@@ -10,7 +10,7 @@ action. Only allowlisted arguments are logged, and never the value of a key.
 
 from typing import Any
 
-from dkv._limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
+from dkv._limits import SECOND
 from dkv._protocol import ops
 from dkv._protocol.ops import OPERATIONS, UNKNOWN_OPERATION, operation_name
 from dkv._protocol.schema import RawOp, Role
@@ -18,6 +18,10 @@ from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.messages import Reason
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
+
+# Above these rates, only the first denial or admin action of each principal is logged.
+MAX_DENIED_LINES_PER_S = 10
+MAX_ADMIN_LINES_PER_S = 1_000
 
 # `tail`, which lists recent log entries, is exempt: it changes nothing, reveals no values, and a
 # dashboard polls it constantly.

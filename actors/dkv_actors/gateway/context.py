@@ -1,6 +1,6 @@
 """The context that the gateway's components share while it handles one batch of messages."""
 
-from dkv._limits import Timing
+from dkv_actors.core.limits import Timing
 from dkv_actors.core.messages.address import Instant, Local, Outbox
 from dkv_actors.core.messages.messages import LeaderChanged, LogLine, Reason
 

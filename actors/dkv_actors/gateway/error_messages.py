@@ -6,7 +6,7 @@ gateway reconstructs the explanation from that code and the operation.
 
 from dkv._errors import Code
 from dkv._host.text import quote_key
-from dkv._limits import MAX_KEY_BYTES, MAX_SHORT_LEASE_TTL_MS, MAX_VALUE_BYTES
+from dkv._limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 from dkv._protocol import ops
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.ops import OPERATIONS
@@ -16,6 +16,7 @@ from dkv._protocol.validation import Validator
 from dkv_actors.core.kv.access import Access, AccessChange, Conflict
 from dkv_actors.core.kv.leases import is_short
 from dkv_actors.core.kv.response import OperationFailure
+from dkv_actors.core.limits import MAX_SHORT_LEASE_TTL_MS
 from dkv_actors.core.messages.entries import Caller
 
 # Explanations by error code and operation name. The `access_*` operations manage permissions,

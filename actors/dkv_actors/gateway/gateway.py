@@ -32,12 +32,13 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from dkv._errors import Code
-from dkv._limits import MAX_REQUESTS_PER_CONNECTION, MS, NEVER_US, SECOND, RequestLimits, Timing
+from dkv._limits import MS, NEVER_US, SECOND, RequestLimits
 from dkv._protocol import ops
 from dkv._protocol.results import JoinInfoResult
 from dkv._protocol.status import GatewayStatus, NodeStatus
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.access import unpack_access
+from dkv_actors.core.limits import MAX_REQUESTS_PER_CONNECTION, Timing
 from dkv_actors.core.messages.address import Instant, Local, Outbox
 from dkv_actors.core.messages.messages import (
     AccessChanged,

@@ -23,16 +23,12 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from dkv._errors import Code
-from dkv._limits import (
-    CLIENT_WINDOW_BYTES,
-    MAX_OPERATIONS_PER_MESSAGE,
-    MAX_REQUESTS_PER_CONNECTION,
-    MAX_WAITING_BYTES,
-)
+from dkv._limits import CLIENT_WINDOW_BYTES, MAX_OPERATIONS_PER_MESSAGE, MIB
 from dkv._protocol.frames import peek_operations
 from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.txn import estimate_part_count
 from dkv_actors.core.client_limiter import ClientLimiter
+from dkv_actors.core.limits import MAX_REQUESTS_PER_CONNECTION
 from dkv_actors.core.messages.messages import FromClient
 from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.gateway.admission import UNAUTHENTICATED_PRINCIPAL, Admission
@@ -40,6 +36,9 @@ from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.fair_queue import FairQueue, Flow
 from dkv_actors.gateway.pending import BYTES_PER_COST_UNIT, TXN_PARTS_PER_COST_UNIT, PendingRequest
 from dkv_actors.gateway.replies import ReplySender
+
+# Messages that are queued for parsing. One principal may use half. Further messages get `busy`.
+MAX_WAITING_BYTES = 128 * MIB
 
 # The cost, in small operations, that one turn admits. It amounts to a few milliseconds of work.
 TURN_BUDGET = 256

@@ -13,12 +13,13 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from dkv._errors import Code
-from dkv._limits import MS, NEVER_US, WATCH_MARGIN_MS, RequestLimits
+from dkv._limits import MS, NEVER_US, RequestLimits
 from dkv._packing import unpack
 from dkv._protocol import ops
 from dkv._protocol.results import AuthenticateResult, JoinInfoResult, TailResult
 from dkv._protocol.status import ClusterInfo, MemberInfo, NodeStatus, redact_clients, redact_status
 from dkv_actors.core.kv.response import pack_response
+from dkv_actors.core.limits import WATCH_MARGIN_MS
 from dkv_actors.core.messages.address import STATE_MACHINE
 from dkv_actors.core.messages.messages import (
     AppliedUpTo,

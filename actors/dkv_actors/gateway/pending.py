@@ -12,14 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dkv._errors import RULES, Code
-from dkv._limits import (
-    KIB,
-    MAX_REQUESTS_IN_FLIGHT,
-    MAX_REQUESTS_PER_CONNECTION,
-    MAX_REQUESTS_PER_PRINCIPAL,
-    MS,
-    NEVER_US,
-)
+from dkv._limits import KIB, MS, NEVER_US
 from dkv._packing import new_packer, pack, unpack_fast
 from dkv._protocol import ops
 from dkv._protocol.frames import RequestMessage
@@ -28,6 +21,11 @@ from dkv._protocol.schema import Operation, OperationKind, RawOp
 from dkv._protocol.txn import WriteFlags
 from dkv_actors.core.client_limiter import ClientLimiter
 from dkv_actors.core.kv.reads.txn import FILL
+from dkv_actors.core.limits import (
+    MAX_REQUESTS_IN_FLIGHT,
+    MAX_REQUESTS_PER_CONNECTION,
+    MAX_REQUESTS_PER_PRINCIPAL,
+)
 from dkv_actors.core.messages.entries import Request, compute_digest, join_request
 from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, Principal
 

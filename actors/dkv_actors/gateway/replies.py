@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dkv._errors import Applied, Code
-from dkv._limits import KIB, MAX_DETAILED_ERRORS, MS, take_within_size
+from dkv._limits import KIB, MS, take_within_size
 from dkv._packing import new_packer
 from dkv._protocol import ops
 from dkv._protocol.frames import (
@@ -22,6 +22,7 @@ from dkv._protocol.frames import (
     pack_reply_frame,
 )
 from dkv_actors.core.kv.response import OperationFailure, has_errors, unpack_response
+from dkv_actors.core.limits import MAX_DETAILED_ERRORS
 from dkv_actors.core.messages.address import ClientConnection
 from dkv_actors.gateway.admission import STALE_LEVEL_MESSAGE, Admission, RejectedRequest
 from dkv_actors.gateway.audit import AuditLog

@@ -18,20 +18,17 @@ the cluster has lost committed entries: its data was rolled back.
 from collections.abc import Callable
 
 from dkv._errors import Code
-from dkv._limits import (
-    KIB,
-    MAX_WATCHES,
-    MAX_WATCHES_PER_CONNECTION,
-    MAX_WATCHES_PER_PRINCIPAL,
-    MS,
-    NEVER_US,
-    WATCH_LEADERLESS_US,
-    WATCH_MARGIN_MS,
-)
+from dkv._limits import KIB, MS, NEVER_US, SECOND
 from dkv._protocol import ops
 from dkv_actors.core.client_limiter import ClientLimiter
 from dkv_actors.core.kv.reads.watch_poll import ROLLED_BACK_MESSAGE
 from dkv_actors.core.kv.response import has_errors, pack_response, unpack_response
+from dkv_actors.core.limits import (
+    MAX_WATCHES,
+    MAX_WATCHES_PER_CONNECTION,
+    MAX_WATCHES_PER_PRINCIPAL,
+    WATCH_MARGIN_MS,
+)
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import AwaitChanges, CancelReads, ReadResponse, WatchPush
 from dkv_actors.core.unsent import UnsentResponses
@@ -39,6 +36,10 @@ from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest, Rejection, RequestTracker
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
 from dkv_actors.gateway.replies import SLOW_CLIENT_MESSAGE, ReplySender
+
+# A node cancels its watches if it has no leader for this long, or for two election timeouts if that
+# is longer.
+WATCH_LEADERLESS_US = 3 * SECOND
 
 _MAX_CANCELLATIONS_PER_CALL = 256
 _NODE_IS_STALE = Rejection(

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from dkv._errors import Code, ExitCode, FatalError, Misconfigured
 from dkv._ids import ClusterSeed, generate_id
-from dkv._limits import INT_MAX, READ_CACHE_BYTES, StateLimits
+from dkv._limits import INT_MAX
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.status import NodeStatus, ProcessStatus
 from dkv_actors.consensus.consensus import Consensus
@@ -23,6 +23,7 @@ from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import STEP_SIZES, StepSizes
 from dkv_actors.core.kv.store import Stores
+from dkv_actors.core.limits import READ_CACHE_BYTES, StateLimits
 from dkv_actors.core.log_store import (
     DIRECTORY_FORMAT,
     DiskSpace,

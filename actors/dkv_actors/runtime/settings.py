@@ -10,9 +10,10 @@ from typing import NamedTuple
 
 from dkv._errors import Misconfigured
 from dkv._ids import Address, check_name
-from dkv._limits import MS, RequestLimits, check_limits
+from dkv._limits import MS, RequestLimits
 from dkv._release import MIN_SUPPORTED_LEVEL
 from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.core.limits import check_limits
 from dkv_actors.core.raft.settings import RaftSettings
 
 

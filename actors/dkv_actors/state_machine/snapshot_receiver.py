@@ -24,7 +24,7 @@ from typing import NamedTuple
 from msgspec import convert
 
 from dkv._errors import ExitCode, FatalError
-from dkv._limits import INT_MAX, MAX_SUB_REVISIONS, SPACE_AMPLIFICATION
+from dkv._limits import INT_MAX, MAX_SUB_REVISIONS
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.keys import Keys, VersionChainError
 from dkv_actors.core.kv.leases import Leases
@@ -36,6 +36,7 @@ from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import STEP_US, TURN_WORK_US
 from dkv_actors.core.kv.store import Meta, RecordId, RecordKind, Store, Stores
 from dkv_actors.core.kv.version import unpack_versions, version_bytes
+from dkv_actors.core.limits import SPACE_AMPLIFICATION
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.entries import NO_CHECKSUM, WINDOW_BYTES
 from dkv_actors.core.messages.messages import (

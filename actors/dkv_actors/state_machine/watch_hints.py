@@ -6,11 +6,12 @@ compares each change with the summaries of the other members.
 
 from collections.abc import Callable
 
-from dkv._limits import MS, WATCH_HINT_RETENTION_US
+from dkv._limits import MS
 from dkv._protocol.range_summary import RangeSummary
 from dkv_actors.core.kv.reads.range_index import KeyRange
 from dkv_actors.core.kv.state import ChangedKey, State
 from dkv_actors.core.kv.steps import OPERATION_US
+from dkv_actors.core.limits import WATCH_HINT_RETENTION_US
 from dkv_actors.core.messages.address import CONSENSUS
 from dkv_actors.core.messages.messages import Expedite, MemberWatches, WatchHint
 from dkv_actors.state_machine.job_runner import Job, JobRunner

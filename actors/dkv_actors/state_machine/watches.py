@@ -24,7 +24,7 @@ from typing import NamedTuple
 from msgspec import Raw
 
 from dkv._errors import Code
-from dkv._limits import MAX_SUB_REVISIONS, MS, NEVER_US, WATCH_MARGIN_MS, WATCH_RESPONSE_BYTES
+from dkv._limits import MAX_SUB_REVISIONS, MS, NEVER_US
 from dkv._packing import unpack_fast
 from dkv._protocol import ops
 from dkv._protocol.errors import InvalidRequestError
@@ -34,6 +34,7 @@ from dkv_actors.core.kv.response import OperationRejectedError, pack_rejection
 from dkv_actors.core.kv.sorted_set import SortedSet
 from dkv_actors.core.kv.state import ChangedKey, State
 from dkv_actors.core.kv.steps import OPERATION_US, STEP_US
+from dkv_actors.core.limits import WATCH_MARGIN_MS, WATCH_RESPONSE_BYTES
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import AwaitChanges, MemberWatches, ReadResponse, WatchPush
 from dkv_actors.state_machine.job_runner import Job, JobRunner

@@ -20,12 +20,13 @@ from dkv._ids import (
     parse_address,
     split_addresses,
 )
-from dkv._limits import DEFAULT_REQUEST_TTL_MS, ETCD_MIN_MEMORY_BYTES, MIB
+from dkv._limits import DEFAULT_REQUEST_TTL_MS, MIB
 from dkv._security.errors import CertificateError
 from dkv_actors.runtime.net.credentials import NodeCredentials
 from dkv_actors.runtime.process.child import ChildSpec
 from dkv_actors.runtime.process.etcd_version import check_version
 from dkv_actors.runtime.settings import Settings
+from dkv_services.etcd.limits import ETCD_MIN_MEMORY_BYTES
 from dkv_services.etcd.settings import CurveKeys, PortSettings
 
 

@@ -18,18 +18,10 @@ from dkv._errors import DkvError, ExitCode, Misconfigured
 from dkv._host.files import open_input
 from dkv._host.platforms import require_posix
 from dkv._host.text import printable_lines
-from dkv._limits import (
-    ETCD_DEFAULT_MEMORY_BYTES,
-    ETCD_MIN_MEMORY_BYTES,
-    INT_MAX,
-    MIB,
-    MS,
-    RETENTION,
-    RequestLimits,
-    Timing,
-)
+from dkv._limits import INT_MAX, MIB, MS, RequestLimits
 from dkv._redaction import redact
 from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.core.limits import RETENTION, Timing
 from dkv_actors.runtime.process.etcd_version import DEFAULT_VERSION
 from dkv_cli.entry_point import LazyCommand, restore_default_signals, run
 from dkv_cli.exclusive_options import resolve_exclusive_options
@@ -42,6 +34,7 @@ from dkv_cli.node.settings import (
     explicit_options,
 )
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, SIZE, Size
+from dkv_services.etcd.limits import ETCD_DEFAULT_MEMORY_BYTES, ETCD_MIN_MEMORY_BYTES
 
 if TYPE_CHECKING:
     from dkv_actors.runtime.process.crash_dump import ActorCrashError

@@ -2,7 +2,8 @@
 
 import click
 
-from dkv._limits import DEFAULT_QUOTA_BYTES, MIB
+from dkv._limits import MIB
+from dkv_actors.core.limits import DEFAULT_QUOTA_BYTES
 from dkv_cli.parameter_types import SIZE
 
 quota_option = click.option(

@@ -10,7 +10,6 @@ import click
 
 from dkv._errors import Misconfigured
 from dkv._ids import Address, ClusterSeed, check_name, parse_address, parse_members
-from dkv._limits import MAX_RESTORE_AHEAD_HOURS
 from dkv._security.identity import load_node_certificates
 from dkv._security.trust_file import load_trust
 from dkv_actors.runtime.process.join_client import PeerCredentials
@@ -40,7 +39,7 @@ from dkv_services.restore.member import (
 )
 from dkv_services.restore.new_directory import begin_restore
 from dkv_services.restore.source import RestoreSource, open_verified
-from dkv_services.restore.unattended import UnattendedRestore, resolve_all
+from dkv_services.restore.unattended import MAX_RESTORE_AHEAD_HOURS, UnattendedRestore, resolve_all
 
 Command = Callable[..., None]
 

@@ -21,16 +21,23 @@ from collections.abc import Callable
 from enum import IntEnum, auto
 from time import monotonic
 
-from dkv import _limits as limits
 from dkv._host.heap import trim_heap
+from dkv._limits import KIB, MIB, SEQUENCE_WINDOW
+from dkv_services.etcd.limits import (
+    ETCD_DEFAULT_MEMORY_BYTES,
+    ETCD_MAX_UNAUTHENTICATED_BYTES,
+    ETCD_MAX_USER_CATCH_UPS,
+    ETCD_MAX_USER_READS,
+    ETCD_MAX_USER_RENEWALS,
+)
 from dkv_services.etcd.memory import MemoryAccount, MemoryPool, UnauthenticatedPool
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.scheduler import RunQueue
 
 # Every call is charged a flat size, which includes a request and a response of up to this size.
-FLAT_MESSAGE_BYTES = 3 * limits.KIB
-_GC_THRESHOLD_BYTES = 128 * limits.MIB
-_TRIM_THRESHOLD_BYTES = 32 * limits.MIB
+FLAT_MESSAGE_BYTES = 3 * KIB
+_GC_THRESHOLD_BYTES = 128 * MIB
+_TRIM_THRESHOLD_BYTES = 32 * MIB
 
 
 class RequestKind(IntEnum):
@@ -44,11 +51,11 @@ class RequestKind(IntEnum):
 
 
 _MAX_IN_FLIGHT = {
-    RequestKind.READ: limits.ETCD_MAX_USER_READS,
-    RequestKind.READ_WRITE: limits.ETCD_MAX_USER_READS // 2,
-    RequestKind.WRITE: limits.SEQUENCE_WINDOW,  # As many as one dkv client may have in flight.
-    RequestKind.RENEWAL: limits.ETCD_MAX_USER_RENEWALS,
-    RequestKind.CATCH_UP: limits.ETCD_MAX_USER_CATCH_UPS,
+    RequestKind.READ: ETCD_MAX_USER_READS,
+    RequestKind.READ_WRITE: ETCD_MAX_USER_READS // 2,
+    RequestKind.WRITE: SEQUENCE_WINDOW,  # As many as one dkv client may have in flight.
+    RequestKind.RENEWAL: ETCD_MAX_USER_RENEWALS,
+    RequestKind.CATCH_UP: ETCD_MAX_USER_CATCH_UPS,
 }
 
 
@@ -64,10 +71,8 @@ class Budgets:
     """
 
     def __init__(self, node: NodeView | None = None) -> None:
-        self.memory = MemoryPool(
-            node.settings.memory_bytes if node else limits.ETCD_DEFAULT_MEMORY_BYTES
-        )
-        unauthenticated_memory = UnauthenticatedPool(limits.ETCD_MAX_UNAUTHENTICATED_BYTES)
+        self.memory = MemoryPool(node.settings.memory_bytes if node else ETCD_DEFAULT_MEMORY_BYTES)
+        unauthenticated_memory = UnauthenticatedPool(ETCD_MAX_UNAUTHENTICATED_BYTES)
         self.unauthenticated = Budget(unauthenticated_memory, None)
         self._users: dict[str, Budget] = {}
 

@@ -17,11 +17,7 @@ from typing import Protocol, TypeVar
 
 from google.protobuf.message import Message
 
-from dkv._limits import (
-    ETCD_MAX_ABANDONED_BYTES,
-    ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES,
-    MAX_REQUEST_TTL_MS,
-)
+from dkv._limits import MAX_REQUEST_TTL_MS
 from dkv.client import RequestError
 from dkv_services.etcd.auth.authenticator import PUBLIC_METHODS, Authenticator
 from dkv_services.etcd.auth.caller import Caller
@@ -41,6 +37,10 @@ from dkv_services.etcd.errors import (
     no_leader,
     to_etcd_error,
     too_many_requests,
+)
+from dkv_services.etcd.limits import (
+    ETCD_MAX_ABANDONED_BYTES,
+    ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES,
 )
 from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.memory import REQUEST_COPIES

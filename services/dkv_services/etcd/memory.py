@@ -10,14 +10,14 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from time import monotonic
 from weakref import WeakValueDictionary
 
-from dkv._limits import (
+from dkv._limits import KIB
+from dkv_services.etcd.errors import ResponseTooLargeError
+from dkv_services.etcd.limits import (
     ETCD_FAST_BYTES_PER_S,
     ETCD_MAX_LAG_S,
     ETCD_SMALL_MESSAGE_BYTES,
     ETCD_TRANSFER_S,
-    KIB,
 )
-from dkv_services.etcd.errors import ResponseTooLargeError
 from dkv_services.etcd.logging_config import throttled_logger
 
 # Fractions of a pool's limit. See `MemoryPool`.

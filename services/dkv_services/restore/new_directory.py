@@ -24,13 +24,13 @@ from random import Random
 
 from dkv._errors import Misconfigured
 from dkv._ids import ClusterSeed, generate_id
-from dkv._limits import INITIAL_REVISION
 from dkv_actors.core.kv.access import unpack_access
 from dkv_actors.core.kv.leases import LeaseRecord, Leases
 from dkv_actors.core.kv.records import ACCESS_RECORD, GAPS_RECORD, Records
 from dkv_actors.core.kv.revision_gaps import MAX_RESTORABLE_REVISION, RevisionGaps, provisional_gap
 from dkv_actors.core.kv.store import STATE_COMMIT_BYTES, Meta, Store
 from dkv_actors.core.kv.version import Version, version_bytes
+from dkv_actors.core.limits import INITIAL_REVISION
 from dkv_actors.core.log_store import (
     DIRECTORY_FORMAT,
     HardState,

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from dkv._errors import ExitCode, FatalError, Misconfigured
-from dkv._limits import StateLimits
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.key_index import is_live
 from dkv_actors.core.kv.reads.backup import backup_metadata
@@ -24,6 +23,7 @@ from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import run_to_completion
 from dkv_actors.core.kv.store import STATE_COMMIT_BYTES
 from dkv_actors.core.kv.version import Version
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.log_store import HardState
 from dkv_actors.core.messages.entries import LogPosition, entry_bytes
 from dkv_actors.core.messages.messages import CHUNK_BYTES

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from dkv._errors import ExitCode, FatalError, Misconfigured
 from dkv._host.files import inherited_descriptor
 from dkv._ids import Address
-from dkv._limits import INT_MAX, MAX_RESTORE_AHEAD_HOURS
+from dkv._limits import INT_MAX
 from dkv_actors.core.messages.entries import EntryKind
 from dkv_actors.runtime.process.join_client import PeerCredentials, ask_peers
 from dkv_actors.runtime.process.joining import JoinPendingError
@@ -23,6 +23,8 @@ from dkv_actors.runtime.storage.data_dir import DataDirectory, list_node_files
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from dkv_actors.runtime.storage.restore_marker import has_data
 from dkv_actors.runtime.storage.start_checks import read_seed
+
+MAX_RESTORE_AHEAD_HOURS = 24  # How far in the future the deadline `dkv restore --until` may be.
 
 
 class UnattendedRestore(NamedTuple):

@@ -5,13 +5,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from dkv._limits import (
-    DEFAULT_VALUE_BYTES,
-    MAX_KEY_BYTES,
-    MAX_TXN_LIST_LENGTH,
-    MAX_TXN_READ_BYTES,
-    SECOND,
-)
+from dkv._limits import DEFAULT_VALUE_BYTES, MAX_KEY_BYTES, MAX_TXN_LIST_LENGTH, SECOND
 from dkv.client import Do, Invalid
 from dkv.recipes import (
     AsyncCache,
@@ -23,6 +17,7 @@ from dkv.recipes import (
     AsyncSemaphore,
     AsyncWorkQueue,
 )
+from dkv_actors.core.limits import MAX_TXN_READ_BYTES
 from tests.simulation.recipes.faults import kill_clients, kill_leaders, pause_clients
 from tests.simulation.recipes.work_queue import LONGEST_NAME, WorkQueueAtLimitsWorkload
 from tests.simulation.recipes.workload import Workload

@@ -8,9 +8,10 @@ from itertools import pairwise
 
 import pytest
 
-from dkv._limits import SECOND, StateLimits
+from dkv._limits import SECOND
 from dkv.client import ConditionFailed, Do, RequestError
 from dkv.recipes import AsyncJob, AsyncWorkQueue
+from dkv_actors.core.limits import StateLimits
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 

@@ -7,9 +7,10 @@ from functools import partial
 from itertools import cycle
 
 from dkv._errors import LeaseLost, Uncertain
-from dkv._limits import DEFAULT_VALUE_BYTES, MAX_TXN_READ_BYTES
+from dkv._limits import DEFAULT_VALUE_BYTES
 from dkv.client import Do
 from dkv.recipes import AsyncJob, AsyncWorkQueue
+from dkv_actors.core.limits import MAX_TXN_READ_BYTES
 from tests.simulation.recipes.workload import OUTAGE_ERRORS, Workload, started
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World

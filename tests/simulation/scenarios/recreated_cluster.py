@@ -15,13 +15,14 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from dkv._limits import KIB, MAX_IMPLICIT_KEYS, MAX_SPACE_PREFIXES, MS, SECOND
+from dkv._limits import KIB, MAX_IMPLICIT_KEYS, MS, SECOND
 from dkv._protocol.cursor import Cursor
 from dkv._protocol.ops import named_arguments, operation
 from dkv._protocol.schema import RawOp
 from dkv._protocol.status import ClusterInfo
 from dkv._release import CURRENT_RELEASE, Release
 from dkv.client import Do
+from dkv_actors.core.kv.reads.space import MAX_SPACE_PREFIXES
 from dkv_actors.core.kv.version import last_id_in
 from dkv_actors.core.messages.address import Local
 from tests.support.protocol.requests import execute_op, execute_writes, leased_put

@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
-from dkv._limits import DEFAULT_VALUE_BYTES, FRAME_MARGIN_BYTES, KIB, MIB, MS, SECOND, RequestLimits
+from dkv._limits import DEFAULT_VALUE_BYTES, KIB, MIB, MS, SECOND, RequestLimits
+from dkv_actors.core.limits import FRAME_MARGIN_BYTES
 from dkv_actors.core.messages.entries import MAX_ENTRY_BYTES, EntryKind, read_batch
 from dkv_actors.core.messages.messages import AppendEntries
 from tests.support.simulator.world import World

@@ -4,7 +4,8 @@ A session numbers a client's writes, so that the cluster can deduplicate retries
 simulated cluster that runs in virtual time.
 """
 
-from dkv._limits import SECOND, StateLimits
+from dkv._limits import SECOND
+from dkv_actors.core.limits import StateLimits
 from tests.support.protocol.requests import session_header
 from tests.support.simulator.world import World
 

@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 
 from dkv._errors import Code
-from dkv._limits import KEY_OVERHEAD_BYTES, MS, SECOND
+from dkv._limits import MS, SECOND
 from dkv._protocol.status import NodeStatus
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.steps import StepSizes
+from dkv_actors.core.limits import KEY_OVERHEAD_BYTES
 from tests.simulation.scenarios.helpers import is_purged
 from tests.support.protocol.requests import session_header
 from tests.support.protocol.results import parse_list

@@ -10,9 +10,10 @@ its `peer_filter` returns False.
 import pytest
 
 from dkv._errors import ExitCode, FatalError
-from dkv._limits import SECOND, RequestLimits, StateLimits
+from dkv._limits import SECOND, RequestLimits
 from dkv._protocol.status import NodeStatus
 from dkv._protocol.validation import Validator
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.entries import EntryKind
 from dkv_actors.core.messages.messages import StateHashed
 from dkv_services.admin.monitoring.health_rules import problem_seen_by_leader

@@ -8,10 +8,10 @@ from random import Random
 import pytest
 
 from dkv._errors import Code
-from dkv._limits import StateLimits
 from dkv.client import Do, Rejected
 from dkv.recipes import AsyncRegistration, AsyncWorkQueue
 from dkv_actors.core.kv.leases import is_short
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.entries import EntryKind
 from tests.support.actors.replica import create_bootstrapped_replica
 from tests.support.seeds import seeds

@@ -10,8 +10,9 @@ its `peer_filter` returns False.
 
 import pytest
 
-from dkv._limits import MS, SECOND, StateLimits
+from dkv._limits import MS, SECOND
 from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.messages import DiskPressure
 from tests.support.seeds import seeds
 from tests.support.simulator.node_specs import update_spec

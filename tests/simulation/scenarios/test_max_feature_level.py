@@ -14,8 +14,9 @@ from random import Random
 
 import pytest
 
-from dkv._limits import MS, SECOND, StateLimits
+from dkv._limits import MS, SECOND
 from dkv._release import CURRENT_RELEASE, Release
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.messages import HeartbeatResponse
 from tests.simulation.scenarios.helpers import (
     PUT_NEW,

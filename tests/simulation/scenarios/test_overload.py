@@ -10,19 +10,11 @@ from random import Random
 
 import pytest
 
-from dkv._limits import (
-    KIB,
-    MAX_BACKLOG_BYTES,
-    MAX_REQUESTS_PER_PRINCIPAL,
-    MIB,
-    MS,
-    RETENTION,
-    SECOND,
-    RequestLimits,
-)
+from dkv._limits import KIB, MIB, MS, SECOND, RequestLimits
 from dkv._protocol.frames import pack_message
 from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
+from dkv_actors.core.limits import MAX_BACKLOG_BYTES, MAX_REQUESTS_PER_PRINCIPAL, RETENTION
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.entries import WINDOW_BYTES, entry_bytes
 from dkv_actors.core.messages.messages import Apply, FromClient

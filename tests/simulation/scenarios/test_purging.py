@@ -7,9 +7,10 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv._limits import SECOND, TOMBSTONE_KEY_WEIGHT
+from dkv._limits import SECOND
 from dkv_actors.core.kv.compaction import compact
 from dkv_actors.core.kv.version import Version
+from dkv_actors.core.limits import TOMBSTONE_KEY_WEIGHT
 from dkv_actors.state_machine.watches import Watches
 from dkv_services.backup.download import SnapshotDownload
 from tests.simulation.scenarios.backup_client import connect, single_node

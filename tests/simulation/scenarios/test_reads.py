@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from dkv._limits import MS, SECOND, Timing
+from dkv._limits import MS, SECOND
+from dkv_actors.core.limits import Timing
 from dkv_actors.core.messages.address import Peer
 from dkv_actors.core.messages.codec import decode_frame, encode_frame
 from dkv_actors.core.messages.messages import (

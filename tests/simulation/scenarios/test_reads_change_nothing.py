@@ -18,13 +18,14 @@ from typing import Any, get_args, get_origin, get_type_hints
 
 import pytest
 
-from dkv._limits import MS, SECOND, StateLimits
+from dkv._limits import MS, SECOND
 from dkv._packing import pack
 from dkv._protocol.ops import OPERATIONS, named_arguments, operation
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.leases import LeasedKeys, Leases
 from dkv_actors.core.kv.sorted_set import SortedSet
 from dkv_actors.core.kv.state import State
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.state_machine.compactor import BACKUP_TIMEOUT_US
 from tests.support.protocol.random_operations import KEYS, WRITES, RandomOperations
 from tests.support.protocol.requests import execute_op, leased_put

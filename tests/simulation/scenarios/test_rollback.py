@@ -15,7 +15,8 @@ import pytest
 from msgspec.structs import replace
 
 from dkv._errors import Code, ExitCode, FatalError
-from dkv._limits import SECOND, LogRetention, StateLimits
+from dkv._limits import SECOND
+from dkv_actors.core.limits import LogRetention, StateLimits
 from dkv_actors.core.messages.entries import LogPosition
 from dkv_actors.core.messages.messages import AppendEntries, Heartbeat, InstallSnapshot, PreVote
 from tests.support.seeds import seeds

@@ -6,7 +6,8 @@ simulated cluster that runs in virtual time.
 
 import pytest
 
-from dkv._limits import MS, SECOND, SESSION_IDLE_MS, StateLimits
+from dkv._limits import MS, SECOND
+from dkv_actors.core.limits import SESSION_IDLE_MS, StateLimits
 from tests.support.protocol.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World

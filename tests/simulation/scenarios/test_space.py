@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dkv._limits import KIB, MS, NEVER_US, SECOND, StateLimits
+from dkv._limits import KIB, MS, NEVER_US, SECOND
 from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
 from dkv._release import CURRENT_RELEASE
@@ -18,6 +18,7 @@ from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.version import Version, version_bytes
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.entries import (
     EntryKind,

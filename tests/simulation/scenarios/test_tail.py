@@ -4,8 +4,9 @@ from typing import Any
 
 import pytest
 
-from dkv._limits import MS, SECOND, TAIL_HISTORY_BYTES
+from dkv._limits import MS, SECOND
 from dkv._protocol.results import CommandSummary, EntrySummary
+from dkv_actors.core.kv.reads.tail import TAIL_HISTORY_BYTES
 from tests.simulation.scenarios.helpers import SHORT_LOG
 from tests.simulation.scenarios.tail_reader import TailReader
 from tests.support.actors.entry_budget import MAX_KEYS, small_budget

@@ -15,8 +15,9 @@ from random import Random
 import pytest
 
 from dkv._errors import ExitCode
-from dkv._limits import MS, RETENTION, SECOND, LogRetention, StateLimits
+from dkv._limits import MS, SECOND
 from dkv._release import CURRENT_RELEASE
+from dkv_actors.core.limits import RETENTION, LogRetention, StateLimits
 from tests.simulation.scenarios.helpers import (
     PUT_NEW,
     SHORT_LOG,

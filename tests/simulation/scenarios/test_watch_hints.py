@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 
-from dkv._limits import MAX_SUB_REVISIONS, MS, SECOND, WATCH_HINT_RETENTION_US
+from dkv._limits import MAX_SUB_REVISIONS, MS, SECOND
 from dkv._packing import pack
 from dkv_actors.core.cluster.watch_hints import HINT_TTL_US, REPEAT_INTERVAL_US
+from dkv_actors.core.limits import WATCH_HINT_RETENTION_US
 from dkv_actors.core.messages.messages import AppendEntries, Commit, WatchHint
 from tests.support.simulator.world import World, accept_all
 

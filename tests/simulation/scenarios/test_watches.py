@@ -14,10 +14,11 @@ from cProfile import Profile
 
 import pytest
 
-from dkv._limits import KIB, MAX_WATCHES_PER_CONNECTION, MIB, MS, SECOND
+from dkv._limits import KIB, MIB, MS, SECOND
 from dkv._protocol.ops import operation
 from dkv._protocol.ranges import end_of_prefix
 from dkv_actors.core.kv.response import pack_response
+from dkv_actors.core.limits import MAX_WATCHES_PER_CONNECTION
 from dkv_actors.core.messages.messages import DiskPressure, LeaderAlive, ReadResponse
 from tests.simulation.scenarios.helpers import SHORT_LOG, is_purged, put_values
 from tests.support.actors.gateway_harness import GatewayHarness

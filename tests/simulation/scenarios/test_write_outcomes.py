@@ -11,7 +11,8 @@ its `peer_filter` returns False.
 
 import pytest
 
-from dkv._limits import MS, SECOND, StateLimits
+from dkv._limits import MS, SECOND
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.messages import AppendEntries, PreVote, Propose
 from tests.support.protocol.requests import session_header
 from tests.support.seeds import seeds

@@ -9,10 +9,10 @@ import pytest
 
 from dkv._errors import Misconfigured
 from dkv._ids import ClusterSeed
-from dkv._limits import MAX_USERS
 from dkv._packing import pack
 from dkv._protocol.ranges import end_of_prefix
 from dkv_actors.core.kv.access import unpack_access
+from dkv_actors.core.limits import MAX_USERS
 from dkv_actors.core.messages.entries import Caller
 from dkv_services.backup.file_format import BackupHeader, BackupSummary
 from dkv_services.backup.legacy import (

@@ -18,12 +18,12 @@ from random import Random
 import pytest
 
 from dkv._errors import FatalError
-from dkv._limits import StateLimits
 from dkv._packing import pack
 from dkv._protocol.ops import operation
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import run_to_completion
 from dkv_actors.core.kv.version import id_at
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.runtime.storage.state_db import SqliteStateStore
 from dkv_actors.state_machine.state_check import load_state
 from tests.storage.corruption.baseline import Baseline, Files, create_baseline, write_files

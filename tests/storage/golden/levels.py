@@ -7,7 +7,16 @@ wire names, numbers and positions are recorded, so the source may rename anythin
 from collections.abc import Iterator
 from typing import Any
 
-from dkv import _limits as limits
+from dkv._limits import (
+    MAX_IMPLICIT_KEY_BYTES,
+    MAX_IMPLICIT_KEYS,
+    MAX_SUB_REVISIONS,
+    MAX_TXN_DEPTH,
+    MAX_TXN_KEYS,
+    MAX_TXN_PARTS,
+    MIN_LEASE_TTL_MS,
+    SEQUENCE_WINDOW,
+)
 from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.schema import OperationKind
 from dkv._protocol.txn import RELATIONS, TARGETS, Compare, TxnBody
@@ -15,6 +24,26 @@ from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.kv.access import BUILT_IN_ROLES
 from dkv_actors.core.kv.access.changes import Conflict
 from dkv_actors.core.kv.store import RecordKind
+from dkv_actors.core.limits import (
+    KEY_OVERHEAD_BYTES,
+    MAX_ACCESS_BYTES,
+    MAX_ASSIGNED_PERMISSIONS,
+    MAX_CLAIM_BYTES,
+    MAX_CLAIM_LEASE_KEYS,
+    MAX_RESERVED_REVOCATIONS,
+    MAX_REVOCATIONS,
+    MAX_SESSION_BYTES_PER_PRINCIPAL,
+    MAX_SESSION_CACHE_BYTES,
+    MAX_SHORT_LEASE_TTL_MS,
+    MAX_TXN_READ_BYTES,
+    MAX_USERS,
+    MIN_QUOTA_MARGIN_BYTES,
+    QUOTA_LOCK_RESERVE_BYTES,
+    QUOTA_MARGIN_DIVISOR,
+    REQUEST_CEILINGS,
+    SESSION_IDLE_MS,
+    StateLimits,
+)
 from dkv_actors.core.messages.entries import Batch, Caller, Credential, EntryKind, Request
 
 _FIRST_LEVEL = 6  # That of dkv 1.0, which has everything that declares a lower level.
@@ -24,41 +53,41 @@ _FIRST_LEVEL = 6  # That of dkv 1.0, which has everything that declares a lower 
 CHECKED_BY_HAND: dict[str, int] = {}
 
 # Applying an entry depends on these, so a replica with another value would diverge.
-_STATE_LIMITS = limits.StateLimits()
+_STATE_LIMITS = StateLimits()
 _LIMITS = {
-    "access rule bytes": limits.MAX_ACCESS_BYTES,
-    "assigned permissions": limits.MAX_ASSIGNED_PERMISSIONS,
-    "changes per revision": limits.MAX_SUB_REVISIONS,
-    "claim bytes": limits.MAX_CLAIM_BYTES,
-    "claim lease keys": limits.MAX_CLAIM_LEASE_KEYS,
-    "implicit key bytes": limits.MAX_IMPLICIT_KEY_BYTES,
-    "implicit keys": limits.MAX_IMPLICIT_KEYS,
-    "key bytes": limits.REQUEST_CEILINGS.key_bytes_max,
-    "key overhead bytes": limits.KEY_OVERHEAD_BYTES,
+    "access rule bytes": MAX_ACCESS_BYTES,
+    "assigned permissions": MAX_ASSIGNED_PERMISSIONS,
+    "changes per revision": MAX_SUB_REVISIONS,
+    "claim bytes": MAX_CLAIM_BYTES,
+    "claim lease keys": MAX_CLAIM_LEASE_KEYS,
+    "implicit key bytes": MAX_IMPLICIT_KEY_BYTES,
+    "implicit keys": MAX_IMPLICIT_KEYS,
+    "key bytes": REQUEST_CEILINGS.key_bytes_max,
+    "key overhead bytes": KEY_OVERHEAD_BYTES,
     "leases": _STATE_LIMITS.leases_max,
-    "quota lock reserve bytes": limits.QUOTA_LOCK_RESERVE_BYTES,
-    "quota margin bytes": limits.MIN_QUOTA_MARGIN_BYTES,
-    "quota margin divisor": limits.QUOTA_MARGIN_DIVISOR,
-    "request bytes": limits.REQUEST_CEILINGS.request_bytes_max,
+    "quota lock reserve bytes": QUOTA_LOCK_RESERVE_BYTES,
+    "quota margin bytes": MIN_QUOTA_MARGIN_BYTES,
+    "quota margin divisor": QUOTA_MARGIN_DIVISOR,
+    "request bytes": REQUEST_CEILINGS.request_bytes_max,
     "reserved leases": _STATE_LIMITS.leases_reserved,
-    "reserved revocations": limits.MAX_RESERVED_REVOCATIONS,
-    "revocations": limits.MAX_REVOCATIONS,
-    "sequence window": limits.SEQUENCE_WINDOW,
-    "session bytes per principal": limits.MAX_SESSION_BYTES_PER_PRINCIPAL,
-    "session cache bytes": limits.MAX_SESSION_CACHE_BYTES,
-    "session idle ms": limits.SESSION_IDLE_MS,
+    "reserved revocations": MAX_RESERVED_REVOCATIONS,
+    "revocations": MAX_REVOCATIONS,
+    "sequence window": SEQUENCE_WINDOW,
+    "session bytes per principal": MAX_SESSION_BYTES_PER_PRINCIPAL,
+    "session cache bytes": MAX_SESSION_CACHE_BYTES,
+    "session idle ms": SESSION_IDLE_MS,
     "session ttl ms": _STATE_LIMITS.session_ttl_ms,
     "sessions": _STATE_LIMITS.sessions_max,
     "sessions per name": _STATE_LIMITS.sessions_per_name_max,
-    "short lease ttl ms": limits.MAX_SHORT_LEASE_TTL_MS,
-    "shortest lease ttl ms": limits.MIN_LEASE_TTL_MS,
-    "transaction branch length": limits.REQUEST_CEILINGS.txn_ops_max,
-    "transaction depth": limits.MAX_TXN_DEPTH,
-    "transaction keys": limits.MAX_TXN_KEYS,
-    "transaction parts": limits.MAX_TXN_PARTS,
-    "transaction read bytes": limits.MAX_TXN_READ_BYTES,
-    "users": limits.MAX_USERS,
-    "value bytes": limits.REQUEST_CEILINGS.value_bytes_max,
+    "short lease ttl ms": MAX_SHORT_LEASE_TTL_MS,
+    "shortest lease ttl ms": MIN_LEASE_TTL_MS,
+    "transaction branch length": REQUEST_CEILINGS.txn_ops_max,
+    "transaction depth": MAX_TXN_DEPTH,
+    "transaction keys": MAX_TXN_KEYS,
+    "transaction parts": MAX_TXN_PARTS,
+    "transaction read bytes": MAX_TXN_READ_BYTES,
+    "users": MAX_USERS,
+    "value bytes": REQUEST_CEILINGS.value_bytes_max,
 }
 
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from dkv._ids import ClusterSeed
-from dkv._limits import SEQUENCE_WINDOW, SESSION_IDLE_MS
+from dkv._limits import SEQUENCE_WINDOW
 from dkv._packing import pack, unpack
 from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
@@ -21,6 +21,7 @@ from dkv_actors.core.kv import access
 from dkv_actors.core.kv.apply import Applier, EntryResults
 from dkv_actors.core.kv.response import OperationFailure, unpack_response
 from dkv_actors.core.kv.state import State
+from dkv_actors.core.limits import SESSION_IDLE_MS
 from dkv_actors.core.messages.entries import (
     TRUSTED_CALLER,
     Caller,

@@ -9,7 +9,7 @@ actors. `user` is ZeroMQ's term for the public key of a connection.
 from typing import Any, NamedTuple
 
 from dkv._errors import Code
-from dkv._limits import MS, RequestLimits, Timing
+from dkv._limits import MS, RequestLimits
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.frames import pack_message
 from dkv._protocol.results import JoinInfoResult
@@ -19,6 +19,7 @@ from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.access import NO_RULES
 from dkv_actors.core.kv.response import pack_rejection, pack_response
+from dkv_actors.core.limits import Timing
 from dkv_actors.core.messages.address import ClientConnection, Instant, Local
 from dkv_actors.core.messages.codec import decode_batch, encode_batch
 from dkv_actors.core.messages.messages import (

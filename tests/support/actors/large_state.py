@@ -14,15 +14,7 @@ from typing import Any
 
 from msgspec.structs import astuple
 
-from dkv._limits import (
-    INT_MAX,
-    MAX_IMPLICIT_KEYS,
-    MAX_LEASE_ID,
-    MAX_NAME_BYTES,
-    MAX_SHORT_LEASE_TTL_MS,
-    NEVER_US,
-    StateLimits,
-)
+from dkv._limits import INT_MAX, MAX_IMPLICIT_KEYS, MAX_LEASE_ID, MAX_NAME_BYTES, NEVER_US
 from dkv._packing import pack
 from dkv._protocol.ops import operation
 from dkv._protocol.results import BackupMetadata, LeasesResult, ungroup_leases
@@ -30,6 +22,7 @@ from dkv._protocol.schema import RawOp
 from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.state import State
+from dkv_actors.core.limits import MAX_SHORT_LEASE_TTL_MS, StateLimits
 from dkv_actors.core.messages.address import Instant, Outbox
 from dkv_actors.core.messages.entries import (
     TRUSTED_CALLER,

@@ -8,8 +8,9 @@ A turn handles one batch of messages and then produces the outbox.
 from random import Random
 from typing import Any
 
-from dkv._limits import MS, RETENTION, LogRetention
+from dkv._limits import MS
 from dkv._release import CURRENT_RELEASE
+from dkv_actors.core.limits import RETENTION, LogRetention
 from dkv_actors.core.messages.address import Instant, Local, Peer
 from dkv_actors.core.messages.entries import Entry, EntryKind, LogPosition, create_entry
 from dkv_actors.core.messages.messages import (

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from msgspec.msgpack import encode
 
 from dkv._errors import Code
-from dkv._limits import INT_MAX, StateLimits
+from dkv._limits import INT_MAX
 from dkv._packing import pack
 from dkv._protocol.ops import Get, operation, operation_name
 from dkv._protocol.schema import RawOp
@@ -21,6 +21,7 @@ from dkv_actors.core.kv.reads.get import get
 from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import Steps, run_to_completion
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.entries import (
     NO_CHECKSUM,
     TRUSTED_CALLER,

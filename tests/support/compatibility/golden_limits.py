@@ -1,6 +1,7 @@
 """The limits under which the golden logs were recorded, small enough for a short log to reach."""
 
-from dkv._limits import RequestLimits, StateLimits
+from dkv._limits import RequestLimits
+from dkv_actors.core.limits import StateLimits
 
 LIMITS = StateLimits(
     requests=RequestLimits(key_bytes_max=24, value_bytes_max=64),

@@ -9,8 +9,9 @@ the interval between faults. A `Focus` runs selected client applications under s
 and `loss` is the maximum probability of losing a message. `settings` configures the nodes.
 """
 
-from dkv._limits import KIB, LogRetention
+from dkv._limits import KIB
 from dkv_actors.core.kv.retention import StorageLimits
+from dkv_actors.core.limits import LogRetention
 from tests.support.simulator.randomized.focus import Focus
 from tests.support.simulator.randomized.production import SMALL_QUOTA, Production
 from tests.support.simulator.scripting.generator import GENERAL_FAULTS, Profile

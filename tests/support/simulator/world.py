@@ -29,22 +29,13 @@ from typing import Any, NamedTuple
 
 from dkv._errors import DkvError, FatalError, Misconfigured
 from dkv._ids import ClusterSeed
-from dkv._limits import (
-    MS,
-    NEVER_US,
-    READ_CACHE_BYTES,
-    RETENTION,
-    SECOND,
-    LogRetention,
-    RequestLimits,
-    StateLimits,
-    Timing,
-)
+from dkv._limits import MS, NEVER_US, SECOND, RequestLimits
 from dkv._protocol.frames import pack_message
 from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.cluster.key_rotation import CertificateChecks
 from dkv_actors.core.kv.steps import STEP_SIZES, StepSizes
+from dkv_actors.core.limits import READ_CACHE_BYTES, RETENTION, LogRetention, StateLimits, Timing
 from dkv_actors.core.messages.address import ClientConnection, Instant, Local, PeerConnection
 from dkv_actors.core.messages.codec import decode_batch, decode_frame, encode_batch, encode_frame
 from dkv_actors.core.messages.messages import (

@@ -1,10 +1,10 @@
 """Derives from a workload's progress records (marks) what a node must recover after a crash."""
 
-from dkv._limits import StateLimits
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.key_index import is_live
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.store import Meta
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.log_store import Watermark
 from dkv_actors.core.messages.entries import Entry
 from tests.support.storage_workload.marks import (

@@ -15,10 +15,11 @@ from msgspec.structs import astuple
 from sortedcontainers import SortedList
 
 from dkv._errors import ExitCode, FatalError
-from dkv._limits import INT_MAX, SPACE_AMPLIFICATION
+from dkv._limits import INT_MAX
 from dkv._packing import new_packer
 from dkv_actors.core.kv.store import Meta, RecordId, StoreSizes
 from dkv_actors.core.kv.version import Version, version_bytes
+from dkv_actors.core.limits import SPACE_AMPLIFICATION
 from tests.support.stores.base import MemoryStoreBase
 from tests.support.stores.corruption import CorruptItem
 from tests.support.stores.disk import STATE, SimDisk, StateFile, UndoRecord

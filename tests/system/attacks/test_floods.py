@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 import zmq
 
-from dkv._limits import CLIENT_WINDOW_BYTES, KIB, MAX_UNREAD_BYTES_PER_CONNECTION, MIB
+from dkv._limits import CLIENT_WINDOW_BYTES, KIB, MIB
 from dkv._protocol.frames import pack_message
 from dkv._protocol.ops import operation
 from dkv_actors.runtime.net.descriptors import raise_open_file_limit
+from dkv_actors.runtime.net.unread_limit import MAX_UNREAD_BYTES_PER_CONNECTION
 from tests.support.processes.attackers import (
     Dealer,
     ProtocolClient,

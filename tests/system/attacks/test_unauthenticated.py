@@ -17,7 +17,6 @@ from contextlib import ExitStack, closing, suppress
 import zmq
 
 from dkv._ids import Address
-from dkv._limits import MAX_UNAUTHENTICATED_MESSAGES
 from dkv._protocol.frames import pack_message
 from dkv._protocol.ops import operation
 from dkv._protocol.status import ConnectionCounts
@@ -25,7 +24,12 @@ from dkv_actors.core.counters import Counters
 from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.runtime.net.authenticator import ZapHandler
 from dkv_actors.runtime.net.mailbox import Context, ReadLimit
-from dkv_actors.runtime.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
+from dkv_actors.runtime.net.sockets import (
+    CLIENT_DOMAIN,
+    MAX_UNAUTHENTICATED_MESSAGES,
+    ClientPort,
+    KeyPair,
+)
 from dkv_services.certs.writing import generate_curve_pair
 from tests.support.processes.attackers import (
     Dealer,

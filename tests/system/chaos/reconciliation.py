@@ -19,10 +19,10 @@ from collections import Counter, defaultdict
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv._limits import StateLimits
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.version import Version
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.entries import NO_CHECKSUM, Entry, is_intact
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from dkv_services.check.linearizability import Operation

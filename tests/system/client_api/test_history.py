@@ -5,8 +5,8 @@
 
 import pytest
 
-from dkv._limits import MAX_SPACE_PREFIXES
 from dkv.client import Client, ConditionFailed, Do, Invalid
+from dkv_actors.core.kv.reads.space import MAX_SPACE_PREFIXES
 
 
 def read_all(kv: Client) -> dict[bytes, bytes | None]:

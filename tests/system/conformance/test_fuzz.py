@@ -15,11 +15,12 @@ from random import Random
 import pytest
 
 from dkv._errors import Code
-from dkv._limits import MAX_CLIENT_FRAME_BYTES, MIB, RequestLimits
+from dkv._limits import MIB, RequestLimits
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.frames import PROTOCOL_VERSION, pack_message
 from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.counters import Counters
+from dkv_actors.core.limits import MAX_CLIENT_FRAME_BYTES
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.messages import FromClient
 from dkv_actors.gateway.admission import Admission, RejectedRequest

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from dkv._limits import MAX_LEASES, RESERVED_LEASES
 from dkv._protocol.results import BackupLease
 from dkv_actors.core.kv.leases import NO_OWNER
 from dkv_actors.core.kv.reads.backup import backup_metadata
+from dkv_actors.core.limits import MAX_LEASES, RESERVED_LEASES
 from dkv_services.backup.file_format import header_from_metadata, pack_backup
 from dkv_services.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from tests.support.actors.replica import create_bootstrapped_replica

@@ -15,19 +15,18 @@ from pathlib import Path
 
 import pytest
 
-from dkv._limits import (
+from dkv._limits import MIB, RequestLimits
+from dkv.client import Do
+from dkv_actors.core.limits import MAX_REQUEST_BYTES
+from dkv_services.certs.provisioning import provision_cluster
+from dkv_services.etcd.errors import EtcdError
+from dkv_services.etcd.limits import (
     ETCD_MAX_ABANDONED_BYTES,
     ETCD_MAX_HEADER_BYTES,
     ETCD_MAX_LAG_S,
     ETCD_MAX_REQUEST_PARTS,
     ETCD_MIN_MEMORY_BYTES,
-    MAX_REQUEST_BYTES,
-    MIB,
-    RequestLimits,
 )
-from dkv.client import Do
-from dkv_services.certs.provisioning import provision_cluster
-from dkv_services.etcd.errors import EtcdError
 from tests.support.etcd import raw
 from tests.support.etcd.clients import JsonClient
 from tests.support.etcd.raw import PREFACE, frame

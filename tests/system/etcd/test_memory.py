@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from dkv._limits import ETCD_DEFAULT_MEMORY_BYTES, ETCD_MIN_MEMORY_BYTES, MIB
+from dkv._limits import MIB
 from dkv_services.etcd.errors import OK, RESOURCE_EXHAUSTED, EtcdError
+from dkv_services.etcd.limits import ETCD_DEFAULT_MEMORY_BYTES, ETCD_MIN_MEMORY_BYTES
 from tests.support.etcd import raw
 from tests.support.etcd.clients import Endpoint
 from tests.support.etcd.proxies import also_through_proxies

@@ -5,7 +5,7 @@ The writer and the watchers compute each revision's changes independently from i
 
 from typing import NamedTuple
 
-from dkv._limits import INITIAL_REVISION
+from dkv_actors.core.limits import INITIAL_REVISION
 
 _PERIOD = 50  # The same keys are changed again after this many revisions.
 

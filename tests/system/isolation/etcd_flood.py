@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from google.protobuf.descriptor import Descriptor
 
-from dkv._limits import ETCD_MAX_REQUEST_PARTS
+from dkv_services.etcd.limits import ETCD_MAX_REQUEST_PARTS
 from dkv_services.etcd.proto.methods import Method
 from dkv_services.etcd.proto.reflection import is_repeated
 from dkv_services.etcd.transport.json_codec import dump, to_json

@@ -14,13 +14,10 @@ from typing import Any, NamedTuple
 
 import zmq
 
-from dkv._limits import (
-    KIB,
-    SEQUENCE_WINDOW,
-    StateLimits,
-)
+from dkv._limits import KIB, SEQUENCE_WINDOW
 from dkv._protocol.frames import pack_message
 from dkv._protocol.ops import operation
+from dkv_actors.core.limits import StateLimits
 from dkv_services.certs.writing import generate_curve_pair
 from tests.support.processes.attackers import (
     ProtocolClient,

@@ -21,17 +21,13 @@ import zmq
 from msgspec.structs import replace
 from zmq.utils import z85
 
-from dkv._limits import (
-    MAX_CLIENT_FRAME_BYTES,
-    MAX_OPERATIONS_PER_MESSAGE,
-    MAX_REQUESTS_IN_FLIGHT,
-    MIB,
-)
+from dkv._limits import MAX_OPERATIONS_PER_MESSAGE, MIB
 from dkv._packing import pack
 from dkv._protocol.frames import PROTOCOL_VERSION, RequestMessage, pack_message, read_message
 from dkv._protocol.ops import operation
 from dkv._protocol.status import ConsensusStatus, NodeStatus, actor_counters
 from dkv.client import Client
+from dkv_actors.core.limits import MAX_CLIENT_FRAME_BYTES, MAX_REQUESTS_IN_FLIGHT
 from dkv_actors.core.messages.codec import MAX_PEER_FRAME_BYTES
 from dkv_actors.core.messages.messages import AppendEntries
 from tests.support.processes.attackers import (

@@ -16,7 +16,7 @@ from msgspec.structs import astuple, replace
 
 from dkv._errors import Misconfigured
 from dkv._ids import ClusterSeed, check_name, parse_members
-from dkv._limits import INT_MAX, KIB, RequestLimits, Timing
+from dkv._limits import INT_MAX, KIB, RequestLimits
 from dkv._packing import pack
 from dkv._protocol.ops import OPERATIONS
 from dkv_actors.consensus.consensus import Consensus
@@ -24,6 +24,7 @@ from dkv_actors.core.cluster import admin_requests
 from dkv_actors.core.cluster.admin_requests import AdminRequest
 from dkv_actors.core.cluster.identity import ClusterIdentity
 from dkv_actors.core.cluster.key_rotation import CertificateChecks
+from dkv_actors.core.limits import Timing
 from dkv_actors.core.messages.address import Instant, PeerConnection
 from dkv_actors.core.messages.codec import decode_frame, encode_frame
 from dkv_actors.core.messages.messages import (

@@ -13,7 +13,7 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from dkv._errors import CODE_BY_NAME
-from dkv._limits import INT_MAX, RequestLimits, StateLimits
+from dkv._limits import INT_MAX, RequestLimits
 from dkv._packing import pack
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.frames import PROTOCOL_VERSION
@@ -22,6 +22,7 @@ from dkv._protocol.schema import RawOp
 from dkv._protocol.txn import RELATIONS, TARGETS
 from dkv._protocol.validation import Validator
 from dkv._release import CURRENT_RELEASE
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.codec import DecodeError, decode_frame, encode_frame
 from dkv_actors.core.messages.entries import CHECKSUM_BYTES, EntryKind, pack_batch
 from dkv_actors.core.messages.messages import AppendEntries, Envelope, Propose, ReplicatedEntry

@@ -16,7 +16,6 @@ from dkv._limits import (
     MAX_VALUE_BYTES,
     SEQUENCE_WINDOW,
     RequestLimits,
-    StateLimits,
 )
 from dkv._packing import pack
 from dkv._protocol.errors import InvalidRequestError
@@ -25,6 +24,7 @@ from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.reads.txn import FILL
 from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.kv.sessions import CachedResponse
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.codec import MAX_PEER_FRAME_BYTES
 from dkv_actors.core.messages.entries import (
     EntryKind,

@@ -7,11 +7,31 @@ from pathlib import Path
 import pytest
 
 from bindings.conformance import rules
-from dkv import _limits as limits
-from dkv._limits import INT_MAX, MIB, RequestLimits
+from dkv._limits import (
+    INT_MAX,
+    MAX_IMPLICIT_KEYS,
+    MAX_SUB_REVISIONS,
+    MAX_TXN_DEPTH,
+    MAX_TXN_KEYS,
+    MAX_TXN_LIST_LENGTH,
+    MAX_TXN_PARTS,
+    MIB,
+    MIN_LEASE_TTL_MS,
+    RequestLimits,
+)
 from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.schema import Argument, OperationKind, Role
 from dkv._protocol.txn import RELATIONS, TARGETS
+from dkv_actors.core.kv.reads.range_index import MAX_WATCHED_PREFIX_LENGTHS, MAX_WATCHED_RANGES
+from dkv_actors.core.limits import (
+    MAX_LEASES,
+    MAX_SHORT_LEASE_TTL_MS,
+    MAX_WATCHES,
+    MAX_WATCHES_PER_CONNECTION,
+    MAX_WATCHES_PER_PRINCIPAL,
+    RESERVED_LEASES,
+    StateLimits,
+)
 from tests.support.protocol.results import result_fields, wire_type
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -95,23 +115,22 @@ def test_documented_request_limits_match_defaults() -> None:
 
 
 def test_documented_fixed_limits_match_constants() -> None:
-    state = limits.StateLimits()
+    state = StateLimits()
     phrases = (
         f"{state.sessions_max:,} sessions, and {state.sessions_per_name_max:,} per",
-        f"{limits.MAX_TXN_LIST_LENGTH} comparisons or operations in one array",
-        f"{limits.MAX_TXN_PARTS:,} comparisons and {limits.MAX_TXN_PARTS:,} operations in total",
-        f"{limits.MAX_TXN_DEPTH} levels",
-        f"{limits.MAX_SUB_REVISIONS:,} changes (a moved key counts as two)",
-        f"{limits.MAX_TXN_KEYS:,} existing keys",
-        f"in ms, which is at least {limits.MIN_LEASE_TTL_MS:,}",
-        f"{limits.MAX_LEASES:,} leases, each with up to {limits.MAX_IMPLICIT_KEYS:,} keys",
-        f"last {limits.RESERVED_LEASES:,} slots are reserved for leases with a `ttl_ms` of at most "
-        f"{limits.MAX_SHORT_LEASE_TTL_MS:,}",
-        f"{limits.MAX_WATCHES:,} per node, "
-        f"{limits.MAX_WATCHES_PER_PRINCIPAL:,} per certificate name",
-        f"{limits.MAX_WATCHES_PER_CONNECTION:,} per connection",
-        f"{limits.MAX_WATCHED_PREFIX_LENGTHS} different lengths",
-        f"{limits.MAX_WATCHED_RANGES} other ranges",
+        f"{MAX_TXN_LIST_LENGTH} comparisons or operations in one array",
+        f"{MAX_TXN_PARTS:,} comparisons and {MAX_TXN_PARTS:,} operations in total",
+        f"{MAX_TXN_DEPTH} levels",
+        f"{MAX_SUB_REVISIONS:,} changes (a moved key counts as two)",
+        f"{MAX_TXN_KEYS:,} existing keys",
+        f"in ms, which is at least {MIN_LEASE_TTL_MS:,}",
+        f"{MAX_LEASES:,} leases, each with up to {MAX_IMPLICIT_KEYS:,} keys",
+        f"last {RESERVED_LEASES:,} slots are reserved for leases with a `ttl_ms` of at most "
+        f"{MAX_SHORT_LEASE_TTL_MS:,}",
+        f"{MAX_WATCHES:,} per node, {MAX_WATCHES_PER_PRINCIPAL:,} per certificate name",
+        f"{MAX_WATCHES_PER_CONNECTION:,} per connection",
+        f"{MAX_WATCHED_PREFIX_LENGTHS} different lengths",
+        f"{MAX_WATCHED_RANGES} other ranges",
     )
     assert [phrase for phrase in phrases if phrase not in " ".join(PAGE.split())] == []
 

@@ -25,12 +25,7 @@ from typing import Any, get_args
 from msgspec import Struct
 
 from dkv._errors import Code, ExitCode, FatalError
-from dkv._limits import (
-    INITIAL_REVISION,
-    KIB,
-    MAX_SESSION_CACHE_BYTES,
-    MAX_SUB_REVISIONS,
-)
+from dkv._limits import KIB, MAX_SUB_REVISIONS
 from dkv._packing import pack
 from dkv._protocol import ops
 from dkv._protocol.errors import InvalidRequestError
@@ -54,6 +49,7 @@ from dkv_actors.core.kv.sessions import CachedResponse
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import OPERATION_US, TURN_WORK_US, Steps, run_to_completion
 from dkv_actors.core.kv.txn import DELETION, KeyWrite, TxnEvaluator, WriteSet
+from dkv_actors.core.limits import INITIAL_REVISION, MAX_SESSION_CACHE_BYTES
 from dkv_actors.core.messages.entries import (
     Caller,
     Entry,

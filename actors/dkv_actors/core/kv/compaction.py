@@ -24,11 +24,12 @@ from collections.abc import Iterator
 from heapq import merge
 from itertools import islice
 
-from dkv._limits import MAX_SUB_REVISIONS, TOMBSTONE_KEY_WEIGHT
+from dkv._limits import MAX_SUB_REVISIONS
 from dkv_actors.core.kv.keys import KeyLog
 from dkv_actors.core.kv.state import PurgeRound, State
 from dkv_actors.core.kv.steps import STEP_SIZES
 from dkv_actors.core.kv.usage import Garbage, HistorySize
+from dkv_actors.core.limits import TOMBSTONE_KEY_WEIGHT
 
 
 def is_compaction_due(state: State) -> bool:

@@ -11,7 +11,8 @@ from collections.abc import Collection, Iterable
 
 from msgspec import Struct
 
-from dkv._limits import MAX_IMPLICIT_KEY_BYTES, MAX_IMPLICIT_KEYS, MAX_TXN_READ_BYTES
+from dkv._limits import MAX_IMPLICIT_KEY_BYTES, MAX_IMPLICIT_KEYS
+from dkv_actors.core.limits import MAX_TXN_READ_BYTES
 
 
 class EntryFullError(Exception):

@@ -21,10 +21,11 @@ from msgspec import Struct
 from msgspec.msgpack import Decoder, encode
 
 from dkv._ids import INSECURE_PRINCIPAL
-from dkv._limits import MAX_LEASE_ID, MAX_SHORT_LEASE_TTL_MS, StateLimits
+from dkv._limits import MAX_LEASE_ID
 from dkv_actors.core.kv.records import Records
 from dkv_actors.core.kv.sorted_set import SortedSet
 from dkv_actors.core.kv.store import RecordId, RecordKind
+from dkv_actors.core.limits import MAX_SHORT_LEASE_TTL_MS, StateLimits
 from dkv_actors.core.messages.entries import ANONYMOUS_CREDENTIALS, Caller, Credential
 
 # Bounds the work of an EXPIRE entry, for which other writes wait, even if its leases have no keys.

@@ -15,14 +15,6 @@ Its end is replicated, so that restarts and elections cannot move it.
 from typing import NamedTuple
 
 from dkv._errors import Code
-from dkv._limits import (
-    KEY_OVERHEAD_BYTES,
-    MAX_CLAIM_BYTES,
-    MAX_CLAIM_LEASE_KEYS,
-    MIN_QUOTA_MARGIN_BYTES,
-    QUOTA_LOCK_RESERVE_BYTES,
-    QUOTA_MARGIN_DIVISOR,
-)
 from dkv._protocol import ops
 from dkv._protocol.txn import TxnBody
 from dkv_actors.core.kv.key_index import is_live, value_size
@@ -31,6 +23,14 @@ from dkv_actors.core.kv.records import MARGIN_RECORD, Records
 from dkv_actors.core.kv.response import OperationRejectedError
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.txn import WriteSet
+from dkv_actors.core.limits import (
+    KEY_OVERHEAD_BYTES,
+    MAX_CLAIM_BYTES,
+    MAX_CLAIM_LEASE_KEYS,
+    MIN_QUOTA_MARGIN_BYTES,
+    QUOTA_LOCK_RESERVE_BYTES,
+    QUOTA_MARGIN_DIVISOR,
+)
 
 
 class _Margin(NamedTuple):

@@ -7,16 +7,13 @@ paces its own purging. `dkv_actors.core.kv.usage` defines the terms.
 from collections import deque
 from typing import NamedTuple
 
-from dkv._limits import (
-    DEFAULT_HISTORY_BYTES,
-    DEFAULT_HISTORY_VERSIONS,
-    DEFAULT_QUOTA_BYTES,
-    INT_MAX,
-    KEY_OVERHEAD_BYTES,
-    SECOND,
-    VERSION_METADATA_BYTES,
-)
+from dkv._limits import INT_MAX, MIB, SECOND, VERSION_METADATA_BYTES
 from dkv_actors.core.kv.usage import HistorySize, Usage
+from dkv_actors.core.limits import DEFAULT_QUOTA_BYTES, KEY_OVERHEAD_BYTES
+
+# The defaults of --history-versions-max and --history-bytes-max.
+DEFAULT_HISTORY_VERSIONS = 200_000
+DEFAULT_HISTORY_BYTES = 320 * MIB
 
 # Each compaction costs a log entry, so it frees 1/16 of the limits more than it has to.
 _SLACK_DIVISOR = 16

@@ -21,8 +21,8 @@ margin, a restore could overtake the clock, and the next one could start below i
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from dkv._limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS
 from dkv._packing import pack, unpack
+from dkv_actors.core.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS
 
 # Applying the BOOTSTRAPPED entry depends on these constants, so a change needs a new feature level.
 FIXED_JUMP = 10**9  # The minimum jump without a usable clock.

@@ -22,16 +22,11 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 from dkv._errors import Code
-from dkv._limits import (
-    INT_MAX,
-    MAX_SESSION_BYTES_PER_PRINCIPAL,
-    SEQUENCE_WINDOW,
-    SESSION_IDLE_MS,
-    StateLimits,
-)
+from dkv._limits import INT_MAX, SEQUENCE_WINDOW
 from dkv._packing import pack, unpack
 from dkv_actors.core.kv.records import Records
 from dkv_actors.core.kv.store import RecordId, RecordKind
+from dkv_actors.core.limits import MAX_SESSION_BYTES_PER_PRINCIPAL, SESSION_IDLE_MS, StateLimits
 
 # The estimated memory of a cached response, apart from its payload. It decides when sessions are
 # evicted, so replicas would diverge if a new release used a different value.

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from dkv._errors import Code, ExitCode, FatalError
-from dkv._limits import INT_MAX, KIB, READ_CACHE_BYTES, StateLimits
+from dkv._limits import INT_MAX, KIB
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.results import LockQueueResult
 from dkv._protocol.schema import Operation
@@ -40,6 +40,7 @@ from dkv_actors.core.kv.store import SUM_MASK, Meta, Store
 from dkv_actors.core.kv.terms import RecentTerms
 from dkv_actors.core.kv.usage import HistorySize
 from dkv_actors.core.kv.version import Version, id_at, last_compacted_id, last_id_in, version_hash
+from dkv_actors.core.limits import READ_CACHE_BYTES, StateLimits
 from dkv_actors.core.messages.entries import Caller, Entry
 
 MAX_RECENT_HASHES = 4_096

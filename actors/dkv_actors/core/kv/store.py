@@ -18,9 +18,10 @@ from enum import IntEnum
 from typing import NamedTuple, Protocol
 
 from dkv._errors import FatalError
-from dkv._limits import INITIAL_REVISION, INT_MAX, KIB
+from dkv._limits import INT_MAX, KIB
 from dkv._release import BOOTSTRAP_LEVEL
 from dkv_actors.core.kv.version import Version
+from dkv_actors.core.limits import INITIAL_REVISION
 from dkv_actors.core.messages.entries import WINDOW_BYTES
 
 # The amount of data that one step of a long scan reads.

@@ -25,7 +25,6 @@ from dkv._limits import (
     MAX_IMPLICIT_KEYS,
     MAX_SUB_REVISIONS,
     MAX_TXN_KEYS,
-    MAX_TXN_READ_BYTES,
     MIN_LEASE_TTL_MS,
 )
 from dkv._protocol import ops
@@ -36,6 +35,7 @@ from dkv_actors.core.kv.entry_budget import ImplicitWrites
 from dkv_actors.core.kv.key_index import is_live, latest_id, mod_revision, unpack_latest
 from dkv_actors.core.kv.response import OperationRejectedError
 from dkv_actors.core.kv.state import State
+from dkv_actors.core.limits import MAX_TXN_READ_BYTES
 from dkv_actors.core.messages.entries import Caller
 
 _INTEGER_PATTERN = re.compile(rb"-?[0-9]{1,19}")

@@ -16,10 +16,11 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from dkv._limits import INT_MAX, KEY_OVERHEAD_BYTES, MAX_SUB_REVISIONS, TOMBSTONE_KEY_WEIGHT
+from dkv._limits import INT_MAX, MAX_SUB_REVISIONS
 from dkv_actors.core.kv.key_index import is_live, latest_id, value_size
 from dkv_actors.core.kv.steps import KEYS_PER_STEP
 from dkv_actors.core.kv.version import Version, last_compacted_id
+from dkv_actors.core.limits import KEY_OVERHEAD_BYTES, TOMBSTONE_KEY_WEIGHT
 
 # The ledger is split into blocks, so that one step can sort a block, and trimming moves no others.
 _BLOCK_ENTRIES = 4 * KEYS_PER_STEP

@@ -22,13 +22,9 @@ from msgspec import Meta, Raw, Struct
 from msgspec.msgpack import Decoder, decode, encode
 
 from dkv._ids import CLUSTER_ID_BYTES, is_valid_name
-from dkv._limits import (
-    FRAME_MARGIN_BYTES,
-    MAX_REQUEST_BYTES,
-    MAX_SESSION_CACHE_BYTES,
-    MIB,
-)
+from dkv._limits import MIB
 from dkv._packing import unpack
+from dkv_actors.core.limits import FRAME_MARGIN_BYTES, MAX_REQUEST_BYTES, MAX_SESSION_CACHE_BYTES
 from dkv_actors.core.messages.entries import CHECKSUM_BYTES
 from dkv_actors.core.messages.messages import (
     CHUNK_BYTES,

@@ -10,7 +10,8 @@ from collections import deque
 from msgspec import Struct
 
 from dkv._errors import Code
-from dkv._limits import MAX_IMPLICIT_DELETE_BYTES, SPACE_AMPLIFICATION
+from dkv._limits import MAX_IMPLICIT_DELETE_BYTES
+from dkv_actors.core.limits import SPACE_AMPLIFICATION
 from dkv_actors.core.messages.messages import DiskSpaceChanged
 
 

@@ -4,7 +4,8 @@ from collections import deque
 
 from msgspec import Struct
 
-from dkv._limits import NEVER_US, Timing
+from dkv._limits import NEVER_US
+from dkv_actors.core.limits import Timing
 from dkv_actors.core.messages.address import Destination
 
 

@@ -6,7 +6,8 @@ expiry time. When that time has come, the leader appends an EXPIRE entry, and ap
 performs the expiry.
 """
 
-from dkv._limits import EXPIRY_GRACE_US, MS, Timing
+from dkv._limits import MS
+from dkv_actors.core.limits import EXPIRY_GRACE_US, Timing
 from dkv_actors.core.messages.messages import NextExpiry
 
 

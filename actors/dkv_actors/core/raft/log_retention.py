@@ -4,7 +4,7 @@ Both depend on the state machine's progress. A committed entry is first dispatch
 state machine), and becomes durable when the state machine has written its effects to disk.
 """
 
-from dkv._limits import MAX_BACKLOG_BYTES
+from dkv_actors.core.limits import MAX_BACKLOG_BYTES
 from dkv_actors.core.messages.entries import WINDOW_BYTES
 from dkv_actors.core.messages.messages import MAX_APPEND_BYTES
 from dkv_actors.core.raft.core import Raft

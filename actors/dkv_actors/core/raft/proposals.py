@@ -10,7 +10,8 @@ the followers and then to the leader's own disk, so that the writes run in paral
 """
 
 from dkv._errors import Code
-from dkv._limits import MAX_BACKLOG_BYTES, MAX_IMPLICIT_DELETE_BYTES, MS
+from dkv._limits import MAX_IMPLICIT_DELETE_BYTES, MS
+from dkv_actors.core.limits import MAX_BACKLOG_BYTES
 from dkv_actors.core.messages.address import GATEWAY, Peer
 from dkv_actors.core.messages.entries import EntryKind, create_entry, pack_batch
 from dkv_actors.core.messages.messages import (

@@ -10,8 +10,8 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from dkv._ids import UNKNOWN
-from dkv._limits import Timing
 from dkv_actors.core.counters import Histogram
+from dkv_actors.core.limits import Timing
 from dkv_actors.core.messages.address import Peer
 from dkv_actors.core.messages.messages import DiskPressure, RequestVote
 from dkv_actors.core.raft.configuration import Configuration

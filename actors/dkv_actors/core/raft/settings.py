@@ -2,8 +2,8 @@
 
 from typing import NamedTuple
 
-from dkv._limits import RETENTION, LogRetention, Timing
 from dkv._release import CURRENT_RELEASE, Release
+from dkv_actors.core.limits import RETENTION, LogRetention, Timing
 from dkv_actors.core.messages.messages import MAX_APPEND_BYTES
 
 

@@ -8,8 +8,9 @@ from collections.abc import Collection, Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dkv._limits import KIB, MAX_CONNECTIONS
+from dkv._limits import KIB
 from dkv._protocol.status import CertificateInfo
+from dkv_actors.core.limits import MAX_CONNECTIONS
 
 REPORT_INTERVAL_S = 5.0
 MAX_REPORTED_CLIENTS = 100

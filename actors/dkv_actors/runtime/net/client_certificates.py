@@ -10,11 +10,12 @@ import time
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 
-from dkv._limits import INT_MAX, MAX_CONNECTIONS
+from dkv._limits import INT_MAX
 from dkv._protocol.status import CertificateInfo
 from dkv._security.certificate import Certificate, fingerprint, read_certificate
 from dkv._security.errors import CertificateError
 from dkv._security.trust_file import Trust
+from dkv_actors.core.limits import MAX_CONNECTIONS
 from dkv_actors.gateway.principal import Principal
 from dkv_actors.runtime.net.certificate_usage import RecentClients, UsageReport
 

@@ -38,10 +38,14 @@ from itertools import count
 from typing import NamedTuple
 
 from dkv._host.tcp_traffic import Traffic, read_traffic
-from dkv._limits import KIB, MAX_ORPHANED_FRAMES, MS, SECOND
+from dkv._limits import KIB, MS, SECOND
 from dkv_actors.core.client_limiter import ClientLimiter
 from dkv_actors.gateway.principal import KeyHolder
 from dkv_actors.runtime.net.descriptors import ConnectionLimits
+
+# A closed connection can leave frames that the node has yet to process. A client whose public key
+# has more such frames than this must wait before it reconnects.
+MAX_ORPHANED_FRAMES = 10_000
 
 _NUMBER_BYTES = 6
 _MAC_BYTES = 10

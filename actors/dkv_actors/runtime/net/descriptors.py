@@ -10,7 +10,9 @@ from typing import NamedTuple
 
 from dkv._host.resources import request_open_files
 from dkv._ids import Address
-from dkv._limits import MAX_CONNECTIONS, MAX_PEER_CONNECTIONS
+from dkv_actors.core.limits import MAX_CONNECTIONS
+
+MAX_PEER_CONNECTIONS = 1_024  # Includes connections that fail to authenticate.
 
 _NODE_DESCRIPTORS = 64  # A node without any connections uses about 57.
 # For outgoing connections (links): eight other members, up to two links each, and two descriptors

@@ -23,8 +23,9 @@ from dkv._errors import ExitCode, FatalError, Misconfigured
 from dkv._host.resolver import Resolver, Route
 from dkv._host.tcp_port import find_local_ips
 from dkv._ids import Address
-from dkv._limits import MAX_REQUESTS_PER_CONNECTION, MAX_UNAUTHENTICATED_MESSAGES, SECOND
+from dkv._limits import SECOND
 from dkv_actors.core.counters import Counters
+from dkv_actors.core.limits import MAX_REQUESTS_PER_CONNECTION
 from dkv_actors.core.messages.messages import FromClient, FromPeer
 from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.runtime.net.connections import Connection, Connections
@@ -37,6 +38,8 @@ from dkv_actors.runtime.net.mailbox import (
     receive,
     send,
 )
+
+MAX_UNAUTHENTICATED_MESSAGES = 100  # A connection that sends more is closed.
 
 PEER_DOMAIN = b"peer"
 CLIENT_DOMAIN = b"client"

@@ -14,15 +14,16 @@ from collections import Counter
 from collections.abc import Callable
 
 from dkv._host.tcp_traffic import Traffic
-from dkv._limits import (
-    KIB,
-    MAX_UNAUTHENTICATED_UNREAD_BYTES,
-    MAX_UNREAD_BYTES,
-    MAX_UNREAD_BYTES_PER_CONNECTION,
-    SECOND,
-)
+from dkv._limits import KIB, MIB, SECOND
 from dkv_actors.gateway.principal import KeyHolder
 from dkv_actors.runtime.net.connections import BacklogSample, Connection, Connections
+
+# Data that libzmq has received but the node has not read: per connection, for the unauthenticated
+# connections of a port, and for a whole port. When a limit is exceeded, the connections with the
+# most unread data are closed.
+MAX_UNREAD_BYTES_PER_CONNECTION = 48 * MIB
+MAX_UNAUTHENTICATED_UNREAD_BYTES = 20 * MIB
+MAX_UNREAD_BYTES = 96 * MIB
 
 _FRAME_OVERHEAD_BYTES = 128  # libzmq's queue slot and allocation header for each frame.
 # The estimated frame size is updated after this many frames or bytes, whichever comes first.

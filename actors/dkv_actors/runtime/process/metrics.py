@@ -18,10 +18,11 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from dkv import __version__
-from dkv._limits import MAX_LEASES, RESERVED_LEASES, SECOND
+from dkv._limits import SECOND
 from dkv._protocol.status import NodeStatus, StateMachineStatus, actor_counters
 from dkv_actors.core.counters import Counters, Histogram
 from dkv_actors.core.health import PARTS
+from dkv_actors.core.limits import MAX_LEASES, RESERVED_LEASES
 from dkv_actors.core.messages.address import ACTOR_NAMES
 from dkv_actors.gateway.request_stats import RequestStats
 from dkv_actors.runtime.process.etcd_metrics import EtcdCollector, Measurements

@@ -7,7 +7,7 @@ from typing import Any
 import zmq
 
 from dkv._host.c_random import seed_c_random
-from dkv._limits import MAX_CLIENT_FRAME_BYTES
+from dkv_actors.core.limits import MAX_CLIENT_FRAME_BYTES
 from dkv_actors.core.messages.codec import MAX_PEER_FRAME_BYTES
 from dkv_actors.runtime.assembly import Actors
 from dkv_actors.runtime.net.authenticator import ZapHandler

@@ -8,8 +8,8 @@ and takes no lock, so it works while other threads hang.
 import time
 from collections.abc import Callable
 
-from dkv._limits import STALL_US
 from dkv_actors.core.health import PARTS
+from dkv_actors.core.limits import STALL_US
 
 
 class Watchdog:

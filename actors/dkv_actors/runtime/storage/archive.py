@@ -16,9 +16,10 @@ from pathlib import Path
 
 from dkv._errors import ExitCode, FatalError
 from dkv._host.files import sync_directory
-from dkv._limits import MAX_ARCHIVED_DIRECTORIES
 from dkv_actors.runtime.storage.data_dir import list_node_files
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
+
+MAX_ARCHIVED_DIRECTORIES = 2  # Data directories that a node keeps from earlier memberships.
 
 
 def was_evicted(directory: Path) -> bool:

@@ -24,13 +24,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from dkv._host.disk import allocate
-from dkv._limits import (
-    LOW_WATER_DIVISOR,
-    MAX_IMPLICIT_DELETE_BYTES,
-    MAX_LOW_WATER_BYTES,
-    MIB,
-    SPACE_AMPLIFICATION,
-)
+from dkv._limits import MAX_IMPLICIT_DELETE_BYTES, MIB
+from dkv_actors.core.limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES, SPACE_AMPLIFICATION
 from dkv_actors.core.messages.messages import DiskPressure, LogLine
 
 # Free space may hover around a threshold, so warnings are at least this far apart.

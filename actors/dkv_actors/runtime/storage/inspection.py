@@ -13,13 +13,13 @@ from typing import Any
 
 from dkv._errors import ExitCode, FatalError, Misconfigured, ObsoleteDirectoryError
 from dkv._host.file_lock import lock_file
-from dkv._limits import StateLimits
 from dkv_actors.core.kv.access import access_summary
 from dkv_actors.core.kv.incarnation import Incarnation
 from dkv_actors.core.kv.records import ACCESS_RECORD, NONCE_RECORD, Records
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import run_to_completion
 from dkv_actors.core.kv.store import Store
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.log_store import HardState
 from dkv_actors.runtime.storage import start_checks
 from dkv_actors.runtime.storage.data_dir import open_state

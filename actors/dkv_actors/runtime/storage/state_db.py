@@ -30,7 +30,7 @@ from msgspec import DecodeError
 from msgspec.msgpack import Decoder
 
 from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
-from dkv._limits import INT_MAX, MAX_LOW_WATER_BYTES, SPACE_AMPLIFICATION, VERSION_METADATA_BYTES
+from dkv._limits import INT_MAX, VERSION_METADATA_BYTES
 from dkv._packing import pack, unpack
 from dkv_actors.core.counters import Histogram
 from dkv_actors.core.kv.records import record_checksum
@@ -40,6 +40,7 @@ from dkv_actors.core.kv.version import (
     Version,
     version_bytes,
 )
+from dkv_actors.core.limits import MAX_LOW_WATER_BYTES, SPACE_AMPLIFICATION
 from dkv_actors.runtime.storage.errors import storage_error
 from dkv_actors.runtime.storage.file_guard import FileGuard
 from dkv_actors.runtime.storage.row_index import RowIndex

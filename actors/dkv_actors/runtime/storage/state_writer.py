@@ -20,11 +20,11 @@ from zlib import crc32
 from msgspec import Struct, field
 from msgspec.msgpack import encode
 
-from dkv._limits import MAX_LOW_WATER_BYTES
 from dkv_actors.core.counters import Histogram
 from dkv_actors.core.kv.records import record_checksum
 from dkv_actors.core.kv.store import RecordId
 from dkv_actors.core.kv.version import Version
+from dkv_actors.core.limits import MAX_LOW_WATER_BYTES
 from dkv_actors.runtime.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database
 
 STATE_CHECKPOINT_PAGES = 1_000  # Small checkpoints interfere less with the syncs of the Raft log.

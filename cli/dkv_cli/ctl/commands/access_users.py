@@ -5,7 +5,6 @@ import sys
 import click
 
 from dkv._errors import after_change
-from dkv._limits import MAX_PASSWORD_BYTES
 from dkv.client import AccessList
 from dkv_cli.ctl.commands.access_shared import (
     name_argument,
@@ -18,6 +17,7 @@ from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result
 from dkv_services.admin.access_rules import find_user
+from dkv_services.etcd.limits import MAX_PASSWORD_BYTES
 
 
 @click.group(name="user", cls=CtlGroup)

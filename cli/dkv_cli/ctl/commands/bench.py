@@ -4,7 +4,8 @@ from typing import Any
 
 import click
 
-from dkv._limits import KIB, MAX_REQUESTS_IN_FLIGHT, MIB
+from dkv._limits import KIB, MIB
+from dkv_actors.core.limits import MAX_REQUESTS_IN_FLIGHT
 from dkv_cli.ctl.bench_report import format_report, report_to_json
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit

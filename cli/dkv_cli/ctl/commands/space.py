@@ -2,9 +2,10 @@
 
 import click
 
-from dkv._limits import INT_MAX, KEY_OVERHEAD_BYTES, MAX_SPACE_DEPTH
+from dkv._limits import INT_MAX, MAX_SPACE_DEPTH
 from dkv.client import Denied, NodeStatus
 from dkv_actors.core.kv.revision_gaps import gaps_from_pairs
+from dkv_actors.core.limits import KEY_OVERHEAD_BYTES
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note, print_result, print_rows
 from dkv_cli.parameter_types import BYTES

@@ -19,7 +19,7 @@ from hmac import compare_digest
 from typing import Any
 
 from dkv._ids import ETCD_PORT_NAME, NOBODY, is_valid_user_name
-from dkv._limits import ETCD_MAX_CONNECTIONS, MAX_NAME_BYTES
+from dkv._limits import MAX_NAME_BYTES
 from dkv._protocol import ops
 from dkv._protocol.access import User
 from dkv._protocol.results import UNKNOWN_ACCESS_VERSION, WatchResult
@@ -38,6 +38,7 @@ from dkv_services.etcd.errors import (
     EtcdError,
     permission_denied,
 )
+from dkv_services.etcd.limits import ETCD_MAX_CONNECTIONS
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto.methods import METHODS
 from dkv_services.etcd.scheduler import create_shared_task

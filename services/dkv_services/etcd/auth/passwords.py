@@ -18,17 +18,17 @@ from nacl.exceptions import CryptoError
 from nacl.pwhash import argon2id
 from nacl.signing import SigningKey
 
-from dkv._limits import (
+from dkv._limits import MIB
+from dkv._protocol.access import User
+from dkv_actors.core.kv.access import password_id
+from dkv_services.etcd.errors import too_many_requests
+from dkv_services.etcd.limits import (
     ETCD_MAX_LOGINS,
     MAX_BCRYPT_COST,
     MAX_PASSWORD_BYTES,
     MAX_PASSWORD_MEMORY_BYTES,
     MAX_PASSWORD_PASSES,
-    MIB,
 )
-from dkv._protocol.access import User
-from dkv_actors.core.kv.access import password_id
-from dkv_services.etcd.errors import too_many_requests
 
 # OWASP's recommended minimum. Higher costs would slow etcdctl, which logs in for every command.
 _PASSES = 2

@@ -12,9 +12,9 @@ from functools import lru_cache
 from nacl.exceptions import CryptoError
 from nacl.signing import SigningKey, VerifyKey
 
-from dkv._limits import ETCD_MAX_TOKENS_IN_USE, ETCD_TOKEN_IDLE_S, ETCD_TOKEN_TTL_S
 from dkv._protocol.access import User
 from dkv_actors.core.kv.access import Access
+from dkv_services.etcd.limits import ETCD_MAX_TOKENS_IN_USE, ETCD_TOKEN_IDLE_S, ETCD_TOKEN_TTL_S
 
 _TOKEN = re.compile(r"(?P<name>.+)\.(?P<expiry>[0-9]{1,12})\.[0-9a-f]{128}")
 

@@ -4,10 +4,10 @@ import asyncio
 from collections import OrderedDict
 from dataclasses import dataclass
 
-from dkv._limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
 from dkv.client import AsyncClient
 from dkv_services.etcd.auth.caller import Identity
 from dkv_services.etcd.errors import too_many_requests
+from dkv_services.etcd.limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
 from dkv_services.etcd.port_client import PortClient
 
 

@@ -7,7 +7,7 @@ its request or hashes a password denies non-admins first.
 from base64 import b64decode
 
 from dkv._ids import is_valid_user_name
-from dkv._limits import MAX_BCRYPT_COST, MAX_NAME_BYTES, MAX_PASSWORD_BYTES
+from dkv._limits import MAX_NAME_BYTES
 from dkv._protocol import ops
 from dkv.client import ConditionFailed
 from dkv_actors.core.kv.access import ADMIN, ROOT, Conflict, is_valid_range, is_valid_role_name
@@ -16,6 +16,7 @@ from dkv_services.etcd.auth.passwords import is_bcrypt_hash
 from dkv_services.etcd.auth.role_view import from_etcd_range, list_roles
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.errors import FAILED_PRECONDITION, EtcdError, invalid_argument
+from dkv_services.etcd.limits import MAX_BCRYPT_COST, MAX_PASSWORD_BYTES
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.services.auth import require_admin
 

@@ -5,18 +5,13 @@ import random
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
 
-from dkv._limits import (
-    ETCD_MAX_RENEWALS,
-    ETCD_MAX_USER_RENEWALS,
-    KIB,
-    MAX_LEASE_ID,
-    MAX_LEASE_TTL_MS,
-)
+from dkv._limits import KIB, MAX_LEASE_ID, MAX_LEASE_TTL_MS
 from dkv._protocol import ops
 from dkv._protocol.results import LeasesResult
 from dkv.client import Code, Denied, Rejected
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.errors import FAILED_PRECONDITION, OUT_OF_RANGE, EtcdError, invalid_argument
+from dkv_services.etcd.limits import ETCD_MAX_RENEWALS, ETCD_MAX_USER_RENEWALS
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.services.validation import check_lease

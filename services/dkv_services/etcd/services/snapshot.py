@@ -18,12 +18,13 @@ from typing import IO
 
 from dkv._errors import DkvError
 from dkv._host.clock import now_ms
-from dkv._limits import INT_MAX, KIB, LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
+from dkv._limits import INT_MAX, KIB
 from dkv._protocol import ops
 from dkv._protocol.results import BackupMetadata, SnapshotResult, ungroup_leases
 from dkv.client import RequestError
 from dkv_actors.core.kv.access import unpack_access
 from dkv_actors.core.kv.version import Version
+from dkv_actors.core.limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
 from dkv_services.backup.file_format import BackupError, BackupHeader, header_from_metadata
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.errors import INTERNAL, RESOURCE_EXHAUSTED, EtcdError

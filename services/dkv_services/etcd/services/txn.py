@@ -19,13 +19,13 @@ from dkv._limits import (
     MAX_TXN_DEPTH,
     MAX_TXN_KEYS,
     MAX_TXN_PARTS,
-    MAX_TXN_READ_BYTES,
     MIB,
 )
 from dkv._protocol import ops
 from dkv._protocol.results import BranchResult, ListResult, TxnResult
 from dkv._protocol.txn import RELATIONS, Compare, TxnBody, classify_txn, pack_txn
 from dkv.client._results import Response
+from dkv_actors.core.limits import MAX_TXN_READ_BYTES
 from dkv_services.etcd.call import Call, estimate_result_bytes
 from dkv_services.etcd.errors import (
     INVALID_ARGUMENT,

@@ -20,11 +20,12 @@ from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple
 
-from dkv._limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS, MIB
+from dkv._limits import MIB
 from dkv._protocol import ops
 from dkv._protocol.results import UNKNOWN_ACCESS_VERSION
 from dkv.client import Compacted, Denied, Invalid, RequestError
 from dkv.client._results import Response
+from dkv_actors.core.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS
 from dkv_services.etcd.budgets import RequestKind
 from dkv_services.etcd.call import Call, estimate_result_bytes
 from dkv_services.etcd.errors import UNAVAILABLE, EtcdError, to_etcd_error, too_many_requests

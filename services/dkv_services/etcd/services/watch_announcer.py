@@ -10,10 +10,11 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from dkv._limits import SECOND, WATCH_HINT_RETENTION_US
+from dkv._limits import SECOND
 from dkv._protocol import ops
 from dkv._protocol.range_summary import RangeSummary
 from dkv.client import RequestError
+from dkv_actors.core.limits import WATCH_HINT_RETENTION_US
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.scheduler import create_shared_task
 from dkv_services.etcd.services.range_tree import KeyRange

@@ -16,10 +16,22 @@ from collections import Counter, defaultdict, deque
 from time import perf_counter
 from typing import NamedTuple, Protocol
 
-from dkv import _limits as limits
+from dkv._limits import KIB
 from dkv._protocol.results import UNKNOWN_ACCESS_VERSION
 from dkv.client import Compacted
+from dkv_actors.core.limits import (
+    MAX_WATCHES,
+    MAX_WATCHES_PER_CONNECTION,
+    MAX_WATCHES_PER_PRINCIPAL,
+)
 from dkv_services.etcd.budgets import Budget
+from dkv_services.etcd.limits import (
+    ETCD_FRAGMENT_BYTES,
+    ETCD_MIN_REVISION_BYTES,
+    ETCD_RECENT_BYTES,
+    ETCD_REVISION_MEMORY_DIVISOR,
+    ETCD_STREAM_QUEUE_BYTES,
+)
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.scheduler import create_shared_task
 from dkv_services.etcd.services.range_tree import (
@@ -67,13 +79,13 @@ class WatchLimits(NamedTuple):
         progress_s: The interval between progress notifications.
     """
 
-    watches: int = limits.MAX_WATCHES
-    watches_per_user: int = limits.MAX_WATCHES_PER_PRINCIPAL
-    watches_per_stream: int = limits.MAX_WATCHES_PER_CONNECTION
-    stream_bytes: int = limits.ETCD_STREAM_QUEUE_BYTES
-    recent_bytes: int = limits.ETCD_RECENT_BYTES
-    revision_bytes: int = limits.ETCD_MIN_REVISION_BYTES
-    fragment_bytes: int = limits.ETCD_FRAGMENT_BYTES
+    watches: int = MAX_WATCHES
+    watches_per_user: int = MAX_WATCHES_PER_PRINCIPAL
+    watches_per_stream: int = MAX_WATCHES_PER_CONNECTION
+    stream_bytes: int = ETCD_STREAM_QUEUE_BYTES
+    recent_bytes: int = ETCD_RECENT_BYTES
+    revision_bytes: int = ETCD_MIN_REVISION_BYTES
+    fragment_bytes: int = ETCD_FRAGMENT_BYTES
     progress_s: float = 5.0
 
 
@@ -116,8 +128,8 @@ class Feed:
     """
 
     def __init__(self, node: NodeView) -> None:
-        share_bytes = node.settings.memory_bytes // limits.ETCD_REVISION_MEMORY_DIVISOR
-        self.limits = WatchLimits(revision_bytes=max(share_bytes, limits.ETCD_MIN_REVISION_BYTES))
+        share_bytes = node.settings.memory_bytes // ETCD_REVISION_MEMORY_DIVISOR
+        self.limits = WatchLimits(revision_bytes=max(share_bytes, ETCD_MIN_REVISION_BYTES))
         self.position = _NO_POSITION
         self.progress_waiters: set[asyncio.Event] = set()
         self._node = node
@@ -297,4 +309,4 @@ class Feed:
 
 def watch_weight(keys: KeyRange) -> int:
     """Return how much a watch counts against the limits: 1, plus 1 for each KiB of its bounds."""
-    return 1 + (len(keys.start) + len(keys.end)) // limits.KIB
+    return 1 + (len(keys.start) + len(keys.end)) // KIB

@@ -11,7 +11,7 @@ import msgspec
 
 from dkv._host.text import quote_key
 from dkv._ids import is_valid_user_name
-from dkv._limits import MAX_USERS, MIB
+from dkv._limits import MIB
 from dkv._protocol.access import RangePermission, Revocation, User
 from dkv_actors.core.kv.access import (
     ADMIN,
@@ -29,6 +29,7 @@ from dkv_actors.core.kv.access import (
     rename_reserved,
     unpack_access,
 )
+from dkv_actors.core.limits import MAX_USERS
 from dkv_services.backup.file_format import BackupError
 from dkv_services.etcd.auth.passwords import is_bcrypt_hash
 from dkv_services.etcd.auth.role_view import (

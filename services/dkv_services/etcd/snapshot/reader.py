@@ -17,21 +17,13 @@ from google.protobuf.message import DecodeError
 from dkv._errors import Misconfigured
 from dkv._host.text import quote_key
 from dkv._ids import CLUSTER_ID_BYTES
-from dkv._limits import (
-    MAX_LEASE_ID,
-    MAX_LEASE_TTL_MS,
-    MAX_LEASES,
-    MAX_SHORT_LEASE_TTL_MS,
-    MAX_SUB_REVISIONS,
-    MIB,
-    MIN_LEASE_TTL_MS,
-    RESERVED_LEASES,
-)
+from dkv._limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB, MIN_LEASE_TTL_MS
 from dkv._packing import unpack
 from dkv._protocol.results import BackupLease
 from dkv_actors.core.kv.leases import NO_OWNER, is_short
 from dkv_actors.core.kv.store import SUM_MASK
 from dkv_actors.core.kv.version import Version, version_bytes
+from dkv_actors.core.limits import MAX_LEASES, MAX_SHORT_LEASE_TTL_MS, RESERVED_LEASES
 from dkv_services.backup import legacy
 from dkv_services.backup.file_format import BackupError, BackupHeader, parse_stored_header
 from dkv_services.etcd.proto import etcd_pb2 as pb

@@ -19,10 +19,11 @@ from ssl import SSLContext, SSLError
 from time import perf_counter
 from typing import Any, cast
 
-from dkv._limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS, KIB
+from dkv._limits import KIB
 from dkv_services.etcd.auth.caller import Caller
 from dkv_services.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv_services.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
+from dkv_services.etcd.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS
 from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.scheduler import SLICE_S, TASK_OWNER, RunQueue
 from dkv_services.etcd.transport.tls import TlsSession, describe_handshake_error, issuer_name

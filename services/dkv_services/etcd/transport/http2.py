@@ -14,7 +14,8 @@ from time import monotonic
 
 import ngh2
 
-from dkv._limits import ETCD_MAX_HEADER_BYTES, KIB, MIB
+from dkv._limits import KIB, MIB
+from dkv_services.etcd.limits import ETCD_MAX_HEADER_BYTES
 from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.memory import MemoryAccount
 from dkv_services.etcd.transport.connection import CALL_BYTES, Connection

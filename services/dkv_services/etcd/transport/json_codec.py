@@ -15,8 +15,9 @@ from typing import Any, NamedTuple, TypeVar, cast
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from dkv._limits import ETCD_MAX_REQUEST_PARTS, KIB
+from dkv._limits import KIB
 from dkv_services.etcd.errors import invalid_argument
+from dkv_services.etcd.limits import ETCD_MAX_REQUEST_PARTS
 from dkv_services.etcd.proto.reflection import LARGE_NESTED_TYPES, is_repeated
 from dkv_services.etcd.transport.response_body import ResponseBody
 

@@ -12,7 +12,6 @@ from typing import cast
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
 
-from dkv._limits import ETCD_MAX_HEADER_BYTES
 from dkv_services.etcd.budgets import ResourceAccount
 from dkv_services.etcd.dispatcher import Dispatcher, is_browser_request, parse_metadata
 from dkv_services.etcd.endpoints import HttpEndpoints
@@ -21,6 +20,7 @@ from dkv_services.etcd.errors import (
     EtcdError,
     message_too_large,
 )
+from dkv_services.etcd.limits import ETCD_MAX_HEADER_BYTES
 from dkv_services.etcd.proto.methods import Method
 from dkv_services.etcd.transport.connection import CALL_BYTES, IO_CHUNK_BYTES, Connection
 from dkv_services.etcd.transport.json_calls import (

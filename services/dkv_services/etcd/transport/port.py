@@ -7,14 +7,14 @@ from ssl import SSLContext
 
 from dkv._host.resources import request_open_files
 from dkv._host.tcp_port import set_tcp_options, try_set_option
-from dkv._limits import (
+from dkv._limits import KIB
+from dkv_services.etcd.dispatcher import Dispatcher
+from dkv_services.etcd.limits import (
     ETCD_LOGIN_CONNECTIONS,
     ETCD_MAX_CONNECTIONS,
     ETCD_MAX_USER_CLIENTS,
     ETCD_SPARE_CLIENTS,
-    KIB,
 )
-from dkv_services.etcd.dispatcher import Dispatcher
 from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.transport.connection import Connection, Connections
 from dkv_services.etcd.transport.grpc_server import is_grpc, serve_grpc

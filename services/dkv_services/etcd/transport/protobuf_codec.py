@@ -7,8 +7,9 @@ from typing import TypeVar
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
-from dkv._limits import ETCD_MAX_REQUEST_PARTS, MIB
+from dkv._limits import MIB
 from dkv_services.etcd.errors import invalid_argument
+from dkv_services.etcd.limits import ETCD_MAX_REQUEST_PARTS
 from dkv_services.etcd.proto.reflection import LARGE_NESTED_TYPES, count_list_elements, is_repeated
 from dkv_services.etcd.transport.response_body import ResponseBody
 

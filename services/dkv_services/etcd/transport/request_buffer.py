@@ -8,8 +8,10 @@ import asyncio
 from collections.abc import Awaitable
 from typing import TypeVar
 
-from dkv._limits import ETCD_SMALL_MESSAGE_BYTES, KIB, MAX_REQUEST_BYTES
+from dkv._limits import KIB
+from dkv_actors.core.limits import MAX_REQUEST_BYTES
 from dkv_services.etcd.errors import too_many_requests
+from dkv_services.etcd.limits import ETCD_SMALL_MESSAGE_BYTES
 from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.memory import MemoryAccount
 from dkv_services.etcd.proto.methods import Method

@@ -16,12 +16,12 @@ from dkv._limits import (
     MS,
     PROGRESS_NOTICE_INTERVAL_US,
     SECOND,
-    LogRetention,
     RequestLimits,
 )
 from dkv._protocol import ops
 from dkv_actors.core.kv.retention import StorageLimits
 from dkv_actors.core.kv.steps import StepSizes
+from dkv_actors.core.limits import LogRetention
 from dkv_actors.core.messages.messages import MAX_CHUNKS_IN_FLIGHT, DiskPressure
 from tests.support.simulator.progress.cluster import FAULTS, MBIT, Cluster, Conditions
 

@@ -10,9 +10,9 @@ consists of actors, of which the log actor writes the Raft log to disk.
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from dkv._limits import RETENTION, LogRetention, StateLimits, Timing
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.steps import STEP_SIZES, StepSizes
+from dkv_actors.core.limits import RETENTION, LogRetention, StateLimits, Timing
 from dkv_actors.core.messages import messages
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.codec import decode_frame, encode_frame

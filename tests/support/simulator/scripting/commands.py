@@ -12,17 +12,10 @@ from typing import Any
 
 from msgspec import structs
 
-from dkv._limits import (
-    DEFAULT_REQUEST_TTL_MS,
-    MS,
-    RETENTION,
-    SECOND,
-    LogRetention,
-    StateLimits,
-    Timing,
-)
+from dkv._limits import DEFAULT_REQUEST_TTL_MS, MS, SECOND
 from dkv._protocol.ops import operation
 from dkv_actors.core.kv.steps import StepSizes
+from dkv_actors.core.limits import RETENTION, LogRetention, StateLimits, Timing
 from dkv_actors.core.messages.messages import MAX_APPEND_BYTES
 from tests.support.protocol.outcome import Outcome
 from tests.support.simulator.forgery import send_forged_messages

@@ -10,8 +10,13 @@ A principal is an authenticated user. A connection is full when it or its princi
 limit on unsent bytes.
 """
 
-from dkv._limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION, MIB
-from dkv_actors.core.unsent import TRACKING_INTERVAL_BYTES, UnsentResponses
+from dkv._limits import KIB, MIB
+from dkv_actors.core.unsent import (
+    MAX_UNSENT_BYTES,
+    MAX_UNSENT_BYTES_PER_CONNECTION,
+    TRACKING_INTERVAL_BYTES,
+    UnsentResponses,
+)
 from tests.support.actors.pipes import FakeTracker, Pipe
 
 

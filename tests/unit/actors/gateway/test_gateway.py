@@ -14,12 +14,13 @@ import pytest
 from msgspec.msgpack import encode
 
 from dkv._errors import Code
-from dkv._limits import MAX_REQUESTS_IN_FLIGHT, MS, SECOND
+from dkv._limits import MS, SECOND
 from dkv._packing import pack, unpack
 from dkv._protocol.frames import Reply, pack_message, read_replies
 from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.response import pack_response
+from dkv_actors.core.limits import MAX_REQUESTS_IN_FLIGHT
 from dkv_actors.core.messages.entries import TRUSTED_CALLER, Request
 from dkv_actors.core.messages.messages import (
     Applied,

@@ -8,18 +8,12 @@ and `user=` selects the key that sends a request.
 
 import pytest
 
-from dkv._limits import (
-    CLIENT_WINDOW_BYTES,
-    MAX_OPERATIONS_PER_MESSAGE,
-    MAX_UNSENT_BYTES_PER_CONNECTION,
-    MAX_WAITING_BYTES,
-    MIB,
-    SECOND,
-)
+from dkv._limits import CLIENT_WINDOW_BYTES, MAX_OPERATIONS_PER_MESSAGE, MIB, SECOND
 from dkv._protocol.frames import pack_message
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.messages.messages import CancelReads, FromClient
-from dkv_actors.gateway.intake import TURN_BUDGET
+from dkv_actors.core.unsent import MAX_UNSENT_BYTES_PER_CONNECTION
+from dkv_actors.gateway.intake import MAX_WAITING_BYTES, TURN_BUDGET
 from tests.support.actors.gateway_harness import GatewayHarness
 from tests.support.actors.pipes import Pipe
 from tests.support.protocol.requests import txn

@@ -12,12 +12,14 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-from dkv._limits import KIB, MAX_UNSENT_BYTES, MAX_WAITING_BYTES, MIB, MS
+from dkv._limits import KIB, MIB, MS
 from dkv._packing import pack
 from dkv._protocol.frames import PROTOCOL_VERSION
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.access import NO_RULES
 from dkv_actors.core.messages.messages import AccessChanged, FromClient
+from dkv_actors.core.unsent import MAX_UNSENT_BYTES
+from dkv_actors.gateway.intake import MAX_WAITING_BYTES
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
 from dkv_actors.gateway.window import MAX_WINDOW
 from tests.support.actors.gateway_harness import GatewayHarness

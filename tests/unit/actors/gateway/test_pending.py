@@ -8,16 +8,10 @@ and `user=` selects the key that sends a request.
 
 import pytest
 
-from dkv._limits import (
-    KIB,
-    MAX_OPERATIONS_PER_MESSAGE,
-    MAX_REQUESTS_PER_CONNECTION,
-    MAX_REQUESTS_PER_PRINCIPAL,
-    MS,
-    SECOND,
-)
+from dkv._limits import KIB, MAX_OPERATIONS_PER_MESSAGE, MS, SECOND
 from dkv._protocol.ops import OPERATIONS, operation
 from dkv._protocol.schema import RawOp
+from dkv_actors.core.limits import MAX_REQUESTS_PER_CONNECTION, MAX_REQUESTS_PER_PRINCIPAL
 from dkv_actors.core.messages.messages import Propose
 from dkv_actors.gateway.pending import BYTES_PER_COST_UNIT
 from dkv_actors.gateway.window import MAX_WINDOW

@@ -9,13 +9,9 @@ writes wait in a queue that is fair between clients. A small put has a cost of 1
 import pytest
 
 from dkv._errors import Code
-from dkv._limits import (
-    KIB,
-    MAX_REQUESTS_PER_CONNECTION,
-    MS,
-    SECOND,
-)
+from dkv._limits import KIB, MS, SECOND
 from dkv._protocol.schema import RawOp
+from dkv_actors.core.limits import MAX_REQUESTS_PER_CONNECTION
 from dkv_actors.core.messages.messages import Applied, ProposalsLost, Refused
 from dkv_actors.gateway.window import LIGHT_LOAD_OPERATIONS, MAX_WINDOW, MIN_WINDOW
 from dkv_actors.gateway.writes import BATCH_LINGER_US

@@ -13,14 +13,7 @@ from typing import Any
 import pytest
 
 from dkv._errors import Code
-from dkv._limits import (
-    INT_MAX,
-    MAX_IMPLICIT_KEYS,
-    MAX_TXN_READ_BYTES,
-    MIB,
-    SECOND,
-    WATCH_RESPONSE_BYTES,
-)
+from dkv._limits import INT_MAX, MAX_IMPLICIT_KEYS, MIB, SECOND
 from dkv._packing import pack
 from dkv._protocol.ops import operation
 from dkv._protocol.results import TxnResult
@@ -30,6 +23,7 @@ from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.version import Version
+from dkv_actors.core.limits import MAX_TXN_READ_BYTES, WATCH_RESPONSE_BYTES
 from dkv_actors.core.messages.address import GATEWAY, Instant
 from dkv_actors.core.messages.entries import (
     TRUSTED_CALLER,

@@ -10,14 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dkv._limits import (
-    KIB,
-    MAX_OPERATIONS_PER_MESSAGE,
-    MAX_UNSENT_BYTES_PER_CONNECTION,
-    MIB,
-    MS,
-    SECOND,
-)
+from dkv._limits import KIB, MAX_OPERATIONS_PER_MESSAGE, MIB, MS, SECOND
 from dkv._protocol.frames import pack_message
 from dkv._protocol.ops import named_arguments, operation
 from dkv._protocol.schema import RawOp
@@ -31,6 +24,7 @@ from dkv_actors.core.messages.messages import (
     ReadIndexResponse,
     ReadResponse,
 )
+from dkv_actors.core.unsent import MAX_UNSENT_BYTES_PER_CONNECTION
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.actors.gateway_harness import GatewayHarness
 from tests.support.actors.pipes import Pipe

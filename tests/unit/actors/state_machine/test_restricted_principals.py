@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from dkv._errors import Code
-from dkv._limits import MAX_DETAILED_ERRORS, MAX_IMPLICIT_KEYS, MIB, NEVER_US, SECOND
+from dkv._limits import MAX_IMPLICIT_KEYS, MIB, NEVER_US, SECOND
 from dkv._packing import pack
 from dkv._protocol.ops import Get, Leases, operation
 from dkv._protocol.schema import RawOp
@@ -22,6 +22,7 @@ from dkv_actors.core.kv.reads.dispatch import execute_read
 from dkv_actors.core.kv.reads.get import get
 from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.kv.steps import run_to_completion
+from dkv_actors.core.limits import MAX_DETAILED_ERRORS
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.entries import (
     TRUSTED_CALLER,

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv._limits import MAX_LEASES
+from dkv_actors.core.limits import MAX_LEASES
 from tests.support.actors.large_state import measure_lease_turns, measure_turns
 from tests.support.work import count_lines
 

@@ -9,13 +9,14 @@ from typing import NamedTuple
 
 import pytest
 
-from dkv._limits import MAX_SUB_REVISIONS, MS, WATCH_HINT_RETENTION_US
+from dkv._limits import MAX_SUB_REVISIONS, MS
 from dkv._packing import pack
 from dkv._protocol.cursor import Cursor, read_cursor
 from dkv._protocol.ops import operation
 from dkv._protocol.ranges import end_of_prefix
 from dkv_actors.core.kv.reads.range_index import KeyRange
 from dkv_actors.core.kv.response import unpack_response
+from dkv_actors.core.limits import WATCH_HINT_RETENTION_US
 from dkv_actors.core.messages.address import GATEWAY
 from dkv_actors.core.messages.entries import Caller
 from dkv_actors.core.messages.messages import AwaitChanges

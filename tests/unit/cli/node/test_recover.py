@@ -20,7 +20,6 @@ from click.testing import CliRunner, Result
 
 from dkv._errors import ExitCode, FatalError, Misconfigured
 from dkv._ids import ClusterSeed
-from dkv._limits import StateLimits
 from dkv._packing import pack
 from dkv._protocol.schema import RawOp
 from dkv._release import CURRENT_RELEASE
@@ -28,6 +27,7 @@ from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.revision_gaps import Gap
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import run_to_completion
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState, Watermark
 from dkv_actors.core.messages.entries import (
     TRUSTED_CALLER,

@@ -15,12 +15,12 @@ from click.testing import CliRunner
 
 from dkv._errors import Misconfigured
 from dkv._ids import ClusterSeed
-from dkv._limits import MAX_RESTORE_AHEAD_HOURS
 from dkv_actors.core.cluster.discovery import NodeInfo, Stage
 from dkv_actors.core.messages.entries import read_genesis
 from dkv_actors.runtime.storage.data_dir import DataDirectory, list_node_files
 from dkv_cli.node.restore import restore
 from dkv_services.backup.file_format import BackupError
+from dkv_services.restore.unattended import MAX_RESTORE_AHEAD_HOURS
 from tests.support.actors.replica import Replica
 from tests.support.backup.sample_backup import (
     back_up,

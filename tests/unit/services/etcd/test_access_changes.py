@@ -13,10 +13,10 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv._limits import ETCD_TOKEN_TTL_S
 from dkv._protocol import ops
 from dkv_services.etcd.auth.authenticator import Authenticator
 from dkv_services.etcd.errors import INVALID_ARGUMENT, UNAUTHENTICATED, UNAVAILABLE
+from dkv_services.etcd.limits import ETCD_TOKEN_TTL_S
 from tests.support.etcd.handlers import DENIED, PortFixture, expect_error, with_port
 from tests.support.etcd.passwords import cheap_hash
 from tests.support.etcd.secured_port import EXPIRY, OpenCall, SecuredPort, secured_port

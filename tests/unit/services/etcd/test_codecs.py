@@ -7,9 +7,9 @@ import pytest
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from dkv._limits import ETCD_MAX_REQUEST_PARTS
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
 from dkv_services.etcd.errors import INVALID_ARGUMENT, EtcdError
+from dkv_services.etcd.limits import ETCD_MAX_REQUEST_PARTS
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import METHODS
 from dkv_services.etcd.proto.reflection import estimate_message_bytes, is_repeated

@@ -13,13 +13,7 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv._limits import (
-    ETCD_MAX_RENEWALS,
-    ETCD_MAX_USER_READS,
-    ETCD_MAX_USER_RENEWALS,
-    MAX_LEASE_ID,
-    SEQUENCE_WINDOW,
-)
+from dkv._limits import MAX_LEASE_ID, SEQUENCE_WINDOW
 from dkv._protocol import ops
 from dkv._protocol.txn import TxnBody
 from dkv.client import Do
@@ -27,6 +21,7 @@ from dkv.client._results import Response
 from dkv_services.etcd.budgets import RequestKind
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.errors import FAILED_PRECONDITION, INVALID_ARGUMENT, OUT_OF_RANGE, EtcdError
+from dkv_services.etcd.limits import ETCD_MAX_RENEWALS, ETCD_MAX_USER_READS, ETCD_MAX_USER_RENEWALS
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.services import leases
 from tests.support.etcd.handlers import DENIED, NO_LEASE, PortFixture, expect_error, with_port

@@ -15,7 +15,7 @@ from unittest.mock import patch
 import pytest
 from google.protobuf.message import Message
 
-from dkv._limits import DEFAULT_LIST_LIMIT, ETCD_MAX_USER_READS
+from dkv._limits import DEFAULT_LIST_LIMIT
 from dkv._protocol import ops
 from dkv._protocol.results import ListResult
 from dkv._protocol.txn import TxnBody
@@ -24,6 +24,7 @@ from dkv.client._results import Response
 from dkv_services.etcd.budgets import RequestKind
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, UNKNOWN
+from dkv_services.etcd.limits import ETCD_MAX_USER_READS
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.services import leases, locks
 from dkv_services.etcd.services.watch_feed import Feed, WatchLimits

@@ -16,18 +16,7 @@ import pytest
 from msgspec.structs import replace
 from nacl.signing import SigningKey
 
-from dkv._limits import (
-    ETCD_MAX_LOGINS,
-    ETCD_MAX_TOKENS_IN_USE,
-    ETCD_MAX_USER_CLIENTS,
-    ETCD_SPARE_CLIENTS,
-    ETCD_TOKEN_IDLE_S,
-    ETCD_TOKEN_TTL_S,
-    KIB,
-    MAX_PASSWORD_BYTES,
-    MAX_PASSWORD_MEMORY_BYTES,
-    MAX_PASSWORD_PASSES,
-)
+from dkv._limits import KIB
 from dkv._protocol import ops
 from dkv._protocol.access import User
 from dkv.client import AsyncClient
@@ -39,6 +28,17 @@ from dkv_services.etcd.auth.passwords import _THREADS, Login, PasswordChecker, h
 from dkv_services.etcd.auth.tokens import Tokens
 from dkv_services.etcd.auth.user_clients import UserClients
 from dkv_services.etcd.errors import UNAUTHENTICATED, EtcdError
+from dkv_services.etcd.limits import (
+    ETCD_MAX_LOGINS,
+    ETCD_MAX_TOKENS_IN_USE,
+    ETCD_MAX_USER_CLIENTS,
+    ETCD_SPARE_CLIENTS,
+    ETCD_TOKEN_IDLE_S,
+    ETCD_TOKEN_TTL_S,
+    MAX_PASSWORD_BYTES,
+    MAX_PASSWORD_MEMORY_BYTES,
+    MAX_PASSWORD_PASSES,
+)
 from dkv_services.etcd.port_client import PortClient
 from tests.support.etcd.handlers import PortFixture, expect_error, with_port
 from tests.support.etcd.passwords import cheap_hash

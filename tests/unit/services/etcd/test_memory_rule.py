@@ -9,8 +9,9 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from dkv._limits import ETCD_MAX_LAG_S, ETCD_TRANSFER_S, KIB, MIB
+from dkv._limits import KIB, MIB
 from dkv_services.etcd.errors import OK, RESOURCE_EXHAUSTED, UNAVAILABLE
+from dkv_services.etcd.limits import ETCD_MAX_LAG_S, ETCD_TRANSFER_S
 from dkv_services.etcd.memory import MemoryAccount, MemoryPool
 from tests.support.etcd.paced_clients import PAGE_BYTES, PacedCall, PacedPort, VirtualTimeLoop
 from tests.support.seeds import seeds

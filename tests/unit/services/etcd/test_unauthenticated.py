@@ -11,11 +11,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from dkv._limits import ETCD_MAX_LOGINS, ETCD_TOKEN_IDLE_S, ETCD_TOKEN_TTL_S
 from dkv_services.etcd.auth.authenticator import ALARM_METHOD, PUBLIC_METHODS, Authenticator
 from dkv_services.etcd.auth.caller_client import CallerClient
 from dkv_services.etcd.dispatcher import CallMetadata, Dispatcher
 from dkv_services.etcd.errors import RESOURCE_EXHAUSTED
+from dkv_services.etcd.limits import ETCD_MAX_LOGINS, ETCD_TOKEN_IDLE_S, ETCD_TOKEN_TTL_S
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import METHODS
 from dkv_services.etcd.transport.connection import Connection

@@ -14,7 +14,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from dkv._limits import ETCD_MAX_LAG_S, MIB
+from dkv._limits import MIB
 from dkv._protocol import ops
 from dkv._protocol.results import WatchResult
 from dkv.client import Do
@@ -23,6 +23,7 @@ from dkv_actors.core.kv.revision_gaps import Gap, RevisionGaps
 from dkv_services.etcd.budgets import ResourceAccount
 from dkv_services.etcd.call import Call
 from dkv_services.etcd.errors import UNAVAILABLE, EtcdError
+from dkv_services.etcd.limits import ETCD_MAX_LAG_S
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.services.watch import _Stream
 from dkv_services.etcd.services.watch_feed import Feed

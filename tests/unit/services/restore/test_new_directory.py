@@ -12,10 +12,10 @@ from random import Random
 import pytest
 
 from dkv._errors import ExitCode, FatalError, Misconfigured
-from dkv._limits import MAX_REVISION, StateLimits
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import run_to_completion
 from dkv_actors.core.kv.version import Version
+from dkv_actors.core.limits import MAX_REVISION, StateLimits
 from dkv_actors.runtime.storage import start_checks
 from dkv_actors.runtime.storage.data_dir import DataDirectory
 from dkv_actors.state_machine.state_check import check_store

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from dkv._errors import Code
 from dkv._ids import is_valid_user_name, personal_role
-from dkv._limits import MAX_RESERVED_REVOCATIONS, MAX_REVOCATIONS
 from dkv._protocol import ops
 from dkv._protocol.access import RangePermission, Revocation, User
 from dkv_actors.core.kv.access.revocations import RevocationId, revocation_id
@@ -26,6 +25,7 @@ from dkv_actors.core.kv.access.roles import (
 from dkv_actors.core.kv.access.rules import Access
 from dkv_actors.core.kv.access.users import password_id
 from dkv_actors.core.kv.response import OperationRejectedError
+from dkv_actors.core.limits import MAX_RESERVED_REVOCATIONS, MAX_REVOCATIONS
 from dkv_actors.core.messages.entries import Caller, Credential
 
 _UserChange = ops.AccessUserDelete | ops.AccessPassword | ops.AccessAssign | ops.AccessUnassign

@@ -10,7 +10,6 @@ from zlib import crc32
 
 from msgspec.structs import astuple, replace
 
-from dkv._limits import MAX_ACCESS_BYTES, MAX_ASSIGNED_PERMISSIONS, MAX_USERS
 from dkv._packing import pack, unpack
 from dkv._protocol.access import AccessList, RangePermission, Revocation, User
 from dkv._protocol.schema import Operation, OperationKind
@@ -25,6 +24,7 @@ from dkv_actors.core.kv.access.roles import (
     is_reserved_role,
 )
 from dkv_actors.core.kv.access.users import password_id
+from dkv_actors.core.limits import MAX_ACCESS_BYTES, MAX_ASSIGNED_PERMISSIONS, MAX_USERS
 from dkv_actors.core.messages.entries import ANONYMOUS_CREDENTIALS, Caller, Credential
 
 # What each row counts toward `MAX_ACCESS_BYTES`, in addition to its strings.

@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from msgspec.structs import astuple
 
 from dkv._errors import Code
-from dkv._limits import MAX_DETAILED_ERRORS
 from dkv._protocol.ops import Get
 from dkv_actors.core.kv.key_index import is_live, latest_id
 from dkv_actors.core.kv.response import OperationFailure, pack_get_response
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.version import version_bytes
+from dkv_actors.core.limits import MAX_DETAILED_ERRORS
 from dkv_actors.core.messages.entries import Caller
 
 # Producing this many response bytes is charged as one microsecond. Reads may use 10 ms per event

@@ -11,7 +11,7 @@ The result is only informational: keys written during the scan may be counted pa
 from typing import NamedTuple
 
 from dkv._errors import Code
-from dkv._limits import INT_MAX, MAX_LIST_BYTES, MAX_SPACE_PREFIXES
+from dkv._limits import INT_MAX, MAX_LIST_BYTES
 from dkv._packing import pack, unpack
 from dkv._protocol import ops
 from dkv._protocol.errors import InvalidRequestError
@@ -22,6 +22,8 @@ from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import STEP_US, Steps
 from dkv_actors.core.kv.store import SLICE_BYTES
 from dkv_actors.core.kv.version import Version
+
+MAX_SPACE_PREFIXES = 1_000  # Key prefixes per page of a space usage report.
 
 _SEPARATOR = b"/"
 _SCANNED_BYTES_PER_PAGE = 2 * MAX_LIST_BYTES

@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dkv._errors import Code
-from dkv._limits import INT_MAX, MS, TAIL_HISTORY_BYTES, RequestLimits
+from dkv._limits import INT_MAX, MIB, MS, RequestLimits
 from dkv._protocol import ops
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.ops import UNKNOWN_OPERATION, operation_name
@@ -28,6 +28,8 @@ from dkv_actors.core.kv.response import unpack_response
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.entries import Entry, EntryKind, Request, read_batch
 from dkv_actors.core.messages.messages import EntryTimes, TailQuery
+
+TAIL_HISTORY_BYTES = 8 * MIB  # Memory for the recently applied entries that `tail` can show.
 
 # Estimates of the memory that Python objects take in addition to payloads and responses.
 _ENTRY_OVERHEAD_BYTES = 768

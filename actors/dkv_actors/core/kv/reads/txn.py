@@ -20,7 +20,6 @@ from typing import Any, NamedTuple
 from msgspec.structs import astuple
 
 from dkv._errors import Code
-from dkv._limits import MAX_TXN_READ_BYTES
 from dkv._packing import unpack_fast
 from dkv._protocol import ops
 from dkv._protocol.errors import InvalidRequestError
@@ -32,6 +31,7 @@ from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv_actors.core.kv.txn import TxnEvaluator
 from dkv_actors.core.kv.version import id_at, last_id_in
+from dkv_actors.core.limits import MAX_TXN_READ_BYTES
 from dkv_actors.core.messages.entries import ANONYMOUS_CREDENTIALS, TRUSTED_CALLER, Caller
 
 # The gateway sends a `Fill` under this operation name. Clients cannot use the name themselves.

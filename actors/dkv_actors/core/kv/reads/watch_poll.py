@@ -22,7 +22,7 @@ from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from dkv._errors import Code
-from dkv._limits import INT_MAX, MAX_SUB_REVISIONS, WATCH_RESPONSE_BYTES
+from dkv._limits import INT_MAX, MAX_SUB_REVISIONS
 from dkv._protocol import ops
 from dkv._protocol.cursor import Cursor, read_cursor
 from dkv._protocol.errors import InvalidRequestError
@@ -34,6 +34,7 @@ from dkv_actors.core.kv.response import OperationRejectedError, pack_response
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import STEP_US
 from dkv_actors.core.kv.version import Version, last_id_in, version_bytes
+from dkv_actors.core.limits import WATCH_RESPONSE_BYTES
 
 # Searching up to this many keys or changes in memory is cheaper than scanning the store.
 MAX_DIRECT_LOOKUPS = 256

@@ -17,14 +17,9 @@ from collections.abc import Callable
 from types import FunctionType, MethodType
 from typing import NamedTuple
 
-from dkv._limits import (
-    INT_MAX,
-    KEY_OVERHEAD_BYTES,
-    SECOND,
-    TOMBSTONE_KEY_WEIGHT,
-    VERSION_METADATA_BYTES,
-)
+from dkv._limits import INT_MAX, SECOND, VERSION_METADATA_BYTES
 from dkv_actors.core.kv.version import Version
+from dkv_actors.core.limits import KEY_OVERHEAD_BYTES, TOMBSTONE_KEY_WEIGHT
 from dkv_actors.core.messages.entries import Entry, read_batch
 from dkv_actors.core.raft.roles import Leader
 from dkv_actors.state_machine.compactor import TRANSFER_TIMEOUT_US

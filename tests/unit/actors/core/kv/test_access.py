@@ -13,14 +13,7 @@ from msgspec.structs import replace
 
 from dkv._errors import Code
 from dkv._ids import NOBODY
-from dkv._limits import (
-    INT_MAX,
-    KIB,
-    MAX_ACCESS_BYTES,
-    MAX_RESERVED_REVOCATIONS,
-    MAX_REVOCATIONS,
-    MAX_USERS,
-)
+from dkv._limits import INT_MAX, KIB
 from dkv._protocol import ops
 from dkv._protocol.access import RangePermission, Revocation, User
 from dkv._protocol.ops import Put
@@ -39,6 +32,12 @@ from dkv_actors.core.kv.access import (
     unpack_access,
 )
 from dkv_actors.core.kv.response import OperationRejectedError
+from dkv_actors.core.limits import (
+    MAX_ACCESS_BYTES,
+    MAX_RESERVED_REVOCATIONS,
+    MAX_REVOCATIONS,
+    MAX_USERS,
+)
 from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, Credential
 from tests.support.model.permissions import Identity, Rules
 from tests.support.protocol.access import build_access, grant_op, remove_op

@@ -9,10 +9,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dkv._errors import Code, ExitCode, FatalError
-from dkv._limits import RequestLimits, StateLimits
+from dkv._limits import RequestLimits
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.store import RecordId, RecordKind
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.entries import Entry, EntryKind, pack_state_hash
 from tests.support.actors.replica import Replica, create_bootstrapped_replica
 from tests.support.protocol.outcome import GetResult

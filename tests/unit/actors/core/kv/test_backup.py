@@ -13,13 +13,14 @@ from typing import Any
 import pytest
 
 from dkv._errors import Code
-from dkv._limits import INT_MAX, KIB, StateLimits
+from dkv._limits import INT_MAX, KIB
 from dkv._protocol.results import BackupMetadata, ListResult
 from dkv_actors.core.kv.incarnation import Incarnation
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import KEYS_PER_STEP
 from dkv_actors.core.kv.store import Store
 from dkv_actors.core.kv.version import Version, id_at, version_bytes
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.runtime.storage.state_db import SqliteStateStore
 from dkv_services.backup.file_format import header_from_metadata, save_backup
 from tests.support.actors.replica import (

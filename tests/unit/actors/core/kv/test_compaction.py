@@ -12,12 +12,12 @@ import msgpack
 import pytest
 
 from dkv._errors import Code
-from dkv._limits import StateLimits
 from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.kv.compaction import compact, is_compaction_due
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.version import id_at
+from dkv_actors.core.limits import StateLimits
 from dkv_actors.runtime.storage.state_db import SqliteStateStore
 from tests.support.actors.replica import Replica, create_bootstrapped_replica
 

@@ -3,7 +3,7 @@
 import pytest
 
 from dkv._errors import Code
-from dkv._limits import MAX_SESSION_CACHE_BYTES
+from dkv_actors.core.limits import MAX_SESSION_CACHE_BYTES
 from dkv_actors.core.messages.entries import EntryKind, pack_batch, pack_request
 from tests.support.actors.entry_budget import (
     MAX_KEY_BYTES,

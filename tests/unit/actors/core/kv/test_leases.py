@@ -5,10 +5,10 @@ from itertools import count
 import pytest
 
 from dkv._errors import Code
-from dkv._limits import MAX_SHORT_LEASE_TTL_MS, StateLimits
 from dkv._protocol import ops
 from dkv._protocol.ops import operation
 from dkv._protocol.txn import TxnBody, pack_txn
+from dkv_actors.core.limits import MAX_SHORT_LEASE_TTL_MS, StateLimits
 from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, Credential, EntryKind
 from tests.support.actors.replica import Replica, create_bootstrapped_replica, write_as
 

@@ -5,9 +5,10 @@ from collections.abc import Iterable
 import pytest
 
 from dkv._errors import Code
-from dkv._limits import KIB, MAX_CLAIM_BYTES, MAX_CLAIM_LEASE_KEYS, MIN_QUOTA_MARGIN_BYTES
+from dkv._limits import KIB
 from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
+from dkv_actors.core.limits import MAX_CLAIM_BYTES, MAX_CLAIM_LEASE_KEYS, MIN_QUOTA_MARGIN_BYTES
 from tests.support.actors.replica import Replica, create_bootstrapped_replica
 from tests.support.protocol.requests import txn
 

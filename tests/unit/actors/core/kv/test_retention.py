@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv._limits import KEY_OVERHEAD_BYTES, KIB, TOMBSTONE_KEY_WEIGHT
+from dkv._limits import KIB
 from dkv_actors.core.kv.retention import (
     UNLIMITED,
     DeletionGrace,
@@ -14,6 +14,7 @@ from dkv_actors.core.kv.retention import (
     purge_backlog,
 )
 from dkv_actors.core.kv.usage import HistorySize
+from dkv_actors.core.limits import KEY_OVERHEAD_BYTES, TOMBSTONE_KEY_WEIGHT
 from tests.support.actors.replica import Replica
 from tests.support.seeds import seeds
 

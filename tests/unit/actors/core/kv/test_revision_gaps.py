@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from dkv._limits import INT_MAX, MAX_REVISION
+from dkv._limits import INT_MAX
 from dkv_actors.core.kv.revision_gaps import (
     FIXED_JUMP,
     MAX_RESTORABLE_REVISION,
@@ -17,6 +17,7 @@ from dkv_actors.core.kv.revision_gaps import (
     merge_gaps,
     provisional_gap,
 )
+from dkv_actors.core.limits import MAX_REVISION
 
 START_OF_2027_MS = 1_798_761_600_000
 DAY_MS = 86_400_000

@@ -13,16 +13,12 @@ In `sessions_per_name_max`, a name is a principal.
 import pytest
 
 from dkv._errors import Code
-from dkv._limits import (
-    MAX_SESSION_BYTES_PER_PRINCIPAL,
-    SEQUENCE_WINDOW,
-    SESSION_IDLE_MS,
-    StateLimits,
-)
+from dkv._limits import SEQUENCE_WINDOW
 from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.kv.apply import Applier
 from dkv_actors.core.kv.records import Records
 from dkv_actors.core.kv.sessions import CachedResponse, Sessions
+from dkv_actors.core.limits import MAX_SESSION_BYTES_PER_PRINCIPAL, SESSION_IDLE_MS, StateLimits
 from dkv_actors.core.messages.entries import Caller, EntryKind, create_entry, pack_bootstrapped
 from tests.support.actors.replica import OpResponse, Replica, write_as
 

@@ -12,7 +12,8 @@ terms.
 
 import pytest
 
-from dkv._limits import MIB, RETENTION, LogRetention
+from dkv._limits import MIB
+from dkv_actors.core.limits import RETENTION, LogRetention
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import (
     AdvanceBase,

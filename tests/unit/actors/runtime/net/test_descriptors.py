@@ -6,8 +6,9 @@ import socket
 import pytest
 
 from dkv._host.tcp_traffic import is_traffic_counted, read_traffic
-from dkv._limits import MAX_CONNECTIONS, MAX_PEER_CONNECTIONS
+from dkv_actors.core.limits import MAX_CONNECTIONS
 from dkv_actors.runtime.net.descriptors import (
+    MAX_PEER_CONNECTIONS,
     SocketHandle,
     capacity_advice,
     compute_connection_limits,

@@ -11,22 +11,17 @@ well-behaved peer or client sends without an acknowledgement.
 import pytest
 
 from dkv._host.tcp_traffic import Traffic
-from dkv._limits import (
-    CLIENT_WINDOW_BYTES,
-    KIB,
-    MAX_ORPHANED_FRAMES,
-    MAX_UNAUTHENTICATED_UNREAD_BYTES,
-    MAX_UNREAD_BYTES,
-    MAX_UNREAD_BYTES_PER_CONNECTION,
-    MIB,
-    MS,
-    SECOND,
-)
+from dkv._limits import CLIENT_WINDOW_BYTES, KIB, MIB, MS, SECOND
 from dkv_actors.core.messages.codec import MAX_PEER_FRAME_BYTES
 from dkv_actors.core.messages.entries import WINDOW_BYTES
 from dkv_actors.gateway.principal import KeyHolder
-from dkv_actors.runtime.net.connections import Connections
-from dkv_actors.runtime.net.unread_limit import select_connections_to_close
+from dkv_actors.runtime.net.connections import MAX_ORPHANED_FRAMES, Connections
+from dkv_actors.runtime.net.unread_limit import (
+    MAX_UNAUTHENTICATED_UNREAD_BYTES,
+    MAX_UNREAD_BYTES,
+    MAX_UNREAD_BYTES_PER_CONNECTION,
+    select_connections_to_close,
+)
 
 _DAY_S = 24 * 3_600
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import zmq
 
-from dkv._limits import MAX_UNSENT_BYTES_PER_CONNECTION, NEVER_US
+from dkv._limits import NEVER_US
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.address import (
     CONSENSUS,
@@ -37,7 +37,7 @@ from dkv_actors.core.messages.messages import (
     Stop,
     Stopped,
 )
-from dkv_actors.core.unsent import UnsentResponses
+from dkv_actors.core.unsent import MAX_UNSENT_BYTES_PER_CONNECTION, UnsentResponses
 from dkv_actors.runtime.net.mailbox import Context, Mailbox, ReadLimit
 from dkv_actors.runtime.process.event_loop import ActorFailed, EventLoop
 from tests.support.actors.pipes import Pipe

@@ -13,10 +13,10 @@ import pytest
 from msgspec.structs import replace
 
 from dkv._ids import ClusterSeed
-from dkv._limits import MAX_ARCHIVED_DIRECTORIES
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState
 from dkv_actors.core.messages.entries import genesis
 from dkv_actors.runtime.storage import archive
+from dkv_actors.runtime.storage.archive import MAX_ARCHIVED_DIRECTORIES
 from dkv_actors.runtime.storage.data_dir import list_node_files
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
 

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv._limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES, MIB
+from dkv._limits import MIB
+from dkv_actors.core.limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
 from dkv_actors.core.log_store import DiskSpace
 from dkv_actors.core.messages.messages import DiskPressure, LogLine
 from dkv_actors.runtime.storage.disk_space import FileDiskSpace, low_water_mark
