@@ -43,10 +43,10 @@ from dkv._limits import (
 from dkv._protocol import results, status
 from dkv._protocol.access import AccessList
 from dkv._protocol.schema import (
+    BuiltInRole,
     Choice,
     OperationKind,
     RawOp,
-    Role,
     Rules,
     Scope,
     describe_arguments,
@@ -100,16 +100,16 @@ _EVENT_FILTERS = (Choice(""), Choice("puts"), Choice("deletes"))
 # The weight of operations that occupy the leader or have a large response.
 _HEAVY_WEIGHT = 255
 
-_WRITE = OperationKind("write", Role.WRITER, returns=int, is_sequenced=True)
+_WRITE = OperationKind("write", BuiltInRole.WRITER, returns=int, is_sequenced=True)
 _TXN_WRITE = replace(_WRITE, txn_level=BOOTSTRAP_LEVEL)
-_SESSION = OperationKind("write", Role.WRITER, returns=None, scope=Scope.NOTHING)
-_ADMIN_WRITE = replace(_WRITE, role=Role.ADMIN, scope=Scope.NOTHING)
+_SESSION = OperationKind("write", BuiltInRole.WRITER, returns=None, scope=Scope.NOTHING)
+_ADMIN_WRITE = replace(_WRITE, role=BuiltInRole.ADMIN, scope=Scope.NOTHING)
 _ACCESS = replace(_ADMIN_WRITE, returns=bool)
-_READ = OperationKind("read", Role.READER, returns=None)
+_READ = OperationKind("read", BuiltInRole.READER, returns=None)
 _TXN_READ = replace(_READ, txn_level=BOOTSTRAP_LEVEL)
-_LOCAL = OperationKind("local", Role.READER, returns=None, scope=Scope.NOTHING)
+_LOCAL = OperationKind("local", BuiltInRole.READER, returns=None, scope=Scope.NOTHING)
 _LEADER = OperationKind(
-    "leader", Role.ADMIN, status.MemberList, weight=_HEAVY_WEIGHT, scope=Scope.NOTHING
+    "leader", BuiltInRole.ADMIN, status.MemberList, weight=_HEAVY_WEIGHT, scope=Scope.NOTHING
 )
 
 
@@ -579,7 +579,7 @@ class Snapshot(Operation, frozen=True):
     kind = replace(
         _READ,
         returns=results.SnapshotResult,
-        role=Role.ADMIN,
+        role=BuiltInRole.ADMIN,
         allows_backup=True,
         scope=Scope.NOTHING,
     )
@@ -635,7 +635,7 @@ class Tail(Operation, frozen=True):
     kind = replace(
         _LOCAL,
         returns=results.TailResult,
-        role=Role.ADMIN,
+        role=BuiltInRole.ADMIN,
         is_long_poll=True,
         weight=_HEAVY_WEIGHT,
         scope=Scope.ALL,
@@ -653,7 +653,7 @@ class Tail(Operation, frozen=True):
 class MemberList(Operation, frozen=True):
     """Read the leader's view of the members and their replication progress."""
 
-    kind = replace(_LEADER, role=Role.READER)
+    kind = replace(_LEADER, role=BuiltInRole.READER)
 
 
 @register
@@ -726,7 +726,7 @@ class Join(Operation, frozen=True):
     very high weight keeps such a node from taking much of the leader's time.
     """
 
-    kind = replace(_LEADER, role=Role.NONE, allows_nodes=True, weight=16 * _HEAVY_WEIGHT)
+    kind = replace(_LEADER, role=BuiltInRole.NONE, allows_nodes=True, weight=16 * _HEAVY_WEIGHT)
 
     name: _Name
     disk_id: _PositiveInt
@@ -742,7 +742,7 @@ class JoinInfo(Operation, frozen=True):
     kind = replace(
         _LOCAL,
         returns=results.JoinInfoResult,
-        role=Role.NONE,
+        role=BuiltInRole.NONE,
         allows_nodes=True,
     )
 
@@ -751,7 +751,7 @@ class JoinInfo(Operation, frozen=True):
 class Authenticate(Operation, frozen=True):
     """Authenticate with a certificate. The weight reflects the cost of verifying its signature."""
 
-    kind = replace(_LOCAL, returns=results.AuthenticateResult, role=Role.NONE, weight=31)
+    kind = replace(_LOCAL, returns=results.AuthenticateResult, role=BuiltInRole.NONE, weight=31)
 
     certificate: Annotated[bytes, Rules(1, 4096, scope=Scope.NOTHING)]
 

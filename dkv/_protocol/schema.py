@@ -25,7 +25,7 @@ RawOp = tuple[Any, ...]
 Route = Literal["write", "read", "local", "leader"]
 
 
-class Role(IntEnum):
+class BuiltInRole(IntEnum):
     """The built-in role that a certificate carries, or that an operation needs."""
 
     NONE = 0
@@ -37,10 +37,10 @@ class Role(IntEnum):
     @property
     def label(self) -> str:
         """The role's name in the client protocol and in error messages."""
-        return "client" if self is Role.NONE else self.name.lower()
+        return "client" if self is BuiltInRole.NONE else self.name.lower()
 
     @classmethod
-    def from_label(cls, label: str) -> "Role":
+    def from_label(cls, label: str) -> "BuiltInRole":
         """Return the role with this `label`."""
         return cls.NONE if label == cls.NONE.label else cls[label.upper()]
 
@@ -132,7 +132,7 @@ class OperationKind(Struct, frozen=True):
     """
 
     route: Route
-    role: Role
+    role: BuiltInRole
     returns: type | None
     needs_space: bool = False
     is_sequenced: bool = False

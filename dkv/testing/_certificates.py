@@ -8,7 +8,7 @@ from dkv._ids import INSECURE_PRINCIPAL, check_user_name, personal_role
 from dkv._limits import MAX_KEY_BYTES
 from dkv._protocol import ops
 from dkv._protocol.ranges import end_of_prefix
-from dkv._protocol.schema import Role
+from dkv._protocol.schema import BuiltInRole
 from dkv._security.certificate import CLIENT_ROLES
 from dkv.client._engine.calls import Prefixes, list_prefixes
 from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, Principal
@@ -57,7 +57,7 @@ class Certificates:
                 f"the name {name!r} is reserved for unnamed clients; choose another name"
             )
         self._serial = max(self._wall_ms(), self._serial + 1)
-        parsed_role = Role.from_label(role or "writer")
+        parsed_role = BuiltInRole.from_label(role or "writer")
         key = os.urandom(_KEY_BYTES)
         # Borrow the anonymous admin's expiry time, which is never reached.
         not_after = ANONYMOUS_ADMIN.not_after

@@ -22,7 +22,7 @@ import dkv.testing
 from dkv._errors import RULES, Code, DkvError, ExitCode
 from dkv._missing_attribute import MissingAttribute
 from dkv._protocol.ops import OPERATIONS
-from dkv._protocol.schema import OperationKind, Role
+from dkv._protocol.schema import BuiltInRole, OperationKind
 from dkv._protocol.status import NodeStatus
 from dkv_actors.core.messages.messages import Reason
 from dkv_actors.runtime.process import metrics
@@ -90,7 +90,7 @@ def _describe_callers(operation: OperationKind) -> str:
     """Name who may call it: a holder of a node certificate, anyone, or a minimum role."""
     if operation.allows_nodes:
         return "node"
-    return "anyone" if operation.role is Role.NONE else operation.role.label
+    return "anyone" if operation.role is BuiltInRole.NONE else operation.role.label
 
 
 def describe_protocol() -> Iterator[str]:

@@ -31,7 +31,7 @@ from dkv._protocol.frames import (
     read_message,
 )
 from dkv._protocol.ops import OPERATIONS
-from dkv._protocol.schema import Operation, OperationKind, RawOp, Role
+from dkv._protocol.schema import BuiltInRole, Operation, OperationKind, RawOp
 from dkv._protocol.txn import WriteFlags, copies_values, decode_txn
 from dkv._protocol.validation import Validator
 from dkv._protocol.writes import classify_writes
@@ -479,7 +479,7 @@ def _identify_user(port: Principal, message: RequestMessage) -> Principal:
     credential = _CREDENTIALS_BY_ID_LENGTH.get(len(message.password_id), Credential.PASSWORD)
     return Principal(
         name=message.user,
-        role=Role.NONE,
+        role=BuiltInRole.NONE,
         not_after=port.not_after,
         serial=message.serial,
         key=message.password_id,

@@ -13,7 +13,7 @@ from typing import Any
 from dkv._limits import SECOND
 from dkv._protocol import ops
 from dkv._protocol.ops import OPERATIONS, UNKNOWN_OPERATION, operation_name
-from dkv._protocol.schema import RawOp, Role
+from dkv._protocol.schema import BuiltInRole, RawOp
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.messages import Reason
 from dkv_actors.gateway.context import GatewayContext
@@ -26,7 +26,7 @@ MAX_ADMIN_LINES_PER_S = 1_000
 # `tail`, which lists recent log entries, is exempt: it changes nothing, reveals no values, and a
 # dashboard polls it constantly.
 AUDITED_OPERATIONS = frozenset(
-    name for name, kind in OPERATIONS.items() if kind.role is Role.ADMIN and name != "tail"
+    name for name, kind in OPERATIONS.items() if kind.role is BuiltInRole.ADMIN and name != "tail"
 )
 # The allowlist, by the argument names in `dkv._protocol.ops`.
 _KEY_ARGUMENTS = {"key", "start", "end", "prefix", "to", "lease", "revision", "keep"}

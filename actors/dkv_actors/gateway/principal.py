@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from dkv._ids import ETCD_PORT_NAME, INSECURE_PRINCIPAL
 from dkv._packing import pack
-from dkv._protocol.schema import Role
+from dkv._protocol.schema import BuiltInRole
 from dkv_actors.core.messages.entries import TRUSTED_CALLER, Caller, Credential
 
 _NEVER_EXPIRES = 2**62
@@ -31,7 +31,7 @@ class Principal:
     """
 
     name: str
-    role: Role
+    role: BuiltInRole
     not_after: int
     is_node: bool = False
     key: bytes = b""
@@ -68,7 +68,7 @@ class KeyHolder(NamedTuple):
 # given number, and this serial is too high for any revocation to cover.
 ANONYMOUS_ADMIN = Principal(
     INSECURE_PRINCIPAL,
-    Role.ADMIN,
+    BuiltInRole.ADMIN,
     _NEVER_EXPIRES,
     serial=TRUSTED_CALLER.serial,
     credential=Credential.TRUSTED,
@@ -76,7 +76,7 @@ ANONYMOUS_ADMIN = Principal(
 # The etcd port. No certificate can have this name.
 ETCD_PORT_PRINCIPAL = Principal(
     ETCD_PORT_NAME,
-    Role.ADMIN,
+    BuiltInRole.ADMIN,
     _NEVER_EXPIRES,
     serial=TRUSTED_CALLER.serial,
     credential=Credential.TRUSTED,

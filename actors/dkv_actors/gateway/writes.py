@@ -22,7 +22,7 @@ renew, they linger first, so that they share entries.
 from dkv._errors import Code
 from dkv._limits import MS, NEVER_US, VERSION_METADATA_BYTES
 from dkv._protocol.ops import OPERATIONS
-from dkv._protocol.schema import Role
+from dkv._protocol.schema import BuiltInRole
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.response import has_errors, is_rejection, is_unfinished
 from dkv_actors.core.messages.address import CONSENSUS
@@ -48,7 +48,9 @@ BATCH_LINGER_US = 10 * MS
 RENEWAL_LINGER_US = 50 * MS
 # Other writes, such as renewals and compactions, reserve no disk space.
 _KEY_WRITES = frozenset(
-    name for name, kind in OPERATIONS.items() if kind.is_sequenced and kind.role is Role.WRITER
+    name
+    for name, kind in OPERATIONS.items()
+    if kind.is_sequenced and kind.role is BuiltInRole.WRITER
 )
 
 

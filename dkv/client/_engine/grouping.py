@@ -22,7 +22,7 @@ from dkv._limits import (
 from dkv._packing import new_packer, pack_array_header
 from dkv._protocol.frames import PROTOCOL_VERSION
 from dkv._protocol.ops import CLASSES, OPERATIONS
-from dkv._protocol.schema import Role
+from dkv._protocol.schema import BuiltInRole
 
 # A group is full at this many calls or bytes, and a larger operation starts a group of its own. A
 # node handles this much in one event loop iteration; larger messages would delay other clients.
@@ -43,10 +43,12 @@ WRITES = "writes"
 READS = "reads"
 ACCESS = "access"
 UNBATCHED = ""
-_WRITES = [op for op in OPERATIONS.values() if op.is_sequenced and op.role == Role.WRITER]
+_WRITES = [op for op in OPERATIONS.values() if op.is_sequenced and op.role == BuiltInRole.WRITER]
 _KIND_BY_OPERATION = {op.name: PUTS if op.needs_space else WRITES for op in _WRITES}
 _KIND_BY_OPERATION |= {
-    op.name: READS for op in OPERATIONS.values() if op.route == "read" and op.role == Role.READER
+    op.name: READS
+    for op in OPERATIONS.values()
+    if op.route == "read" and op.role == BuiltInRole.READER
 }
 _KIND_BY_OPERATION |= {
     "lease_renew": "renewals",

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 from dkv._limits import INT_MAX, MS
 from dkv._protocol.frames import pack_message
 from dkv._protocol.ops import operation
-from dkv._protocol.schema import Role
+from dkv._protocol.schema import BuiltInRole
 from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import Apply, CloseConnections, FromClient
@@ -22,7 +22,7 @@ WEB = "web:writer:1"
 def parse_certificate(text: bytes, _user: str, _wall_s: int) -> Principal:
     """Parse a fake certificate of the form `name:role:serial`."""
     name, role, serial = text.decode().split(":")
-    return Principal(name, Role[role.upper()], INT_MAX, serial=int(serial))
+    return Principal(name, BuiltInRole[role.upper()], INT_MAX, serial=int(serial))
 
 
 class Disconnect(NamedTuple):

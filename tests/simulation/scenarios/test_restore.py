@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dkv._limits import INT_MAX, SECOND
-from dkv._protocol.schema import Role
+from dkv._protocol.schema import BuiltInRole
 from dkv_actors.gateway.principal import Principal
 from dkv_services.backup.file_format import save_backup
 from tests.simulation.scenarios import interrupted_restore
@@ -101,7 +101,7 @@ def test_revoked_initial_member_may_only_ask_for_the_restored_seed() -> None:
     def verify(text: bytes, user: str, wall_s: int) -> Principal:
         if ":" in user:
             return parse_certificate(text, user, wall_s)
-        return Principal(user, Role.NONE, INT_MAX, serial=1, is_node=True)
+        return Principal(user, BuiltInRole.NONE, INT_MAX, serial=1, is_node=True)
 
     original = start_with_data(1, keys=1)
     for name in ("n2", "n9"):

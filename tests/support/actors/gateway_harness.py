@@ -13,7 +13,7 @@ from dkv._limits import MS, RequestLimits
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.frames import pack_message
 from dkv._protocol.results import JoinInfoResult
-from dkv._protocol.schema import RawOp, Role
+from dkv._protocol.schema import BuiltInRole, RawOp
 from dkv._protocol.status import ConsensusStatus, NodeStatus, ProcessStatus
 from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.counters import Counters
@@ -39,7 +39,12 @@ from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
 from tests.support.protocol.outcome import Outcome, parse_outcomes
 
-ROLES = {"reader": Role.READER, "writer": Role.WRITER, "admin": Role.ADMIN, "backup": Role.BACKUP}
+ROLES = {
+    "reader": BuiltInRole.READER,
+    "writer": BuiltInRole.WRITER,
+    "admin": BuiltInRole.ADMIN,
+    "backup": BuiltInRole.BACKUP,
+}
 TTL_US = 5_000 * MS
 OK_RESPONSE = pack_response(5, (5,))  # The response to one successful operation.
 

@@ -13,7 +13,7 @@ from dkv._limits import INT_MAX
 from dkv._packing import pack
 from dkv._protocol.frames import pack_message
 from dkv._protocol.ops import OPERATIONS
-from dkv._protocol.schema import Argument, Role
+from dkv._protocol.schema import Argument, BuiltInRole
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import FromClient
 from dkv_actors.gateway.principal import Principal
@@ -46,8 +46,8 @@ def verify(certificate: bytes, _user: str, _wall_s: int) -> Principal:
     name, role, serial, key_name = (fields + [""] * 3)[:4]
     if role == "node":
         # INT_MAX is the expiry time, and True marks the principal as a node.
-        return Principal(name, Role.NONE, INT_MAX, True, fake_key(name))
-    parsed_role = Role.__members__.get(role.upper(), Role.NONE)
+        return Principal(name, BuiltInRole.NONE, INT_MAX, True, fake_key(name))
+    parsed_role = BuiltInRole.__members__.get(role.upper(), BuiltInRole.NONE)
     serial_number = int(serial) if serial.isdecimal() else 0
     return Principal(
         name, parsed_role, INT_MAX, key=fake_key(key_name or name), serial=serial_number

@@ -20,7 +20,7 @@ from dkv._limits import (
     RequestLimits,
 )
 from dkv._protocol.ops import OPERATIONS
-from dkv._protocol.schema import Argument, OperationKind, Role
+from dkv._protocol.schema import Argument, BuiltInRole, OperationKind
 from dkv._protocol.txn import RELATIONS, TARGETS
 from dkv_actors.core.kv.reads.range_index import MAX_WATCHED_PREFIX_LENGTHS, MAX_WATCHED_RANGES
 from dkv_actors.core.limits import (
@@ -40,10 +40,10 @@ TYPE_NAMES = {bytes: "bin", int: "int", str: "str", bool: "bool"}
 # The page omits an operation's required role if that is the default for the operation's route,
 # which is where it executes: through the log, as a read, on the contacted node, or on the leader.
 DEFAULT_ROLES = {
-    "write": Role.WRITER,
-    "read": Role.READER,
-    "local": Role.READER,
-    "leader": Role.ADMIN,
+    "write": BuiltInRole.WRITER,
+    "read": BuiltInRole.READER,
+    "local": BuiltInRole.READER,
+    "leader": BuiltInRole.ADMIN,
 }
 
 

@@ -21,7 +21,7 @@ from zmq.utils import z85
 
 from dkv._errors import Code
 from dkv._protocol.errors import InvalidRequestError
-from dkv._protocol.schema import Role
+from dkv._protocol.schema import BuiltInRole
 from dkv._security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
 from dkv._security.dates import describe_expiry
 from dkv._security.errors import CertificateError
@@ -223,7 +223,7 @@ class NodeCredentials:
             key = certificate.curve_key
             return Principal(
                 name,
-                Role.NONE,
+                BuiltInRole.NONE,
                 certificate.not_after,
                 True,
                 key,
@@ -237,7 +237,7 @@ class NodeCredentials:
                 "certificate; create one with `dkvctl certs client`"
             )
             raise InvalidRequestError(Code.CERTIFICATE_REFUSED, message)
-        role = Role.from_label(certificate.role)
+        role = BuiltInRole.from_label(certificate.role)
         key = certificate.curve_key
         serial = certificate.serial
         return Principal(

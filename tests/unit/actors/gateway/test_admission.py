@@ -7,7 +7,7 @@ import pytest
 
 from dkv._limits import RequestLimits
 from dkv._protocol.frames import pack_message
-from dkv._protocol.schema import RawOp, Role
+from dkv._protocol.schema import BuiltInRole, RawOp
 from dkv._security.certificate import Certificate
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.address import Instant
@@ -23,7 +23,7 @@ CERTIFICATE = Certificate(
 
 @pytest.mark.parametrize("offset_ms", [-1_000, -1, 0, 1, 500, 999, 1_000, 1_001, 2_000])
 def test_connection_is_authorized_exactly_while_certificate_is_valid(offset_ms: int) -> None:
-    principal = Principal(CERTIFICATE.name, Role.WRITER, CERTIFICATE.not_after)
+    principal = Principal(CERTIFICATE.name, BuiltInRole.WRITER, CERTIFICATE.not_after)
     admission = Admission(RequestLimits(), lambda _text, _user, _wall_s: principal, Counters())
 
     def is_admitted(op: RawOp, wall_ms: int) -> bool:

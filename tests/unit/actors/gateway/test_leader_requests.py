@@ -18,7 +18,7 @@ import pytest
 from dkv._errors import Code
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.ops import OPERATIONS, operation
-from dkv._protocol.schema import RawOp, Role
+from dkv._protocol.schema import BuiltInRole, RawOp
 from dkv_actors.core.cluster.admin_requests import AdminRequest, read_request
 from dkv_actors.core.messages.messages import (
     AdminCall,
@@ -42,9 +42,9 @@ def verify_fake_certificate(text: bytes, user: str, _wall_s: int) -> Principal:
     if role == "node":
         # Nodes get the lowest role, which has no access to the data.
         return Principal(
-            name, Role.NONE, not_after=2**40, is_node=True, key=b"curve", certificate=text
+            name, BuiltInRole.NONE, not_after=2**40, is_node=True, key=b"curve", certificate=text
         )
-    return Principal(name, Role[role.upper()], not_after=2**40)
+    return Principal(name, BuiltInRole[role.upper()], not_after=2**40)
 
 
 def create_gateway(role: str, name: str = "n4") -> GatewayHarness:

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from dkv._protocol.ops import OPERATIONS, from_wire
-from dkv._protocol.schema import Argument, OperationKind, Role, Scope
+from dkv._protocol.schema import Argument, BuiltInRole, OperationKind, Scope
 from dkv._protocol.txn import TARGETS, Compare, TxnBody
 from dkv_actors.core.kv.access import NO_RULES
 from dkv_actors.core.kv.access.permissions import _argument_scopes
@@ -29,7 +29,7 @@ def find_undeclared(kind: OperationKind) -> list[str]:
     scopes = {argument.scope for argument in kind.arguments} - {None, Scope.NOTHING}
     companions = {name for scope, name in _COMPANION_ARGUMENTS.items() if scope in scopes}
     # `allows_nodes` marks an operation that is meant for cluster members and admins.
-    is_for_admins = kind.role is Role.ADMIN or kind.allows_nodes
+    is_for_admins = kind.role is BuiltInRole.ADMIN or kind.allows_nodes
     names = [] if kind.scope or scopes else [kind.name]
     for argument in kind.arguments:
         is_exempt = is_for_admins or argument.name in companions
@@ -71,7 +71,7 @@ def test_new_argument_without_scope_is_detected(argument: Argument) -> None:
 
 
 def test_new_operation_without_scope_is_detected_and_requires_access_to_all_keys() -> None:
-    kind = OperationKind("read", Role.READER, list, name="dump")
+    kind = OperationKind("read", BuiltInRole.READER, list, name="dump")
     assert find_undeclared(kind) == ["dump"]
     assert _argument_scopes(kind) == (("", Scope.ALL),)
 

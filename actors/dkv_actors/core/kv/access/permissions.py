@@ -1,7 +1,8 @@
 """What a set of roles permits, and what an operation needs.
 
 Each operation declares a `Scope` for its arguments, which says whether an argument names a key, a
-range, a prefix or a lease. The permissions that it needs follow from the scopes and its `Role`.
+range, a prefix or a lease. The permissions that it needs follow from the scopes and its
+`BuiltInRole`.
 """
 
 from bisect import bisect_right
@@ -13,7 +14,7 @@ from typing import Any
 from dkv._protocol import ops
 from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.ranges import end_of_prefix
-from dkv._protocol.schema import Operation, OperationKind, Role, Scope
+from dkv._protocol.schema import BuiltInRole, Operation, OperationKind, Scope
 from dkv._protocol.txn import Compare, TxnBody
 from dkv_actors.core.kv.access.denials import Denial, ForeignLease, MissingPermission, MissingRole
 from dkv_actors.core.kv.access.roles import ADMIN, BACKUP, Roles
@@ -79,7 +80,7 @@ class Permissions:
         """Return why the user `name` is denied every operation of this kind, or None."""
         if kind.name not in self.denied_operations:
             return None
-        if kind.role is Role.WRITER:
+        if kind.role is BuiltInRole.WRITER:
             return MissingPermission(name, self._summary, kind.name, True, None)
         return MissingRole(name, self._summary, kind.name, kind.allows_backup)
 
@@ -136,9 +137,9 @@ class Permissions:
 @cache
 def _denied_operations(is_admin: bool, may_back_up: bool, may_write: bool) -> frozenset[str]:
     def is_permitted(kind: OperationKind) -> bool:
-        if kind.role is Role.ADMIN or kind.allows_nodes:
+        if kind.role is BuiltInRole.ADMIN or kind.allows_nodes:
             return may_back_up if kind.allows_backup else is_admin
-        return may_write or kind.role is not Role.WRITER
+        return may_write or kind.role is not BuiltInRole.WRITER
 
     return frozenset(name for name, kind in OPERATIONS.items() if not is_permitted(kind))
 

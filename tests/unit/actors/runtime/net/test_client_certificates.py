@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dkv._protocol.schema import Role
+from dkv._protocol.schema import BuiltInRole
 from dkv._protocol.status import CertificateInfo
 from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.gateway.principal import Principal
@@ -18,7 +18,7 @@ from dkv_services.etcd.certificates import describe_clients
 
 NOW_S = 1_800_000_000
 DAY_MS = 86_400_000
-WEB = Principal("web", Role.WRITER, NOW_S, key=b"k" * 32)
+WEB = Principal("web", BuiltInRole.WRITER, NOW_S, key=b"k" * 32)
 
 
 def test_each_connection_counts_with_its_own_certificate(tmp_path: Path) -> None:
