@@ -133,6 +133,11 @@ __all__ = [
     "background_work",
 ]
 
+# A traceback should name an exception as users import it, and not by its internal module.
+for _value in [globals().get(name) for name in __all__]:
+    if isinstance(_value, type) and issubclass(_value, Exception):
+        _value.__module__ = "dkv"
+
 # Type checkers must not see `__getattr__`, or they would accept every misspelt name.
 if not TYPE_CHECKING:
 

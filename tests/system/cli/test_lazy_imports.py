@@ -32,9 +32,7 @@ SLOW_MODULES = {
     "dkv_services.admin.import_export.export_format",
     "dkv_cli.progress",
     "dkv_services.check.linearizability",
-    "dkv_actors.core.kv",
     "dkv_services.check.bench",
-    "dkv_actors.core.raft",
 }
 CLIENT_MODULES = {"dkv.client", "dkv._security.identity", "nacl", "zmq"}
 

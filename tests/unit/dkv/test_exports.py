@@ -2,11 +2,15 @@
 
 import importlib
 import inspect
+import pickle
+import pkgutil
+import traceback
 from pathlib import Path
 
 import pytest
 
-from dkv import AsyncClient, Client, lowlevel
+import dkv
+from dkv import AsyncClient, Client, LeaseLost, lowlevel
 
 REFERENCE = Path(__file__).parents[3] / "docs" / "reference"
 EXPORTS = {
@@ -41,6 +45,17 @@ def test_module_exports_exactly_these_names(module_name: str) -> None:
     module = importlib.import_module(module_name)
     assert sorted(module.__all__) == sorted(EXPORTS[module_name].split())
     assert all(hasattr(module, name) for name in module.__all__)
+
+
+def test_modules_without_an_underscore_are_public() -> None:
+    names = {module.name for module in pkgutil.walk_packages(dkv.__path__, "dkv.")}
+    assert {name for name in names if "._" not in name} == {*EXPORTS, "dkv.pytest_plugin"}
+
+
+def test_exceptions_go_by_their_public_names() -> None:
+    error = LeaseLost("the lease has expired")
+    assert traceback.format_exception_only(error) == ["dkv.LeaseLost: the lease has expired\n"]
+    assert type(pickle.loads(pickle.dumps(error))) is LeaseLost
 
 
 @pytest.mark.parametrize("client_class", [Client, AsyncClient])

@@ -21,17 +21,10 @@ _UNRELATED_TO_THE_CLIENT = (
 )
 
 
-def test_importing_the_client_loads_no_server_or_cli_code() -> None:
-    script = "import sys, dkv.client; print(*sys.modules)"
+def test_importing_the_client_loads_only_the_library() -> None:
+    script = "import sys; from dkv import Client; print(*sys.modules)"
     loaded_modules = subprocess.check_output([sys.executable, "-c", script], text=True).split()
-    unwanted_modules = {
-        "dkv_actors",
-        "dkv_cli",
-        "dkv_actors.core.kv",
-        "asyncio",
-        "sqlite3",
-        "click",
-    }
+    unwanted_modules = {"dkv_actors", "dkv_services", "dkv_cli", "asyncio", "sqlite3", "click"}
     assert unwanted_modules.isdisjoint(loaded_modules)
 
 
@@ -79,7 +72,7 @@ def test_recipes_import_only_the_public_api() -> None:
 
 @pytest.mark.ci
 def test_no_module_assigns_private_attributes_of_another() -> None:
-    within_their_module = {("cache", "self._inner._invoke"), ("core", "other._files")}
+    within_their_module = {("_cache", "self._inner._invoke"), ("core", "other._files")}
     assert not [
         f"{path}:{node.lineno} assigns {ast.unparse(node)}"
         for package in ("dkv", "actors", "services", "cli")

@@ -76,7 +76,7 @@ async def coroutine() -> None:
 def public_members() -> Iterator[tuple[str, Any]]:
     """Yield the public methods, properties and fields that dkv defines, as `Class.member`."""
     for name, cls in EXPORTS.items():
-        dkv_bases = [base for base in cls.__mro__ if base.__module__.startswith("dkv.")]
+        dkv_bases = [base for base in cls.__mro__ if base.__module__.split(".")[0] == "dkv"]
         for member in sorted({member for base in dkv_bases for member in vars(base)}):
             value = inspect.getattr_static(cls, member)
             if not member.startswith("_") and not isinstance(value, MissingAttribute):
