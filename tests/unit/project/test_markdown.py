@@ -21,9 +21,13 @@ MALFORMED_TABLE = re.compile(r"\|\s*:?-+:?\s*\||-{3}\s*\|\s*:?-{3}|^\s*\||\|\s*$
 MALFORMED_LINK = re.compile(r"\]\(|\[[^\]]+\]\[[^\]]*\]|\]\n\([^ )]*(\.md|#)")
 # References in code: a path from the project root, and a module that is run or imported.
 PATH = re.compile(
-    r"(?<![\w./:<-])(?:actors|bindings|cli|compose|dkv|docs|kubernetes|tests)/[\w./@-]*"
+    r"(?<![\w./:<-])(?:actors|bindings|cli|compose|dkv|docs|kubernetes|services(?=/dkv_)|tests)/[\w./@-]*"
 )
-MODULE = re.compile(r"(?:python -m|from) ((?:dkv|tests)(?:\.[a-z_0-9]+)+)")
+# ARCHITECTURE.md and the decisions shorten paths within the node.
+NODE_PATH = re.compile(
+    r"(?<![\w./:<-])(?:core|runtime|gateway|consensus|log|state_machine)/[\w/]+\.py"
+)
+MODULE = re.compile(r"(?:python -m|from) ((?:dkv\w*|tests)(?:\.[a-z_0-9]+)+)")
 # A line of the directory tree in ARCHITECTURE.md: its indentation and its file names.
 TREE_LINE = re.compile(r"^( *)(\S+(?: \S+)*)", re.MULTILINE)
 # The reader creates these while following the installation and Compose guides.
@@ -124,8 +128,13 @@ def check_source_references(path: Path, root: Path) -> Iterator[Problem]:
         for name in PATH.findall(code):
             if not name.startswith(EXTERNAL_PATHS) and not (root / name).exists():
                 yield Problem.at(token, f"{name}: the project has no such source")
+        for name in NODE_PATH.findall(code):
+            if not (root / "actors/dkv_actors" / name).exists():
+                yield Problem.at(token, f"{name}: the node has no such source")
         for name in MODULE.findall(code):
-            module = root / name.replace(".", "/")
+            # The package dkv_NAME is in the folder NAME.
+            folder = name.partition(".")[0].partition("_")[2]
+            module = root / folder / name.replace(".", "/")
             if not module.is_dir() and not module.with_suffix(".py").exists():
                 yield Problem.at(token, f"{name}: the project has no such module")
 
@@ -145,22 +154,20 @@ def test_no_table_link_or_path_is_broken() -> None:
     assert not problems, "\n".join(problems)
 
 
-def test_architecture_tree_lists_existing_paths_and_every_package() -> None:
+def test_architecture_tree_lists_each_folder_of_the_packages_once() -> None:
     fences = [token for token in parse(ROOT / "ARCHITECTURE.md") if token.type == "fence"]
     [tree] = [fence for fence in fences if fence.info != "mermaid"]
-    listed_paths: set[Path] = set()
+    listed_paths: list[Path] = []
     directories = [ROOT]
     for indent, names in TREE_LINE.findall(tree.content):
         del directories[len(indent) // 2 + 1 :]
-        listed_paths |= {directories[-1] / name for name in names.split()}
+        listed_paths += [directories[-1] / name for name in names.split()]
         directories.append(directories[-1] / names)
     assert [path for path in listed_paths if not path.exists()] == []
-    inits = [
-        init
-        for top in ("dkv", "actors/*", "services/*", "cli/*")
-        for init in ROOT.glob(f"{top}/*/__init__.py")
-    ]
-    assert {init.resolve().parent for init in inits} <= listed_paths
+    tops = ("dkv", "actors", "services", "cli")
+    packages = {init.parent for top in tops for init in (ROOT / top).rglob("__init__.py")}
+    assert packages - set(listed_paths) == set()
+    assert [path for path, count in Counter(listed_paths).items() if count > 1] == []
 
 
 VALID_PAGE = """# A `b`, and [c](#a-b-and-c)
