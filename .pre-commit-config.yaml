@@ -17,7 +17,7 @@ repos:
         name: types
         entry: .venv/bin/mypy
         language: system
-        files: ^(dkv|actors|cli)/.*\.py$
+        files: ^(dkv|actors|services|cli)/.*\.py$
         pass_filenames: false
       - id: links
         name: links and tables

@@ -32,21 +32,8 @@ def has_commit(commit: str) -> bool:
 def extract_commit(commit: str, directory: Path, *extra_paths: str) -> Path:
     """Extract the packages and `extra_paths` of a commit into a new directory, and return it."""
     directory.mkdir()
-    archive = subprocess.run(
-        [
-            "git",
-            "-C",
-            str(ROOT),
-            "archive",
-            commit,
-            "dkv",
-            "actors",
-            "services",
-            "cli",
-            *extra_paths,
-        ],
-        check=True,
-        capture_output=True,
-    )
+    paths = ["dkv", "actors", "services", "cli", *extra_paths]
+    command = ["git", "-C", str(ROOT), "archive", commit, *paths]
+    archive = subprocess.run(command, check=True, capture_output=True)
     subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
     return directory
