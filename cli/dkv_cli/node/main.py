@@ -26,7 +26,6 @@ from dkv_actors.runtime.process.etcd_version import DEFAULT_VERSION
 from dkv_cli.entry_point import LazyCommand, restore_default_signals, run
 from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.node.help_sections import NodeProgram
-from dkv_cli.node.removed_options import reject_removed_variables
 from dkv_cli.node.settings import (
     CERTIFICATE_OPTIONS,
     build_etcd_spec,
@@ -85,7 +84,6 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     if "\0" in text:
         raise Misconfigured(f"{path} is not UTF-8 text; convert the file to UTF-8")
     values = dotenv_values(stream=StringIO(text))
-    reject_removed_variables(values, str(path))
     names = [param.name for param in ctx.command.params if param.expose_value]
     options = {name: values.get(f"DKV_{name}".upper()) for name in names}
     defaults = {name: value for name, value in options.items() if value}  # Empty means unset.
@@ -378,7 +376,6 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
     DKV_INITIAL_CLUSTER for --initial-cluster. The command line takes precedence over the
     environment, which takes precedence over the file.
     """
-    reject_removed_variables(os.environ, "the environment")
     if ctx.invoked_subcommand is not None:
         _reject_node_options(ctx, params)
         # Otherwise, click gives each parameter of a subcommand a variable, such as DKV_RECOVER_YES.

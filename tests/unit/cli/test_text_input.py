@@ -43,14 +43,6 @@ def test_windows_line_endings_never_create_a_second_data_directory(shell: Shell)
     assert "conflicts with this node's client or peer address" in _last_error_line(result)
 
 
-def test_variable_of_a_removed_option_is_refused(shell: Shell) -> None:
-    from_environment = shell.run("dkv", env={"DKV_COMPACT_KEEP_AGE": "24h"})
-    (shell.directory / ".env").write_text("DKV_COMPACT_KEEP_AGE=24h\n")
-    for result in from_environment, shell.run("dkv", "--env-file=.env"):
-        assert result.returncode == ExitCode.MISCONFIGURED
-        assert "--history-bytes-max" in _last_error_line(result)
-
-
 def test_error_messages_escape_terminal_control_sequences(shell: Shell) -> None:
     escape_sequence = "\x1b[2J\x1b]0;x\x07"
     for program, args in (
