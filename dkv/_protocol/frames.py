@@ -30,7 +30,6 @@ from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.schema import RawOp
 
 PROTOCOL_VERSION = 3
-_OBSOLETE_VERSION = 2  # Clients before dkv 1.0 send this.
 
 # A request's header and the name of its first operation always fit into this many bytes.
 _PEEK_BYTES = 96
@@ -83,26 +82,6 @@ class RequestMessage(Struct, frozen=True, array_like=True, gc=False):
 
 class UnreadableFrameError(Exception):
     """A frame does not start with the protocol version and an id, so it cannot get a reply."""
-
-
-class ObsoleteClientError(UnreadableFrameError):
-    """The frame is from a client before dkv 1.0.
-
-    Attributes:
-        reply_frame: A rejection in that client's protocol, without which it would only time out.
-    """
-
-    def __init__(self, message_id: int) -> None:
-        super().__init__()
-        # These keys belong to the old protocol, so they must not follow `build_error`.
-        error = {
-            "code": "unsupported",
-            "applied": "no",
-            "retry": "never",
-            "leader": "",
-            "words": "this client is too old for the cluster; upgrade it to dkv 1.0 or newer",
-        }
-        self.reply_frame = pack((_OBSOLETE_VERSION, (message_id, 0, (error,), 0, ())))
 
 
 class ArrayLimit:
@@ -230,8 +209,6 @@ def _check_version_and_id(version: object, message_id: object) -> None:
     if type(message_id) is not int or not 0 <= message_id <= INT_MAX:
         raise UnreadableFrameError
     if version != PROTOCOL_VERSION:
-        if version == _OBSOLETE_VERSION:
-            raise ObsoleteClientError(message_id)
         raise UnreadableFrameError
 
 

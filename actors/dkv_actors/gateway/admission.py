@@ -22,7 +22,6 @@ from dkv._limits import INT_MAX, KIB, SEQUENCE_WINDOW, RequestLimits
 from dkv._protocol import ops
 from dkv._protocol.errors import FeatureLevelError, InvalidRequestError
 from dkv._protocol.frames import (
-    ObsoleteClientError,
     RequestMessage,
     UnreadableFrameError,
     peek_operations,
@@ -82,7 +81,6 @@ class RejectedRequest(NamedTuple):
         message: The explanation.
         sender: The principal's name, if known.
         raw_op: The first operation, if the message was decoded.
-        reply_frame: The complete reply, if the client cannot read this version of the protocol.
     """
 
     reply_to: ReplyAddress
@@ -90,7 +88,6 @@ class RejectedRequest(NamedTuple):
     message: str
     sender: str = ""
     raw_op: RawOp = ()
-    reply_frame: bytes = b""
 
 
 class Admission:
@@ -242,13 +239,6 @@ class Admission:
                 message = self._unauthenticated_error(msg.user_id)
             else:
                 message_id, message = read_message(msg.frame)
-        except ObsoleteClientError as error:
-            self._counters.add("client_version_obsolete")
-            return (
-                RejectedRequest(
-                    ReplyAddress(msg.client, 0), Code.UNSUPPORTED, "", reply_frame=error.reply_frame
-                ),
-            )
         except UnreadableFrameError:
             self._counters.add("client_messages_malformed")
             return ()

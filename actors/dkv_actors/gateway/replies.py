@@ -211,10 +211,6 @@ class ReplySender:
 
     def reject_unadmitted(self, request: RejectedRequest) -> None:
         """Reply to a request that `Admission` has rejected."""
-        if request.reply_frame:
-            connection = ClientConnection(request.reply_to.client)
-            self._context.outbox.append((connection, request.reply_frame))
-            return
         if request.code is Code.DENIED:
             self._audit.record_denial(
                 request.sender, request.reply_to, request.raw_op, request.message

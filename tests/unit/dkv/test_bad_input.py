@@ -77,7 +77,8 @@ def send_invalid_op(*op: Any) -> tuple[str, str]:
         b"\xc1",
         b"DKV1\1a\x80",
         msgpack.packb({"command": b""}),
-        pack((1, 1, 0, 0, 0, 5, [GET])),
+        pack((2, 1, 0, 0, 0, 5, [GET])),
+        pack((4, 1, 0, 0, 0, 5, [GET])),
     ],
 )
 def test_unreadable_frame_is_dropped(frame: bytes) -> None:

@@ -15,7 +15,6 @@ from msgspec.msgpack import encode
 
 from dkv._errors import Code
 from dkv._limits import MS, SECOND
-from dkv._packing import pack, unpack
 from dkv._protocol.frames import Reply, pack_message, read_replies
 from dkv._protocol.ops import operation
 from dkv._protocol.schema import RawOp
@@ -391,14 +390,3 @@ def test_stopping_gateway_rejects_new_requests_and_completes_pending_ones() -> N
     assert harness.responses[0].outcome.ok
     assert [type(msg) for msg in harness.actor_messages] == [Stopped]
     assert not any(isinstance(msg, Propose) for msg in harness.actor_messages)
-
-
-@pytest.mark.parametrize("secure", [False, True])
-def test_client_of_dkv_0_5_is_told_to_upgrade_in_its_own_protocol(secure: bool) -> None:
-    harness = GatewayHarness(secure=secure)
-    harness.send_frame(pack((2, 7, 0, 0, 0, 5_000, (PUT,))))
-    [(_client, frame)] = harness.frames
-    version, (message_id, _op_index, [error], _revision, _results) = unpack(frame)
-    assert (version, message_id, error["code"], error["retry"]) == (2, 7, "unsupported", "never")
-    assert "upgrade it to dkv 1.0" in error["words"]
-    assert not harness.actor_messages
