@@ -22,7 +22,6 @@ from dkv._security.errors import (
     CertificateError,
     CorruptFileError,
     NotYetValidError,
-    ObsoleteFormatError,
     WrongAuthorityError,
 )
 from dkv._security.files import MAX_FILE_BYTES
@@ -142,41 +141,28 @@ def read_serial(text: bytes) -> int:
 
 def format_issue_command(blob: bytes) -> str:
     """Return the command that issues a replacement for an unverified certificate."""
-    version, claimed = _parse(blob, issuer=b"")
+    claimed = _parse(blob, issuer=b"")
     if claimed is None:
         return "dkvctl certs"
     if claimed.role == "server":
         return "dkvctl certs server"
     if claimed.role == "node":
         return f"dkvctl certs node {claimed.name}"
-    # In format 1 these roles only limited a client. Now they would give it every key.
-    was_upper_bound = version == 1 and claimed.role in ("reader", "writer")
-    option = "" if was_upper_bound or claimed.role == NO_ROLE else f" --role {claimed.role}"
+    option = "" if claimed.role == NO_ROLE else f" --role {claimed.role}"
     return f"dkvctl certs client {claimed.name}{option}"
-
-
-def reject_obsolete(blob: bytes, source: str, roles: Sequence[str] = ROLES) -> None:
-    """Raise `ObsoleteFormatError` if `blob` is a certificate of dkv 0.5 with one of `roles`."""
-    version, claimed = _parse(blob, issuer=b"")
-    if version == 1 and claimed is not None and claimed.role in roles:
-        raise ObsoleteFormatError(
-            f"{source} was issued by dkv 0.5, where the role was an upper bound; reissue it with "
-            f'`{format_issue_command(blob)}` (see "Move from 0.5" in CHANGELOG.md)'
-        )
 
 
 def decode_certificate(blob: bytes, authorities: Sequence[bytes], source: str) -> Certificate:
     """Like `read_certificate`, but for the binary content of a PEM block."""
     issuer = next((key for key in authorities if is_signed(blob, SIGNATURE_PREFIX, key)), None)
     if issuer is None:
-        reject_obsolete(blob, source)
         raise WrongAuthorityError(
             f"{source} is not signed by this cluster's CA; it belongs to another cluster or a "
             "retired CA, or has been modified",
             blob,
         )
-    version, certificate = _parse(blob, issuer)
-    if version != FORMAT_VERSION or certificate is None:
+    certificate = _parse(blob, issuer)
+    if certificate is None:
         raise CertificateError(f"{source} is correctly signed but contains invalid fields")
     return certificate
 
@@ -190,15 +176,15 @@ def is_signed(blob: bytes, prefix: bytes, key: bytes) -> bool:
     return True
 
 
-def _parse(blob: bytes, issuer: bytes) -> tuple[object, Certificate | None]:
-    """Return the format version, and the certificate if its fields are valid."""
+def _parse(blob: bytes, issuer: bytes) -> Certificate | None:
+    """Return the certificate, or None if it has another format version or invalid fields."""
     try:
         version, *fields = unpack(blob[SIGNATURE_BYTES:])
     except Exception:  # The signature may not have been verified, so the content may be anything.
-        return None, None
-    if not _are_fields_valid(fields):
-        return version, None
-    return version, Certificate._make((*fields, blob, issuer))
+        return None
+    if version != FORMAT_VERSION or not _are_fields_valid(fields):
+        return None
+    return Certificate._make((*fields, blob, issuer))
 
 
 def _are_fields_valid(fields: list[object]) -> bool:

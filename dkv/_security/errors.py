@@ -39,7 +39,3 @@ class WrongAuthorityError(CertificateError):
 
 class CorruptFileError(CertificateError):
     """A certificate, key or CA file cannot be parsed, for example because it is truncated."""
-
-
-class ObsoleteFormatError(CertificateError):
-    """A certificate or trust file was issued by dkv 0.5."""

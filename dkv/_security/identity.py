@@ -9,19 +9,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dkv._errors import Code
-from dkv._security.armor import decode_pem
 from dkv._security.certificate import (
-    CERTIFICATE_PEM_LABEL,
     CLIENT_ROLES,
     ROLES,
     Certificate,
     format_issue_command,
-    reject_obsolete,
 )
 from dkv._security.errors import (
     CertificateError,
     NotYetValidError,
-    ObsoleteFormatError,
     WrongAuthorityError,
 )
 from dkv._security.files import read_file
@@ -74,23 +70,13 @@ def load_identity(
         CertificateError: A file is missing or corrupt, the certificate fails verification, or the
             key does not match the certificate.
     """
-    trust_file = load_trust_for(cert, trust)
+    trust_file = load_trust(trust)
     with explain_wrong_authority(cert, trust):
         certificate = load_certificate(cert, trust_file, now_s, roles)
     pair = derive_curve_pair(read_secret(key, CURVE_KEY_KIND, passphrase))
     if pair.public != certificate.curve_key:
         raise CertificateError(f"private key {key} does not match certificate {cert}")
     return Identity(certificate, pair, trust_file)
-
-
-def load_trust_for(cert: Path, trust: Path) -> Trust:
-    """Like `load_trust`, but if a client's files are from dkv 0.5, say how to reissue `cert`."""
-    try:
-        return load_trust(trust)
-    except ObsoleteFormatError:
-        for blob in decode_pem(CERTIFICATE_PEM_LABEL, read_file(cert), str(cert)):
-            reject_obsolete(blob, str(cert), CLIENT_ROLES)
-        raise
 
 
 @contextmanager

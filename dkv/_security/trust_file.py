@@ -19,7 +19,6 @@ from dkv._packing import pack, unpack
 from dkv._security.armor import decode_pem, encode_pem
 from dkv._security.certificate import (
     CERTIFICATE_PEM_LABEL,
-    CLIENT_ROLES,
     PUBLIC_KEY_BYTES,
     SIGNATURE_BYTES,
     Certificate,
@@ -27,14 +26,12 @@ from dkv._security.certificate import (
     fingerprint,
     is_signed,
     read_certificate,
-    reject_obsolete,
 )
 from dkv._security.dates import format_date
 from dkv._security.errors import (
     CertificateError,
     CorruptFileError,
     NotYetValidError,
-    ObsoleteFormatError,
 )
 from dkv._security.files import read_file
 
@@ -200,12 +197,10 @@ def read_trust(text: bytes, source: str) -> Trust:
             f"{source} is not a dkv trust file; use the file named `trust` in the CA directory"
         )
     authorities = tuple(_decode_authority(blob, source) for blob in blobs)
-    certificate_blobs = decode_pem(CERTIFICATE_PEM_LABEL, text, source)
-    for blob in certificate_blobs:
-        reject_obsolete(blob, source, CLIENT_ROLES)  # The text may be a client's bundle.
     trust = Trust(*_read_domain(text, source), authorities)
     certificates = [
-        decode_certificate(blob, trust.authority_keys, source) for blob in certificate_blobs
+        decode_certificate(blob, trust.authority_keys, source)
+        for blob in decode_pem(CERTIFICATE_PEM_LABEL, text, source)
     ]
     return trust._replace(
         server_certificates=tuple(cert for cert in certificates if cert.role == "server"),
@@ -217,10 +212,11 @@ def _read_domain(text: bytes, source: str) -> tuple[bytes, int]:
     """Return the trust domain and the generation."""
     blobs = decode_pem(DOMAIN_PEM_LABEL, text, source)
     if not blobs:
-        raise ObsoleteFormatError(
-            f"{source} belongs to a CA of dkv 0.5, which this version cannot use; create "
-            "certificates in a new directory with `dkvctl certs cluster`, and restore a backup "
-            '(see "Move from 0.5" in CHANGELOG.md)'
+        # `dkvctl certs` would replace a corrupt file, but must not adopt a CA of another format.
+        raise CertificateError(
+            f"{source} has no trust domain, so it is incomplete or was created by another version "
+            "of dkv; replace it with a current copy, or create certificates in a new directory "
+            "with `dkvctl certs cluster`"
         )
     message = f"{source} is corrupt: expected exactly one valid trust domain"
     try:

@@ -25,8 +25,6 @@ constexpr std::size_t curve_key_bytes = 32;
 constexpr std::size_t certificate_text_bytes_max = 4096;
 constexpr std::size_t trust_text_bytes_max = 64 * 1024;
 constexpr std::size_t bundle_text_bytes_max = 64 * 1024;
-// A msgpack array of seven elements, of which the first is 1.
-constexpr auto format_1_start = "\x97\x01"sv;
 
 [[noreturn]] void reject(const std::string& message) {
   throw Rejected(Failure::not_applied("credentials", message));
@@ -138,9 +136,6 @@ void check_validity(const Certificate& certificate, std::int64_t now, const std:
 
 Certificate parse_certificate(const Block& block,
                               const std::vector<CertificateAuthority>& authorities) {
-  if (body_of(block).starts_with(format_1_start))
-    reject("issued by dkv 0.5, where the role was an upper bound; reissue the credentials "
-           "with `dkvctl certs client NAME`, adding `--role` only for admin or backup");
   const auto issuer = find_signer(block, "dkv certificate 2\0"sv, authorities);
   const auto [version, name, curve_key, role, not_before, not_after, serial] =
       unpack<std::string, std::string, std::string, std::int64_t, std::int64_t, std::uint64_t>(

@@ -25,8 +25,6 @@ const TRUST_BYTES_MAX: u64 = 64 * 1024;
 const BUNDLE_BYTES_MAX: u64 = 64 * 1024;
 const SIGNATURE_BYTES: usize = 64;
 const NONCE_BYTES: usize = 24;
-/// A msgpack array of seven elements, of which the first is 1.
-const FORMAT_1_START: &[u8] = b"\x97\x01";
 
 pub(crate) type Key = [u8; 32];
 
@@ -352,12 +350,6 @@ fn parse_authority(block: &[u8]) -> ParseResult<Authority> {
 
 fn parse_certificate(block: &[u8], authorities: &[Authority]) -> ParseResult<Certificate> {
     let body = block.get(SIGNATURE_BYTES..).ok_or(CORRUPT)?;
-    if body.starts_with(FORMAT_1_START) {
-        return Err(
-            "issued by dkv 0.5, where the role was an upper bound; reissue the credentials \
-             with `dkvctl certs client NAME`, adding `--role` only for admin or backup",
-        );
-    }
     let issuer = find_signer(block, b"dkv certificate 2\0", authorities)?;
     let [_name, curve_key, role, not_before, not_after, serial] = fields(2, body)?;
     Ok(Certificate {

@@ -12,8 +12,8 @@ from dkv._security.armor import decode_pem
 from dkv._security.certificate import CERTIFICATE_PEM_LABEL, Certificate, decode_certificate
 from dkv._security.errors import CertificateError
 from dkv._security.files import read_file
-from dkv._security.identity import explain_wrong_authority, load_trust_for
-from dkv._security.trust_file import Trust
+from dkv._security.identity import explain_wrong_authority
+from dkv._security.trust_file import Trust, load_trust
 from dkv.client._config.bundle import load_bundle
 
 _MAX_FILE_BYTES = 64 * 1024
@@ -47,7 +47,7 @@ def load_caller_identity(client_options: dict[str, Any]) -> CallerIdentity | Non
         return CallerIdentity(bundle.certificate, bundle.trust)
     cert = Path(client_options["cert"])
     trust = Path(client_options["cacert"])
-    trust_file = load_trust_for(cert, trust)
+    trust_file = load_trust(trust)
     with explain_wrong_authority(cert, trust):
         return CallerIdentity(read_signed_certificate(cert, trust_file.authority_keys), trust_file)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from dkv._errors import Misconfigured
 from dkv._host.output_files import is_stream
 from dkv._security.certificate import CLIENT_ROLES
-from dkv._security.errors import CertificateError, ObsoleteFormatError
+from dkv._security.errors import CertificateError
 from dkv._security.files import file_stem, read_file
 from dkv._security.identity import load_certificate
 from dkv._security.trust_file import Trust, load_trust
@@ -83,10 +83,7 @@ def _load_existing_bundle(path: Path, name: str, trust: Trust) -> Bundle | None:
     hint = "choose another file name, or move the existing file"
     if not is_bundle(read_file(path, max_bytes=MAX_BUNDLE_BYTES)):
         raise CertificateError(f"{path} already exists and is not a bundle; {hint}")
-    try:
-        old = load_bundle(path)
-    except ObsoleteFormatError as error:
-        raise CertificateError(f"{path} already contains a bundle of dkv 0.5; {hint}") from error
+    old = load_bundle(path)
     if old.trust.domain != trust.domain:
         raise CertificateError(f"{path} already contains a bundle for another cluster; {hint}")
     if old.certificate.name != name:

@@ -15,7 +15,6 @@ from dkv._security.identity import (
     CURVE_KEY_KIND,
     explain_wrong_authority,
     load_certificate,
-    load_trust_for,
 )
 from dkv._security.secrets import derive_curve_pair, is_encrypted, read_secret
 from dkv._security.trust_file import load_trust
@@ -57,7 +56,7 @@ def verify_file(path: Path, cacert: Path | None, now_s: int) -> VerifiedFile:
         result = _verify_bundle(path, cacert, now_s)
     else:
         trust_path = cacert or find_trust_file(path)
-        trust = load_trust_for(path, trust_path)
+        trust = load_trust(trust_path)
         with explain_wrong_authority(path, trust_path):
             certificate = load_certificate(path, trust, now_s, ROLES)
         result = VerifiedFile(certificate, _check_key(path, certificate))

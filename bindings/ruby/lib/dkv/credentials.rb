@@ -11,8 +11,6 @@ module Dkv
   # Only data signed by the certificate authority (CA) is trusted. Invalid input raises Rejected
   # with code `credentials`. Times are Unix seconds.
   class Credentials
-    FORMAT_1_START = "\x97\x01".b # A msgpack array of seven elements, of which the first is 1.
-
     Authority = Struct.new(:key, :not_before, :not_after)
     Certificate = Struct.new(:issuer, :name, :curve_key, :role, :not_before, :not_after, :serial)
 
@@ -232,10 +230,6 @@ module Dkv
 
       def parse(bytes, authorities)
         body = bytes.byteslice(Sodium::SIGNATURE_BYTES..)
-        if body.start_with?(FORMAT_1_START)
-          reject("issued by dkv 0.5, where the role was an upper bound; reissue the credentials " \
-                 "with `dkvctl certs client NAME`, adding `--role` only for admin or backup")
-        end
         issuer = find_signer(bytes, "dkv certificate 2", authorities)
         certificate = Certificate.new(issuer, *fields(body, 7, 2))
         check_format(certificate.curve_key.bytesize == Sodium::KEY_BYTES)

@@ -22,7 +22,6 @@ from dkv._host.output_files import is_stdout
 from dkv._security.certificate import CLIENT_ROLES, NO_ROLE, fingerprint, read_certificate
 from dkv._security.dates import describe_expiry
 from dkv._security.files import read_file
-from dkv._security.identity import load_trust_for
 from dkv._security.secrets import is_encrypted
 from dkv._security.trust_file import Trust, describe_key, load_trust
 from dkv.client._config.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
@@ -562,7 +561,7 @@ def _describe_file(path: Path) -> list[str]:
         ]
     if b"DKV AUTHORITY" in text:
         return [f"{path}: trust file", *_describe_trust(load_trust(path))]
-    trust = load_trust_for(path, find_trust_file(path))
+    trust = load_trust(find_trust_file(path))
     certificate = read_certificate(text, trust.authority_keys, str(path))
     return [f"{path}: {describe_certificate(certificate)}, CA {fingerprint(certificate.issuer)}"]
 

@@ -122,11 +122,11 @@ def test_only_clients_may_have_any_user_name(certs: CertsCli) -> None:
 @pytest.mark.parametrize(
     "command", ["cluster n1", "client web", "etcd web", "renew", "rotate start"]
 )
-def test_directory_of_0_5_is_refused_untouched(certs: CertsCli, command: str) -> None:
+def test_directory_of_an_unknown_format_is_refused_untouched(certs: CertsCli, command: str) -> None:
     trust = certs.path / "trust"
     trust.write_text(trust.read_text().partition("-----END DKV TRUST DOMAIN-----")[2])
     before = certs.read_files()
-    assert "Move from 0.5" in certs.run(*command.split()).stderr
+    assert f"{trust} has no trust domain" in certs.run(*command.split()).stderr
     assert certs.read_files() == before
 
 

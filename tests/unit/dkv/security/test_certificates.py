@@ -299,26 +299,14 @@ def test_each_certificate_depends_on_the_dates_of_its_own_ca() -> None:
     assert_rejected(trust.verify_certificate, CERTIFICATE.text, "", later_s, ROLES)
 
 
-@pytest.mark.parametrize(
-    ("role", "option"),
-    [("reader", ""), ("writer", ""), ("admin", " --role admin"), ("backup", " --role backup")],
-)
-def test_certificate_of_0_5_is_refused_with_a_command_that_widens_nothing(
-    tmp_path: Path, role: str, option: str
-) -> None:
-    blob = sign([1, "anna", KEY_PAIR.public, role, 0, INT_MAX, 1], b"dkv certificate 1\0")
-    old_certificate = encode_pem(CERTIFICATE_PEM_LABEL, blob, ())
-    old_trust = encode_pem(AUTHORITY_PEM_LABEL, TRUST.authorities[0].blob, ())
-    cert, key, trust = write_identity_files(tmp_path, role)
-    cert.write_bytes(old_certificate)
-    trust.write_bytes(old_trust)
-    for error in (
-        assert_rejected(TRUST.verify_certificate, old_certificate, "test", NOW_S, ROLES),
-        assert_rejected(read_trust, old_certificate + old_trust, "a bundle"),
-        assert_rejected(load_identity, cert, key, trust, NOW_S),
-    ):
-        assert f"`dkvctl certs client anna{option}`" in str(error)
-        assert error.code is Code.CERTIFICATE_REFUSED
+def test_refusal_of_an_unknown_format_does_not_suggest_its_role(tmp_path: Path) -> None:
+    """The role may have meant less in that format, so copying it could widen the access."""
+    blob = sign([1, "anna", KEY_PAIR.public, "writer", 0, INT_MAX, 1], b"dkv certificate 1\0")
+    cert, key, trust = write_identity_files(tmp_path, "writer")
+    cert.write_bytes(encode_pem(CERTIFICATE_PEM_LABEL, blob, ()))
+    error = assert_rejected(load_identity, cert, key, trust, NOW_S)
+    assert error.code is Code.CERTIFICATE_REFUSED
+    assert "--role" not in str(error)
 
 
 def test_node_certificate_in_trust_file_pins_no_server_key() -> None:
