@@ -316,20 +316,6 @@ class FatalError(DkvError):
         self.exit_code = exit_code
 
 
-class ObsoleteDirectoryError(FatalError):
-    """A data directory has an obsolete format, so its data must be moved with a backup."""
-
-    def __init__(self, directory: str, restore_command: str = "dkv restore backup.dkv") -> None:
-        super().__init__(
-            ExitCode.WRONG_DIRECTORY,
-            f"{directory} was written by an older release of dkv, and this version cannot use it. "
-            "To keep its data, start the cluster with the release that wrote it, and run `dkvctl "
-            "snapshot save backup.dkv` with that release. Then stop the cluster, move the "
-            f'directory aside, and run `{restore_command}` with this version (see "Move from" in '
-            "CHANGELOG.md). To start empty instead, only move the directory aside",
-        )
-
-
 class EvictedError(FatalError):
     """The cluster will never accept this data directory as a member.
 

@@ -503,7 +503,7 @@ class JoinInfoResult(MapResult, frozen=True):
         initial_members: The names of the initial members.
         restore_id: Identifies the restore, if the cluster was restored from a backup.
         invited: The members that may join with a new data directory. Empty without a leader.
-        feature_level: The highest level that the node supports, or 0 if its release is obsolete.
+        feature_level: The highest level that the node supports, or 0 if it does not say.
     """
 
     node: str

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from dkv._errors import DkvError, ExitCode, FatalError, Misconfigured, ObsoleteDirectoryError
+from dkv._errors import DkvError, ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
 from dkv._host.parent_death import ParentWatchdog
 from dkv._host.tcp_port import listen
@@ -23,8 +23,9 @@ from dkv.client import Client
 from dkv.client._config.contexts import Context
 from dkv.client._config.target import TargetOptions
 from dkv_actors.core.backoff_timer import BackoffTimer
+from dkv_actors.runtime.storage.errors import older_format_error
 from dkv_actors.runtime.storage.restore_marker import has_data
-from dkv_actors.runtime.storage.watermark import is_obsolete_directory
+from dkv_actors.runtime.storage.watermark import has_older_format
 from dkv_services.admin.bundles import write_bundle
 from dkv_services.admin.contexts import offer_context
 from dkv_services.certs.provisioning import provision_cluster
@@ -126,7 +127,7 @@ class LocalCluster:
         agent_command: The command that starts the backup agent (see `LocalAgent`), if any.
 
     Raises:
-        FatalError: The directory is in use or has an obsolete format, or a port is unavailable.
+        FatalError: The directory is in use or has an older format, or a port is unavailable.
         CertificateError: The certificates cannot be created.
     """
 
@@ -142,8 +143,8 @@ class LocalCluster:
         console: Console,
         agent_command: Sequence[str] = (),
     ) -> None:
-        if any(is_obsolete_directory(directory / name) for name in _NODE_NAMES):
-            raise ObsoleteDirectoryError(str(directory), "dkv local --restore backup.dkv")
+        if any(has_older_format(directory / name) for name in _NODE_NAMES):
+            raise older_format_error(directory, "dkv local --restore backup.dkv")
         _lock_directory(directory)
         _check_ports(peer_port, client_port)
         _ensure_certificates(directory, console)

@@ -14,10 +14,10 @@ those of the release that introduced them.
     repository.json    Its expected contents. repository.identity is the key that decrypts it.
     released           An empty file that keeps the directory from being recorded again.
 
-The data directories of the `OBSOLETE_RELEASES` are kept to test that they are refused. Their
+The data directories of the `REFUSED_RELEASES` are kept to test that they are refused. Their
 backups must stay readable; those of 0.5 are in `tests.support.backup.version_0_5`.
 
 `make regenerate` records the current release, until that has been released.
 """
 
-OBSOLETE_RELEASES = ("0.5", "1.0.0rc1")
+REFUSED_RELEASES = ("0.5", "1.0.0rc1")

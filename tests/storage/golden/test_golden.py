@@ -30,7 +30,7 @@ from dkv_actors.core.messages.codec import decode_frame, encode_frame
 from dkv_actors.core.messages.entries import Entry, EntryKind, read_batch
 from dkv_actors.core.messages.messages import PEER_MESSAGE_TYPES
 from tests.storage.golden import (
-    OBSOLETE_RELEASES,
+    REFUSED_RELEASES,
     log,
     peer_messages,
     sample_node,
@@ -40,13 +40,12 @@ from tests.support.compatibility.releases import RELEASES, is_released
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
 
-# These formats are refused.
-OBSOLETE = [RELEASES / release / "directory.tar.gz" for release in OBSOLETE_RELEASES]
+REFUSED = [RELEASES / release / "directory.tar.gz" for release in REFUSED_RELEASES]
 
 
 def for_each_release_with(name: str) -> pytest.MarkDecorator:
     """Run a test for each release that has this file in a supported format."""
-    releases = sorted(path.parent for path in RELEASES.glob(f"*/{name}") if path not in OBSOLETE)
+    releases = sorted(path.parent for path in RELEASES.glob(f"*/{name}") if path not in REFUSED)
     return pytest.mark.parametrize("release", releases, ids=[path.name for path in releases])
 
 

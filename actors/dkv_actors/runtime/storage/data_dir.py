@@ -22,21 +22,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv._errors import (
-    REPLACE_MEMBER_ADVICE,
-    ExitCode,
-    FatalError,
-    Misconfigured,
-    ObsoleteDirectoryError,
-)
+from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
 from dkv._host.files import sync_directory
 from dkv_actors.core.messages.messages import LogLine
 from dkv_actors.runtime.storage.disk_space import FileDiskSpace, has_free_space
+from dkv_actors.runtime.storage.errors import older_format_error
 from dkv_actors.runtime.storage.file_guard import FileGuard
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from dkv_actors.runtime.storage.state_db import SqliteStateStore
-from dkv_actors.runtime.storage.watermark import FileWatermarkStore, is_obsolete_directory
+from dkv_actors.runtime.storage.watermark import FileWatermarkStore, has_older_format
 
 # The lock file is not listed: it contains no data, and exists before the directory is checked.
 _NODE_FILE_PATTERNS = (
@@ -137,7 +132,7 @@ class DataDirectory:
         log: The log store, once `log_store` has opened it.
 
     Raises:
-        FatalError: The directory cannot be written, is in use, or has an obsolete format.
+        FatalError: The directory cannot be written, is in use, or has an older format.
     """
 
     def __init__(
@@ -146,8 +141,8 @@ class DataDirectory:
         warn: Callable[[str], None] = lambda _message: None,
         wake: Callable[[], None] = lambda: None,
     ) -> None:
-        if is_obsolete_directory(directory):
-            raise ObsoleteDirectoryError(str(directory))
+        if has_older_format(directory):
+            raise older_format_error(directory)
         self.path = directory
         self._warn = warn
         self._wake = wake

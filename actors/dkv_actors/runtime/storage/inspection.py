@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from dkv._errors import ExitCode, FatalError, Misconfigured, ObsoleteDirectoryError
+from dkv._errors import ExitCode, FatalError, Misconfigured
 from dkv._host.file_lock import lock_file
 from dkv_actors.core.kv.access import access_summary
 from dkv_actors.core.kv.incarnation import Incarnation
@@ -23,9 +23,9 @@ from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.log_store import HardState
 from dkv_actors.runtime.storage import start_checks
 from dkv_actors.runtime.storage.data_dir import open_state
-from dkv_actors.runtime.storage.errors import storage_errors
+from dkv_actors.runtime.storage.errors import older_format_error, storage_errors
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
-from dkv_actors.runtime.storage.watermark import FileWatermarkStore, is_obsolete_directory
+from dkv_actors.runtime.storage.watermark import FileWatermarkStore, has_older_format
 from dkv_actors.state_machine.state_check import load_state
 
 # The state patterns also match state.N.db, which holds a snapshot from the leader.
@@ -38,7 +38,7 @@ def copy_data_directory(directory: Path) -> Iterator[Path]:
 
     Raises:
         Misconfigured: The path is not a data directory.
-        FatalError: The directory is locked by a running node, has an obsolete format, or cannot be
+        FatalError: The directory is locked by a running node, has an older format, or cannot be
             copied.
     """
     with ExitStack() as exit_stack:
@@ -60,8 +60,8 @@ def copy_data_directory(directory: Path) -> Iterator[Path]:
 def _list_data_files(directory: Path) -> list[Path]:
     if not (directory / "log.db").exists():
         raise Misconfigured(f"{directory} is not a data directory: log.db not found")
-    if is_obsolete_directory(directory):
-        raise ObsoleteDirectoryError(str(directory))
+    if has_older_format(directory):
+        raise older_format_error(directory)
     _check_not_in_use(directory)
     # `Path.glob` would treat a directory that cannot be listed as empty.
     return [file for file in directory.iterdir() if any(map(file.match, _FILE_PATTERNS))]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from msgspec.structs import astuple
 
-from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, ObsoleteDirectoryError
+from dkv._errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv._packing import unpack
 from dkv_actors.core.counters import Histogram
 from dkv_actors.core.log_store import (
@@ -20,7 +20,7 @@ from dkv_actors.core.log_store import (
     LogStats,
 )
 from dkv_actors.core.messages.entries import Entry, LogPosition, compute_checksum
-from dkv_actors.runtime.storage.errors import storage_error, storage_errors
+from dkv_actors.runtime.storage.errors import older_format_error, storage_error, storage_errors
 from dkv_actors.runtime.storage.file_guard import FileGuard
 from dkv_actors.runtime.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database
 
@@ -100,7 +100,7 @@ class SqliteLogStore:
     def _decode_hard_state(self, packed: bytes) -> HardState:
         format_version, *fields = unpack(packed, use_list=False)
         if format_version < DIRECTORY_FORMAT:
-            raise ObsoleteDirectoryError(str(self._db.path.parent))
+            raise older_format_error(self._db.path.parent)
         if format_version > DIRECTORY_FORMAT:
             raise FatalError(
                 ExitCode.UPGRADE_REQUIRED,

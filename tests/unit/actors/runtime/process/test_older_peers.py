@@ -1,4 +1,4 @@
-"""Tests that a starting node does not take the peers of an obsolete release into account."""
+"""Tests that a starting node does not take the peers of an older release into account."""
 
 from typing import Any
 

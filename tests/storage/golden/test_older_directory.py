@@ -1,4 +1,4 @@
-"""Every command refuses a data directory of an obsolete release, and leaves it as it was."""
+"""Every command refuses a data directory of an older release, and leaves it as it was."""
 
 import subprocess
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dkv._errors import ExitCode
-from tests.storage.golden import OBSOLETE_RELEASES, sample_node
+from tests.storage.golden import REFUSED_RELEASES, sample_node
 from tests.support.compatibility.releases import RELEASES
 from tests.support.processes.cluster import NODE_COMMAND, Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S
@@ -18,10 +18,8 @@ def read_tree(directory: Path) -> dict[Path, bytes | None]:
 
 @pytest.mark.ci
 @pytest.mark.parametrize("command", ["node", "inspect", "recover", "restore", "local"])
-@pytest.mark.parametrize("release", OBSOLETE_RELEASES)
-def test_obsolete_directory_is_refused_untouched(
-    release: str, command: str, tmp_path: Path
-) -> None:
+@pytest.mark.parametrize("release", REFUSED_RELEASES)
+def test_older_directory_is_refused_untouched(release: str, command: str, tmp_path: Path) -> None:
     directory = tmp_path / "old" / "n1"
     sample_node.extract_directory(RELEASES / release / "directory.tar.gz", directory)
     # SQLite would reset this file, which stands for the WAL of a killed node.
