@@ -7,14 +7,13 @@ from pathlib import Path
 import click
 
 from dkv._host.clock import now_ms
-from dkv._host.text import printable
 from dkv._limits import DEFAULT_VALUE_BYTES
-from dkv_actors.core.kv.access import ADMIN, Access, format_range, unpack_access
+from dkv_actors.core.kv.access import unpack_access
 from dkv_actors.core.kv.revision_gaps import LONG_REVISION, clock_revision
 from dkv_cli.output import print_note
 from dkv_cli.progress import ProgressBar
+from dkv_services.backup import legacy
 from dkv_services.backup.file_format import BackupSummary
-from dkv_services.backup.legacy import WidenedAccess, is_converted_access, read_widened_access
 from dkv_services.formatting.text import format_count, format_size, format_timestamp_ms
 from dkv_services.restore.member import RestoreResult, recommend_quota_mib
 from dkv_services.restore.source import Reporter, RestoreSource
@@ -117,56 +116,12 @@ def _print_access(result: RestoreResult, *, is_reset: bool) -> None:
             "passwords   still work, even with a new CA; if an intruder had access, use `dkv "
             "restore --reset-access`"
         )
-    if is_converted_access(packed):
-        _print_converted_access(access)
-        _warn_about_widened_access(read_widened_access(packed))
+    if legacy.is_converted_access(packed):
+        click.echo(f"\n{legacy.describe_converted_access(packed)}\n")
+        for warning in legacy.list_access_warnings(packed):
+            print_note(f"warning: {warning}")
     if access.auth_enabled and not result.seed.trust_domain:
         print_note(
             "warning: the backup has authentication enabled, but a node with --insecure cannot "
             "authenticate users; restore with --certs to enforce their permissions"
         )
-
-
-def _print_converted_access(access: Access) -> None:
-    click.echo("\nThe access rules of dkv 0.5 were converted to roles:")
-    for name, user in sorted(access.users.items()):
-        roles = "; ".join(f"{role} ({_describe_role(access, role)})" for role in user.roles)
-        click.echo(printable(f"  {name}: {roles or 'no access'}"))
-    click.echo(
-        "  any name not listed: no access\n"
-        "A certificate's role no longer caps this access, but adds to it, so reissue the\n"
-        "certificates of restricted clients without --role.\n"
-    )
-
-
-def _warn_about_widened_access(widened: WidenedAccess) -> None:
-    def warn(names: list[str], explanation: str) -> None:
-        if names:
-            print_note(printable(f"warning: wider access for {', '.join(names)}: {explanation}"))
-
-    warn(
-        widened.on_etcd_port,
-        "0.5 refused these names on the etcd port, because their user was deleted or never "
-        "existed. An X.509 certificate from your own CA now gets their grants. Before you open "
-        "that port, run `dkvctl access user delete NAME` for each that is no longer a dkv client",
-    )
-    warn(
-        widened.by_grants,
-        "their write grants now apply even if their certificate was a reader's. Narrow those with "
-        "`dkvctl access remove` and `dkvctl access grant` before you reissue it",
-    )
-    warn(
-        widened.by_user_roles,
-        "the roles of these etcd users now also apply to a dkv certificate with the same name. If "
-        "that belongs to someone else, reissue it under another name",
-    )
-
-
-def _describe_role(access: Access, role: str) -> str:
-    if role == ADMIN:
-        return "everything"
-    permissions = [
-        f"{'write' if row.write else 'read'} {format_range(row.start, row.end)}"
-        for row in access.role_permissions(role)
-    ]
-    return ", ".join(permissions) or "nothing"

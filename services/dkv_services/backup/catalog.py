@@ -6,7 +6,7 @@ to apply retention and to plan a restore. They reveal no keys or values:
     CLUSTER/REVISION-KIND-CREATED-aAFTER-iINDEX-tTERM-wLAST_WRITE-nMIN_WRITE-mMAX_WRITE-pACCESS.dkv
 
 The name of an encrypted object ends with `-eRECIPIENTS.dkv.age`. `BackupObject` describes the
-fields. Names by dkv 0.5 lack TERM and MIN_WRITE.
+fields. TERM and MIN_WRITE are omitted if they are unknown.
 
 A *timeline* consists of the objects of one history. If copies of a cluster have used the same
 repository, their cluster id has *forked*, and each *branch* is a timeline
@@ -241,7 +241,7 @@ class Timeline:
         """Return a lower bound for the Unix times of a segment's writes."""
         if segment.min_write_ms:
             return segment.min_write_ms
-        # For dkv 0.5, the preceding write stands in, unless a clock has visibly stepped back.
+        # The preceding write stands in for the unknown time, unless a clock has visibly stepped back.
         previous = self.dated_objects.get(segment.after)
         previous_ms = previous[0].last_write_ms if previous else 0
         return previous_ms if max(previous_ms, segment.max_write_ms) <= segment.last_write_ms else 0

@@ -235,6 +235,6 @@ class _ChainReader:
 
 
 def _check_complete(reached: int, expected: int) -> None:
-    # In a backup by dkv 0.5, revision 0 can be followed by a revision 1 without versions.
+    # Revision 1 is that of an empty store, so it need not have any versions.
     if max(reached, 1) < expected:
         raise BackupError(f"revisions {reached + 1} to {expected} are missing from the history")

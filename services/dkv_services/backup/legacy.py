@@ -1,13 +1,18 @@
-"""Convert the headers of backups that dkv 0.5 wrote. No other module knows their formats.
+"""Read the backups that dkv 0.5 wrote. No other module knows that version.
 
-Records, key versions and object names are the same as today. What differs is the header of a
-snapshot (formats 2 to 4, chosen by its contents), the header of a repository's other objects
-(format 1), and the access rules inside both.
+Records and key versions are the same as today. What differs is the header of a snapshot (formats 2
+to 4, chosen by its contents), the header of a repository's other objects (format 1), and the access
+rules inside both. This module converts them, and describes the result to the operator.
 
-In 0.5, one write could span several revisions. That needs no conversion: its versions all have the
-same time and are in the same object, so only a restore to an explicit revision can end inside it.
+Four other differences need no conversion:
 
-The functions raise `KeyError`, `TypeError` or `ValueError` for a malformed header.
+- One write could span several revisions. Its versions all have the same time and are in the same
+  object, so only a restore to an explicit revision can end inside it.
+- The names of objects lack the term and the time of the earliest write, which are optional.
+- An empty store could be at revision 0 instead of 1.
+- A restore jumped to a revision of 15 digits. `dkv_actors.core.kv.revision_gaps` continues those.
+
+The conversions raise `KeyError`, `TypeError` or `ValueError` for a malformed header.
 """
 
 from collections.abc import Iterable, Mapping
@@ -16,6 +21,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from dkv._host.text import printable
 from dkv._ids import ETCD_PORT_NAME
 from dkv._packing import pack, unpack
 from dkv._protocol.access import RangePermission, Revocation, User
@@ -27,8 +33,10 @@ from dkv_actors.core.kv.access import (
     ROOT,
     WRITER,
     Access,
+    format_range,
     personal_role,
     rename_reserved,
+    unpack_access,
 )
 from dkv_actors.core.kv.leases import NO_OWNER
 
@@ -37,6 +45,20 @@ SEGMENT_FORMAT = 1
 ETCD_SNAPSHOT_FORMAT = 4  # The header inside a file of etcd's format had no format number.
 # An extra field in converted rules. `unpack_access` ignores it, so it never reaches a cluster.
 _CONVERTED = "converted"
+
+_ON_ETCD_PORT_WARNING = (
+    "0.5 refused these names on the etcd port, because their user was deleted or never "
+    "existed. An X.509 certificate from your own CA now gets their grants. Before you open "
+    "that port, run `dkvctl access user delete NAME` for each that is no longer a dkv client"
+)
+_BY_GRANTS_WARNING = (
+    "their write grants now apply even if their certificate was a reader's. Narrow those with "
+    "`dkvctl access remove` and `dkvctl access grant` before you reissue it"
+)
+_BY_USER_ROLES_WARNING = (
+    "the roles of these etcd users now also apply to a dkv certificate with the same name. If "
+    "that belongs to someone else, reissue it under another name"
+)
 
 
 def convert_snapshot_header(old: Mapping[str, Any]) -> dict[str, Any]:
@@ -100,6 +122,46 @@ class WidenedAccess(NamedTuple):
 def read_widened_access(packed: bytes) -> WidenedAccess:
     """Return who may have gained access, given serialized rules that `is_converted_access`."""
     return msgspec.convert(unpack(packed)[_CONVERTED], WidenedAccess)
+
+
+def describe_converted_access(packed: bytes) -> str:
+    """Return lines that say what each name may do, given rules that `is_converted_access`."""
+    access = unpack_access(packed)
+    lines = ["The access rules of dkv 0.5 were converted to roles:"]
+    for name, user in sorted(access.users.items()):
+        roles = "; ".join(f"{role} ({_describe_role(access, role)})" for role in user.roles)
+        lines.append(printable(f"  {name}: {roles or 'no access'}"))
+    lines += [
+        "  any name not listed: no access",
+        "A certificate's role no longer caps this access, but adds to it, so reissue the",
+        "certificates of restricted clients without --role.",
+    ]
+    return "\n".join(lines)
+
+
+def _describe_role(access: Access, role: str) -> str:
+    if role == ADMIN:
+        return "everything"
+    permissions = [
+        f"{'write' if row.write else 'read'} {format_range(row.start, row.end)}"
+        for row in access.role_permissions(role)
+    ]
+    return ", ".join(permissions) or "nothing"
+
+
+def list_access_warnings(packed: bytes) -> list[str]:
+    """Return a warning for each way in which rules that `is_converted_access` may permit more."""
+    widened = read_widened_access(packed)
+    explanations = [
+        (widened.on_etcd_port, _ON_ETCD_PORT_WARNING),
+        (widened.by_grants, _BY_GRANTS_WARNING),
+        (widened.by_user_roles, _BY_USER_ROLES_WARNING),
+    ]
+    return [
+        printable(f"wider access for {', '.join(names)}: {explanation}")
+        for names, explanation in explanations
+        if names
+    ]
 
 
 class _OldGrant(NamedTuple):

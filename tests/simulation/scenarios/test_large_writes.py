@@ -109,9 +109,8 @@ def test_backup_keeps_large_lease_with_63_bit_id_and_roles() -> None:
         ("access_assign", "bob", "app"),
     )
     original.call_many("n1", ("lease_grant", lease, 60_000))
-    with patch(
-        "dkv_actors.core.kv.txn.MAX_IMPLICIT_KEYS", len(keys)
-    ):  # etcd and dkv 0.5 have no limit.
+    # A snapshot of etcd can contain such a lease, because etcd has no limit.
+    with patch("dkv_actors.core.kv.txn.MAX_IMPLICIT_KEYS", len(keys)):
         for start in range(0, len(keys), 500):
             original.call_many("n1", *[leased_put(key, lease) for key in keys[start : start + 500]])
     access = original.nodes["n1"].state.access

@@ -153,7 +153,7 @@ def test_restore_does_not_advance_compaction_past_initial_revision(world: World)
     assert watched_revisions(world, "n1", 1) == [2, 3, 4, 5, 6]
 
 
-@pytest.mark.parametrize("revision", [0, 1], ids=["dkv 0.5", "current"])
+@pytest.mark.parametrize("revision", [0, 1], ids=["older format", "current"])
 def test_backup_of_empty_store_is_restored(revision: int) -> None:
     world = World(1, ["n1"], traced=False)
     world.serve()

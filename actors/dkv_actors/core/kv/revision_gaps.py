@@ -43,7 +43,7 @@ class _Scale(NamedTuple):
 
 # From 2026 to 2088.
 _SCALE = _Scale(1_767_225_600_000, 50, LONG_REVISION - _HEADROOM)
-# From 2020 to 2082. Restores with dkv 0.5 used this scale, which the other one never overtakes.
+# From 2020 to 2082, for revisions that are already long, which the other scale never overtakes.
 _LONG_SCALE = _Scale(1_577_836_800_000, 1_000, MAX_REVISION - 2**48)
 
 MAX_RESTORABLE_REVISION = MAX_REVISION - 4 * _HEADROOM

@@ -51,7 +51,7 @@ def test_restore_jumps_by_50_000_revisions_per_second_since_2026() -> None:
     assert jump(7, START_OF_2027_MS) == 365 * 86_400 * 50_000
 
 
-def test_revisions_from_a_restore_with_0_5_stay_on_its_scale() -> None:
+def test_long_revisions_stay_on_their_scale() -> None:
     assert jump(220_000_000_000_000, START_OF_2027_MS) == 220_924_800_000_000
 
 
