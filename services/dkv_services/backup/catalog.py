@@ -241,7 +241,7 @@ class Timeline:
         """Return a lower bound for the Unix times of a segment's writes."""
         if segment.min_write_ms:
             return segment.min_write_ms
-        # The preceding write stands in for the unknown time, unless a clock has visibly stepped back.
+        # The time of the preceding write stands in, unless a clock has visibly stepped back.
         previous = self.dated_objects.get(segment.after)
         previous_ms = previous[0].last_write_ms if previous else 0
         return previous_ms if max(previous_ms, segment.max_write_ms) <= segment.last_write_ms else 0

@@ -1,7 +1,7 @@
 """Tests --feature-level-max, which keeps a downgrade to the previous release possible.
 
 The feature level normally rises once all members are upgraded. These tests use the current release
-and `tests.support.compatibility.next_release`. A downgrade to the real 0.4.0 is tested in
+and `tests.support.compatibility.next_release`. A downgrade of real processes is tested in
 tests/system/membership/test_downgrade.py.
 
 `world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
