@@ -421,6 +421,17 @@ def test_sessions_full_is_not_retried() -> None:
     assert (client.error.code, client.sent) == (Code.TOO_MANY_SESSIONS, [])
 
 
+def test_write_is_not_applied_even_if_its_session_may_have_been_opened() -> None:
+    """A lost attempt makes `open_session` uncertain, but the waiting write was never sent."""
+    client = ClientHarness()
+    client.start("put")
+    client.disconnect(client.take("open_session").endpoint)
+    client.wait(500 * MS)
+    client.reject(client.take("open_session"), Code.TOO_MANY_SESSIONS)
+    assert (client.error.code, client.error.applied) == (Code.TOO_MANY_SESSIONS, "no")
+    assert client.sent == []
+
+
 def test_out_of_space_error_is_reported_after_five_attempts() -> None:
     code = Code.DISK_LOW
     client = ClientHarness()
