@@ -351,23 +351,29 @@ def test_last_chunk_is_ignored_after_catching_up_from_log() -> None:
     world.partition(lagging)
     put_values(world, leader, 30)
     world.run(3 * SECOND)
-    world.peer_filter = lambda _sender, _receiver, msg: not (isinstance(msg, Chunk) and msg.meta)
+    world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, Chunk) or msg.has_more
     world.heal()
     world.run_until(lambda: bool(world.held_frames))
     _sender, _receiver, frame = world.held_frames[0]
     _envelope, (chunk,) = decode_frame(frame)
+    receiver = world.nodes[lagging].actors.state_machine._receiver  # type: ignore[union-attr]
+
+    def lacks_only_last_chunk() -> bool:
+        return (receiver.last_id, len(receiver.records)) == (chunk.version_id, chunk.record_offset)
+
+    world.run_until(lacks_only_last_chunk)
     world.held_frames.clear()
     world.crash(leader)
-    machine = world.nodes[lagging].actors.state_machine  # type: ignore[union-attr]
     world.run_until(lambda: world.leader() == full_log_node)
     assert world.put(full_log_node, b"newer", b"").ok
     world.run_until(lambda: world.get(lagging, b"newer", serializable=True).item)
     applied_index = world.nodes[lagging].state.applied_index
-    assert machine._receiver.last_id == chunk.version_id
+    assert lacks_only_last_chunk()
     world.deliver(lagging, Local.STATE_MACHINE, chunk)
     world.run(SECOND)
     assert world.nodes[lagging].state.applied_index >= applied_index
     assert count_installs(world, lagging) == 0
+    assert receiver.store is None
     world.peer_filter = accept_all
     world.start(leader)
     check_convergence(world)
