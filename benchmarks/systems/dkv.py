@@ -33,7 +33,7 @@ from dkv.client._config.credentials import CredentialFiles
 from dkv.client._engine.grouping import MAX_GROUP_CALLS
 from dkv_actors.core.kv.retention import DEFAULT_HISTORY_VERSIONS
 from dkv_services.check.bench import connection
-from dkv_services.check.bench.generator import Concurrency, LoadGenerator, Target
+from dkv_services.check.bench.generator import BenchTarget, Concurrency, LoadGenerator
 from dkv_services.check.bench.template import build_template
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.releases import use_source
@@ -173,7 +173,7 @@ class Dkv:
             batch_size=MAX_GROUP_CALLS if workload.pipelined else 1,
             ttl_ms=_TTL_MS,
         )
-        target = Target({leader: cluster.endpoints(leader)[0]}, "", keys, certificate)
+        target = BenchTarget({leader: cluster.endpoints(leader)[0]}, "", keys, certificate)
         return LoadGenerator(
             target,
             Concurrency(workload.connection_count, workload.outstanding, in_session=is_put),

@@ -15,7 +15,7 @@ from dkv._errors import Misconfigured
 from dkv._host.clock import now_ms
 from dkv_cli.parameter_types import DURATION, FILE, FILE_OR_DIRECTORY, IDENTIFIER, Integer
 from dkv_services.backup.encryption import (
-    Identity,
+    AgeIdentity,
     parse_recipient,
     read_identities,
     read_recipients,
@@ -84,7 +84,7 @@ URL = BackupUrl()
 TIME = Time()
 
 
-def load_identities(paths: Sequence[Path]) -> tuple[Identity, ...]:
+def load_identities(paths: Sequence[Path]) -> tuple[AgeIdentity, ...]:
     """Read the files of --identity, or raise a usage error."""
     try:
         return tuple(identity for path in paths for identity in read_identities(path))

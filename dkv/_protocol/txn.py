@@ -88,7 +88,7 @@ _CompareKey = Annotated[bytes, Meta(max_length=_MAX_COMPARE_KEY_BYTES)]
 _BYTES_PER_SMALL_PART = 12
 
 
-class Compare(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class TxnCompare(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A condition of a transaction.
 
     Attributes:
@@ -120,11 +120,11 @@ class TxnBody(Struct, frozen=True):
         otherwise: The operations and nested transactions to execute if any condition fails.
     """
 
-    compares: tuple[Compare, ...] = ()
+    compares: tuple[TxnCompare, ...] = ()
     then: "tuple[Operation | TxnBody, ...]" = ()
     otherwise: "tuple[Operation | TxnBody, ...]" = ()
 
-    def parts(self) -> Iterator[Compare | Operation]:
+    def parts(self) -> Iterator[TxnCompare | Operation]:
         """Yield the compares and the operations of both branches, flattening nested bodies."""
         yield from self.compares
         for op in self.then + self.otherwise:
@@ -185,7 +185,7 @@ def classify_txn(txn: TxnBody) -> WriteFlags:
     implicit_bytes = 0
     parts = list(txn.parts())
     for part in parts:
-        if isinstance(part, Compare):
+        if isinstance(part, TxnCompare):
             is_heavy |= part.end is not None
         elif part.kind.route == "read":
             # The result of `lock_queue` is small, and is computed when the transaction is applied.
@@ -377,9 +377,9 @@ def _find_operand_type(target: str, relation: object, level: int) -> type:
     return declared_target.operand_type
 
 
-def _parse_compare(raw: Any, level: int) -> Compare:
+def _parse_compare(raw: Any, level: int) -> TxnCompare:
     try:
-        compare = convert(raw, Compare, builtin_types=(bytes,))
+        compare = convert(raw, TxnCompare, builtin_types=(bytes,))
     except ValidationError as error:
         # A target from a newer release may have another type of operand, and is not malformed.
         match raw:

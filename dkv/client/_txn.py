@@ -24,8 +24,7 @@ from dkv._limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, MS, take_within_
 from dkv._protocol import ops
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.results import BranchResult, Item, TxnResult
-from dkv._protocol.txn import TARGETS, TxnBody, WriteFlags, classify_txn, pack_txn
-from dkv._protocol.txn import Compare as ProtocolCompare
+from dkv._protocol.txn import TARGETS, TxnBody, TxnCompare, WriteFlags, classify_txn, pack_txn
 from dkv.client._engine import calls
 from dkv.client._engine.calls import CallSpec, HasId, Key, as_bytes, encode, lease_id
 from dkv.client._engine.grouping import PUTS, UNBATCHED, WRITES, CallResult
@@ -40,10 +39,10 @@ _MAX_REVERT_BYTES_PER_TXN = 256 * KIB
 class Compare:
     """A condition of a transaction. Create it with `If`."""
 
-    def __init__(self, compare: ProtocolCompare) -> None:
+    def __init__(self, compare: TxnCompare) -> None:
         self._compare = compare
 
-    def _parts(self) -> tuple[ProtocolCompare, ...]:
+    def _parts(self) -> tuple[TxnCompare, ...]:
         """Return the protocol-level comparisons, all of which must hold."""
         return (self._compare,)
 
@@ -64,7 +63,7 @@ class AllOf(Compare):
     def __init__(self, *conditions: Compare) -> None:
         self._conditions = conditions
 
-    def _parts(self) -> tuple[ProtocolCompare, ...]:
+    def _parts(self) -> tuple[TxnCompare, ...]:
         return tuple(part for condition in self._conditions for part in condition._parts())
 
 
@@ -85,7 +84,7 @@ class _Target:
                 f"`If.{self._name}` must be compared with an int, which is 0 for a missing key, "
                 f"not with a value of type {type(operand).__name__}"
             )
-        return Compare(ProtocolCompare(self._name, relation, operand, self._key, self._end))
+        return Compare(TxnCompare(self._name, relation, operand, self._key, self._end))
 
     def __eq__(self, operand: object) -> Compare:  # type: ignore[override]
         return self._compare("=", operand)

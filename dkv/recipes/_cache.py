@@ -60,8 +60,8 @@ from dkv.recipes._snapshot import (
     REVISION_ADVICE,
     CacheChange,
     CacheSnapshot,
+    CacheState,
     DecodeFailure,
-    State,
     StateBuilder,
 )
 
@@ -211,7 +211,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         self._pause = RetryPause(kv, f"update the {self._description}")
         # Runs application code. The blocking cache replaces it with a call on another thread.
         self._invoke: Callable[..., Awaitable[Any]] = invoke
-        self._state: State[T] | None = None
+        self._state: CacheState[T] | None = None
         self._change_count = 0
         self._watch: AsyncWatch | None = None
         self._cursor = b""  # Empty if the keys must be loaded.
@@ -336,7 +336,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             raise self._error
         return self.running
 
-    def _read_state(self) -> State[T]:
+    def _read_state(self) -> CacheState[T]:
         """Return the state for a read by the application, which is never stale without a log."""
         # `_monitor_staleness` cannot report that its own task or event loop has stopped.
         if self._is_ready and self.stale:
@@ -344,7 +344,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             self._log_staleness(is_stale=True)
         return self._loaded_state()
 
-    def _loaded_state(self) -> State[T]:
+    def _loaded_state(self) -> CacheState[T]:
         if self._state is None:
             raise Invalid(
                 Code.BAD_REQUEST,
@@ -472,7 +472,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         if not events:
             return False
         cursor = watch.cursor
-        builder = StateBuilder(self._state or State(), self._prefix, self._decode)
+        builder = StateBuilder(self._state or CacheState(), self._prefix, self._decode)
         if not self._cursor:
             builder.add([Event("reset")])
         await self._decode_events(builder, events)

@@ -17,7 +17,7 @@ T = TypeVar("T")
 REVISION_ADVICE = "use `store_revision`. For `expected`, read the key with the client's `get`"
 
 
-class Entry(NamedTuple, Generic[T]):
+class CacheEntry(NamedTuple, Generic[T]):
     """A stored value, and the result of decoding it."""
 
     encoded: bytes
@@ -25,7 +25,7 @@ class Entry(NamedTuple, Generic[T]):
 
 
 @dataclass(frozen=True, repr=False)
-class Table(Generic[T]):
+class CacheTable(Generic[T]):
     """An immutable map of entries, which shares most of its memory with its earlier versions.
 
     An update copies only `recent`, which is merged into a copy of `base` when it exceeds the square
@@ -37,15 +37,15 @@ class Table(Generic[T]):
         size: The number of keys.
     """
 
-    base: dict[str, Entry[T]] = field(default_factory=dict)
-    recent: dict[str, Entry[T] | None] = field(default_factory=dict)
+    base: dict[str, CacheEntry[T]] = field(default_factory=dict)
+    recent: dict[str, CacheEntry[T] | None] = field(default_factory=dict)
     size: int = 0
 
-    def get(self, key: str) -> Entry[T] | None:
+    def get(self, key: str) -> CacheEntry[T] | None:
         """Return a key's entry, if it has one."""
         return self.recent[key] if key in self.recent else self.base.get(key)
 
-    def merged(self) -> dict[str, Entry[T]]:
+    def merged(self) -> dict[str, CacheEntry[T]]:
         """Return all entries in a new dictionary."""
         entries = self.base.copy()
         for key, entry in self.recent.items():
@@ -55,12 +55,12 @@ class Table(Generic[T]):
                 entries[key] = entry
         return entries
 
-    def updated(self, changes: dict[str, Entry[T] | None]) -> "Table[T]":
+    def updated(self, changes: dict[str, CacheEntry[T] | None]) -> "CacheTable[T]":
         """Return a table that includes these changes."""
         growth = sum(bool(entry) - bool(self.get(key)) for key, entry in changes.items())
         table = replace(self, recent=self.recent | changes, size=self.size + growth)
         if len(table.recent) > isqrt(len(table.base)):
-            return Table(base=table.merged(), size=table.size)
+            return CacheTable(base=table.merged(), size=table.size)
         return table
 
 
@@ -71,7 +71,7 @@ class CacheSnapshot(Mapping[str, T]):
         store_revision: The store's revision.
     """
 
-    def __init__(self, table: Table[T], revision: int) -> None:
+    def __init__(self, table: CacheTable[T], revision: int) -> None:
         self.store_revision = revision
         self._table = table
 
@@ -118,11 +118,11 @@ class CacheChange(Generic[T]):
 
 
 @dataclass(frozen=True)
-class State(Generic[T]):
+class CacheState(Generic[T]):
     """What a cache knows at one revision: the last valid values, and the invalid ones."""
 
-    values: Table[T] = field(default_factory=Table)
-    errors: Table[Exception] = field(default_factory=Table)
+    values: CacheTable[T] = field(default_factory=CacheTable)
+    errors: CacheTable[Exception] = field(default_factory=CacheTable)
     revision: int = 0
 
 
@@ -137,22 +137,22 @@ class DecodeFailure(NamedTuple):
 class _Draft(Generic[T]):
     """The pending changes of a table. A change that restores the table's value is dropped."""
 
-    def __init__(self, table: Table[T]) -> None:
+    def __init__(self, table: CacheTable[T]) -> None:
         self.table = table
-        self.changes: dict[str, Entry[T] | None] = {}
+        self.changes: dict[str, CacheEntry[T] | None] = {}
 
     def has_value(self, key: str, encoded: bytes) -> bool:
         entry = self.changes.get(key, self.table.get(key))
         return entry is not None and entry.encoded == encoded
 
-    def set(self, key: str, entry: Entry[T] | None) -> None:
+    def set(self, key: str, entry: CacheEntry[T] | None) -> None:
         original = self.table.get(key)
         if (original and original.encoded) == (entry and entry.encoded):
             self.changes.pop(key, None)
         else:
             self.changes[key] = entry
 
-    def commit(self) -> Table[T]:
+    def commit(self) -> CacheTable[T]:
         return self.table.updated(self.changes) if self.changes else self.table
 
 
@@ -163,7 +163,7 @@ class StateBuilder(Generic[T]):
         failures: The invalid values that were not known before.
     """
 
-    def __init__(self, state: State[T], prefix: bytes, decode: Callable[[bytes], T]) -> None:
+    def __init__(self, state: CacheState[T], prefix: bytes, decode: Callable[[bytes], T]) -> None:
         self.failures: list[DecodeFailure] = []
         self._values = _Draft(state.values)
         self._errors = _Draft(state.errors)
@@ -185,11 +185,11 @@ class StateBuilder(Generic[T]):
                 self._vanished.discard(key)
                 self._put(key, event.value or b"", event.mod_revision)
 
-    def finish(self, revision: int) -> tuple[State[T], CacheChange[T]]:
+    def finish(self, revision: int) -> tuple[CacheState[T], CacheChange[T]]:
         """Return the new state, and how it differs from the old one."""
         for key in self._vanished:
             self._delete(key)
-        state = State(self._values.commit(), self._errors.commit(), revision)
+        state = CacheState(self._values.commit(), self._errors.commit(), revision)
         changes = self._values.changes
         return state, CacheChange(
             snapshot=CacheSnapshot(state.values, revision),
@@ -208,10 +208,10 @@ class StateBuilder(Generic[T]):
         if self._values.has_value(key, encoded):
             return
         try:
-            self._values.set(key, Entry(encoded, self._decode(encoded)))
+            self._values.set(key, CacheEntry(encoded, self._decode(encoded)))
         except Exception as error:
             _drop_tracebacks(error)
-            self._errors.set(key, Entry(encoded, error))
+            self._errors.set(key, CacheEntry(encoded, error))
             self.failures.append(DecodeFailure(key, revision, error))
 
 

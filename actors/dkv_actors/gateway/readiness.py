@@ -30,7 +30,7 @@ _READ_TTL_US = 5 * SECOND
 _PACKED_GET = pack((ops.Get(PROBE_KEY).to_wire(),))
 
 
-class ProbeResult(NamedTuple):
+class ReadinessResult(NamedTuple):
     """The outcome of a probe.
 
     Attributes:
@@ -47,7 +47,7 @@ class ReadinessProbe:
 
     def __init__(self) -> None:
         self._batch = 0
-        self.result = ProbeResult(number=0, error=None)
+        self.result = ReadinessResult(number=0, error=None)
 
     def start(
         self, msg: Probe, batch: int, rejection: Rejection | None, context: GatewayContext
@@ -58,9 +58,9 @@ class ReadinessProbe:
         """
         self._batch = batch
         if rejection:
-            self.result = ProbeResult(msg.number, rejection.message)
+            self.result = ReadinessResult(msg.number, rejection.message)
         else:
-            self.result = ProbeResult(msg.number, error=None)
+            self.result = ReadinessResult(msg.number, error=None)
             context.outbox.append((Local.CONSENSUS, ReadIndex(batch)))
 
     def handle_response(

@@ -110,7 +110,7 @@ class _Group:
         self.unsynced: OrderedDict[int, _Poll] = OrderedDict()
 
 
-class _Segment(NamedTuple):
+class _ChangeSegment(NamedTuple):
     """All changes with `after_id < version_id <= through_id`, in order."""
 
     after_id: int
@@ -136,7 +136,7 @@ class Watches:
         self._recent: list[ChangedKey] = []
         self._recent_after_id = 0
         self._had_poll_since_trim = False
-        self._segment_cache: deque[_Segment] = deque(maxlen=_MAX_CACHED_SEGMENTS)
+        self._segment_cache: deque[_ChangeSegment] = deque(maxlen=_MAX_CACHED_SEGMENTS)
         self._hint_reporter = HintReporter(runner, self._list_hinted_ranges)
         self._hint_matcher = HintMatcher(runner)
 
@@ -431,13 +431,13 @@ class Watches:
             raise poll.compacted_error(state)
         return ids, through_id
 
-    def _cached_segment(self, after_id: int) -> _Segment | None:
+    def _cached_segment(self, after_id: int) -> _ChangeSegment | None:
         for segment in self._segment_cache:
             if segment.after_id <= after_id < segment.through_id:
                 return segment
         return None
 
-    def _read_segment(self, state: State, after_id: int) -> _Segment:
+    def _read_segment(self, state: State, after_id: int) -> _ChangeSegment:
         """Read the next segment of the history from the store.
 
         When another node fails, thousands of watches move here and need the same history. The
@@ -455,7 +455,7 @@ class Watches:
             _SEGMENT_BYTES // _BYTES_PER_US + len(self._polls) // _COMPARISONS_PER_US + len(polls)
         )
         changes = [ChangedKey(version.id, version.key) for version in versions]
-        segment = _Segment(after_id, through_id, changes)
+        segment = _ChangeSegment(after_id, through_id, changes)
         self._segment_cache.appendleft(segment)
         return segment
 

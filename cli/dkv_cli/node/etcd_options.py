@@ -27,7 +27,7 @@ from dkv_actors.runtime.process.child import ChildSpec
 from dkv_actors.runtime.process.etcd_version import check_version
 from dkv_actors.runtime.settings import Settings
 from dkv_services.etcd.limits import ETCD_MIN_MEMORY_BYTES
-from dkv_services.etcd.settings import CurveKeys, PortSettings
+from dkv_services.etcd.settings import PortKeys, PortSettings
 
 
 class _TlsFiles(NamedTuple):
@@ -79,7 +79,7 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
         child_keys = credentials.etcd_port_keys
         if server is None:
             return port_settings.to_line()
-        keys = CurveKeys(
+        keys = PortKeys(
             child_keys.public.decode(), child_keys.secret.decode(), server.public.decode()
         )
         return port_settings._replace(keys=keys).to_line()

@@ -26,7 +26,7 @@ from dkv_cli.node.restore_output import print_result, show_progress
 from dkv_cli.parameter_types import DIRECTORY, IDENTIFIER, SIZE
 from dkv_cli.prompts import prompt_passphrase
 from dkv_services.backup.object_store import is_bucket
-from dkv_services.backup.restore_point import Target
+from dkv_services.backup.restore_point import RestoreTarget
 from dkv_services.local.console import Console
 from dkv_services.restore.source import RestoreSource
 
@@ -144,7 +144,7 @@ def local(
     )
     if restore:
         identities = load_identities(identity_files)
-        source = RestoreSource(restore, identities, Target(to_time, to_revision), timeline)
+        source = RestoreSource(restore, identities, RestoreTarget(to_time, to_revision), timeline)
         with show_progress() as reporter:
             result = cluster.restore(source, reporter)
         print_result(result, source, result.seed.names[0], directory, quota)

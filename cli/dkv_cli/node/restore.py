@@ -30,7 +30,7 @@ from dkv_cli.node.reset_options import AccessReset, pop_reset_options, reset_opt
 from dkv_cli.node.restore_output import print_result, show_progress
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER
 from dkv_services.backup.newer_timelines import TimelineCheck
-from dkv_services.backup.restore_point import Target
+from dkv_services.backup.restore_point import RestoreTarget
 from dkv_services.backup.snapshot_files import snapshot_name
 from dkv_services.formatting.text import format_timestamp_ms
 from dkv_services.restore.member import (
@@ -333,7 +333,7 @@ def restore(
     source = RestoreSource(
         url,
         identities,
-        Target(to_time, to_revision),
+        RestoreTarget(to_time, to_revision),
         timeline,
         skip_hash_check,
         keep_revision,

@@ -28,7 +28,7 @@ _MAX_RESPONSE_AGE_US = 3 * SECOND
 _OUTAGE_CODES = (Code.NO_LEADER, Code.BOOTSTRAPPING, Code.NOT_READY, Code.STOPPING)
 
 
-class HealthCheck:
+class ClientHealthCheck:
     """Reports one engine's observations to the client's monitor. It does no I/O.
 
     Attributes:

@@ -64,7 +64,7 @@ from dkv.client._engine.grouping import (
     DoneCallback,
     ErrorFields,
 )
-from dkv.client._engine.health_check import HealthCheck
+from dkv.client._engine.health_check import ClientHealthCheck
 from dkv.client._engine.leader_probe import SILENCE_US, LeaderProbe
 from dkv.client._engine.node_selector import NodeSelector
 from dkv.client._engine.session import SessionSequence
@@ -160,7 +160,7 @@ class RetryEngine:
         self.nodes = NodeSelector(addresses, rng)
         self._probe = LeaderProbe(self.nodes, rng)
         self._monitor = monitor or ConnectionMonitor(lambda: self.now_us)
-        self.health = HealthCheck(self._monitor, self.nodes)
+        self.health = ClientHealthCheck(self._monitor, self.nodes)
         self._transport = transport
         self._rng = rng
         self._certificate = certificate

@@ -13,7 +13,7 @@ interruption.
 from collections.abc import Iterable
 
 from dkv._protocol.results import Item
-from dkv._protocol.txn import Compare as ProtocolCompare
+from dkv._protocol.txn import TxnCompare
 from dkv.client._results import Event
 from dkv.client._txn import Compare
 
@@ -61,12 +61,12 @@ class QueuePosition(Compare):
         self.version = 1
         self.revision = revision
 
-    def _parts(self) -> tuple[ProtocolCompare, ...]:
+    def _parts(self) -> tuple[TxnCompare, ...]:
         # The three compares that this condition expands to in a transaction.
         return (
-            ProtocolCompare("create_revision", "=", self.token, self.key),
-            ProtocolCompare("lease", "=", self.lease, self.key),
-            ProtocolCompare("version", "<", self.version + 2, self.key),
+            TxnCompare("create_revision", "=", self.token, self.key),
+            TxnCompare("lease", "=", self.lease, self.key),
+            TxnCompare("version", "<", self.version + 2, self.key),
         )
 
     def confirm(self, version: int, revision: int = 0) -> None:

@@ -12,7 +12,7 @@ from dkv.lowlevel import AllOf
 from dkv.recipes._base import TRANSIENT_ERRORS, RetryPause, logger
 from dkv.recipes._work_queue.keys import JobKeys
 from dkv.recipes._work_queue.retry_policy import RetryPolicy
-from dkv.recipes._work_queue.search import Candidate
+from dkv.recipes._work_queue.search import AvailableJob
 
 _DELAYED = b"waiting for a retry"
 # If a claim is lost, the cluster is probably unreachable, so its release is not worth a long wait.
@@ -52,7 +52,7 @@ class Claim:
             has neither finished nor failed.
     """
 
-    def __init__(self, kv: AsyncClient, job: Candidate, ttl: float, policy: RetryPolicy) -> None:
+    def __init__(self, kv: AsyncClient, job: AvailableJob, ttl: float, policy: RetryPolicy) -> None:
         self.policy = policy
         self.keys = job.keys
         self.lease = lowlevel.txn_lease(kv, ttl, on_lost=lambda _lease: self._report_loss())

@@ -30,7 +30,7 @@ _MAX_SPREAD = 256.0
 FreeSlots = Callable[[], int]
 
 
-class _Batch(NamedTuple):
+class _ClaimResult(NamedTuple):
     """The outcome of one try.
 
     Attributes:
@@ -94,12 +94,12 @@ class Claimer:
             self._batch_jobs = min(self._batch_jobs, max(count // 2, 1))
         return batch.claims
 
-    async def _claim_leading(self, jobs: list[JobKeys]) -> _Batch:
+    async def _claim_leading(self, jobs: list[JobKeys]) -> _ClaimResult:
         """Claim some leading jobs. One that was interrupted or is exhausted is claimed alone."""
         started_at = lowlevel.current_time(self._kv)
         candidates = await read_candidates(self._kv, jobs)
         if not candidates:
-            return _Batch([], 0)
+            return _ClaimResult([], 0)
         self._adapt_batch_size(len(candidates), lowlevel.current_time(self._kv) - started_at)
         claims = [Claim(self._kv, job, self._ttl, self._policy) for job in candidates]
         ordinary = list(takewhile(_may_share_a_batch, claims))
@@ -107,7 +107,7 @@ class Claimer:
             # After a crash, many jobs are interrupted, and the rest of each batch is read in vain.
             self._batch_jobs = min(self._batch_jobs, max(len(ordinary), 1))
         tried = ordinary[: self._batch_jobs] or claims[:1]
-        return _Batch(await acquire_all(self._kv, tried), len(tried))
+        return _ClaimResult(await acquire_all(self._kv, tried), len(tried))
 
     def _adapt_batch_size(self, read_count: int, read_s: float) -> None:
         """Double the size of a batch, unless the latest read shows that this takes too long."""

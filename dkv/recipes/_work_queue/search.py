@@ -22,7 +22,7 @@ class Search(NamedTuple):
     revision: int
 
 
-class Candidate(NamedTuple):
+class AvailableJob(NamedTuple):
     """A job that was available when it was read.
 
     Attributes:
@@ -67,7 +67,7 @@ async def find_available(kv: AsyncClient, queue: QueueKeys, count: int) -> Searc
         limit = _MAX_PAGE_KEYS
 
 
-async def read_candidates(kv: AsyncClient, jobs: Sequence[JobKeys]) -> list[Candidate]:
+async def read_candidates(kv: AsyncClient, jobs: Sequence[JobKeys]) -> list[AvailableJob]:
     """Read as many leading jobs as fit into one response, but at least one.
 
     Jobs that have been claimed or removed meanwhile are left out.
@@ -117,11 +117,11 @@ def _build_read(keys: JobKeys) -> Do:
     return Do.txn([_is_unclaimed(keys)], [Do.get(keys.attempts), read_job])
 
 
-def _parse_read(keys: JobKeys, result: Outcome) -> Candidate | None:
+def _parse_read(keys: JobKeys, result: Outcome) -> AvailableJob | None:
     if not result:
         return None
     attempts, page = result.results
     if not page.items:
         return None
     (job,) = page.items
-    return Candidate(keys, job.value, job.mod_revision, attempts.value if attempts else None)
+    return AvailableJob(keys, job.value, job.mod_revision, attempts.value if attempts else None)

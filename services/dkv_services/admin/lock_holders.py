@@ -13,7 +13,7 @@ from dkv.lowlevel import background_runner
 _BATCH_SIZE = 128
 
 
-class Contender(NamedTuple):
+class LockPosition(NamedTuple):
     """A lease's place in a lock or election.
 
     Attributes:
@@ -29,7 +29,7 @@ class Contender(NamedTuple):
 
 def with_contenders(
     kv: Client, leases: Iterable[LeaseInfo]
-) -> Iterator[tuple[LeaseInfo, list[Contender]]]:
+) -> Iterator[tuple[LeaseInfo, list[LockPosition]]]:
     """Yield each lease with the contenders among its listed keys.
 
     Locks that the client may not read are omitted. So are all locks if the cluster has no quorum,
@@ -46,11 +46,11 @@ def with_contenders(
             yield from zip(batch, contenders, strict=True)
 
 
-async def _read_batch(kv: AsyncClient, leases: list[LeaseInfo]) -> list[list[Contender]]:
+async def _read_batch(kv: AsyncClient, leases: list[LeaseInfo]) -> list[list[LockPosition]]:
     return await asyncio.gather(*(_read_contenders(kv, lease) for lease in leases))
 
 
-async def _read_contenders(kv: AsyncClient, lease: LeaseInfo) -> list[Contender]:
+async def _read_contenders(kv: AsyncClient, lease: LeaseInfo) -> list[LockPosition]:
     contenders = []
     for key in lease.keys:
         if not (name := parse_lock_name(key, lease.id)):
@@ -62,5 +62,5 @@ async def _read_contenders(kv: AsyncClient, lease: LeaseInfo) -> list[Contender]
         except Denied:
             continue
         if item is not None:
-            contenders.append(Contender(name, is_held, item.value or b""))
+            contenders.append(LockPosition(name, is_held, item.value or b""))
     return contenders

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.catalog import BackupObject, Timeline
-from dkv_services.backup.coverage import Span, Status, absent_spans
+from dkv_services.backup.coverage import Span, SpanStatus, absent_spans
 from dkv_services.backup.repository import ObjectError, Repository
 
 
@@ -161,7 +161,7 @@ class AuditTrail:
 
     def _skip_damaged(self, revision: int) -> Iterator[Span]:
         if self._reached < revision:
-            yield Span(Status.MISSING, self._reached + 1, revision)
+            yield Span(SpanStatus.MISSING, self._reached + 1, revision)
             self._reached = revision
 
     def _skip_absent(self, revision: int) -> Iterator[Span]:

@@ -28,7 +28,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import NamedTuple
 
-from dkv_services.backup.lineage import Lineage, Link, parse_link
+from dkv_services.backup.lineage import Lineage, TermLink, parse_link
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
 _MILLISECOND = timedelta(milliseconds=1)
@@ -347,7 +347,7 @@ class Listing(NamedTuple):
 
     cluster: bytes
     objects: list[BackupObject]
-    links: list[Link]
+    links: list[TermLink]
 
     def history_of(self, lineage: Lineage) -> list[BackupObject]:
         """Return the objects of a history, which the stored links may extend into the past."""
@@ -373,7 +373,7 @@ class Listing(NamedTuple):
 def parse_listing(listing: Iterable[tuple[str, int]]) -> dict[bytes, Listing]:
     """Group the names and sizes in bytes of objects by cluster id, ignoring unknown files."""
     objects: dict[bytes, list[BackupObject]] = defaultdict(list)
-    links: dict[bytes, list[Link]] = defaultdict(list)
+    links: dict[bytes, list[TermLink]] = defaultdict(list)
     for name, size in listing:
         if item := parse_name(name, size):
             objects[item.cluster].append(item)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from dkv_services.backup.catalog import Timeline
 
 
-class Status(StrEnum):
+class SpanStatus(StrEnum):
     """What a repository has of a range of revisions."""
 
     RESTORABLE = "restorable"
@@ -19,7 +19,7 @@ class Status(StrEnum):
 class Span(NamedTuple):
     """An inclusive range of revisions. Only a restorable one has times, in Unix milliseconds."""
 
-    status: Status
+    status: SpanStatus
     first_revision: int
     last_revision: int
     first_ms: int | None = None
@@ -34,9 +34,9 @@ def absent_spans(timeline: Timeline, after: int, revision: int) -> Iterator[Span
     # A gap lasts until the next object, which may start later than its marker says.
     gap_start = after if after < oldest else max(after, min([revision, *gap_starts]))
     if after < gap_start:
-        yield Span(Status.MISSING, after + 1, gap_start)
+        yield Span(SpanStatus.MISSING, after + 1, gap_start)
     if gap_start < revision:
-        yield Span(Status.GAP, gap_start + 1, revision)
+        yield Span(SpanStatus.GAP, gap_start + 1, revision)
 
 
 def find_spans(timeline: Timeline) -> list[Span]:
@@ -52,7 +52,7 @@ def find_spans(timeline: Timeline) -> list[Span]:
         if after > reached:
             spans += absent_spans(timeline, reached, after)
         reached = max(reached, revision)
-    spans += [Span(Status.RESTORABLE, *restorable) for restorable in timeline.ranges]
+    spans += [Span(SpanStatus.RESTORABLE, *restorable) for restorable in timeline.ranges]
     return sorted(spans, key=attrgetter("first_revision"))
 
 
@@ -87,7 +87,7 @@ def find_missing_objects(timeline: Timeline) -> list[Problem]:
     problems = [
         describe_missing_changes(timeline, span)
         for span in find_spans(timeline)
-        if span.status is Status.MISSING
+        if span.status is SpanStatus.MISSING
     ]
     end = timeline.ranges[-1].last_revision
     if any(gap.revision > end for gap in timeline.gaps):

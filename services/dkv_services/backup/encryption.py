@@ -48,7 +48,7 @@ def _pyrage() -> ModuleType:
 
 
 @dataclass(frozen=True)
-class Identity:
+class AgeIdentity:
     """A key pair.
 
     Attributes:
@@ -104,9 +104,9 @@ def read_recipients(path: Path) -> tuple[str, ...]:
     return _read_key_file(path, parse_recipient)
 
 
-def read_identities(path: Path) -> tuple[Identity, ...]:
+def read_identities(path: Path) -> tuple[AgeIdentity, ...]:
     """Return the identities in a file, or raise `Misconfigured` if it is invalid or has none."""
-    return _read_key_file(path, Identity.parse)
+    return _read_key_file(path, AgeIdentity.parse)
 
 
 def _read_key_file(path: Path, parse: Callable[[str], T]) -> tuple[T, ...]:
@@ -180,7 +180,7 @@ def encrypting(stream: IO[bytes], recipients: Sequence[str]) -> Iterator[IO[byte
 
 @contextmanager
 def decrypting(
-    stream: IO[bytes], identities: Sequence[Identity], name: str = "the backup"
+    stream: IO[bytes], identities: Sequence[AgeIdentity], name: str = "the backup"
 ) -> Iterator[IO[bytes]]:
     """Open a stream that decrypts another. Only reading it to the end rules out truncation.
 

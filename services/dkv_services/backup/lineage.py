@@ -20,7 +20,7 @@ from dkv_actors.core.kv.terms import unpack_terms
 _NAME = re.compile(r"((?:[0-9a-f]{2})+)/term-([0-9]{16})-([0-9a-f]+)-([0-9a-f]+)")
 
 
-class Link(NamedTuple):
+class TermLink(NamedTuple):
     """States that in a cluster's log, `term` follows `parent` and starts at `first_index`."""
 
     cluster: bytes
@@ -34,10 +34,10 @@ class Link(NamedTuple):
         return f"{self.cluster.hex()}/term-{self.first_index:016}-{self.term}-{self.parent}"
 
 
-def parse_link(name: str) -> Link | None:
+def parse_link(name: str) -> TermLink | None:
     """Return the link with this name, or None if it is not the name of a link."""
     match = _NAME.fullmatch(name)
-    return Link(bytes.fromhex(match[1]), int(match[2]), match[3], match[4]) if match else None
+    return TermLink(bytes.fromhex(match[1]), int(match[2]), match[3], match[4]) if match else None
 
 
 class Lineage:
@@ -52,9 +52,9 @@ class Lineage:
         links: The links that lead to it, newest first.
     """
 
-    def __init__(self, term: str, links: Iterable[Link]) -> None:
+    def __init__(self, term: str, links: Iterable[TermLink]) -> None:
         self.term = term
-        self.links: list[Link] = []
+        self.links: list[TermLink] = []
         self._end_by_term = {term: math.inf}
         link_by_term = {link.term: link for link in links}
         while link := link_by_term.pop(term, None):
@@ -70,5 +70,5 @@ class Lineage:
 def cluster_lineage(cluster: bytes, packed_terms: bytes) -> Lineage:
     """Return the history of a running cluster, as far as its recent terms show it."""
     terms = unpack_terms(packed_terms)
-    links = [Link(cluster, new.first_index, new.id, old.id) for old, new in pairwise(terms)]
+    links = [TermLink(cluster, new.first_index, new.id, old.id) for old, new in pairwise(terms)]
     return Lineage(terms[-1].id, links)

@@ -13,8 +13,8 @@ from dkv_actors.core.kv.version import Version
 from dkv_services.backup.catalog import BackupObject, Kind, Timeline, find_timelines
 from dkv_services.backup.download_cache import DownloadCache
 from dkv_services.backup.encryption import (
+    AgeIdentity,
     DecryptionError,
-    Identity,
     WrongIdentityError,
     decrypting,
     unencrypted_warning,
@@ -72,7 +72,7 @@ class Repository:
     def __init__(
         self,
         store: ObjectStore,
-        identities: Sequence[Identity] = (),
+        identities: Sequence[AgeIdentity] = (),
         cache: DownloadCache | None = None,
         warn: Callable[[str], None] = lambda _message: None,
     ) -> None:

@@ -6,7 +6,7 @@ from typing import NamedTuple, TypeVar
 
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.catalog import BackupObject, Kind, RestorableRange, Timeline
-from dkv_services.backup.coverage import Status, describe_missing_changes, find_spans
+from dkv_services.backup.coverage import SpanStatus, describe_missing_changes, find_spans
 from dkv_services.backup.file_format import BackupError
 from dkv_services.backup.forks import FORK_PROBLEM, describe_branches
 from dkv_services.backup.object_store import StorageError
@@ -17,7 +17,7 @@ _Result = TypeVar("_Result")
 _MAX_CANDIDATES = 8
 
 
-class Target(NamedTuple):
+class RestoreTarget(NamedTuple):
     """The requested point. With neither field set, it is the newest state.
 
     Attributes:
@@ -56,7 +56,7 @@ class AfterLastWriteError(NotRestorableError):
 
 
 def select_timeline(
-    timelines: Sequence[Timeline], abbreviation: str | None, target: Target
+    timelines: Sequence[Timeline], abbreviation: str | None, target: RestoreTarget
 ) -> Timeline:
     """Return the timeline that the user named, or else the only one that can be meant.
 
@@ -94,7 +94,7 @@ def describe_timelines(timelines: Sequence[Timeline]) -> str:
     return "".join(f"\n  {_describe_timeline(item)}" for item in timelines)
 
 
-def _spans(timeline: Timeline, target: Target) -> bool:
+def _spans(timeline: Timeline, target: RestoreTarget) -> bool:
     """Return whether the target may refer to this timeline, even if it falls into a gap."""
     items = timeline.bases + timeline.segments
     if not items:
@@ -106,7 +106,7 @@ def _spans(timeline: Timeline, target: Target) -> bool:
     return target.revision is None or first_revision <= target.revision <= timeline.revision
 
 
-def _is_rival(other: Timeline, match: Timeline, target: Target) -> bool:
+def _is_rival(other: Timeline, match: Timeline, target: RestoreTarget) -> bool:
     """Return whether the user may mean another timeline, although the target is not in it."""
     if other.cluster == match.cluster:
         return other is not match
@@ -130,7 +130,7 @@ def _describe_timeline(timeline: Timeline) -> str:
 def read_point(
     repository: Repository,
     timeline: Timeline,
-    target: Target,
+    target: RestoreTarget,
     read: Callable[[RestorePlan], _Result],
     warn: Callable[[str], None],
 ) -> _Result:
@@ -196,7 +196,7 @@ def _advise_on_identity(
         return
     span = readable.ranges[-1]
     try:
-        plan_restore(repository, timeline, Target(revision=span.last_revision), unreadable)
+        plan_restore(repository, timeline, RestoreTarget(revision=span.last_revision), unreadable)
     except NotRestorableError:
         base = readable.bases[-1]
         yield (
@@ -214,7 +214,7 @@ def _advise_on_identity(
 def plan_restore(
     repository: Repository,
     timeline: Timeline,
-    target: Target,
+    target: RestoreTarget,
     unreadable: Collection[BackupObject] = (),
 ) -> RestorePlan:
     """Choose the objects for a target, avoiding the `unreadable` ones.
@@ -377,7 +377,7 @@ def _describe_end(timeline: Timeline, span: RestorableRange) -> str:
             "it is after the last write that the backup can restore, so either the cluster has "
             "been idle since then, or the backup lacks the later writes"
         )
-    if absent.status is Status.MISSING:
+    if absent.status is SpanStatus.MISSING:
         problem = describe_missing_changes(timeline, absent)
         return f"{problem.reason} ({problem.name})"
     return (

@@ -13,7 +13,7 @@ from dkv._errors import Misconfigured
 from dkv._host.files import input_name, open_input
 from dkv._host.output_files import is_stream, open_output
 from dkv_services.backup.catalog import find_timelines
-from dkv_services.backup.encryption import AGE_MAGIC, Identity, decrypting, unencrypted_warning
+from dkv_services.backup.encryption import AGE_MAGIC, AgeIdentity, decrypting, unencrypted_warning
 from dkv_services.backup.object_store import (
     BucketUrl,
     ObjectNotFoundError,
@@ -84,7 +84,7 @@ def snapshot_name(url: str) -> str:
 
 @contextmanager
 def open_snapshot(
-    url: str, identities: Sequence[Identity], warn: Callable[[str], None]
+    url: str, identities: Sequence[AgeIdentity], warn: Callable[[str], None]
 ) -> Iterator[IO[bytes]]:
     """Open a snapshot, and decrypt it if necessary. Only an unencrypted file can seek.
 

@@ -7,7 +7,12 @@ from dkv_services.backup.catalog import BackupObject, Chain, Kind, RestorableRan
 from dkv_services.backup.chain import verify_chain
 from dkv_services.backup.coverage import Problem, find_missing_objects
 from dkv_services.backup.repository import ObjectError, Repository
-from dkv_services.backup.restore_point import NotRestorableError, RestorePlan, Target, plan_restore
+from dkv_services.backup.restore_point import (
+    NotRestorableError,
+    RestorePlan,
+    RestoreTarget,
+    plan_restore,
+)
 
 
 class Verification(NamedTuple):
@@ -62,7 +67,7 @@ def verify_timeline(
     ranges = intact.ranges
     if ranges:
         # Every point needs the same access rules, so one plan shows whether they are available.
-        target = Target(revision=ranges[0].first_revision)
+        target = RestoreTarget(revision=ranges[0].first_revision)
         try:
             plan_restore(repository, timeline, target, damage)
         except NotRestorableError:

@@ -56,7 +56,7 @@ from dkv_services.certs.revocation_file import (
     append_revocations,
     read_revocations,
 )
-from dkv_services.certs.rotation_file import Progress, read_progress, write_progress
+from dkv_services.certs.rotation_file import RotationProgress, read_progress, write_progress
 from dkv_services.certs.writing import generate_curve_pair, replace_file, write_secret
 
 SERVER = "server"
@@ -190,13 +190,13 @@ class CertificateDirectory:
     @contextmanager
     def rotation_step(self, step: str) -> Iterator[None]:
         """Record that a step has begun and, unless the block fails, that it is done."""
-        write_progress(self.path, Progress(step, is_done=False))
+        write_progress(self.path, RotationProgress(step, is_done=False))
         self._is_in_step = True
         try:
             yield
         finally:
             self._is_in_step = False
-        write_progress(self.path, Progress(step))
+        write_progress(self.path, RotationProgress(step))
 
     def has_reached(self, step: str) -> bool:
         """Return False if a rotation is in progress, and has yet to begin `step`."""

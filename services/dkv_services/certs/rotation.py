@@ -35,11 +35,11 @@ from dkv_services.certs.directory import (
     lifetime_days,
 )
 from dkv_services.certs.provisioning import create_x509_issuer, describe_result
-from dkv_services.certs.rotation_file import Progress, read_progress
+from dkv_services.certs.rotation_file import RotationProgress, read_progress
 from dkv_services.certs.writing import generate_curve_pair, replace_file, write_secret
 
 
-def check_order(directory: CertificateDirectory, step: str) -> Progress:
+def check_order(directory: CertificateDirectory, step: str) -> RotationProgress:
     """Return the rotation's progress, provided that `step` is its latest or its next step.
 
     Raises:
@@ -81,7 +81,7 @@ def rotate(
     Raises:
         CertificateError: The step is out of order, or a file is invalid or cannot be written.
     """
-    if check_order(directory, step) == Progress(step):
+    if check_order(directory, step) == RotationProgress(step):
         return
     # An interrupted run may have left a second copy of a key.
     remove_abandoned_temp_files(str(directory.path), lambda _name: True)

@@ -11,7 +11,7 @@ STEPS = ("start", "clients", "nodes", "finish")
 _FILE_NAME = "rotation"
 
 
-class Progress(NamedTuple):
+class RotationProgress(NamedTuple):
     """How far the latest rotation has come. A new directory counts as finished.
 
     Attributes:
@@ -32,7 +32,7 @@ class Progress(NamedTuple):
         return STEPS.index(self.step) >= STEPS.index(step)
 
 
-def read_progress(directory: Path) -> Progress:
+def read_progress(directory: Path) -> RotationProgress:
     """Return the progress that is recorded in a CA's directory.
 
     Raises:
@@ -40,17 +40,17 @@ def read_progress(directory: Path) -> Progress:
     """
     path = directory / _FILE_NAME
     if not path.exists():
-        return Progress()
+        return RotationProgress()
     step, _, state = read_file(path).decode(errors="replace").strip().partition(" ")
     if step not in STEPS or state not in ("begun", "done"):
         raise CertificateError(
             f'{path} is corrupt; write the last step that you ran into it, as in "clients begun", '
             "and run that step again"
         )
-    return Progress(step, state == "done")
+    return RotationProgress(step, state == "done")
 
 
-def write_progress(directory: Path, progress: Progress) -> None:
+def write_progress(directory: Path, progress: RotationProgress) -> None:
     """Record the progress. The caller must hold the directory's lock."""
     state = "done" if progress.is_done else "begun"
     replace_file(directory / _FILE_NAME, f"{progress.step} {state}\n".encode(), 0o644)

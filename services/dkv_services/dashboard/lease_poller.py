@@ -15,7 +15,7 @@ from dkv._protocol.results import LeasesResult, LeaseStatus
 from dkv.client import AsyncClient, Denied, Item, RequestError
 from dkv.client._locks.contenders import parse_lock_name, sort_contenders
 from dkv_services.dashboard.model import ClusterModel
-from dkv_services.dashboard.payloads import Contender, LeaseRow, LeaseTables, LockRow
+from dkv_services.dashboard.payloads import ContenderRow, LeaseRow, LeaseTables, LockRow
 from dkv_services.formatting.json_values import to_json_value
 from dkv_services.formatting.text import format_lease_id
 
@@ -110,7 +110,7 @@ class LeasePoller:
             if self._key_budget <= 0 or self._value_budget_bytes <= 0:
                 return
 
-    async def _read_lock(self, name: bytes, cached: list[Contender]) -> LockRow | None:
+    async def _read_lock(self, name: bytes, cached: list[ContenderRow]) -> LockRow | None:
         """Read a lock's holder and first waiters. Return None if the lock is free."""
         # `full` adds metadata, such as the author: the principal that wrote the key.
         page = await self._kv.page(name + b"/", limit=MAX_CONTENDER_KEYS, keys_only=True, full=True)
@@ -126,7 +126,7 @@ class LeasePoller:
             "count": len(contenders),
         }
 
-    async def _read_contender(self, item: Item, cached: list[Contender]) -> Contender:
+    async def _read_contender(self, item: Item, cached: list[ContenderRow]) -> ContenderRow:
         key = to_json_value(item.key)
         for contender in cached:
             if contender["key"] == key and contender["revision"] == item.mod_revision:

@@ -15,7 +15,7 @@ from dkv._protocol import ops
 from dkv._protocol.results import CommandSummary, EntrySummary, TailResult
 from dkv.client import AsyncClient, Denied, RequestError
 from dkv_services.admin.monitoring.log_tail import was_rolled_back
-from dkv_services.dashboard.model import ClusterModel, NodeView
+from dkv_services.dashboard.model import ClusterModel, NodeModel
 from dkv_services.dashboard.recent_log import CommandView, EntryTiming, EntryView
 
 _LONG_POLL_MS = 1_500  # Must be less than the client's timeout.
@@ -45,7 +45,7 @@ _OPERATION_LABELS = {
 class LogPoller:
     """Follows the log of one node."""
 
-    def __init__(self, model: ClusterModel, node: NodeView) -> None:
+    def __init__(self, model: ClusterModel, node: NodeModel) -> None:
         self._model = model
         self._node = node
         # The log index after which the next request starts. While the cursor is 0, a request only

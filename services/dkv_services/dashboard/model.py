@@ -33,7 +33,7 @@ _MAX_LATENCIES_PER_SAMPLE = 20_000
 
 
 @dataclass(slots=True)
-class NodeView:
+class NodeModel:
     """The last known state of one node.
 
     Attributes:
@@ -170,7 +170,7 @@ class ClusterModel:
 
     def __init__(self, cluster_name: str = "") -> None:
         self._configured_name = cluster_name
-        self.nodes: dict[str, NodeView] = {}
+        self.nodes: dict[str, NodeModel] = {}
         self.recent_log = RecentLog()
         self.leader_history = LeaderHistory()
         self.version = 0
@@ -191,12 +191,12 @@ class ClusterModel:
         return self._configured_name or next(reported_names, "")
 
     @property
-    def sorted_nodes(self) -> list[NodeView]:
+    def sorted_nodes(self) -> list[NodeModel]:
         """The nodes, sorted by name."""
         return sorted(self.nodes.values(), key=lambda node: (node.name, node.address))
 
     @property
-    def log_source(self) -> NodeView | None:
+    def log_source(self) -> NodeModel | None:
         """The node from which commands are read: the newest leader, or else any live node."""
         live_nodes = [node for node in self.sorted_nodes if node.is_up]
         if not live_nodes:
@@ -218,13 +218,13 @@ class ClusterModel:
         warnings = describe_drift({node.name: node.settings for node in nodes if node.is_up})
         return [node.summarize(warnings) for node in nodes]
 
-    def mark_up(self, node: NodeView, now_ms: int) -> None:
+    def mark_up(self, node: NodeModel, now_ms: int) -> None:
         """Record that a node responded. Call this after storing the response in `node`."""
         node.is_up = True
         node.certificate_error = ""
         self._on_node_changed(now_ms)
 
-    def mark_down(self, node: NodeView, reason: str, now_ms: int) -> None:
+    def mark_down(self, node: NodeModel, reason: str, now_ms: int) -> None:
         """Record that a node did not respond."""
         node.is_up = False
         node.problem = reason
@@ -232,12 +232,12 @@ class ClusterModel:
         node.commands_per_s = 0.0
         self._on_node_changed(now_ms)
 
-    def mark_certificate_rejected(self, node: NodeView, reason: str, now_ms: int) -> None:
+    def mark_certificate_rejected(self, node: NodeModel, reason: str, now_ms: int) -> None:
         """Record that a node rejects the dashboard's certificate, for example as revoked."""
         self.mark_down(node, "", now_ms)
         node.certificate_error = reason
 
-    def mark_log_denied(self, node: NodeView) -> None:
+    def mark_log_denied(self, node: NodeModel) -> None:
         """Record that a node denies access to its log."""
         if not node.is_log_denied:
             node.is_log_denied = True

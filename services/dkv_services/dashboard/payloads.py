@@ -125,7 +125,7 @@ class LeaseRow(TypedDict):
     keys: list[JsonBytes]  # At most the first key.
 
 
-class Contender(TypedDict):
+class ContenderRow(TypedDict):
     """A client that holds a lock or waits for it."""
 
     key: JsonBytes
@@ -140,7 +140,7 @@ class LockRow(TypedDict):
     """A lock or an election."""
 
     name: JsonBytes
-    queue: list[Contender]  # The holder and the first waiters. Empty if the holder is unknown.
+    queue: list[ContenderRow]  # The holder and the first waiters. Empty if the holder is unknown.
     count: int  # The number of contenders.
 
 

@@ -17,7 +17,7 @@ from dkv_services.admin.monitoring.rates import Sample, compute_rates
 from dkv_services.dashboard.access_poller import poll_access
 from dkv_services.dashboard.lease_poller import LeasePoller
 from dkv_services.dashboard.log_poller import LogPoller
-from dkv_services.dashboard.model import ClusterModel, NodeView
+from dkv_services.dashboard.model import ClusterModel, NodeModel
 
 _STATUS_INTERVAL_S = 1.0
 _REQUEST_TIMEOUT_S = 2.0
@@ -39,7 +39,7 @@ async def poll_cluster(
     )
 
     async def poll_node(address: str, kv: AsyncClient) -> None:
-        node = NodeView(address, node_set.names[address] or address)
+        node = NodeModel(address, node_set.names[address] or address)
         model.nodes[address] = node
         try:
             await asyncio.gather(
@@ -70,7 +70,7 @@ async def poll_cluster(
 
 
 async def _poll_status(
-    model: ClusterModel, node_set: NodeSet, node: NodeView, kv: AsyncClient
+    model: ClusterModel, node_set: NodeSet, node: NodeModel, kv: AsyncClient
 ) -> None:
     previous_sample = None
     while True:

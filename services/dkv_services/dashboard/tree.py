@@ -25,7 +25,7 @@ _UNWATCHED_REFRESH_INTERVAL_S = 2.0  # The client can watch only keys and prefix
 _RETRY_DELAY_S = 1.0
 
 
-class KeyRange(NamedTuple):
+class ScanRange(NamedTuple):
     """The keys in [start, end). An empty `end` means unbounded."""
 
     start: bytes
@@ -42,7 +42,7 @@ class Tree:
     def __init__(self, kv: AsyncClient, prefix: bytes, start: bytes) -> None:
         self._kv = kv
         self._prefix = prefix
-        self._range = KeyRange(prefix, end_of_prefix(prefix))
+        self._range = ScanRange(prefix, end_of_prefix(prefix))
         self._start = prefix + start
         # Set once a scan has been denied. Repeating that scan would fill the node's log with
         # denials, so later scans cover only the ranges that the client may read.
@@ -63,7 +63,7 @@ class Tree:
                 self.listing = {"problem": str(error)}  # The frontend displays this error.
                 await asyncio.sleep(_RETRY_DELAY_S)
 
-    async def refresh(self) -> list[KeyRange]:
+    async def refresh(self) -> list[ScanRange]:
         """Update `listing`, and return the key ranges that it covers.
 
         Raises:
@@ -83,19 +83,19 @@ class Tree:
         self.listing = {"rows": rows, "next": next_name, "partial": ranges != [self._range]}
         return ranges
 
-    async def _fetch_readable_ranges(self) -> list[KeyRange]:
+    async def _fetch_readable_ranges(self) -> list[ScanRange]:
         """Return the sorted ranges within the tree that the client may read. They may overlap."""
-        ranges: list[KeyRange] = []
+        ranges: list[ScanRange] = []
         for permission in sorted(caller_permissions(await self._kv.access.rules())):
             start = max(permission.start, self._range.start)
             end = min(filter(None, (permission.end, self._range.end)), default=b"")
             if (start, end) == self._range:
                 return [self._range]
             if not end or start < end:
-                ranges.append(KeyRange(start, end))
+                ranges.append(ScanRange(start, end))
         return ranges
 
-    async def _scan(self, ranges: list[KeyRange]) -> dict[bytes, Item | None]:
+    async def _scan(self, ranges: list[ScanRange]) -> dict[bytes, Item | None]:
         """Return a page of rows plus the next page's first row, by name. Folders map to None."""
         self._watch_revision = 0
         children: dict[bytes, Item | None] = {}
@@ -123,7 +123,7 @@ class Tree:
         """Return the key up to the first slash after the prefix, or b"" without such a slash."""
         return key[: key.find(b"/", len(self._prefix)) + 1]
 
-    async def _wait_for_change(self, ranges: list[KeyRange]) -> None:
+    async def _wait_for_change(self, ranges: list[ScanRange]) -> None:
         watches = []
         interval_s = _MAX_REFRESH_INTERVAL_S
         for start, end in ranges:

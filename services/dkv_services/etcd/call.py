@@ -18,14 +18,14 @@ from dkv_services.etcd.budgets import FLAT_MESSAGE_BYTES, Budgets, RequestKind, 
 from dkv_services.etcd.errors import no_leader
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto import etcd_pb2 as pb
-from dkv_services.etcd.transport.connection import Connection
+from dkv_services.etcd.transport.connection import EtcdConnection
 
 _LEADERLESS_OPERATIONS = (ops.Members, ops.Status)
 _UNANSWERED_CODES = (Code.TIMEOUT, Code.CONNECTION_LOST)
 ITEM_OVERHEAD_BYTES = 512  # Approximate memory of an item, excluding its key and value.
 
 
-class Call:
+class EtcdCall:
     """One etcd call: who makes it, and how to reach the node on that user's behalf.
 
     Attributes:
@@ -58,7 +58,7 @@ class Call:
         authority: str = "",
         timeout: float = 5.0,
         account: ResourceAccount | None = None,
-        connection: Connection | None = None,
+        connection: EtcdConnection | None = None,
     ) -> None:
         self.node = node
         self.kv = kv

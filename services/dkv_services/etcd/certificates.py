@@ -14,7 +14,7 @@ import msgspec
 from dkv._protocol.status import CertificateInfo
 from dkv_actors.runtime.net.certificate_usage import REPORT_INTERVAL_S, RecentClients, UsageReport
 from dkv_services.etcd.auth.authenticator import common_name
-from dkv_services.etcd.transport.connection import Connections
+from dkv_services.etcd.transport.connection import EtcdConnections
 from dkv_services.etcd.transport.tls import (
     ServerTls,
     authority_fingerprint,
@@ -25,7 +25,7 @@ from dkv_services.etcd.transport.tls import (
 _RELOAD_INTERVAL_S = 1.0
 
 
-async def monitor_certificates(tls: ServerTls | None, connections: Connections) -> None:
+async def monitor_certificates(tls: ServerTls | None, connections: EtcdConnections) -> None:
     """Reload changed files and write `UsageReport`s to the node, until cancelled.
 
     Unchanged reports are repeated, because the node drops lines if the port logs too much.

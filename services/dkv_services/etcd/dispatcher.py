@@ -20,10 +20,10 @@ from google.protobuf.message import Message
 from dkv._limits import MAX_REQUEST_TTL_MS
 from dkv.client import RequestError
 from dkv_services.etcd.auth.authenticator import PUBLIC_METHODS, Authenticator
-from dkv_services.etcd.auth.caller import Caller
+from dkv_services.etcd.auth.caller import EtcdCaller
 from dkv_services.etcd.auth.caller_client import CallerClient
 from dkv_services.etcd.budgets import FLAT_MESSAGE_BYTES, Budgets, ResourceAccount
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import (
     CANCELLED,
     DEADLINE_EXCEEDED,
@@ -50,7 +50,7 @@ from dkv_services.etcd.proto.methods import Method
 from dkv_services.etcd.proto.reflection import estimate_message_bytes
 from dkv_services.etcd.scheduler import TASK_OWNER
 from dkv_services.etcd.services.registry import HANDLERS, unsupported_method_error
-from dkv_services.etcd.transport.connection import Connection
+from dkv_services.etcd.transport.connection import EtcdConnection
 from dkv_services.etcd.transport.response_body import ResponseBody
 
 T = TypeVar("T")
@@ -82,7 +82,7 @@ class CallMetadata:
         needs_leader: Whether the call fails without a leader, as with etcd's `WithRequireLeader`.
     """
 
-    connection: Connection
+    connection: EtcdConnection
     token: str = field(repr=False)
     authority: str
     timeout: float | None
@@ -115,7 +115,7 @@ def is_browser_request(headers: Mapping[str, str]) -> bool:
 
 
 def parse_metadata(
-    connection: Connection, method: Method, headers: Mapping[str, str]
+    connection: EtcdConnection, method: Method, headers: Mapping[str, str]
 ) -> CallMetadata:
     """Parse the headers of a gRPC or JSON call.
 
@@ -279,7 +279,7 @@ class Dispatcher:
             else nullcontext(self.node.kv)
         ) as kv:
             timeout_s = running.request_timeout_s(self.node.settings.request_timeout_s)
-            call = Call(
+            call = EtcdCall(
                 self.node,
                 kv,
                 caller.user,
@@ -301,7 +301,7 @@ class Dispatcher:
         if metadata.needs_leader and not (self.node.has_leader or self._is_stream_to_retry(method)):
             raise no_leader()
 
-    async def _authenticate(self, running: _RunningCall) -> Caller:
+    async def _authenticate(self, running: _RunningCall) -> EtcdCaller:
         """Identify the caller, and charge the call and its connection to the caller's budget."""
         name = running.method.name
         connection = running.metadata.connection
@@ -316,7 +316,7 @@ class Dispatcher:
         running.account.is_urgent = name == _KEEP_ALIVE_METHOD
         return caller
 
-    async def _handle(self, running: _RunningCall, call: Call, exchange: Exchange) -> None:
+    async def _handle(self, running: _RunningCall, call: EtcdCall, exchange: Exchange) -> None:
         """Read the request of an authenticated call, run its handler, and send the responses."""
         method = running.method
         connection = running.metadata.connection
@@ -400,7 +400,7 @@ class Dispatcher:
             await asyncio.sleep(0.01)
 
 
-def _pause_if_unauthenticated(connection: Connection, work: Awaitable[T]) -> Awaitable[T]:
+def _pause_if_unauthenticated(connection: EtcdConnection, work: Awaitable[T]) -> Awaitable[T]:
     """Suspend parsing on an unauthenticated connection while `work` is awaited.
 
     This limits the connection to a few concurrent calls, and leaves request bodies in the socket
@@ -409,7 +409,7 @@ def _pause_if_unauthenticated(connection: Connection, work: Awaitable[T]) -> Awa
     return work if connection.account.budget.is_authenticated else _pause_input(connection, work)
 
 
-async def _pause_input(connection: Connection, work: Awaitable[T]) -> T:
+async def _pause_input(connection: EtcdConnection, work: Awaitable[T]) -> T:
     connection.suspend_input()
     try:
         return await work
@@ -417,7 +417,7 @@ async def _pause_input(connection: Connection, work: Awaitable[T]) -> T:
         connection.resume_input()
 
 
-async def _receive_unary(exchange: Exchange, call: Call) -> Message:
+async def _receive_unary(exchange: Exchange, call: EtcdCall) -> Message:
     is_trusted = call.user or call.node.singleton(Authenticator).allows_anonymous
     max_bytes = (
         call.node.max_request_bytes if is_trusted else ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES

@@ -34,7 +34,7 @@ class EtcdError(Exception):
         self.message = message
 
 
-class Status(NamedTuple):
+class ErrorStatus(NamedTuple):
     """One of etcd's errors: a gRPC status code, and the message without its prefix."""
 
     code: int
@@ -45,18 +45,18 @@ class Status(NamedTuple):
         return EtcdError(self.code, f"etcdserver: {self.message}")
 
 
-_NO_LEADER = Status(UNAVAILABLE, "no leader")
-_NO_SPACE = Status(RESOURCE_EXHAUSTED, "mvcc: database space exceeded")
-_TOO_MANY = Status(RESOURCE_EXHAUSTED, "too many requests")
-_TIMED_OUT = Status(UNAVAILABLE, "request timed out")
+_NO_LEADER = ErrorStatus(UNAVAILABLE, "no leader")
+_NO_SPACE = ErrorStatus(RESOURCE_EXHAUSTED, "mvcc: database space exceeded")
+_TOO_MANY = ErrorStatus(RESOURCE_EXHAUSTED, "too many requests")
+_TIMED_OUT = ErrorStatus(UNAVAILABLE, "request timed out")
 _ETCD_EQUIVALENTS = {
-    Code.COMPACTED: Status(OUT_OF_RANGE, "mvcc: required revision has been compacted"),
-    Code.FUTURE_REVISION: Status(OUT_OF_RANGE, "mvcc: required revision is a future revision"),
-    Code.TOO_LARGE: Status(INVALID_ARGUMENT, "request is too large"),
-    Code.LEASE_NOT_FOUND: Status(NOT_FOUND, "requested lease not found"),
-    Code.LEASE_EXISTS: Status(FAILED_PRECONDITION, "lease already exists"),
-    Code.DENIED: Status(PERMISSION_DENIED, "permission denied"),
-    Code.STOPPING: Status(UNAVAILABLE, "server stopped"),
+    Code.COMPACTED: ErrorStatus(OUT_OF_RANGE, "mvcc: required revision has been compacted"),
+    Code.FUTURE_REVISION: ErrorStatus(OUT_OF_RANGE, "mvcc: required revision is a future revision"),
+    Code.TOO_LARGE: ErrorStatus(INVALID_ARGUMENT, "request is too large"),
+    Code.LEASE_NOT_FOUND: ErrorStatus(NOT_FOUND, "requested lease not found"),
+    Code.LEASE_EXISTS: ErrorStatus(FAILED_PRECONDITION, "lease already exists"),
+    Code.DENIED: ErrorStatus(PERMISSION_DENIED, "permission denied"),
+    Code.STOPPING: ErrorStatus(UNAVAILABLE, "server stopped"),
     **dict.fromkeys((Code.QUOTA_EXCEEDED, Code.DISK_LOW), _NO_SPACE),
     # The client has too many writes in flight (SEQUENCE_WINDOW), or the cluster has too many
     # clients (TOO_MANY_SESSIONS).
@@ -123,5 +123,5 @@ def to_etcd_error(error: RequestError) -> EtcdError:
     """
     status = _ETCD_EQUIVALENTS.get(error.code) if error.applied == "no" else _TIMED_OUT
     if status is None:
-        status = Status(_GRPC_CODES.get(error.code, UNAVAILABLE), f"dkv: {error}")
+        status = ErrorStatus(_GRPC_CODES.get(error.code, UNAVAILABLE), f"dkv: {error}")
     return status.to_error()

@@ -27,7 +27,7 @@ from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.port_client import PortClient
 from dkv_services.etcd.scheduler import FairLoop
 from dkv_services.etcd.settings import PortSettings
-from dkv_services.etcd.transport.port import Port
+from dkv_services.etcd.transport.port import PortServer
 from dkv_services.etcd.transport.tls import ServerTls
 
 logger = logging.getLogger("dkv_services.etcd.main")  # `__name__` may be "__main__".
@@ -72,7 +72,7 @@ async def _serve(settings: PortSettings) -> int:
     # The view caches what polling learns about the node, and holds process-wide singletons.
     node = NodeView(kv, settings)
     dispatcher = Dispatcher(node)
-    server = Port(listeners, tls.context if tls else None, dispatcher)
+    server = PortServer(listeners, tls.context if tls else None, dispatcher)
     for address in addresses:
         logger.info("serving the etcd API on %s %s TLS", address, "with" if tls else "without")
     # `is_open` means that anonymous calls are allowed.
@@ -123,7 +123,7 @@ def _load_tls(settings: PortSettings) -> ServerTls | None:
     )
 
 
-async def _accept(server: Port, node: NodeView) -> None:
+async def _accept(server: PortServer, node: NodeView) -> None:
     # Handlers need the node's size limits, which the first poll of the node returns. Until then,
     # clients wait in the listen backlog.
     while not node.poll_count:

@@ -15,7 +15,7 @@ from dkv_actors.runtime.process.etcd_version import DEFAULT_VERSION
 from dkv_services.etcd.limits import ETCD_DEFAULT_MEMORY_BYTES
 
 
-class CurveKeys(NamedTuple):
+class PortKeys(NamedTuple):
     """The Z85-encoded CurveZMQ keys with which the port connects to its node."""
 
     public_key: str
@@ -49,7 +49,7 @@ class PortSettings(NamedTuple):
     node: str
     endpoint: str
     listen: Address
-    keys: CurveKeys | None = None
+    keys: PortKeys | None = None
     cert: str = ""
     key: str = ""
     client_ca: str = ""
@@ -76,5 +76,5 @@ class PortSettings(NamedTuple):
         fields = json.loads(line)
         fields["listen"] = Address(*fields["listen"])
         fields["extra_listen"] = tuple(map(Address._make, fields["extra_listen"]))
-        fields["keys"] = CurveKeys(*fields["keys"]) if fields["keys"] else None
+        fields["keys"] = PortKeys(*fields["keys"]) if fields["keys"] else None
         return PortSettings(**fields)

@@ -19,7 +19,7 @@ from dkv_actors.core.kv.revision_gaps import RevisionGaps
 from dkv_actors.core.kv.version import Version
 from dkv_services.backup.chain import RestorePoint, read_versions, verify_chain
 from dkv_services.backup.download_cache import DownloadCache
-from dkv_services.backup.encryption import Identity
+from dkv_services.backup.encryption import AgeIdentity
 from dkv_services.backup.file_format import BackupSummary, verify_backup
 from dkv_services.backup.newer_timelines import (
     TimelineCheck,
@@ -27,7 +27,12 @@ from dkv_services.backup.newer_timelines import (
     require_single_timeline,
 )
 from dkv_services.backup.repository import Repository
-from dkv_services.backup.restore_point import RestorePlan, Target, read_point, select_timeline
+from dkv_services.backup.restore_point import (
+    RestorePlan,
+    RestoreTarget,
+    read_point,
+    select_timeline,
+)
 from dkv_services.backup.snapshot_files import is_snapshot, open_snapshot, snapshot_name
 from dkv_services.backup.stores import open_store
 from dkv_services.etcd.snapshot.detection import open_backup
@@ -47,8 +52,8 @@ class RestoreSource(NamedTuple):
     """
 
     url: str
-    identities: Sequence[Identity] = ()
-    target: Target = Target()
+    identities: Sequence[AgeIdentity] = ()
+    target: RestoreTarget = RestoreTarget()
     timeline: str | None = None
     skip_hash_check: bool = False
     keep_revision: bool = False
@@ -124,7 +129,7 @@ def open_verified(
             open_snapshot(source.url, source.identities, reporter.warn)
         )
         # Open it first, because a mistyped directory also counts as a snapshot.
-        if source.target != Target() or source.timeline:
+        if source.target != RestoreTarget() or source.timeline:
             raise Misconfigured(
                 f"{snapshot_name(source.url)} is a single snapshot; --to-time, --to-revision and "
                 "--timeline need the URL that `dkvctl backup run` was given"
@@ -192,7 +197,7 @@ def _verify_point(
     if check := source.timeline_check:
         later_revision = check.run(timeline.revision, {source.url: timelines}, timeline)
     else:
-        if source.target == Target():
+        if source.target == RestoreTarget():
             require_newest_timeline(timelines, timeline)
         later_revision = max(item.revision for item in timelines)
     point = read_point(repository, timeline, source.target, verify, reporter.warn)

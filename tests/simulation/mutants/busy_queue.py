@@ -5,7 +5,7 @@ from dkv.recipes import AsyncJob, AsyncWorker
 from dkv.recipes._work_queue import claim, claimer, search
 from dkv.recipes._work_queue.claim import Claim
 from dkv.recipes._work_queue.claimer import Claimer
-from dkv.recipes._work_queue.search import Candidate
+from dkv.recipes._work_queue.search import AvailableJob
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.recipes import busy_queue
 from tests.simulation.recipes.cancellation import cancel_clients
@@ -75,19 +75,23 @@ BUSY_QUEUE = (
         "claim_misses_an_interruption",
         "A claim trusts the attempts key that it has read earlier.",
         busy_queue.check_claim_notices_an_interruption_since_its_read,
-        (Edit(Candidate, "is_unchanged", "If.absent(keys.attempts)", "If.exists(keys.job)"),),
+        (Edit(AvailableJob, "is_unchanged", "If.absent(keys.attempts)", "If.exists(keys.job)"),),
     ),
     Mutant(
         "claim_misses_an_acknowledgement",
         "A worker claims a job that has been finished since it was read.",
         busy_queue.check_claim_notices_an_acknowledgement_since_its_read,
-        (Edit(Candidate, "is_unchanged", "If.mod_revision(keys.job) == self.mod_revision,", ""),),
+        (
+            Edit(
+                AvailableJob, "is_unchanged", "If.mod_revision(keys.job) == self.mod_revision,", ""
+            ),
+        ),
     ),
     Mutant(
         "claim_misses_a_rival",
         "Two workers claim an interrupted job that both have read.",
         busy_queue.check_claim_notices_a_rival_for_an_interrupted_job,
-        (Edit(Candidate, "is_unchanged", "_is_unclaimed(keys),", ""),),
+        (Edit(AvailableJob, "is_unchanged", "_is_unclaimed(keys),", ""),),
     ),
     Mutant(
         "losers_collide_again",

@@ -937,7 +937,7 @@ CATALOGUE = (
                 "read_page",
                 "    reader = ",
                 "    if snapshot_id < state.compacted_id:\n"
-                "        return Page(revision, BriefListResult([], 0, b''), remaining_bytes)\n"
+                "        return KeyPage(revision, BriefListResult([], 0, b''), remaining_bytes)\n"
                 "    reader = ",
             ),
         ),

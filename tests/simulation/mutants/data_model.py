@@ -264,11 +264,7 @@ DATA_MODEL = (
         "fence_ignores_the_lease",
         "The fencing condition stays true after a put detaches the holder's key from its lease.",
         fault_profiles.LOCK_TAMPERING,
-        (
-            Edit(
-                QueuePosition, "_parts", 'ProtocolCompare("lease", "=", self.lease, self.key),', ""
-            ),
-        ),
+        (Edit(QueuePosition, "_parts", 'TxnCompare("lease", "=", self.lease, self.key),', ""),),
     ),
     Mutant(
         "fence_valid_after_reattach",
@@ -278,7 +274,7 @@ DATA_MODEL = (
             Edit(
                 QueuePosition,
                 "_parts",
-                'ProtocolCompare("version", "<", self.version + 2, self.key),',
+                'TxnCompare("version", "<", self.version + 2, self.key),',
                 "",
             ),
         ),

@@ -4,7 +4,7 @@ Each mutant is a deliberate bug: a name, a description, the simulation that must
 edits of the form (module or class, function, old source, new source).
 """
 
-from dkv_actors.core.kv.cache import Cache
+from dkv_actors.core.kv.cache import VersionCache
 from dkv_actors.core.kv.key_index import KeyIndex
 from tests.simulation.mutants import Edit, Mutant
 from tests.support.simulator import fault_profiles
@@ -20,6 +20,6 @@ READ_CACHE = (
         "cache_misplaces_loaded_versions",
         "The versions that a read loads from the store take each other's places.",
         fault_profiles.TRANSACTIONS,
-        (Edit(Cache, "get_many", "iter(loaded)", "reversed(loaded)"),),
+        (Edit(VersionCache, "get_many", "iter(loaded)", "reversed(loaded)"),),
     ),
 )

@@ -12,7 +12,7 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-from dkv_services.check.linearizability import Operation
+from dkv_services.check.linearizability import RecordedOp
 from tests.simulation.random.pool import Failure, run_one
 from tests.support.simulator.randomized.history_check import ClientHistory, SerializableRead
 from tests.support.simulator.randomized.plan import generate_plan
@@ -128,16 +128,16 @@ def test_consistent_history_is_accepted() -> None:
     # The two numbers after the key are the call and return times. `revision` is the key's, and
     # `store_revision` is the whole store's at the time of the response.
     history.record(
-        Operation("put", b"k", 1, 2, value=b"1", revision=revision, store_revision=revision)
+        RecordedOp("put", b"k", 1, 2, value=b"1", revision=revision, store_revision=revision)
     )
-    history.record(Operation("put", b"k", 3, None, value=b"2"))
+    history.record(RecordedOp("put", b"k", 3, None, value=b"2"))
     history.record(
-        Operation(
+        RecordedOp(
             "delete", b"k", 5, 6, found=True, revision=revision + 2, store_revision=revision + 2
         )
     )
     history.record(
-        Operation("get", b"k", 9, 10, read_value=None, revision=0, store_revision=revision + 2)
+        RecordedOp("get", b"k", 9, 10, read_value=None, revision=0, store_revision=revision + 2)
     )
     history.serializable_reads.append(SerializableRead(b"k", b"2", revision + 1, revision + 1))
     history.check(disk)
@@ -152,7 +152,7 @@ def test_anomaly_is_detected(anomaly: str) -> None:
     match anomaly:
         case "lost":
             history.record(
-                Operation("put", b"k", 1, 2, value=b"x", revision=revision + 9, store_revision=9)
+                RecordedOp("put", b"k", 1, 2, value=b"x", revision=revision + 9, store_revision=9)
             )
         case "duplicated":
             version_id, version = max(disk.all_versions.items())
@@ -169,10 +169,10 @@ def test_anomaly_is_detected(anomaly: str) -> None:
         # A read after the second put returns the first value.
         case "history":
             history.record(
-                Operation("put", b"k", 3, 4, value=b"2", revision=revision + 1, store_revision=9)
+                RecordedOp("put", b"k", 3, 4, value=b"2", revision=revision + 1, store_revision=9)
             )
             history.record(
-                Operation(
+                RecordedOp(
                     "get", b"k", 5, 6, read_value=b"1", revision=revision, store_revision=revision
                 )
             )

@@ -12,7 +12,7 @@ from typing import Any
 
 from dkv._limits import MS, SECOND
 from dkv_actors.core.cluster import discovery
-from dkv_actors.core.cluster.discovery import Adopt, Join, NodeInfo, Stage, Wait
+from dkv_actors.core.cluster.discovery import Adopt, JoinCluster, NodeInfo, Stage, Wait
 from dkv_actors.core.messages.messages import Apply
 from dkv_actors.runtime.storage.start_checks import read_seed
 from tests.support.protocol.results import parse_list
@@ -44,7 +44,7 @@ class InterruptedRestore:
         self._holders: defaultdict[bytes, set[str]] = defaultdict(set)  # Who has had each state.
         self._reads: list[tuple[bytes, int]] = []  # Restore ids and request ids.
         self._unfinished: set[str] = set()
-        self._decisions: dict[str, Join | Adopt | Wait] = {}
+        self._decisions: dict[str, JoinCluster | Adopt | Wait] = {}
         self._survivors: list[str] = []
 
     def run(self) -> None:

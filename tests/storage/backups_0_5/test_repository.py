@@ -7,7 +7,7 @@ import pytest
 from dkv_services.backup.agent.agent import MAINTENANCE_INTERVAL_S
 from dkv_services.backup.encryption import read_identities
 from dkv_services.backup.repository import Repository
-from dkv_services.backup.restore_point import Target, plan_restore
+from dkv_services.backup.restore_point import RestoreTarget, plan_restore
 from dkv_services.backup.stores import open_store
 from dkv_services.backup.verification import verify_timeline
 from tests.support.backup.agent_harness import agent_harness
@@ -24,8 +24,10 @@ def test_restore_by_time_never_ends_inside_a_write_of_several_revisions(tmp_path
     store = open_store(str(extract("repository", tmp_path)))
     repository = Repository(store, read_identities(IDENTITY_FILE))
     timeline = repository.timelines()[-1]
-    assert plan_restore(repository, timeline, Target(time_ms=time_ms - 1)).revision == first - 1
-    assert plan_restore(repository, timeline, Target(time_ms=time_ms)).revision == last
+    assert (
+        plan_restore(repository, timeline, RestoreTarget(time_ms=time_ms - 1)).revision == first - 1
+    )
+    assert plan_restore(repository, timeline, RestoreTarget(time_ms=time_ms)).revision == last
 
 
 def test_agent_adds_a_timeline_and_leaves_the_old_ones_intact(tmp_path: Path) -> None:

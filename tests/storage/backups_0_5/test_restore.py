@@ -18,7 +18,7 @@ from dkv_actors.core.kv.access import Access, password_id, unpack_access
 from dkv_actors.core.kv.key_index import is_live
 from dkv_actors.core.messages.entries import Caller, Credential
 from dkv_services.backup.encryption import read_identities
-from dkv_services.backup.restore_point import Target
+from dkv_services.backup.restore_point import RestoreTarget
 from dkv_services.restore.source import Reporter, RestoreSource, open_verified
 from tests.support.backup.version_0_5 import (
     IDENTITY_FILE,
@@ -165,7 +165,7 @@ def test_converted_rules_keep_credentials_and_decisions(
     expected = recorded_states()[state]
     timeline = expected.cluster_id if file == "repository" else None
     identities = read_identities(IDENTITY_FILE)
-    target = Target(revision=expected.revision) if timeline else Target()
+    target = RestoreTarget(revision=expected.revision) if timeline else RestoreTarget()
     source = RestoreSource(str(extract(file, tmp_path)), identities, target, timeline)
     with open_verified(source, tmp_path, Reporter()) as backup:
         access = unpack_access(backup.summary.header.access)

@@ -19,7 +19,7 @@ from dkv._limits import (
 )
 from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.schema import OperationKind
-from dkv._protocol.txn import RELATIONS, TARGETS, Compare, TxnBody
+from dkv._protocol.txn import RELATIONS, TARGETS, TxnBody, TxnCompare
 from dkv._release import CURRENT_RELEASE
 from dkv_actors.core.kv.access import BUILT_IN_ROLES
 from dkv_actors.core.kv.access.changes import Conflict
@@ -141,7 +141,7 @@ def _list_undeclared() -> Iterator[str]:
     arrays = {
         "batch": Batch,
         "caller": Caller,
-        "compare": Compare,
+        "compare": TxnCompare,
         "request": Request,
         "transaction": TxnBody,
     }

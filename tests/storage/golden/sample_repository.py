@@ -6,7 +6,7 @@ from typing import Any
 
 from dkv._protocol import ops
 from dkv.client import Client
-from dkv_services.backup.encryption import Identity
+from dkv_services.backup.encryption import AgeIdentity
 from tests.storage.golden import sample_node
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
@@ -20,7 +20,7 @@ def record_repository(scratch: Path, directory: Path) -> dict[str, Any]:
     Returns:
         The keys at some restore points, and the newest leases and access rules.
     """
-    identity = Identity.generate()
+    identity = AgeIdentity.generate()
     identity.save(directory / "repository.identity")
     command = ("backup", "run", str(scratch / "repository"), "--once")
     points = []

@@ -17,9 +17,9 @@ from dkv_services.backup.agent.agent import AgentSettings, BackupAgent
 from dkv_services.backup.agent.status import Clock
 from dkv_services.backup.catalog import Timeline, find_timelines
 from dkv_services.backup.chain import read_versions, verify_chain
-from dkv_services.backup.encryption import Identity
+from dkv_services.backup.encryption import AgeIdentity
 from dkv_services.backup.repository import Repository
-from dkv_services.backup.restore_point import Target, read_point
+from dkv_services.backup.restore_point import RestoreTarget, read_point
 from tests.support.backup.memory_store import MemoryStore
 
 _START_MS = 1_800_000_000_000
@@ -105,14 +105,16 @@ class AgentHarness:
 
     def restore(
         self,
-        *identities: Identity,
+        *identities: AgeIdentity,
         revision: int | None = None,
         warn: Callable[[str], None] = pytest.fail,
     ) -> dict[bytes, bytes]:
         """Verify a restore point, and return its keys and values."""
         repository = Repository(self.store, identities)
         verify = partial(verify_chain, repository)
-        plan = read_point(repository, self.timeline, Target(revision=revision), verify, warn).plan
+        plan = read_point(
+            repository, self.timeline, RestoreTarget(revision=revision), verify, warn
+        ).plan
         batches = read_versions(repository, plan)
         values = {version.key: version.value for batch in batches for version in batch}
         return {key: value for key, value in values.items() if value is not None}

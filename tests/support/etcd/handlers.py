@@ -15,13 +15,13 @@ from dkv._ids import Address
 from dkv.client import AsyncClient, RequestError
 from dkv.testing import MemoryCluster
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import NOT_FOUND, PERMISSION_DENIED, EtcdError, to_etcd_error
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.port_client import PortClient
 from dkv_services.etcd.scheduler import FairLoop
 from dkv_services.etcd.settings import PortSettings
-from dkv_services.etcd.transport.connection import Connections
+from dkv_services.etcd.transport.connection import EtcdConnections
 from dkv_services.etcd.transport.response_body import ResponseBody
 
 
@@ -55,7 +55,7 @@ class PortFixture:
         self.cluster = cluster
         self.clients = list[AsyncClient]()
         self.node = NodeView(self.port_client(), PortSettings("memory", "", Address("", 2379)))
-        self.call = Call(self.node, self.node.kv, timeout=_TIMEOUT_S)
+        self.call = EtcdCall(self.node, self.node.kv, timeout=_TIMEOUT_S)
         self.kv = self.client()
 
     def client(self, **options: Any) -> AsyncClient:
@@ -65,9 +65,9 @@ class PortFixture:
     def port_client(self) -> PortClient:
         return as_port_client(self.client())
 
-    def new_call(self, **options: Any) -> Call:
+    def new_call(self, **options: Any) -> EtcdCall:
         """Return a call with its own client. `options` go to `MemoryCluster.async_client`."""
-        return Call(self.node, self.client(**options), timeout=_TIMEOUT_S)
+        return EtcdCall(self.node, self.client(**options), timeout=_TIMEOUT_S)
 
     async def wait_for_watches(self, count: int) -> None:
         """Wait until exactly `count` watches are waiting at the node."""
@@ -96,9 +96,9 @@ class FakeExchange:
         pass
 
 
-def make_connections(budgets: Budgets, capacity: int = 9) -> Connections:
+def make_connections(budgets: Budgets, capacity: int = 9) -> EtcdConnections:
     """Return a connection table without sockets. A ninth of `capacity` is reserved for logins."""
-    return Connections(capacity, budgets, lambda _connection, _is_http2: asyncio.Protocol())
+    return EtcdConnections(capacity, budgets, lambda _connection, _is_http2: asyncio.Protocol())
 
 
 def with_port(test: Callable[[PortFixture], Awaitable[None]]) -> Callable[[], None]:

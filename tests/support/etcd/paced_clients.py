@@ -25,8 +25,8 @@ from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto.methods import METHODS
 from dkv_services.etcd.scheduler import FairLoop
 from dkv_services.etcd.settings import PortSettings
-from dkv_services.etcd.transport.connection import IO_CHUNK_BYTES, Connection
-from dkv_services.etcd.transport.port import Port
+from dkv_services.etcd.transport.connection import IO_CHUNK_BYTES, EtcdConnection
+from dkv_services.etcd.transport.port import PortServer
 from tests.support.etcd import raw
 
 TICK_S = 0.1
@@ -115,7 +115,7 @@ class PacedCall:
 class _Socket:
     """A transport without kernel buffers. Like asyncio's, it pauses a protocol that fills it."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: EtcdConnection) -> None:
         self.output = bytearray()
         self.is_closed = False
         self._connection = connection
@@ -175,7 +175,7 @@ class PacedPort:
         self.memory = dispatcher.budgets.memory
         self._clock = asyncio.get_running_loop().time
         self.memory.clock = dispatcher.budgets.unauthenticated.memory.clock = self._clock
-        self._connections = Port([], None, dispatcher).connections
+        self._connections = PortServer([], None, dispatcher).connections
 
     async def run_grpc(self, *calls: PacedCall, link_bytes_per_s: float | None = None) -> None:
         """Make concurrent calls on one connection, each at its own pace or at that of a link."""

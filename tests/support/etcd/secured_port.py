@@ -15,8 +15,8 @@ from dkv_services.etcd.dispatcher import CallMetadata, Dispatcher
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.port_client import PortClient
 from dkv_services.etcd.proto.methods import METHODS
-from dkv_services.etcd.settings import CurveKeys
-from dkv_services.etcd.transport.connection import Connection
+from dkv_services.etcd.settings import PortKeys
+from dkv_services.etcd.transport.connection import EtcdConnection
 from tests.support.etcd.handlers import FakeExchange, PortFixture, make_connections
 
 EXPIRY = "Jan  1 00:00:00 2200 GMT"
@@ -31,7 +31,7 @@ def certificate_for(name: str) -> dict[str, Any]:
     }
 
 
-def connect(common_name: str = "", budgets: Budgets | None = None) -> Connection:
+def connect(common_name: str = "", budgets: Budgets | None = None) -> EtcdConnection:
     """Return a connection without a socket. An empty `common_name` means no certificate."""
     connection = make_connections(budgets or Budgets()).open()
     connection.certificate = certificate_for(common_name) if common_name else None
@@ -111,7 +111,7 @@ async def secured_port(port: PortFixture, **settings: Any) -> AsyncIterator[Secu
     certificates.owners["port"] = ETCD_PORT_PRINCIPAL
     with patch.object(certificates, "issue", return_value="port"):
         kv = port.port_client()
-    node = NodeView(kv, port.node.settings._replace(keys=CurveKeys("", "", ""), **settings))
+    node = NodeView(kv, port.node.settings._replace(keys=PortKeys("", "", ""), **settings))
     await node.initialize()
 
     def act_for(*credential: Any) -> AsyncClient:

@@ -1,7 +1,7 @@
 """Runs Watch streams against a `MemoryCluster`, without a network server.
 
 An etcd port's `Budgets` limit its memory, and its `NodeView` holds the state that all
-calls share. Its `Feed` long-polls the node for changes on behalf of all watches.
+calls share. Its `WatchFeed` long-polls the node for changes on behalf of all watches.
 """
 
 import asyncio
@@ -16,11 +16,11 @@ from dkv._protocol.txn import TxnBody
 from dkv.client._results import Response
 from dkv.testing import MemoryCluster
 from dkv_services.etcd.budgets import Budgets
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.services.watch import watch
-from dkv_services.etcd.services.watch_feed import Feed
+from dkv_services.etcd.services.watch_feed import WatchFeed
 from dkv_services.etcd.settings import PortSettings
 from tests.support.etcd.handlers import as_port_client
 from tests.support.etcd.messages import MessageDict, to_dict
@@ -28,7 +28,7 @@ from tests.support.etcd.messages import MessageDict, to_dict
 WAIT_TIMEOUT_S = 20  # Only a failing test waits this long.
 
 
-class CountingCall(Call):
+class CountingCall(EtcdCall):
     """An etcd call that counts its requests to the node."""
 
     request_count = 0
@@ -110,7 +110,7 @@ class WatchFixture:
         stack.push_async_callback(self.kv.close)
         stack.push_async_callback(port_client.close)
         self.node = NodeView(port_client, PortSettings("memory", cluster.endpoint, Address("", 0)))
-        self.feed = self.node.singleton(Feed)
+        self.feed = self.node.singleton(WatchFeed)
         self.budgets = self.node.singleton(Budgets)
 
     def set_limits(self, **limits: Any) -> None:

@@ -10,7 +10,7 @@ Each mutation function yields (original, replacement) for every operation that i
 from collections.abc import Callable, Iterator
 from random import Random
 
-from dkv_services.check.linearizability import Operation
+from dkv_services.check.linearizability import RecordedOp
 
 # The operations of each kind of history. "cas" (compare-and-set) is conditional on the key's value,
 # and "cap" (compare-and-put) on its revision.
@@ -28,7 +28,7 @@ class Store:
         self.revision = 0
         self.values: dict[bytes, tuple[bytes, int]] = {}
 
-    def apply(self, operation: Operation) -> Operation:
+    def apply(self, operation: RecordedOp) -> RecordedOp:
         """Execute an operation, and return a copy that includes the response."""
         value, mod_revision = self.values.get(operation.key, (None, 0))
         if operation.op == "get":
@@ -57,7 +57,7 @@ class Store:
         return operation._replace(revision=self.revision, store_revision=self.revision)
 
 
-def simulate_history(seed: int, kind: str, count: int = 60) -> list[Operation]:
+def simulate_history(seed: int, kind: str, count: int = 60) -> list[RecordedOp]:
     """Return a linearizable history of several concurrent clients on a few keys."""
     rng = Random(seed)
     store = Store()
@@ -98,9 +98,9 @@ def simulate_history(seed: int, kind: str, count: int = 60) -> list[Operation]:
 
 def _generate_operation(
     rng: Random, store: Store, kind: str, key: bytes, value: bytes
-) -> Operation:
+) -> RecordedOp:
     op = rng.choice(KINDS[kind])
-    request = Operation(op, key, 0, None)
+    request = RecordedOp(op, key, 0, None)
     current_value, mod_revision = store.values.get(key, (None, 0))
     should_match = rng.random() < 0.6
     if op in ("put", "append", "cas", "cap"):
@@ -115,7 +115,7 @@ def _generate_operation(
 
 
 # -- mutations -----------------------------------------------------------------------------------
-def _filter_successful(history: list[Operation], *ops: str) -> list[Operation]:
+def _filter_successful(history: list[RecordedOp], *ops: str) -> list[RecordedOp]:
     return [
         operation
         for operation in history
@@ -123,17 +123,17 @@ def _filter_successful(history: list[Operation], *ops: str) -> list[Operation]:
     ]
 
 
-def _filter_writes(history: list[Operation]) -> list[Operation]:
+def _filter_writes(history: list[RecordedOp]) -> list[RecordedOp]:
     """Return the acknowledged writes, each of which has a unique value."""
     return _filter_successful(history, "put", "cas", "cap")
 
 
-def _precedes(first: Operation, second: Operation) -> bool:
+def _precedes(first: RecordedOp, second: RecordedOp) -> bool:
     assert first.return_time is not None
     return first.key == second.key and first.return_time < second.call_time
 
 
-def stale_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
+def stale_read(history: list[RecordedOp]) -> Iterator[tuple[RecordedOp, RecordedOp]]:
     """Read a value that another write had replaced before the read began."""
     writes = _filter_writes(history)
     for read in _filter_successful(history, "get"):
@@ -146,13 +146,13 @@ def stale_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation]
             )
 
 
-def unwritten_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
+def unwritten_read(history: list[RecordedOp]) -> Iterator[tuple[RecordedOp, RecordedOp]]:
     """Read a value that nobody wrote."""
     for read in _filter_successful(history, "get"):
         yield read, read._replace(read_value=b"from nowhere")
 
 
-def future_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
+def future_read(history: list[RecordedOp]) -> Iterator[tuple[RecordedOp, RecordedOp]]:
     """Read a value whose write began after the read had returned."""
     for read in _filter_successful(history, "get"):
         for write in history:
@@ -163,7 +163,7 @@ def future_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation
                 )
 
 
-def lost_write(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
+def lost_write(history: list[RecordedOp]) -> Iterator[tuple[RecordedOp, RecordedOp]]:
     """Read nothing after an acknowledged write, although nobody can have deleted it meanwhile."""
     for read in _filter_successful(history, "get"):
         deletes = [delete for delete in history if delete.op == "delete" and delete.key == read.key]
@@ -177,7 +177,7 @@ def lost_write(history: list[Operation]) -> Iterator[tuple[Operation, Operation]
                 yield read, read._replace(read_value=None, revision=None, store_revision=None)
 
 
-def double_swap(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
+def double_swap(history: list[RecordedOp]) -> Iterator[tuple[RecordedOp, RecordedOp]]:
     """Let two compare-and-puts succeed at the same revision."""
     winners = {
         (operation.key, operation.expected)
@@ -194,7 +194,7 @@ def double_swap(history: list[Operation]) -> Iterator[tuple[Operation, Operation
             yield operation, operation._replace(ok=True, revision=None, store_revision=None)
 
 
-def reused_revision(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
+def reused_revision(history: list[RecordedOp]) -> Iterator[tuple[RecordedOp, RecordedOp]]:
     """Give a write the revision of another write, on any key, that returned before it began."""
     writes = [write for write in _filter_writes(history) if write.revision]
     for late in writes:
@@ -203,7 +203,7 @@ def reused_revision(history: list[Operation]) -> Iterator[tuple[Operation, Opera
                 yield late, late._replace(revision=early.revision, store_revision=None)
 
 
-def lost_append(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
+def lost_append(history: list[RecordedOp]) -> Iterator[tuple[RecordedOp, RecordedOp]]:
     """Omit an append that was acknowledged before the read began."""
     for read in _filter_successful(history, "get"):
         for append in _filter_successful(history, "append"):
@@ -219,7 +219,7 @@ def lost_append(history: list[Operation]) -> Iterator[tuple[Operation, Operation
                 )
 
 
-Mutation = Callable[[list[Operation]], Iterator[tuple[Operation, Operation]]]
+Mutation = Callable[[list[RecordedOp]], Iterator[tuple[RecordedOp, RecordedOp]]]
 MUTATIONS: dict[str, tuple[Mutation, ...]] = {
     "revisions": (
         stale_read,
@@ -235,8 +235,8 @@ MUTATIONS: dict[str, tuple[Mutation, ...]] = {
 
 
 def mutate_history(
-    history: list[Operation], mutation: Mutation, rng: Random
-) -> list[Operation] | None:
+    history: list[RecordedOp], mutation: Mutation, rng: Random
+) -> list[RecordedOp] | None:
     """Return the history with one response changed, or None if the mutation does not apply."""
     candidates = list(mutation(history))
     if not candidates:

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from dkv_services.check.linearizability import KeyVerdict, Operation, check
+from dkv_services.check.linearizability import KeyVerdict, RecordedOp, check
 
 
 class Change(NamedTuple):
@@ -30,14 +30,16 @@ class Hold(NamedTuple):
     holder: str
 
 
-def check_linearizable(history: Sequence[Operation]) -> None:
+def check_linearizable(history: Sequence[RecordedOp]) -> None:
     """Check that the history is linearizable. An inconclusive search is a failure, too."""
     report = check(history)
     explanation = "\n".join((f"the history is {report.verdict.value}", *report.lines()))
     assert report.verdict is KeyVerdict.LINEARIZABLE, explanation
 
 
-def check_watches(logs: Sequence[WatchLog], revisions: range, history: Iterable[Operation]) -> None:
+def check_watches(
+    logs: Sequence[WatchLog], revisions: range, history: Iterable[RecordedOp]
+) -> None:
     """Check that no watch missed, repeated, reordered or altered an event.
 
     Args:

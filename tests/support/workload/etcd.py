@@ -6,7 +6,7 @@ from contextlib import contextmanager, suppress
 from random import Random
 from typing import Any
 
-from dkv_services.check.linearizability import Operation
+from dkv_services.check.linearizability import RecordedOp
 from dkv_services.etcd.errors import NOT_FOUND, EtcdError
 from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.messages import MessageDict
@@ -56,25 +56,25 @@ class EtcdRecorder:
     """Like `dkv_services.check.linearizability.recorder.Recorder`, but for etcd's API."""
 
     def __init__(self, etcd: FailoverClient) -> None:
-        self.history: list[Operation] = []
+        self.history: list[RecordedOp] = []
         self.errors: list[Exception] = []
         self._etcd = etcd
 
-    def get(self, key: bytes) -> Operation | None:
+    def get(self, key: bytes) -> RecordedOp | None:
         # Switch to another node, which must already see the previous write.
         self._etcd.connection_index += 1
         return self._record("get", key)
 
-    def put(self, key: bytes, value: bytes, expected: int | None = None) -> Operation | None:
+    def put(self, key: bytes, value: bytes, expected: int | None = None) -> RecordedOp | None:
         op = "put" if expected is None else "cap"
         return self._record(op, key, value=value, expected=expected)
 
-    def delete(self, key: bytes, expected: int | None = None) -> Operation | None:
+    def delete(self, key: bytes, expected: int | None = None) -> RecordedOp | None:
         return self._record("delete", key, expected=expected)
 
-    def _record(self, op: str, key: bytes, **fields: Any) -> Operation | None:
+    def _record(self, op: str, key: bytes, **fields: Any) -> RecordedOp | None:
         call_time = time.perf_counter_ns()
-        operation = Operation(op, key, call_time, None, client=self._etcd.client_id, **fields)
+        operation = RecordedOp(op, key, call_time, None, client=self._etcd.client_id, **fields)
         try:
             result = _execute(self._etcd, operation)
             operation = operation._replace(**result, return_time=time.perf_counter_ns())
@@ -86,8 +86,8 @@ class EtcdRecorder:
         return operation
 
 
-def _execute(etcd: FailoverClient, operation: Operation) -> dict[str, Any]:
-    """Send an operation, and return the result fields of `Operation` from the response."""
+def _execute(etcd: FailoverClient, operation: RecordedOp) -> dict[str, Any]:
+    """Send an operation, and return the result fields of `RecordedOp` from the response."""
     key = {"key": operation.key}
     put = key | {"value": operation.value}
     if operation.op == "get":

@@ -12,7 +12,7 @@ from threading import Event, Thread
 from typing import Protocol, Self
 
 from dkv._errors import ConditionFailed, Unavailable
-from dkv_services.check.linearizability import Operation
+from dkv_services.check.linearizability import RecordedOp
 from tests.support.waiting import wait_until
 from tests.support.workload.checks import (
     Change,
@@ -40,14 +40,14 @@ Contender = Callable[[], AbstractContextManager[float | None]]
 class RecordingClient(Protocol):
     """The interface of `dkv_services.check.linearizability.recorder.Recorder`."""
 
-    history: list[Operation]
+    history: list[RecordedOp]
     errors: list[Exception]
 
-    def get(self, key: bytes) -> Operation | None: ...
+    def get(self, key: bytes) -> RecordedOp | None: ...
 
-    def put(self, key: bytes, value: bytes, expected: int | None = None) -> Operation | None: ...
+    def put(self, key: bytes, value: bytes, expected: int | None = None) -> RecordedOp | None: ...
 
-    def delete(self, key: bytes, expected: int | None = None) -> Operation | None: ...
+    def delete(self, key: bytes, expected: int | None = None) -> RecordedOp | None: ...
 
 
 class Workload:
@@ -158,7 +158,7 @@ class Workload:
 
     # -- observations ----------------------------------------------------------------------------
     @property
-    def history(self) -> list[Operation]:
+    def history(self) -> list[RecordedOp]:
         """The acknowledged operations, and the writes with an unknown outcome."""
         return [op for client in (*self._writers, *self._readers) for op in client.history]
 

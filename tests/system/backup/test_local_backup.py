@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dkv._errors import ExitCode
-from dkv_services.backup.encryption import Identity
+from dkv_services.backup.encryption import AgeIdentity
 from tests.support.processes.local import Local
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
@@ -34,7 +34,7 @@ def test_back_up_and_restore(local: Local, tmp_path: Path) -> None:
         return len(list(tmp_path.glob(f"repository/*/0{pattern}.age")))
 
     pytest.importorskip("pyrage")
-    identity = Identity.generate()
+    identity = AgeIdentity.generate()
     identity.save(tmp_path / "key")
     backup = ("--backup=repository", f"--recipient={identity.recipient}")
     local.start(*backup)

@@ -25,7 +25,7 @@ from dkv_actors.core.kv.version import Version
 from dkv_actors.core.limits import StateLimits
 from dkv_actors.core.messages.entries import NO_CHECKSUM, Entry, is_intact
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
-from dkv_services.check.linearizability import Operation
+from dkv_services.check.linearizability import RecordedOp
 from tests.support.stores import MemoryStateStore, SimDisk
 
 
@@ -81,7 +81,7 @@ class Reconciliation(NamedTuple):
         applied_count: How many of those writes the log shows as applied, or possibly applied.
     """
 
-    history: list[Operation]
+    history: list[RecordedOp]
     problems: list[str]
     unknown_count: int
     applied_count: int
@@ -90,7 +90,7 @@ class Reconciliation(NamedTuple):
 class _LogIndex:
     """The writes and deletions in the log, by value and by author."""
 
-    def __init__(self, versions: list[Version], history: list[Operation]) -> None:
+    def __init__(self, versions: list[Version], history: list[RecordedOp]) -> None:
         self.problems: list[str] = []
         self.by_value: dict[bytes, Version] = {}
         # The revisions of deletions that no acknowledged delete explains yet, by author and key.
@@ -107,10 +107,10 @@ class _LogIndex:
                 earliest_ns = self.first_read_ns.get(operation.read_value, operation.return_time)
                 self.first_read_ns[operation.read_value] = min(earliest_ns, operation.return_time)
 
-    def add_problem(self, operation: Operation, message: str) -> None:
+    def add_problem(self, operation: RecordedOp, message: str) -> None:
         self.problems.append(f"{message}: {operation}")
 
-    def find_revision(self, operation: Operation) -> int | None:
+    def find_revision(self, operation: RecordedOp) -> int | None:
         """Return the revision at which the log has the operation's value, or None.
 
         A mismatch of the key or the author is recorded as a problem.
@@ -123,7 +123,7 @@ class _LogIndex:
         return version.revision
 
 
-def reconcile(history: list[Operation], versions: list[Version]) -> Reconciliation:
+def reconcile(history: list[RecordedOp], versions: list[Version]) -> Reconciliation:
     """Compare the history with the log, and complete the writes with an unknown outcome."""
     log_index = _LogIndex(versions, history)
     acknowledged_ops = [
@@ -150,7 +150,7 @@ def reconcile(history: list[Operation], versions: list[Version]) -> Reconciliati
     )
 
 
-def _check_acknowledged(operation: Operation, log_index: _LogIndex) -> Operation:
+def _check_acknowledged(operation: RecordedOp, log_index: _LogIndex) -> RecordedOp:
     """Check an acknowledged operation against the log, and return the operation."""
     if operation.op == "get":
         version = (
@@ -176,7 +176,7 @@ def _check_acknowledged(operation: Operation, log_index: _LogIndex) -> Operation
     return operation
 
 
-def _resolve_put(operation: Operation, log_index: _LogIndex) -> list[Operation]:
+def _resolve_put(operation: RecordedOp, log_index: _LogIndex) -> list[RecordedOp]:
     """Return the put with its outcome filled in, or an empty list if it is not in the log.
 
     A read that observed the value before the put was sent is left to the linearizability checker.
@@ -193,7 +193,7 @@ def _resolve_put(operation: Operation, log_index: _LogIndex) -> list[Operation]:
     return [operation._replace(revision=revision, return_time=return_ns)]
 
 
-def _resolve_deletes(unknown_ops: list[Operation], log_index: _LogIndex) -> list[Operation]:
+def _resolve_deletes(unknown_ops: list[RecordedOp], log_index: _LogIndex) -> list[RecordedOp]:
     """Return the deletes that may have been applied, because the log has an unexplained deletion.
 
     Deletes have no unique value to match them by, so their outcomes remain unknown.

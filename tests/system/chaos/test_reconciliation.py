@@ -4,7 +4,7 @@ A write is "unknown" if its client never learned the outcome, so that it has no 
 """
 
 from dkv_actors.core.kv.version import Version, id_at
-from dkv_services.check.linearizability import Operation
+from dkv_services.check.linearizability import RecordedOp
 from tests.system.chaos.reconciliation import reconcile
 
 
@@ -31,19 +31,19 @@ LOG = [
 ]
 
 
-def put(value: str, call: int, ret: int | None, revision: int | None = None) -> Operation:
+def put(value: str, call: int, ret: int | None, revision: int | None = None) -> RecordedOp:
     """Return a put. Values have the form "CLIENT-N"."""
     client = value.partition("-")[0]
-    return Operation("put", b"k", call, ret, value.encode(), revision=revision, client=client)
+    return RecordedOp("put", b"k", call, ret, value.encode(), revision=revision, client=client)
 
 
 PUT_1 = put("c1-1", call=1, ret=2, revision=1)
 PUT_2 = put("c2-2", call=3, ret=4, revision=2)
-DELETE = Operation("delete", b"k", 5, 6, found=True, revision=3, client="c1")
+DELETE = RecordedOp("delete", b"k", 5, 6, found=True, revision=3, client="c1")
 
 
-def get(value: bytes | None, revision: int, ret: int) -> Operation:
-    return Operation("get", b"k", ret - 1, ret, read_value=value, revision=revision, client="c3")
+def get(value: bytes | None, revision: int, ret: int) -> RecordedOp:
+    return RecordedOp("get", b"k", ret - 1, ret, read_value=value, revision=revision, client="c3")
 
 
 def test_consistent_history_is_unchanged() -> None:
@@ -53,7 +53,7 @@ def test_consistent_history_is_unchanged() -> None:
     assert sorted(result.history, key=str) == sorted(history, key=str)
 
 
-def find_only_problem(history: list[Operation], log: list[Version] = LOG) -> str:
+def find_only_problem(history: list[RecordedOp], log: list[Version] = LOG) -> str:
     problems = reconcile(history, log).problems
     assert len(problems) == 1, problems
     return problems[0]
@@ -118,6 +118,6 @@ def test_unread_unknown_write_gets_revision_but_no_return_time() -> None:
 
 
 def test_unknown_delete_is_kept_only_if_log_has_unexplained_deletion() -> None:
-    unknown_op = Operation("delete", b"k", 1, None, client="c1")
+    unknown_op = RecordedOp("delete", b"k", 1, None, client="c1")
     assert unknown_op in reconcile([PUT_1, PUT_2, unknown_op], LOG).history
     assert unknown_op not in reconcile([PUT_1, PUT_2, DELETE, unknown_op], LOG).history

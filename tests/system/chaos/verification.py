@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dkv._errors import DkvError
-from dkv_services.check.linearizability import Operation
+from dkv_services.check.linearizability import RecordedOp
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 from tests.support.workload.checks import check_linearizable
@@ -64,7 +64,7 @@ def read_replicas(hosts: ChaosHosts) -> dict[str, list[KeyState]]:
     return states
 
 
-def verify_run(hosts: ChaosHosts, history: list[Operation]) -> Reconciliation:
+def verify_run(hosts: ChaosHosts, history: list[RecordedOp]) -> Reconciliation:
     """Run all checks, and return the reconciled history with all problems. This stops the nodes."""
     states = read_replicas(hosts)
     reference = next(iter(states.values()), None)

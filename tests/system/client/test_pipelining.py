@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from dkv.client import ConditionFailed, RequestError, Written
-from dkv_services.check.linearizability import KeyVerdict, Operation, check
+from dkv_services.check.linearizability import KeyVerdict, RecordedOp, check
 from dkv_services.check.linearizability.recorder import AsyncRecorder, merge_histories
 from tests.support.processes.cluster import Cluster
 
@@ -90,7 +90,7 @@ def test_pipeline_accepts_more_writes_than_a_session_window(node: Cluster) -> No
 def test_recorded_history_of_pipelined_calls_is_linearizable(
     shared_cluster: Cluster, prefix: str
 ) -> None:
-    async def record() -> Iterable[Operation]:
+    async def record() -> Iterable[RecordedOp]:
         async with (
             shared_cluster.async_client() as first,
             shared_cluster.async_client() as second,

@@ -17,7 +17,7 @@ from dkv._protocol.status import CertificateInfo
 from dkv.client import NodeStatus
 from dkv_services.admin.monitoring.rates import Sample, compute_rates
 from dkv_services.dashboard.feed import Feed
-from dkv_services.dashboard.model import ClusterModel, NodeView
+from dkv_services.dashboard.model import ClusterModel, NodeModel
 from dkv_services.dashboard.recent_log import EntryFilter
 from tests.support.dashboard.browser import assert_no_console_errors, log_in, new_page, show_view
 from tests.support.dashboard.process import Dashboard
@@ -61,7 +61,7 @@ def field(page: Page, name: str) -> Locator:
 
 def build_model(status: NodeStatus) -> ClusterModel:
     model = ClusterModel()
-    node = NodeView("n1:3000", "n1")
+    node = NodeModel("n1:3000", "n1")
     model.nodes[node.address] = node
     node.update_from_status(status, compute_rates(None, Sample(0, status)), now_ms())
     model.mark_up(node, now_ms())

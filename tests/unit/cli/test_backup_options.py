@@ -5,7 +5,7 @@ import pytest
 
 from dkv._errors import Misconfigured
 from dkv_cli.backup_options import TIME, resolve_recipients
-from dkv_services.backup.encryption import Identity
+from dkv_services.backup.encryption import AgeIdentity
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ def test_invalid_and_ambiguous_times_are_rejected(text: str) -> None:
 
 def test_bucket_needs_either_recipients_or_an_opt_out() -> None:
     pytest.importorskip("pyrage")
-    keys = sorted(Identity.generate().recipient for _ in range(2))
+    keys = sorted(AgeIdentity.generate().recipient for _ in range(2))
     assert resolve_recipients("s3://b", [keys[1], ", ".join(keys)], [], False) == tuple(keys)
     assert resolve_recipients("s3://b", [], [], True) == ()
     assert resolve_recipients("directory", [], [], False) == ()

@@ -9,7 +9,7 @@ import pytest
 
 from dkv.client import Client
 from dkv.testing import MemoryCluster
-from dkv_services.check.linearizability import Operation
+from dkv_services.check.linearizability import RecordedOp
 from dkv_services.check.linearizability.recorder import Recorder
 from tests.support.workload import native
 from tests.support.workload.checks import Change
@@ -27,7 +27,7 @@ def kv() -> Iterator[Client]:
 class _CachingRecorder(Recorder):
     """Sees a store that answers every read of a key as it did the first."""
 
-    def get(self, key: bytes) -> Operation:
+    def get(self, key: bytes) -> RecordedOp:
         read = super().get(key)
         first = next(op for op in self.history if op.key == key)
         self.history[-1] = read._replace(read_value=first.read_value, revision=first.revision)
@@ -37,7 +37,7 @@ class _CachingRecorder(Recorder):
 class _RetryingRecorder(Recorder):
     """Sees a store that loses the response to each put, and then executes the retry as well."""
 
-    def put(self, key: bytes, value: bytes, expected: int | None = None) -> Operation:
+    def put(self, key: bytes, value: bytes, expected: int | None = None) -> RecordedOp:
         super().put(key, value, expected)
         self.history.pop()
         return super().put(key, value, expected)

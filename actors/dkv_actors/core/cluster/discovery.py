@@ -72,7 +72,7 @@ def describe_node(raft: Raft, seed: ClusterSeed) -> NodeInfo:
     return NodeInfo(raft.name, Stage.RESTORED if raft.snapshot_index else Stage.EMPTY, seed)
 
 
-class Join(NamedTuple):
+class JoinCluster(NamedTuple):
     """Ask this running cluster to accept the node as a new member."""
 
     seed: ClusterSeed
@@ -90,7 +90,9 @@ class Wait(NamedTuple):
     reason: str = ""
 
 
-def decide(me: NodeInfo, peers: Sequence[NodeInfo], *, is_joining: bool) -> Join | Adopt | Wait:
+def decide(
+    me: NodeInfo, peers: Sequence[NodeInfo], *, is_joining: bool
+) -> JoinCluster | Adopt | Wait:
     """Choose a starting node's next step.
 
     Args:
@@ -103,7 +105,7 @@ def decide(me: NodeInfo, peers: Sequence[NodeInfo], *, is_joining: bool) -> Join
         return Wait()
     for peer in peers:
         if peer.stage is Stage.BOOTSTRAPPED and (is_joining or _must_yield(me, peer)):
-            return Join(peer.seed)
+            return JoinCluster(peer.seed)
     if me.stage is Stage.UNFINISHED:
         return Wait(UNFINISHED_RESTORE)
 

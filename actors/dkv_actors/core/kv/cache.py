@@ -23,7 +23,7 @@ _ENTRY_OVERHEAD_BYTES = 550
 _SCAN_ADMISSION_INTERVAL = 7
 
 
-class Cache:
+class VersionCache:
     """Reads versions from a store, and keeps the most recently loaded ones.
 
     Args:

@@ -70,7 +70,7 @@ class OperationRejectedError(Exception):
         return pack_response(revision, [None], [self.to_failure(None)])
 
 
-class Response(NamedTuple):
+class DecodedResponse(NamedTuple):
     """A decoded response.
 
     Attributes:
@@ -87,7 +87,7 @@ class Response(NamedTuple):
 def pack_response(
     revision: int, results: Sequence[object], errors: Sequence[OperationFailure] = ()
 ) -> bytes:
-    """Serialize a response. The arguments are the attributes of `Response`."""
+    """Serialize a response. The arguments are the attributes of `DecodedResponse`."""
     wire_errors = [error.to_wire() for error in errors] if errors else None
     return encode((wire_errors, revision, results))
 
@@ -138,7 +138,9 @@ def is_unfinished(packed: bytes) -> bool:
     return has_errors(packed) and unpack_response(packed).errors[-1].code == Code.DEFERRED
 
 
-def unpack_response(packed: bytes) -> Response:
+def unpack_response(packed: bytes) -> DecodedResponse:
     """Decode a response that this module has serialized. Arrays become tuples."""
     errors, revision, results = unpack_fast(packed, use_list=False)
-    return Response(tuple(OperationFailure(*error) for error in errors or ()), revision, results)
+    return DecodedResponse(
+        tuple(OperationFailure(*error) for error in errors or ()), revision, results
+    )

@@ -20,7 +20,7 @@ from dkv._protocol.txn import TxnBody
 from dkv._protocol.validation import Validator
 from dkv._release import BOOTSTRAP_LEVEL
 from dkv_actors.core.kv.access import Access, Denial, Permissions, unpack_access
-from dkv_actors.core.kv.cache import Cache
+from dkv_actors.core.kv.cache import VersionCache
 from dkv_actors.core.kv.incarnation import Incarnation
 from dkv_actors.core.kv.key_index import ABSENT, mod_revision, pack_latest, unpack_latest
 from dkv_actors.core.kv.keys import Keys
@@ -159,7 +159,7 @@ class State:
         self.recent_hashes = deque((meta.state_hash,), maxlen=MAX_RECENT_HASHES)
         self.recorded_changes: list[ChangedKey] | None = None
         self.budget = WorkBudget()
-        self.cache = Cache(store, self.budget, cache_bytes)
+        self.cache = VersionCache(store, self.budget, cache_bytes)
         self._committed_meta = meta
         self._reported_hash_by_index: dict[int, int] = {}
         if keys is not None or not meta.applied_index:

@@ -30,7 +30,7 @@ from dkv._limits import (
 from dkv._protocol import ops
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.results import BranchResult, LockQueueResult
-from dkv._protocol.txn import RELATIONS, Compare, TxnBody
+from dkv._protocol.txn import RELATIONS, TxnBody, TxnCompare
 from dkv_actors.core.kv.entry_budget import ImplicitWrites
 from dkv_actors.core.kv.key_index import is_live, latest_id, mod_revision, unpack_latest
 from dkv_actors.core.kv.response import OperationRejectedError
@@ -115,7 +115,7 @@ class TxnEvaluator:
         return BranchResult(succeeded, results)
 
     # -- compares --------------------------------------------------------------------------------
-    def _compare_holds(self, compare: Compare) -> bool:
+    def _compare_holds(self, compare: TxnCompare) -> bool:
         target = compare.target
         operand = compare.operand
         holds: Callable[[Any, Any], bool] = RELATIONS[compare.relation].operator

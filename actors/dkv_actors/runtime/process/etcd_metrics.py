@@ -61,7 +61,7 @@ class Measurements(NamedTuple):
     version: str
 
 
-class _Sample(NamedTuple):
+class _EtcdSample(NamedTuple):
     labels: list[str]
     value: float | Buckets
 
@@ -70,7 +70,7 @@ class EtcdMetric(NamedTuple):
     """A metric, and the function that computes its samples."""
 
     description: MetricDescription
-    samples: Callable[[Measurements], Iterable[_Sample]]
+    samples: Callable[[Measurements], Iterable[_EtcdSample]]
 
 
 def _backend_quota(status: NodeStatus) -> int | None:
@@ -86,9 +86,9 @@ def _from_status(
 ) -> EtcdMetric:
     """Define a metric without labels. It is omitted if `read` returns None."""
 
-    def samples(measurements: Measurements) -> list[_Sample]:
+    def samples(measurements: Measurements) -> list[_EtcdSample]:
         value = read(measurements.status)
-        return [] if value is None else [_Sample([], value)]
+        return [] if value is None else [_EtcdSample([], value)]
 
     return EtcdMetric(MetricDescription(name, kind, help_text), samples)
 
@@ -98,22 +98,22 @@ def _method_labels(stats: MethodStats) -> list[str]:
     return [service, method, stats.grpc_type]
 
 
-def _started_calls(measurements: Measurements) -> Iterator[_Sample]:
+def _started_calls(measurements: Measurements) -> Iterator[_EtcdSample]:
     for stats in measurements.calls:
-        yield _Sample(_method_labels(stats), stats.started)
+        yield _EtcdSample(_method_labels(stats), stats.started)
 
 
-def _handled_calls(measurements: Measurements) -> Iterator[_Sample]:
+def _handled_calls(measurements: Measurements) -> Iterator[_EtcdSample]:
     for stats in measurements.calls:
         for code, count in stats.handled.items():
-            yield _Sample([*_method_labels(stats), _CODE_NAMES[code]], count)
+            yield _EtcdSample([*_method_labels(stats), _CODE_NAMES[code]], count)
 
 
-def _call_durations(measurements: Measurements) -> Iterator[_Sample]:
+def _call_durations(measurements: Measurements) -> Iterator[_EtcdSample]:
     for stats in measurements.calls:
         if stats.grpc_type == "unary" and not stats.grpc_path.endswith(_UNTIMED_METHODS):
             buckets = to_buckets(stats.duration_counts, stats.duration_sum_us)
-            yield _Sample(_method_labels(stats), buckets)
+            yield _EtcdSample(_method_labels(stats), buckets)
 
 
 ETCD_METRICS = (
@@ -124,7 +124,7 @@ ETCD_METRICS = (
             "Always 1. The label gives --etcd-version.",
             ("server_version",),
         ),
-        lambda measurements: [_Sample([measurements.version], 1)],
+        lambda measurements: [_EtcdSample([measurements.version], 1)],
     ),
     EtcdMetric(
         MetricDescription(
@@ -133,7 +133,7 @@ ETCD_METRICS = (
             "Always 1. The label gives the major and minor parts of --etcd-version.",
             ("cluster_version",),
         ),
-        lambda measurements: [_Sample([cluster_version(measurements.version)], 1)],
+        lambda measurements: [_EtcdSample([cluster_version(measurements.version)], 1)],
     ),
     _from_status(
         "etcd_server_has_leader",
@@ -267,7 +267,9 @@ ETCD_METRICS = (
             "Number of calls that failed because the response needed more than half of "
             "--etcd-memory-max. etcd has no such metric.",
         ),
-        lambda measurements: [_Sample([], sum(stats.oversized for stats in measurements.calls))],
+        lambda measurements: [
+            _EtcdSample([], sum(stats.oversized for stats in measurements.calls))
+        ],
     ),
 )
 

@@ -23,7 +23,7 @@ from dkv_actors.core.backoff_timer import BackoffTimer
 from dkv_actors.core.cluster.discovery import (
     UNFINISHED_RESTORE,
     Adopt,
-    Join,
+    JoinCluster,
     NodeInfo,
     Stage,
     Wait,
@@ -186,7 +186,7 @@ def _join(
             ExitCode.JOIN_REJECTED,
             "cannot join the cluster: it uses a different CA directory; check --certs",
         )
-    joining = isinstance(decision, Join)
+    joining = isinstance(decision, JoinCluster)
     spec = NodeSpec(settings._replace(joining=joining), seed, PeerList(()))
     hard_state = open_log(spec, log_store, watermark_store, SystemRandom())
     restore_marker.remove(settings.data_dir)  # The log now keeps the node from bootstrapping.

@@ -47,9 +47,9 @@ from dkv_actors.runtime.storage.row_index import RowIndex
 from dkv_actors.runtime.storage.sqlite import PAGE_BYTES, Database
 from dkv_actors.runtime.storage.state_writer import (
     LOW_DISK_WAL_PAGES,
-    Changes,
     StateWriter,
     Transaction,
+    VersionChanges,
 )
 
 FORMAT = 6
@@ -116,8 +116,8 @@ class SqliteStateStore:
     ) -> None:
         self._db = Database(path, _CACHE_KIB, guard, shared=True)
         self._read = self._db.reader.execute
-        self._new = Changes()  # Changes since the last call to `commit`.
-        self._in_flight = Changes()  # Changes that the writer thread is committing.
+        self._new = VersionChanges()  # Changes since the last call to `commit`.
+        self._in_flight = VersionChanges()  # Changes that the writer thread is committing.
         self._is_committing = False
         self._rows = RowIndex()  # Includes the effects of `_new` and `_in_flight`.
         try:
@@ -289,7 +289,7 @@ class SqliteStateStore:
         """
         self.poll_commit(wait=True)
         self._in_flight = self._new
-        self._new = Changes()
+        self._new = VersionChanges()
         self._meta = meta
         self._is_committing = True
         self._writer.submit(
@@ -302,7 +302,7 @@ class SqliteStateStore:
             if error := self._writer.results.get():
                 self._writer.results.put(error)  # Later calls must raise the same error.
                 raise error
-            self._in_flight = Changes()
+            self._in_flight = VersionChanges()
             self._is_committing = False
         return not self._is_committing
 
@@ -312,7 +312,7 @@ class SqliteStateStore:
         The caller has recorded in `meta` that this replica's state differs from the other members'.
         """
         self.poll_commit(wait=True)
-        self._new = Changes()
+        self._new = VersionChanges()
         self.commit(meta, (), ())
         self.poll_commit(wait=True)
 

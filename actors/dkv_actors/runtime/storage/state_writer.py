@@ -48,7 +48,7 @@ _DELETE_RECORD = "DELETE FROM records WHERE kind = ? AND id = ?"
 _IDLE_S = 0.5
 
 
-class Changes(Struct):
+class VersionChanges(Struct):
     """Changes to the `versions` table.
 
     Attributes:
@@ -75,7 +75,7 @@ class Transaction(NamedTuple):
         deleted_records: The ids of the rows to delete from that table.
     """
 
-    changes: Changes
+    changes: VersionChanges
     checksum_seed: int
     packed_meta: bytes
     changed_records: Iterable[tuple[RecordId, bytes]]
@@ -201,7 +201,7 @@ class StateWriter:
             self._begin_step()
             self._db.connection.executemany(_DELETE_RECORD, ids[start : start + _RECORDS_PER_STEP])
 
-    def _delete_versions(self, changes: Changes) -> None:
+    def _delete_versions(self, changes: VersionChanges) -> None:
         ids = iter(changes.deleted_ids)
         while batch := list(islice(ids, _ROWS_PER_STATEMENT)):
             self._begin_step()
@@ -212,7 +212,7 @@ class StateWriter:
                 )
         self.dirty_pages += min(changes.purge_pages, self.pages)
 
-    def _insert_versions(self, changes: Changes, checksum_seed: int) -> None:
+    def _insert_versions(self, changes: VersionChanges, checksum_seed: int) -> None:
         versions = iter(changes.versions.values())
         while batch := list(islice(versions, _ROWS_PER_STATEMENT)):
             self._begin_step()

@@ -13,9 +13,9 @@ from dkv_cli.output import print_note, print_result, reserve_stdout_for
 from dkv_cli.parameter_types import FILE
 from dkv_cli.prompts import confirm
 from dkv_services.backup import forks
-from dkv_services.backup.encryption import Identity
+from dkv_services.backup.encryption import AgeIdentity
 from dkv_services.backup.repository import Repository
-from dkv_services.backup.restore_point import Target, select_timeline
+from dkv_services.backup.restore_point import RestoreTarget, select_timeline
 from dkv_services.backup.stores import open_store
 from dkv_services.formatting.text import format_count
 
@@ -42,7 +42,7 @@ def keygen(global_options: GlobalOptions, file: Path) -> None:
     Saves the private key to FILE, for --identity, and prints the public key, for --recipient. An
     existing file is never overwritten. The keys also work with the `age` tool.
     """
-    identity = Identity.generate()
+    identity = AgeIdentity.generate()
     identity.save(file)
     with reserve_stdout_for(file):
         record = {"file": str(file), "recipient": identity.recipient}
@@ -66,7 +66,7 @@ def delete_branch(global_options: GlobalOptions, url: str, timeline: str | None,
     first. Objects that another branch needs are kept.
     """
     store = open_store(url)
-    selected = select_timeline(Repository(store).timelines(), timeline, Target())
+    selected = select_timeline(Repository(store).timelines(), timeline, RestoreTarget())
     count = len(forks.branch_object_names(selected))
     objects = f"{format_count(count, 'object')} of branch {selected.id}"
     if not yes:

@@ -34,11 +34,11 @@ from dkv_cli.progress import ProgressBar
 from dkv_services.admin.import_export.backup_exporter import read_prefix
 from dkv_services.backup.audit_trail import AuditTrail, ChangeFilter, EventKind
 from dkv_services.backup.catalog import Timeline
-from dkv_services.backup.coverage import Span, Status
-from dkv_services.backup.encryption import Identity
+from dkv_services.backup.coverage import Span, SpanStatus
+from dkv_services.backup.encryption import AgeIdentity
 from dkv_services.backup.forks import FORK_ADVICE, FORK_PROBLEM, describe_branches
 from dkv_services.backup.repository import Repository
-from dkv_services.backup.restore_point import Target, select_timeline
+from dkv_services.backup.restore_point import RestoreTarget, select_timeline
 from dkv_services.backup.stores import open_store
 from dkv_services.backup.verification import verify_timeline
 from dkv_services.formatting.json_values import dump_json
@@ -52,7 +52,7 @@ def _select_timelines(repository: Repository, abbreviation: str | None) -> list[
         timelines = repository.timelines()
     if not abbreviation:
         return timelines
-    return [select_timeline(timelines, abbreviation, Target())]
+    return [select_timeline(timelines, abbreviation, RestoreTarget())]
 
 
 @click.command(name="list", cls=CtlCommand)
@@ -76,7 +76,7 @@ def list_timelines(global_options: GlobalOptions, url: str, timeline: str | None
 @timeline_option
 @click.pass_obj
 def verify(
-    global_options: GlobalOptions, url: str, identities: Sequence[Identity], timeline: str | None
+    global_options: GlobalOptions, url: str, identities: Sequence[AgeIdentity], timeline: str | None
 ) -> None:
     """Read the whole backup at URL, and check it as a restore would.
 
@@ -132,7 +132,7 @@ def verify(
 @identity_option
 @timeline_option
 def log(
-    url: str, values: bool, identities: Sequence[Identity], timeline: str | None, **filters: Any
+    url: str, values: bool, identities: Sequence[AgeIdentity], timeline: str | None, **filters: Any
 ) -> None:
     """Print who changed which key and when, from the backup at URL.
 
@@ -146,7 +146,7 @@ def log(
     if wanted.since_ms and wanted.until_ms and wanted.since_ms > wanted.until_ms:
         raise click.UsageError("--since is later than --until; swap the two times")
     repository = Repository(open_store(url), identities, warn=print_warning)
-    selected = select_timeline(_select_timelines(repository, timeline), None, Target())
+    selected = select_timeline(_select_timelines(repository, timeline), None, RestoreTarget())
     is_damaged = False
     is_empty = True
     # Unless the lines go to a file, they may reach the terminal, where the bar would garble them.
@@ -161,7 +161,7 @@ def log(
             write_raw(dump_json(log_entry_to_json(entry, values)).encode() + b"\n")
             if bar.is_shown:  # Someone is watching, and the next match may be minutes away.
                 sys.stdout.buffer.flush()
-            is_damaged |= isinstance(entry, Span) and entry.status is Status.MISSING
+            is_damaged |= isinstance(entry, Span) and entry.status is SpanStatus.MISSING
     # A periodic run with --since-revision often finds nothing, and should stay silent.
     if is_empty and wanted.since_revision is None:
         print_note(
@@ -201,7 +201,7 @@ def export(
     to_revision: int | None,
     file: Path,
     force: bool,
-    identities: Sequence[Identity],
+    identities: Sequence[AgeIdentity],
     timeline: str | None,
 ) -> None:
     """Export the keys under PREFIX from the backup at URL.
@@ -213,7 +213,7 @@ def export(
     To undo a deletion, pipe the output to `dkvctl import - --if-absent`.
     """
     check_target(to_time, to_revision)
-    target = Target(to_time, to_revision)
+    target = RestoreTarget(to_time, to_revision)
     repository = Repository(open_store(url), identities, warn=print_warning)
     selected = select_timeline(_select_timelines(repository, timeline), None, target)
     with open_output(file, replace=force, exists_hint="use --force to overwrite it") as stream:

@@ -22,7 +22,7 @@ from dkv_services.admin.rotation_check import (
 )
 from dkv_services.certs import rotation
 from dkv_services.certs.directory import CertificateDirectory
-from dkv_services.certs.rotation_file import STEPS, Progress
+from dkv_services.certs.rotation_file import STEPS, RotationProgress
 from dkv_services.tool_errors import PreconditionError
 
 _OTHER_BUNDLES = (
@@ -97,7 +97,7 @@ def rotate(
     status = _read_status(status_file) if status_file else None
     with open_ca(directory) as ca:
         progress = rotation.check_order(ca, step)
-        if progress == Progress(step):
+        if progress == RotationProgress(step):
             print_note(f"The step {step} is already done.")
         elif step != "start":
             status = status or _fetch_status(global_options, force=force)
@@ -165,4 +165,5 @@ def _print_instructions(step: str, directory: Path) -> None:
     if (directory / "etcd-ca.crt").exists():
         print_note(_ETCD_INSTRUCTIONS[step])
     if step != "finish":
-        print_note(f"Then run `dkvctl certs rotate {Progress(step).next_step} --dir {directory}`.")
+        next_step = RotationProgress(step).next_step
+        print_note(f"Then run `dkvctl certs rotate {next_step} --dir {directory}`.")

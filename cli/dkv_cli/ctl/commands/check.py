@@ -22,7 +22,7 @@ from dkv_services.admin.monitoring.state_hashes import (
     compare_with_majority,
     require_agreement,
 )
-from dkv_services.check.linearizability import KeyVerdict, Operation, Report, read_history
+from dkv_services.check.linearizability import KeyVerdict, RecordedOp, Report, read_history
 from dkv_services.check.linearizability import check as check_history
 from dkv_services.check.linearizability.workload import Workload, WorkloadResult
 from dkv_services.formatting.json_values import JsonObject
@@ -192,7 +192,7 @@ def history(global_options: GlobalOptions, files: tuple[Path, ...]) -> None:
         raise CommandError(message, Exit.UNHEALTHY)
 
 
-def _read_history_file(file: Path) -> list[Operation]:
+def _read_history_file(file: Path) -> list[RecordedOp]:
     name = input_name(file)
     with open_input(file) as stream:
         try:

@@ -9,7 +9,7 @@ from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_result, print_rows
 from dkv_cli.parameter_types import LEASE, TTL
-from dkv_services.admin.lock_holders import Contender, with_contenders
+from dkv_services.admin.lock_holders import LockPosition, with_contenders
 from dkv_services.formatting.json_values import JsonObject
 from dkv_services.formatting.text import escape, format_count, format_lease_id, shorten
 
@@ -127,7 +127,7 @@ def _make_not_found_error(lease_id: int) -> CommandError:
     return CommandError(f"lease {format_lease_id(lease_id)} not found; {message}", Exit.NOT_FOUND)
 
 
-def _lease_to_json(info: LeaseInfo, contenders: list[Contender]) -> JsonObject:
+def _lease_to_json(info: LeaseInfo, contenders: list[LockPosition]) -> JsonObject:
     times = {"ttl_ms": round(info.ttl * 1_000), "remaining_ms": round(info.remaining * 1_000)}
     return {
         "lease": format_lease_id(info.id),

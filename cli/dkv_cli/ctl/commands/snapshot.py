@@ -18,7 +18,7 @@ from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_note, print_result, print_warning, reserve_stdout_for
 from dkv_cli.progress import ProgressBar
 from dkv_services.backup.download import download_backup
-from dkv_services.backup.encryption import Identity, encrypting
+from dkv_services.backup.encryption import AgeIdentity, encrypting
 from dkv_services.backup.file_format import (
     BackupSummary,
     verify_backup,
@@ -129,7 +129,7 @@ def _warn_about_orphans(summary: BackupSummary) -> None:
 @click.argument("file", type=URL)
 @identity_option
 @click.pass_obj
-def inspect(global_options: GlobalOptions, file: str, identities: tuple[Identity, ...]) -> None:
+def inspect(global_options: GlobalOptions, file: str, identities: tuple[AgeIdentity, ...]) -> None:
     """Verify the backup FILE offline, and summarize its contents.
 
     FILE is a path, - for standard input, or the URL of an object. An unencrypted local file may

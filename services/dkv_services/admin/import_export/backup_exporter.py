@@ -15,7 +15,12 @@ from dkv_services.backup.audit_trail import EventKind, event_kind
 from dkv_services.backup.catalog import BackupObject, Timeline
 from dkv_services.backup.chain import verify_chain
 from dkv_services.backup.repository import Repository
-from dkv_services.backup.restore_point import NotRestorableError, RestorePlan, Target, read_point
+from dkv_services.backup.restore_point import (
+    NotRestorableError,
+    RestorePlan,
+    RestoreTarget,
+    read_point,
+)
 from dkv_services.formatting.text import format_count
 
 
@@ -70,7 +75,7 @@ def read_prefix(
     repository: Repository,
     timeline: Timeline,
     prefix: bytes,
-    target: Target,
+    target: RestoreTarget,
     on_progress: Callable[[int, int], None],
     warn: Callable[[str], None],
 ) -> PrefixState:

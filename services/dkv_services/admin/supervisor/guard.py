@@ -29,7 +29,7 @@ from dkv._host.process_tree import ProcessTree
 # From dkvctl to the guard: the deadline, a signal to forward (0 for none), and whether the whole
 # process group has already received that signal.
 CONTROL_FORMAT = struct.Struct("di?")
-# From the guard to dkvctl: the fields of `Report`.
+# From the guard to dkvctl: the fields of `CommandOutcome`.
 REPORT_FORMAT = struct.Struct("i??")
 # Waits are kept short, because their timeouts do not advance while the machine is suspended.
 POLL_INTERVAL_S = 0.1
@@ -39,7 +39,7 @@ _LINGER_S = 0.5
 _SIGNAL_EXIT_BASE = 128
 
 
-class Report(NamedTuple):
+class CommandOutcome(NamedTuple):
     """The outcome of a command.
 
     Attributes:
@@ -87,16 +87,16 @@ class Guard:
         signal.set_wakeup_fd(wakeup_write_fd, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
 
-    def run(self, command: list[str]) -> Report:
+    def run(self, command: list[str]) -> CommandOutcome:
         """Run the command. If there is a deadline, return only when all its processes are gone."""
         if lease_clock() >= self._deadline:
-            return Report(exit_code=0, timed_out=True)
+            return CommandOutcome(exit_code=0, timed_out=True)
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU})
         try:
             process = _start_command(command, self._watchdog)
         except OSError as error:
             self._watchdog.close()
-            return Report(exit_code=-(error.errno or 1))
+            return CommandOutcome(exit_code=-(error.errno or 1))
         self._command_pid = process.pid
         os.setsid()
         while self._reap():
@@ -109,10 +109,10 @@ class Guard:
                     break
                 timed_out = bool(self._command_pid)
                 self._terminate_all(kill_at=terminate_at + self._grace_s)
-                return Report(self._exit_code, timed_out, killed_processes=True)
+                return CommandOutcome(self._exit_code, timed_out, killed_processes=True)
             self._tree.track()
             self._wait(terminate_at)
-        return Report(self._exit_code)
+        return CommandOutcome(self._exit_code)
 
     def _terminate_all(self, kill_at: float) -> None:
         self._signal_all(signal.SIGTERM)

@@ -110,7 +110,7 @@ class GuardedCommand:
             loop = asyncio.get_running_loop()
             self._forward_timers[signum] = loop.call_later(_FORWARD_DELAY_S, forward)
 
-    async def wait(self) -> guard.Report:
+    async def wait(self) -> guard.CommandOutcome:
         """Keep the guard's deadline up to date until the command finishes, and return the outcome.
 
         Raises:
@@ -135,7 +135,7 @@ class GuardedCommand:
             await self._kill_orphans()
             message = f"{self._program} was killed because its watchdog process died"
             raise OutcomeUnknownError(f"{message}; its work may be incomplete")
-        report = guard.Report(*guard.REPORT_FORMAT.unpack(read_task.result()))
+        report = guard.CommandOutcome(*guard.REPORT_FORMAT.unpack(read_task.result()))
         if report.exit_code < 0:
             raise make_start_error(self._program, os.strerror(-report.exit_code))
         return report

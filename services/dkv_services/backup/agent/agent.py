@@ -73,7 +73,7 @@ class AgentSettings(NamedTuple):
     retention_s: float = 7 * 86_400
 
 
-class _Job(NamedTuple):
+class _BackgroundTask(NamedTuple):
     schedule: Schedule
     future: Future[Any]
     apply_result: Callable[[Any], None]
@@ -123,7 +123,7 @@ class BackupAgent:
         # Retention is retried by the next maintenance, so this only reports its errors.
         self._retention = Schedule("delete expired objects", MAINTENANCE_INTERVAL_S, self.status)
         self._shipper: Shipper | None = None
-        self._job: _Job | None = None
+        self._job: _BackgroundTask | None = None
         self._has_shipped = False
         self._is_stopping = False
 
@@ -258,7 +258,7 @@ class BackupAgent:
         if self._maintenance.is_due:
             position = replace(shipper.position)
             future = self._executor.submit(self._maintain, position, self._period(shipper))
-            self._job = _Job(self._maintenance, future, self._finish_maintenance)
+            self._job = _BackgroundTask(self._maintenance, future, self._finish_maintenance)
         elif self._bases.is_due and not self._shipping.error and self._needs_base(shipper.position):
             self._attempt(self._bases, partial(self._start_base, shipper))
 
@@ -294,7 +294,7 @@ class BackupAgent:
             future = self._executor.submit(self._upload_base, download)
             cleanup.pop_all()  # The upload closes the download from now on.
         finish = partial(self._finish_base, position, position.bytes_since_base)
-        self._job = _Job(self._bases, future, finish)
+        self._job = _BackgroundTask(self._bases, future, finish)
 
     def _upload_base(self, download: SnapshotDownload) -> BackupObject:
         header = download.header._replace(timestamp_ms=self._clock.wall_ms())

@@ -9,7 +9,7 @@ from dkv_services.backup.catalog import BackupObject, Listing, parse_listing, ta
 from dkv_services.backup.download import Changes
 from dkv_services.backup.encryption import encrypting
 from dkv_services.backup.file_format import BackupError, BackupHeader, pack_backup
-from dkv_services.backup.lineage import Link
+from dkv_services.backup.lineage import TermLink
 from dkv_services.backup.object_store import ObjectStore, StorageError, StorageUnreachableError
 from dkv_services.backup.segments import SegmentHeader, pack_segment
 
@@ -37,12 +37,12 @@ class Uploader:
         listings = parse_listing(self._store.list(f"{cluster.hex()}/"))
         return listings.get(cluster, Listing(cluster, [], []))
 
-    def delete(self, items: Sequence[BackupObject | Link]) -> None:
+    def delete(self, items: Sequence[BackupObject | TermLink]) -> None:
         """Delete objects, in any order."""
         if items:
             self._store.delete([item.name for item in items])
 
-    def mark(self, item: BackupObject | Link) -> None:
+    def mark(self, item: BackupObject | TermLink) -> None:
         """Store a gap marker or a link, which have no content."""
         try:
             with self._store.open_write(item.name):

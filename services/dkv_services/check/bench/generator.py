@@ -36,7 +36,7 @@ _GRACE_US = 500 * MS  # How long after their deadline the last replies of a run 
 _MAX_REPLY_BYTES = 32 * MIB
 
 
-class Target(NamedTuple):
+class BenchTarget(NamedTuple):
     """The cluster under test.
 
     Attributes:
@@ -116,7 +116,7 @@ class _PhaseLatencies(NamedTuple):
 class LoadGenerator:
     """Generates load for a single run, and closes its sockets afterwards."""
 
-    def __init__(self, target: Target, concurrency: Concurrency, load: Load) -> None:
+    def __init__(self, target: BenchTarget, concurrency: Concurrency, load: Load) -> None:
         self._target = target
         self._load = load
         self._counts = LoadCounts()

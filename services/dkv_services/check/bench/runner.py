@@ -21,7 +21,7 @@ from dkv.client._engine.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS
 from dkv_services.admin.monitoring.node_set import client_address, query_nodes
 from dkv_services.check.bench.connection import Load, LoadOperation
 from dkv_services.check.bench.costs import NodeCost, compute_cost
-from dkv_services.check.bench.generator import Concurrency, LoadGenerator, LoadResult, Target
+from dkv_services.check.bench.generator import BenchTarget, Concurrency, LoadGenerator, LoadResult
 from dkv_services.check.bench.template import build_template, format_key
 from dkv_services.formatting.text import escape
 from dkv_services.tool_errors import UnreachableError
@@ -136,7 +136,7 @@ class Benchmark:
         after = self._fetch_statuses(target)
         return Measurement(result, before, after, self._interrupted)
 
-    def _fetch_statuses(self, target: Target) -> dict[str, NodeStatus]:
+    def _fetch_statuses(self, target: BenchTarget) -> dict[str, NodeStatus]:
         statuses = self._query_addresses(target.addresses.values())
         return {status.node.name: status for status in statuses.values()}
 
@@ -153,7 +153,7 @@ class Benchmark:
             if not isinstance(status, RequestError)
         }
 
-    def _prepare(self) -> Target:
+    def _prepare(self) -> BenchTarget:
         """Find the nodes and the leader, and check with one write that the client may write."""
         with Client(**self._options) as kv:
             cluster = kv.members()
@@ -187,7 +187,7 @@ class Benchmark:
         )
         credentials, certificate = files.load(int(time.time()))
         followed_leader = leader if self._plan.route == "leader" else ""
-        return Target(addresses, followed_leader, credentials, certificate)
+        return BenchTarget(addresses, followed_leader, credentials, certificate)
 
     def _check_limits(self, limits: dict[str, int]) -> None:
         for subject, size, name in (
@@ -213,7 +213,7 @@ class Benchmark:
             cycle(operations).__next__, lambda _operation: None, no_batching=plan.no_batching
         )
 
-    def _preload(self, target: Target) -> None:
+    def _preload(self, target: BenchTarget) -> None:
         """Write each key once, and retry the writes that fail."""
         plan = self._plan
         retries: deque[LoadOperation] = deque()

@@ -13,7 +13,7 @@ Only `recorder` and `workload` perform I/O.
 """
 
 from dkv_services.check.linearizability.checking import Report, check
-from dkv_services.check.linearizability.operation import Operation, read_history, write_line
+from dkv_services.check.linearizability.operation import RecordedOp, read_history, write_line
 from dkv_services.check.linearizability.search import KeyVerdict
 
-__all__ = ["KeyVerdict", "Operation", "Report", "check", "read_history", "write_line"]
+__all__ = ["KeyVerdict", "RecordedOp", "Report", "check", "read_history", "write_line"]

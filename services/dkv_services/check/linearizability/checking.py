@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from dkv_services.check.linearizability.counterexample import Counterexample, describe, minimize
-from dkv_services.check.linearizability.operation import Operation
+from dkv_services.check.linearizability.operation import RecordedOp
 from dkv_services.check.linearizability.revisions import find_revision_violation
 from dkv_services.check.linearizability.search import MAX_STATES, KeyVerdict, search
 
@@ -42,7 +42,7 @@ class Report(NamedTuple):
 
 
 def check(
-    operations: Sequence[Operation], max_states: int = MAX_STATES, explain: bool = True
+    operations: Sequence[RecordedOp], max_states: int = MAX_STATES, explain: bool = True
 ) -> Report:
     """Check whether a history is linearizable.
 
@@ -54,7 +54,7 @@ def check(
     Returns:
         The report. A violation on one key takes precedence over an inconclusive search on another.
     """
-    by_key: dict[bytes, list[Operation]] = defaultdict(list)
+    by_key: dict[bytes, list[RecordedOp]] = defaultdict(list)
     for operation in operations:
         by_key[operation.key].append(operation)
     outcomes = {key: search(history, (), max_states) for key, history in by_key.items()}

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from dkv_services.check.linearizability.model import ABSENT, KeyState
-from dkv_services.check.linearizability.operation import Operation
+from dkv_services.check.linearizability.operation import RecordedOp
 from dkv_services.check.linearizability.search import KeyVerdict, find_final_states, search
 
 _MAX_STATES_PER_SEARCH = 2_000  # If a search gives up, the chunk being tested is not removed.
@@ -33,12 +33,12 @@ class Counterexample(NamedTuple):
     """
 
     message: str
-    operations: tuple[Operation, ...]
+    operations: tuple[RecordedOp, ...]
     omitted_writes: int = 0
     initial_states: tuple[KeyState, ...] = (ABSENT,)
 
 
-def minimize(operations: Sequence[Operation], blocked_at: int) -> Counterexample:
+def minimize(operations: Sequence[RecordedOp], blocked_at: int) -> Counterexample:
     """Return a counterexample for one key, where no linearization gets past time `blocked_at`."""
     started = [op for op in operations if op.call_time <= blocked_at]
     relevant = [
@@ -59,11 +59,11 @@ def minimize(operations: Sequence[Operation], blocked_at: int) -> Counterexample
     )
 
 
-def _count_writes(operations: Sequence[Operation]) -> int:
+def _count_writes(operations: Sequence[RecordedOp]) -> int:
     return sum(not op.is_read_only for op in operations)
 
 
-def _drop_prefix(operations: list[Operation]) -> tuple[list[Operation], tuple[KeyState, ...]]:
+def _drop_prefix(operations: list[RecordedOp]) -> tuple[list[RecordedOp], tuple[KeyState, ...]]:
     """Drop the start of a long history, up to a point at which no operation was in flight.
 
     Writes with an unknown outcome are retained, because they may take effect at any later time.
@@ -86,7 +86,7 @@ def _drop_prefix(operations: list[Operation]) -> tuple[list[Operation], tuple[Ke
     return operations, (ABSENT,)
 
 
-def _find_quiescent_points(operations: list[Operation]) -> list[int]:
+def _find_quiescent_points(operations: list[RecordedOp]) -> list[int]:
     """Return the indexes at which all earlier operations with a known outcome had returned."""
     indexes = []
     latest_return_time = -1
@@ -100,14 +100,14 @@ def _find_quiescent_points(operations: list[Operation]) -> list[int]:
 class _Reduction:
     """Delta debugging: removes ever smaller chunks while the remainder still fails the check."""
 
-    def __init__(self, operations: list[Operation], initial_states: tuple[KeyState, ...]) -> None:
+    def __init__(self, operations: list[RecordedOp], initial_states: tuple[KeyState, ...]) -> None:
         self._remaining = operations
         self._initial_states = initial_states
-        self._optional: list[Operation] = []
+        self._optional: list[RecordedOp] = []
         self._explored_states = 0
         self._searches = 0
 
-    def reduce(self) -> list[Operation]:
+    def reduce(self) -> list[RecordedOp]:
         """Return the operations that remain after minimizing.
 
         Reads are removed first. This favors a counterexample that shows a wrong read next to the
@@ -142,7 +142,7 @@ class _Reduction:
                 start += size
         return changed
 
-    def _fails(self, remaining: list[Operation], optional: list[Operation]) -> bool:
+    def _fails(self, remaining: list[RecordedOp], optional: list[RecordedOp]) -> bool:
         outcome = search(remaining, optional, _MAX_STATES_PER_SEARCH, self._initial_states)
         # The search tries every optional write in every state that it explores. A state thus takes
         # longer if there are many such writes, and is counted as several states.
@@ -185,16 +185,16 @@ def describe(counterexample: Counterexample) -> Iterator[str]:
         )
 
 
-def _format_client(operation: Operation) -> str:
+def _format_client(operation: RecordedOp) -> str:
     return f"client {operation.client}" + (f" at {operation.node}" if operation.node else "")
 
 
-def _format_interval(operation: Operation, start: int) -> str:
+def _format_interval(operation: RecordedOp, start: int) -> str:
     end = "?" if operation.return_time is None else f"{operation.return_time - start:,}"
     return f"{operation.call_time - start:,} to {end}"
 
 
-def _format_operation(operation: Operation) -> str:
+def _format_operation(operation: RecordedOp) -> str:
     message = _REQUEST_FORMATTERS[operation.op](operation)
     if operation.op == "delete" and operation.expected is not None:
         message += f" {_format_condition(operation.expected)}"
@@ -223,7 +223,7 @@ def _format_condition(expected: int | None) -> str:
     return f"if it is at revision {expected}" if expected else "if it is absent"
 
 
-def _format_response(operation: Operation) -> str:
+def _format_response(operation: RecordedOp) -> str:
     if operation.op == "get":
         message = f": {_format_bytes(operation.read_value)}"
     elif not operation.ok:

@@ -11,7 +11,7 @@ One state thus represents all possible revisions, which keeps `step` determinist
 
 from typing import NamedTuple
 
-from dkv_services.check.linearizability.operation import Operation
+from dkv_services.check.linearizability.operation import RecordedOp
 
 
 class KeyState(NamedTuple):
@@ -34,7 +34,7 @@ class KeyState(NamedTuple):
 ABSENT = KeyState()
 
 
-def step(operation: Operation, state: KeyState, track_revisions: bool) -> KeyState | None:
+def step(operation: RecordedOp, state: KeyState, track_revisions: bool) -> KeyState | None:
     """Apply an operation to a state.
 
     Args:
@@ -90,7 +90,7 @@ def _exclude(state: KeyState, revision: int) -> KeyState | None:
 
 
 def _write(
-    state: KeyState, value: bytes | None, operation: Operation, track_revisions: bool
+    state: KeyState, value: bytes | None, operation: RecordedOp, track_revisions: bool
 ) -> KeyState | None:
     if not track_revisions:
         return KeyState(value)
@@ -99,7 +99,9 @@ def _write(
     return KeyState(value, operation.revision) if operation.revision > state.revision else None
 
 
-def _compare_value(operation: Operation, state: KeyState, track_revisions: bool) -> KeyState | None:
+def _compare_value(
+    operation: RecordedOp, state: KeyState, track_revisions: bool
+) -> KeyState | None:
     matches = state.value == operation.expected_value
     if not operation.ok and operation.is_known:
         return None if matches else observe(state, operation.revision)
@@ -107,7 +109,7 @@ def _compare_value(operation: Operation, state: KeyState, track_revisions: bool)
 
 
 def _compare_revision(
-    operation: Operation, state: KeyState, track_revisions: bool
+    operation: RecordedOp, state: KeyState, track_revisions: bool
 ) -> KeyState | None:
     assert operation.expected is not None
     if not operation.ok and operation.is_known:
@@ -121,7 +123,7 @@ def _compare_revision(
     return _write(narrowed, operation.value, operation, track_revisions)
 
 
-def _delete(operation: Operation, state: KeyState, track_revisions: bool) -> KeyState | None:
+def _delete(operation: RecordedOp, state: KeyState, track_revisions: bool) -> KeyState | None:
     """Deleting an absent key changes nothing and gets no revision."""
     if operation.found is not None and operation.found != (state.value is not None):
         return None

@@ -3,7 +3,7 @@
 Times are integers in any unit. Intervals are closed, so operations whose times touch are
 concurrent. Bytes are stored as a string if they are UTF-8, and otherwise as {"base64": "..."}.
 
-Five fields of `Operation` have shorter names in JSON: "call" (`call_time`), "ret" (`return_time`),
+Five fields of `RecordedOp` have shorter names in JSON: "call" (`call_time`), "ret" (`return_time`),
 "from" (`expected_value`), "out" (`read_value`) and "store" (`store_revision`).
 """
 
@@ -17,7 +17,7 @@ from dkv._errors import Misconfigured
 OPS = ("get", "put", "append", "delete", "cas", "cap")
 
 
-class Operation(NamedTuple):
+class RecordedOp(NamedTuple):
     """A request for one key, with its response. Fields that were not recorded are None.
 
     Attributes:
@@ -78,7 +78,7 @@ class InvalidLineError(Misconfigured):
 
 
 # -- reading -------------------------------------------------------------------------------------
-def read_history(lines: Iterable[str]) -> list[Operation]:
+def read_history(lines: Iterable[str]) -> list[RecordedOp]:
     """Parse the lines of a history file, skipping blank lines.
 
     Raises:
@@ -94,7 +94,7 @@ def read_history(lines: Iterable[str]) -> list[Operation]:
     return operations
 
 
-def read_line(line: str) -> Operation:
+def read_line(line: str) -> RecordedOp:
     """Parse one operation.
 
     Raises:
@@ -120,7 +120,7 @@ def read_line(line: str) -> Operation:
     key = _read_bytes(fields, "key")
     if key is None:
         raise ValueError("required field `key` is missing")
-    operation = Operation(
+    operation = RecordedOp(
         op,
         key,
         call_time,
@@ -140,7 +140,7 @@ def read_line(line: str) -> Operation:
     return operation
 
 
-def _validate(operation: Operation, fields: dict[str, Any]) -> None:
+def _validate(operation: RecordedOp, fields: dict[str, Any]) -> None:
     """Check for required fields. Response fields are optional if the outcome is unknown."""
     if operation.op in ("put", "append", "cas", "cap") and operation.value is None:
         raise ValueError(f"operation `{operation.op}` requires the field `value`")
@@ -218,7 +218,7 @@ _REQUIRED_FIELDS = {
 }
 
 
-def write_line(operation: Operation) -> str:
+def write_line(operation: RecordedOp) -> str:
     """Serialize an operation, without a newline. This is the inverse of `read_line`."""
     fields = operation._asdict()
     fields["from"] = operation.expected_value

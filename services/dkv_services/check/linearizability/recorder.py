@@ -22,17 +22,17 @@ from dkv.client._engine import calls
 from dkv.client._engine.calls import CallSpec
 from dkv.client._engine.grouping import CallResult
 from dkv.client._sync_client import Client
-from dkv_services.check.linearizability.operation import Operation
+from dkv_services.check.linearizability.operation import RecordedOp
 
 
-class _Attempt:
+class _PendingOperation:
     """One operation, from before it is sent until its outcome is known."""
 
-    def __init__(self, operation: Operation, spec: CallSpec[Any]) -> None:
+    def __init__(self, operation: RecordedOp, spec: CallSpec[Any]) -> None:
         self.operation = operation._replace(call_time=time.perf_counter_ns())
         # Send the same request, but keep the raw response, which has the store's revision.
         self.spec: CallSpec[CallResult] = CallSpec(spec.op, lambda response: response)
-        self.outcome: Operation | None = None  # None if nothing is to be added to the history.
+        self.outcome: RecordedOp | None = None  # None if nothing is to be added to the history.
 
     def record_result(self, response: CallResult) -> None:
         result = response.result
@@ -71,27 +71,27 @@ class _BaseRecorder:
     """
 
     def __init__(self, number: int | str) -> None:
-        self.history: list[Operation] = []
+        self.history: list[RecordedOp] = []
         self.errors: list[RequestError] = []
         self._client_id = number
 
-    def _new_operation(self, op: str, key: bytes, **fields: Any) -> Operation:
-        return Operation(op, key, 0, None, client=self._client_id, **fields)
+    def _new_operation(self, op: str, key: bytes, **fields: Any) -> RecordedOp:
+        return RecordedOp(op, key, 0, None, client=self._client_id, **fields)
 
-    def _get(self, key: bytes) -> _Attempt:
-        return _Attempt(self._new_operation("get", key), calls.get(key, "linearizable"))
+    def _get(self, key: bytes) -> _PendingOperation:
+        return _PendingOperation(self._new_operation("get", key), calls.get(key, "linearizable"))
 
-    def _put(self, key: bytes, value: bytes, expected: int | None) -> _Attempt:
+    def _put(self, key: bytes, value: bytes, expected: int | None) -> _PendingOperation:
         op = "put" if expected is None else "cap"  # "cap": compare the revision, then put.
         operation = self._new_operation(op, key, value=value, expected=expected)
-        return _Attempt(operation, calls.put(key, value, expected))
+        return _PendingOperation(operation, calls.put(key, value, expected))
 
-    def _delete(self, key: bytes, expected: int | None) -> _Attempt:
+    def _delete(self, key: bytes, expected: int | None) -> _PendingOperation:
         operation = self._new_operation("delete", key, expected=expected)
-        return _Attempt(operation, calls.delete(key, expected))
+        return _PendingOperation(operation, calls.delete(key, expected))
 
     @contextmanager
-    def _recording(self, attempt: _Attempt) -> Iterator[None]:
+    def _recording(self, attempt: _PendingOperation) -> Iterator[None]:
         """Add the attempt to the history on exit. An interruption leaves its outcome unknown."""
         try:
             yield
@@ -113,19 +113,19 @@ class Recorder(_BaseRecorder):
         super().__init__(number)
         self._client = client
 
-    def get(self, key: bytes) -> Operation | None:
+    def get(self, key: bytes) -> RecordedOp | None:
         """Perform and record a linearizable read."""
         return self._run(self._get(key))
 
-    def put(self, key: bytes, value: bytes, expected: int | None = None) -> Operation | None:
+    def put(self, key: bytes, value: bytes, expected: int | None = None) -> RecordedOp | None:
         """Perform and record a put, optionally conditional on the revision `expected`."""
         return self._run(self._put(key, value, expected))
 
-    def delete(self, key: bytes, expected: int | None = None) -> Operation | None:
+    def delete(self, key: bytes, expected: int | None = None) -> RecordedOp | None:
         """Perform and record a delete, optionally conditional on the revision `expected`."""
         return self._run(self._delete(key, expected))
 
-    def _run(self, attempt: _Attempt) -> Operation | None:
+    def _run(self, attempt: _PendingOperation) -> RecordedOp | None:
         with self._recording(attempt):
             attempt.record_result(self._client._call(attempt.spec))
         return attempt.outcome
@@ -138,25 +138,25 @@ class AsyncRecorder(_BaseRecorder):
         super().__init__(number)
         self._client = client
 
-    async def get(self, key: bytes) -> Operation | None:
+    async def get(self, key: bytes) -> RecordedOp | None:
         """Perform and record a linearizable read."""
         return await self._run(self._get(key))
 
-    async def put(self, key: bytes, value: bytes, expected: int | None = None) -> Operation | None:
+    async def put(self, key: bytes, value: bytes, expected: int | None = None) -> RecordedOp | None:
         """Perform and record a put, optionally conditional on the revision `expected`."""
         return await self._run(self._put(key, value, expected))
 
-    async def delete(self, key: bytes, expected: int | None = None) -> Operation | None:
+    async def delete(self, key: bytes, expected: int | None = None) -> RecordedOp | None:
         """Perform and record a delete, optionally conditional on the revision `expected`."""
         return await self._run(self._delete(key, expected))
 
-    async def _run(self, attempt: _Attempt) -> Operation | None:
+    async def _run(self, attempt: _PendingOperation) -> RecordedOp | None:
         with self._recording(attempt):
             attempt.record_result(await self._client._call(attempt.spec))
         return attempt.outcome
 
 
-def merge_histories(*recorders: _BaseRecorder) -> Iterator[Operation]:
+def merge_histories(*recorders: _BaseRecorder) -> Iterator[RecordedOp]:
     """Return the operations of several recorders in the order in which they began."""
     return iter(
         sorted(

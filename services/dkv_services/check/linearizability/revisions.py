@@ -16,10 +16,10 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 
 from dkv_services.check.linearizability.counterexample import Counterexample
-from dkv_services.check.linearizability.operation import Operation
+from dkv_services.check.linearizability.operation import RecordedOp
 
 
-def find_revision_violation(operations: Sequence[Operation]) -> Counterexample | None:
+def find_revision_violation(operations: Sequence[RecordedOp]) -> Counterexample | None:
     """Return the first pair of operations that violates a rule, or None."""
     # An outcome is known if the client received a response.
     completed = [op for op in operations if op.is_known]
@@ -31,13 +31,13 @@ def find_revision_violation(operations: Sequence[Operation]) -> Counterexample |
     return next(violations, None)
 
 
-def _write_revision(operation: Operation) -> int | None:
+def _write_revision(operation: RecordedOp) -> int | None:
     """Return the revision that a write created, or None if there is none or it is unknown."""
     return None if operation.is_read_only else operation.revision or None
 
 
-def _find_duplicate_revisions(operations: Sequence[Operation]) -> Iterator[Counterexample]:
-    writes: dict[int, Operation] = {}
+def _find_duplicate_revisions(operations: Sequence[RecordedOp]) -> Iterator[Counterexample]:
+    writes: dict[int, RecordedOp] = {}
     for operation in operations:
         revision = _write_revision(operation)
         if revision is not None:
@@ -48,7 +48,7 @@ def _find_duplicate_revisions(operations: Sequence[Operation]) -> Iterator[Count
             writes[revision] = operation
 
 
-def _find_regressions(completed: list[Operation]) -> Iterator[Counterexample]:
+def _find_regressions(completed: list[RecordedOp]) -> Iterator[Counterexample]:
     """Find operations whose revision is behind one that was reported before they started."""
     by_return_time = sorted(completed, key=lambda op: op.return_time or 0)
     highest = 0
@@ -83,9 +83,9 @@ def _find_regressions(completed: list[Operation]) -> Iterator[Counterexample]:
             yield Counterexample(message, (highest_reporter, operation))
 
 
-def _find_missed_writes(completed: list[Operation]) -> Iterator[Counterexample]:
+def _find_missed_writes(completed: list[RecordedOp]) -> Iterator[Counterexample]:
     """Find reads that miss a write at or below the store revision that they report."""
-    writes_by_key: dict[bytes, list[Operation]] = defaultdict(list)
+    writes_by_key: dict[bytes, list[RecordedOp]] = defaultdict(list)
     for operation in sorted(completed, key=lambda operation: operation.revision or 0):
         if _write_revision(operation) is not None:
             writes_by_key[operation.key].append(operation)

@@ -18,7 +18,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from dkv_services.check.linearizability.model import ABSENT, KeyState, step
-from dkv_services.check.linearizability.operation import Operation
+from dkv_services.check.linearizability.operation import RecordedOp
 
 MAX_STATES = 2_000_000
 
@@ -45,7 +45,7 @@ class SearchOutcome(NamedTuple):
     blocked_at: int = 0
 
 
-class Configuration(NamedTuple):
+class SearchNode(NamedTuple):
     """A node of the search tree: the set of linearized operations, and the resulting state.
 
     Attributes:
@@ -64,8 +64,8 @@ class Configuration(NamedTuple):
 
 
 def search(
-    operations: Sequence[Operation],
-    optional: Sequence[Operation] = (),
+    operations: Sequence[RecordedOp],
+    optional: Sequence[RecordedOp] = (),
     max_states: int = MAX_STATES,
     initial_states: Sequence[KeyState] = (ABSENT,),
 ) -> SearchOutcome:
@@ -85,7 +85,7 @@ def search(
 
 
 def find_final_states(
-    operations: Sequence[Operation], max_states: int = MAX_STATES
+    operations: Sequence[RecordedOp], max_states: int = MAX_STATES
 ) -> list[KeyState] | None:
     """Return every state that a linearization can end in, or None if the search gave up.
 
@@ -105,8 +105,8 @@ class _Search:
 
     def __init__(
         self,
-        operations: Sequence[Operation],
-        optional: Sequence[Operation],
+        operations: Sequence[RecordedOp],
+        optional: Sequence[RecordedOp],
         initial_states: Sequence[KeyState],
     ) -> None:
         everything = (*operations, *optional)
@@ -139,7 +139,7 @@ class _Search:
     def run(self, max_states: int, final_states: set[KeyState] | None = None) -> SearchOutcome:
         """Find one linearization or, if `final_states` is given, collect the end states of all."""
         visited: set[int] = set()
-        stack = [Configuration(0, 0, 0, start, False) for start in range(len(self._states))]
+        stack = [SearchNode(0, 0, 0, start, False) for start in range(len(self._states))]
         furthest_deadline = -1
         while stack:
             config, candidates, deadline = self._consume_reads(stack.pop())
@@ -158,13 +158,13 @@ class _Search:
             stack.extend(self._successors(config, candidates, deadline))
         return SearchOutcome(KeyVerdict.NOT_LINEARIZABLE, len(visited), furthest_deadline)
 
-    def _cache_key(self, config: Configuration) -> int:
+    def _cache_key(self, config: SearchNode) -> int:
         masks = (
             (config.known_mask << len(self._unknown_call_times)) | config.unknown_mask
         ) << 1 | config.needs_dependent
         return masks << 64 | config.prefix << 32 | config.state
 
-    def _consume_reads(self, config: Configuration) -> tuple[Configuration, list[int], int]:
+    def _consume_reads(self, config: SearchNode) -> tuple[SearchNode, list[int], int]:
         """Linearize all candidate reads that are consistent with the current state.
 
         Returns:
@@ -203,8 +203,8 @@ class _Search:
             known_mask |= bit
 
     def _successors(
-        self, config: Configuration, candidates: list[int], deadline: int
-    ) -> Iterator[Configuration]:
+        self, config: SearchNode, candidates: list[int], deadline: int
+    ) -> Iterator[SearchNode]:
         """Yield the next configurations. The most promising comes last, so it is popped first."""
         yield from self._unknown_write_successors(config, candidates, deadline)
         candidates.sort(key=self._return_times.__getitem__, reverse=True)
@@ -216,8 +216,8 @@ class _Search:
                 yield self._linearize(config, i, state)
 
     def _unknown_write_successors(
-        self, config: Configuration, candidates: list[int], deadline: int
-    ) -> Iterator[Configuration]:
+        self, config: SearchNode, candidates: list[int], deadline: int
+    ) -> Iterator[SearchNode]:
         """Yield the configurations that linearize an unknown write and one of its dependents."""
         known_count = len(self._known)
         count = bisect_right(self._unknown_call_times, deadline)
@@ -249,7 +249,7 @@ class _Search:
                 if i != known_count + j and after >= 0 and after != self._step(i, config.state):
                     yield self._linearize(after_write, i, after)
 
-    def _linearize(self, config: Configuration, i: int, state: int) -> Configuration:
+    def _linearize(self, config: SearchNode, i: int, state: int) -> SearchNode:
         known_count = len(self._known)
         if i >= known_count:
             return config._replace(
@@ -258,7 +258,7 @@ class _Search:
         prefix, known_mask = _advance_prefix(
             config.prefix, config.known_mask | 1 << (i - config.prefix)
         )
-        return Configuration(prefix, known_mask, config.unknown_mask, state, False)
+        return SearchNode(prefix, known_mask, config.unknown_mask, state, False)
 
     def _group_by_required_value(self, ids: list[int]) -> dict[object, list[int]]:
         groups: dict[object, list[int]] = {_OTHER_REQUIREMENT: []}
@@ -300,7 +300,7 @@ _OTHER_REQUIREMENT = object()
 _NO_REQUIREMENT = object()
 
 
-def _required_value(operation: Operation) -> object:
+def _required_value(operation: RecordedOp) -> object:
     """Return the value that the key must have for the operation to be possible."""
     if operation.is_blind_write:
         return _NO_REQUIREMENT
@@ -311,14 +311,14 @@ def _required_value(operation: Operation) -> object:
     return _OTHER_REQUIREMENT
 
 
-def _is_unknown_write(operation: Operation) -> bool:
+def _is_unknown_write(operation: RecordedOp) -> bool:
     """Return whether the operation is a write with an unknown outcome."""
     return not operation.is_known and operation.op != "get"
 
 
-def _find_duplicates(operations: list[Operation]) -> list[int]:
+def _find_duplicates(operations: list[RecordedOp]) -> list[int]:
     """Return for each operation the index of the previous identical request, or -1."""
-    last_index: dict[Operation, int] = {}
+    last_index: dict[RecordedOp, int] = {}
     duplicates = []
     for j, operation in enumerate(operations):
         normalized = operation._replace(

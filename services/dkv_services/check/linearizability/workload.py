@@ -11,7 +11,7 @@ from dkv._errors import Code
 from dkv._host.output_files import open_output
 from dkv.client import AsyncClient, RequestError
 from dkv_services.admin.monitoring.node_set import create_pinned_client, discover_nodes
-from dkv_services.check.linearizability import Operation, write_line
+from dkv_services.check.linearizability import RecordedOp, write_line
 from dkv_services.check.linearizability.recorder import AsyncRecorder, merge_histories
 from dkv_services.formatting.text import escape
 from dkv_services.tool_errors import UnreachableError
@@ -30,7 +30,7 @@ class WorkloadResult(NamedTuple):
         unresponsive_nodes: The nodes at which no operation completed.
     """
 
-    history: list[Operation]
+    history: list[RecordedOp]
     rejected: int
     errors: list[RequestError]
     unresponsive_nodes: list[str]
@@ -98,7 +98,7 @@ class Workload:
             "no request received a response; check the cluster with `dkvctl status`"
         )
 
-    def _history(self) -> list[Operation]:
+    def _history(self) -> list[RecordedOp]:
         return list(merge_histories(*self._recorders))
 
     async def _run(self, seconds: float) -> WorkloadResult:

@@ -26,7 +26,7 @@ from dkv._protocol.results import UNKNOWN_ACCESS_VERSION, WatchResult
 from dkv._retry_log import RetryLog
 from dkv.client import Code, RequestError
 from dkv_actors.core.kv.access import ADMIN, NO_RULES, access_from_result, password_id
-from dkv_services.etcd.auth.caller import Caller, Credential, Identity
+from dkv_services.etcd.auth.caller import DelegatedIdentity, EtcdCaller, VerifiedCredential
 from dkv_services.etcd.auth.passwords import Login, PasswordChecker
 from dkv_services.etcd.auth.tokens import Tokens
 from dkv_services.etcd.auth.user_clients import UserClients
@@ -42,7 +42,7 @@ from dkv_services.etcd.limits import ETCD_MAX_CONNECTIONS
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto.methods import METHODS
 from dkv_services.etcd.scheduler import create_shared_task
-from dkv_services.etcd.transport.connection import Connection
+from dkv_services.etcd.transport.connection import EtcdConnection
 
 logger = logging.getLogger(__name__)
 
@@ -66,11 +66,11 @@ _REUSE_S = 1.0
 _LOG_IN_AGAIN = "etcdserver: dkv: the access rules have changed; authenticate again"
 
 # The node treats this name as an admin, but only until authentication is enabled.
-_ANONYMOUS = Credential(ETCD_PORT_NAME, 0)
+_ANONYMOUS = VerifiedCredential(ETCD_PORT_NAME, 0)
 # All valid certificates without a user share this name, which has no roles. That suffices for a
 # health check, and keeps them to one budget and one client however many there are.
-_NOBODY = Credential(NOBODY, 0)
-_UNVERIFIED = Caller()
+_NOBODY = VerifiedCredential(NOBODY, 0)
+_UNVERIFIED = EtcdCaller()
 # Parsing is slow, and a change of the rules verifies the certificates of all streams at once.
 _parse_time = lru_cache(maxsize=2 * ETCD_MAX_CONNECTIONS)(ssl.cert_time_to_seconds)
 
@@ -78,9 +78,9 @@ _parse_time = lru_cache(maxsize=2 * ETCD_MAX_CONNECTIONS)(ssl.cert_time_to_secon
 class Authenticator:
     """Authenticates the port's calls. `run` must run as a background task.
 
-    A connection remembers its latest `Caller`. Further calls reuse it only while they carry the
+    A connection remembers its latest `EtcdCaller`. Further calls reuse it only while they carry the
     same token, the access rules are unchanged, and the certificate has not expired. A connection
-    whose CA is no longer trusted is closed (see `Connections.drop_untrusted`).
+    whose CA is no longer trusted is closed (see `EtcdConnections.drop_untrusted`).
 
     Args:
         node: The port's view of its node.
@@ -171,7 +171,7 @@ class Authenticator:
 
     async def _issue_token(self, user: User, password: str, login: Login) -> str | None:
         """Return None if the password is wrong, revoked, or was changed during the check."""
-        credential = Credential(user.name, user.serial, password_id(user))
+        credential = VerifiedCredential(user.name, user.serial, password_id(user))
         key = await self._passwords.derive_signing_key(password, user, login)
         if key is None or not self._is_valid(credential):
             return None
@@ -188,7 +188,7 @@ class Authenticator:
             await self.refresh()
         return self._tokens.issue(user, key, self.clock())
 
-    async def authenticate(self, method: str, token: str, connection: Connection) -> Caller:
+    async def authenticate(self, method: str, token: str, connection: EtcdConnection) -> EtcdCaller:
         """Return who makes a call.
 
         Args:
@@ -210,11 +210,11 @@ class Authenticator:
             connection.caller = caller
         return caller
 
-    def is_reusable(self, caller: Caller) -> bool:
+    def is_reusable(self, caller: EtcdCaller) -> bool:
         """Return whether a caller was verified so recently that the result still holds."""
         return caller.access_version == self._version and self.clock() < caller.reusable_until_s
 
-    def reauthenticate(self, caller: Caller, method: str) -> Caller:
+    def reauthenticate(self, caller: EtcdCaller, method: str) -> EtcdCaller:
         """Return who makes a running call, judging by the port's copy of the rules.
 
         Raises:
@@ -240,7 +240,7 @@ class Authenticator:
             raise EtcdError(UNAVAILABLE, _LOG_IN_AGAIN)
         raise _invalid_token() if token else _no_user()
 
-    def update(self, caller: Caller, method: str) -> Caller:
+    def update(self, caller: EtcdCaller, method: str) -> EtcdCaller:
         """Like `reauthenticate`, but for a call that has kept its token in use.
 
         Raises:
@@ -251,20 +251,20 @@ class Authenticator:
         self.record_use(caller)
         return self.reauthenticate(caller, method)
 
-    def record_use(self, caller: Caller) -> None:
+    def record_use(self, caller: EtcdCaller) -> None:
         """Keep the token of a running call valid, so that the client can also use it afterwards."""
         if caller.credential and caller.credential.password_id:
             self._tokens.record_use(caller.token, self.clock())
 
     def _create_caller(
-        self, credential: Credential, token: str, certificate: Mapping[str, Any] | None
-    ) -> Caller:
+        self, credential: VerifiedCredential, token: str, certificate: Mapping[str, Any] | None
+    ) -> EtcdCaller:
         record = self._access.users.get(credential.name)
         is_anonymous = credential is _ANONYMOUS
         claims_user = bool(token or certificate)
         # A credential that proves no user may do so after a change that the port has not seen yet.
         is_reusable = record is not None or (is_anonymous and not claims_user)
-        return Caller(
+        return EtcdCaller(
             user=credential.name if claims_user and not is_anonymous else "",
             credential=credential,
             identity=self._identity_of(credential),
@@ -277,18 +277,18 @@ class Authenticator:
             else 0,
         )
 
-    def _identity_of(self, credential: Credential) -> Identity:
+    def _identity_of(self, credential: VerifiedCredential) -> DelegatedIdentity:
         if credential.subject is None:
-            return Identity(credential.name, credential.serial, credential.password_id)
+            return DelegatedIdentity(credential.name, credential.serial, credential.password_id)
         # The pool has one client per identity, and thousands of certificates may share this user.
         # So the node does not learn which one this is, but which revocations it has passed. The
         # node denies the request once there are others, or after `auth enable`.
         serial = self._access.lowest_valid_serial(credential.name)
-        return Identity(credential.name, serial, self._access.revocations_id)
+        return DelegatedIdentity(credential.name, serial, self._access.revocations_id)
 
     async def _identify(
         self, method: str, token: str, certificate: Mapping[str, Any] | None
-    ) -> Credential:
+    ) -> VerifiedCredential:
         if not token and not certificate:
             if self._node.settings.is_open and (self._access.auth_enabled or not self._version):
                 await self.refresh()  # The port's copy may be outdated, or not loaded yet.
@@ -309,7 +309,9 @@ class Authenticator:
         assert certificate is not None
         return self._identify_without_user(method, certificate)
 
-    def _identify_without_user(self, method: str, certificate: Mapping[str, Any]) -> Credential:
+    def _identify_without_user(
+        self, method: str, certificate: Mapping[str, Any]
+    ) -> VerifiedCredential:
         """Log why a certificate proves no user. Deny the call, unless it can run as `_NOBODY`."""
         name = common_name(certificate)
         defect = self._find_defect(certificate)
@@ -350,7 +352,7 @@ class Authenticator:
 
     def _verify_credential(
         self, token: str, certificate: Mapping[str, Any] | None
-    ) -> Credential | None:
+    ) -> VerifiedCredential | None:
         """Return the credential if valid. As in etcd, a token overrides a certificate."""
         if self.allows_anonymous:
             return None
@@ -361,7 +363,7 @@ class Authenticator:
             credential = credential._replace(subject=common_name(certificate))
         elif token:
             if user := self._tokens.verify(token, self._access, self.clock()):
-                credential = Credential(user.name, user.serial, password_id(user))
+                credential = VerifiedCredential(user.name, user.serial, password_id(user))
         elif certificate:
             name = common_name(certificate)
             # An external CA may issue server certificates that are also valid for clients. Reject
@@ -370,7 +372,7 @@ class Authenticator:
                 credential = _certificate_credential(certificate, name)
         return credential if credential and self._is_valid(credential) else None
 
-    def _is_valid(self, credential: Credential) -> bool:
+    def _is_valid(self, credential: VerifiedCredential) -> bool:
         subject = credential.subject
         if subject is not None and credential.serial < self._access.lowest_valid_serial(subject):
             return False
@@ -471,13 +473,13 @@ def common_name(certificate: Mapping[str, Any]) -> str:
     return names[0] if len(names) == 1 else ""
 
 
-def _certificate_credential(certificate: Mapping[str, Any], user: str) -> Credential:
+def _certificate_credential(certificate: Mapping[str, Any], user: str) -> VerifiedCredential:
     start_s = _parse_time(certificate["notBefore"])
     expiry_s = _parse_time(certificate["notAfter"])
-    return Credential(user, max(start_s, 0) * 1_000, expiry_s=expiry_s)
+    return VerifiedCredential(user, max(start_s, 0) * 1_000, expiry_s=expiry_s)
 
 
-def _is_anonymous(caller: Caller) -> bool:
+def _is_anonymous(caller: EtcdCaller) -> bool:
     """Return whether a caller was admitted by an open port, or as the shared user."""
     credential = caller.credential
     return credential is _ANONYMOUS or (credential is not None and credential.subject is not None)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 
-class Credential(NamedTuple):
+class VerifiedCredential(NamedTuple):
     """A verified token or client certificate.
 
     Attributes:
@@ -23,13 +23,13 @@ class Credential(NamedTuple):
     subject: str | None = None
 
 
-class Identity(NamedTuple):
+class DelegatedIdentity(NamedTuple):
     """What the node receives and checks with every request.
 
     Attributes:
         name: The user's name.
-        serial: As in `Credential`.
-        password_id: As in `Credential`, but `Access.revocations_id` for the shared user.
+        serial: As in `VerifiedCredential`.
+        password_id: As in `VerifiedCredential`, but `Access.revocations_id` for the shared user.
     """
 
     name: str
@@ -38,7 +38,7 @@ class Identity(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Caller:
+class EtcdCaller:
     """Who makes a call. The defaults describe a call that needs no authentication.
 
     Attributes:
@@ -53,8 +53,8 @@ class Caller:
     """
 
     user: str = ""
-    credential: Credential | None = None
-    identity: Identity | None = None
+    credential: VerifiedCredential | None = None
+    identity: DelegatedIdentity | None = None
     is_admin: bool = False
     token: str = field(default="", repr=False)
     certificate: Mapping[str, Any] | None = None

@@ -10,7 +10,7 @@ from dkv._protocol.txn import TxnBody
 from dkv.client import AsyncWatch, Denied
 from dkv.client._results import Response
 from dkv_services.etcd.auth.authenticator import LONG_LIVED_METHODS, Authenticator
-from dkv_services.etcd.auth.caller import Caller
+from dkv_services.etcd.auth.caller import EtcdCaller
 from dkv_services.etcd.auth.user_clients import PoolEntry
 from dkv_services.etcd.errors import EtcdError, permission_denied
 
@@ -47,7 +47,7 @@ class CallerClient:
     def __init__(
         self,
         authenticator: Authenticator,
-        caller: Caller,
+        caller: EtcdCaller,
         method: str,
         abort: Callable[[EtcdError], None],
     ) -> None:
@@ -124,7 +124,7 @@ class CallerClient:
     def _update(self) -> None:
         self._act_for(self._authenticator.update(self._caller, self._method))
 
-    def _act_for(self, caller: Caller) -> None:
+    def _act_for(self, caller: EtcdCaller) -> None:
         if caller.identity != self._caller.identity:
             entry = self._find_entry(caller)
             # A lock's cleanup can outlive its call.
@@ -137,7 +137,7 @@ class CallerClient:
             self._expiry_timer.cancel()
             self._schedule_expiry()
 
-    def _find_entry(self, caller: Caller) -> PoolEntry:
+    def _find_entry(self, caller: EtcdCaller) -> PoolEntry:
         assert caller.identity is not None
         return self._authenticator.clients.acquire(caller.identity, caller.is_admin)
 

@@ -72,7 +72,7 @@ class Login(NamedTuple):
     attempts: int = 0
 
 
-class _Job(NamedTuple):
+class _QueuedLogin(NamedTuple):
     login: Login
     check: Callable[[], object]
 
@@ -91,7 +91,7 @@ class PasswordChecker:
         self._threads = ThreadPoolExecutor(_THREADS, "passwords")
         self._running = 0
         # Jobs by host, in round-robin order, and then by the future for the job's result.
-        self._waiting: dict[str, dict[asyncio.Future[Any], _Job]] = {}
+        self._waiting: dict[str, dict[asyncio.Future[Any], _QueuedLogin]] = {}
 
     async def hash_for_etcd(self, password: str, login: Login = _DEFAULT_LOGIN) -> str | None:
         """Hash a new password, or return None if it exceeds `MAX_PASSWORD_BYTES`."""
@@ -145,7 +145,7 @@ class PasswordChecker:
         if login.attempts and len(jobs) >= ETCD_MAX_LOGINS:
             raise too_many_requests()
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        jobs[result] = _Job(login, partial(check, password_bytes))
+        jobs[result] = _QueuedLogin(login, partial(check, password_bytes))
         self._start_jobs()
         try:
             return await result
@@ -176,7 +176,7 @@ class PasswordChecker:
         self._start_jobs()
 
 
-def _pick_next_job(jobs: dict[asyncio.Future[Any], _Job]) -> asyncio.Future[Any]:
+def _pick_next_job(jobs: dict[asyncio.Future[Any], _QueuedLogin]) -> asyncio.Future[Any]:
     name_counts = Counter(job.login.name for job in jobs.values())
     return min(
         jobs, key=lambda future: (jobs[future].login.attempts, name_counts[jobs[future].login.name])

@@ -5,7 +5,7 @@ from collections import OrderedDict
 from dataclasses import dataclass
 
 from dkv.client import AsyncClient
-from dkv_services.etcd.auth.caller import Identity
+from dkv_services.etcd.auth.caller import DelegatedIdentity
 from dkv_services.etcd.errors import too_many_requests
 from dkv_services.etcd.limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
 from dkv_services.etcd.port_client import PortClient
@@ -41,10 +41,10 @@ class UserClients:
 
     def __init__(self, kv: PortClient) -> None:
         self._kv = kv
-        self._entries: OrderedDict[Identity, PoolEntry] = OrderedDict()  # In LRU order.
+        self._entries: OrderedDict[DelegatedIdentity, PoolEntry] = OrderedDict()  # In LRU order.
         self._close_tasks: set[asyncio.Task[None]] = set()
 
-    def acquire(self, identity: Identity, is_admin: bool = False) -> PoolEntry:
+    def acquire(self, identity: DelegatedIdentity, is_admin: bool = False) -> PoolEntry:
         """Provide a client that stays open for the duration of a `with` block.
 
         Args:
@@ -84,7 +84,7 @@ class UserClients:
         if has_client or len(self._entries) >= ETCD_MAX_USER_CLIENTS + spare_slots:
             raise too_many_requests()
 
-    def _close(self, key: Identity) -> None:
+    def _close(self, key: DelegatedIdentity) -> None:
         task = asyncio.create_task(self._entries.pop(key).kv.close())
         self._close_tasks.add(task)
         task.add_done_callback(self._close_tasks.discard)

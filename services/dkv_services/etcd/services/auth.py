@@ -8,7 +8,7 @@ from dkv_actors.core.kv.access import ADMIN, BUILT_IN_ROLES, ROOT, Access, acces
 from dkv_services.etcd.auth.authenticator import Authenticator
 from dkv_services.etcd.auth.role_view import list_roles, to_etcd_names, to_etcd_permissions
 from dkv_services.etcd.budgets import Budgets
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import FAILED_PRECONDITION, EtcdError, permission_denied
 from dkv_services.etcd.proto import etcd_pb2 as pb
 
@@ -21,7 +21,7 @@ class VisibleRules(NamedTuple):
     caller_roles: frozenset[str]
 
 
-async def authenticate(call: Call, request: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
+async def authenticate(call: EtcdCall, request: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
     """Exchange a user name and password for a token."""
     authenticator = call.node.singleton(Authenticator)
     connection = call.connection
@@ -39,7 +39,7 @@ async def authenticate(call: Call, request: pb.AuthenticateRequest) -> pb.Authen
     return pb.AuthenticateResponse(header=await _read_header(call), token=token)
 
 
-async def status(call: Call, _request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
+async def status(call: EtcdCall, _request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
     """Report whether authentication is enabled."""
     is_enabled = await call.node.singleton(Authenticator).is_enabled()
     # dkv has no equivalent of etcd's auth revision, so report its initial value.
@@ -48,13 +48,13 @@ async def status(call: Call, _request: pb.AuthStatusRequest) -> pb.AuthStatusRes
     )
 
 
-async def user_list(call: Call, _request: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
+async def user_list(call: EtcdCall, _request: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
     """List all users. Requires an admin."""
     rules = await require_admin(call)
     return pb.AuthUserListResponse(header=rules.header, users=sorted(rules.access.users))
 
 
-async def user_get(call: Call, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
+async def user_get(call: EtcdCall, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
     """Return a user's roles. Only an admin may query other users."""
     rules = await (read_rules(call) if request.name == call.user else require_admin(call))
     user = rules.access.users.get(request.name)
@@ -63,14 +63,14 @@ async def user_get(call: Call, request: pb.AuthUserGetRequest) -> pb.AuthUserGet
     return pb.AuthUserGetResponse(header=rules.header, roles=to_etcd_names(user.roles))
 
 
-async def role_list(call: Call, _request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
+async def role_list(call: EtcdCall, _request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
     """List all roles. Requires an admin."""
     rules = await require_admin(call)
     names = to_etcd_names(list_roles(rules.access))
     return pb.AuthRoleListResponse(header=rules.header, roles=names)
 
 
-async def role_get(call: Call, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
+async def role_get(call: EtcdCall, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
     """Return a role's permissions. Only an admin may query a role other than their own."""
     header, access, caller_roles = await read_rules(call)
     role = ADMIN if request.role == ROOT else request.role
@@ -81,7 +81,7 @@ async def role_get(call: Call, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGet
     return pb.AuthRoleGetResponse(header=header, perm=to_etcd_permissions(access, role))
 
 
-async def read_rules(call: Call) -> VisibleRules:
+async def read_rules(call: EtcdCall) -> VisibleRules:
     """Read the rules as the caller."""
     response = await call.execute(ops.Access())
     rules = AccessList.from_wire(response.result)
@@ -89,7 +89,7 @@ async def read_rules(call: Call) -> VisibleRules:
     return VisibleRules(header, access_from_result(rules), frozenset(rules.caller_roles))
 
 
-async def require_admin(call: Call) -> VisibleRules:
+async def require_admin(call: EtcdCall) -> VisibleRules:
     """Return all rules, or deny the call if the caller is not an admin."""
     rules = await read_rules(call)
     if ADMIN not in rules.caller_roles:
@@ -97,7 +97,7 @@ async def require_admin(call: Call) -> VisibleRules:
     return rules
 
 
-async def _read_header(call: Call) -> pb.ResponseHeader:
+async def _read_header(call: EtcdCall) -> pb.ResponseHeader:
     # The key is arbitrary: the read only serves to learn the store's revision.
     reply = await call.execute(ops.Get(key=b"\0", serializable=True))
     return call.header(reply.store_revision)

@@ -14,7 +14,7 @@ from dkv_actors.core.kv.access import ADMIN, ROOT, Conflict, is_valid_range, is_
 from dkv_services.etcd.auth.authenticator import Authenticator
 from dkv_services.etcd.auth.passwords import is_bcrypt_hash
 from dkv_services.etcd.auth.role_view import from_etcd_range, list_roles
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import FAILED_PRECONDITION, EtcdError, invalid_argument
 from dkv_services.etcd.limits import MAX_BCRYPT_COST, MAX_PASSWORD_BYTES
 from dkv_services.etcd.proto import etcd_pb2 as pb
@@ -38,13 +38,13 @@ _CONFLICT_MESSAGES: dict[int, str] = {
 }
 
 
-async def enable(call: Call, _request: pb.AuthEnableRequest) -> pb.AuthEnableResponse:
+async def enable(call: EtcdCall, _request: pb.AuthEnableRequest) -> pb.AuthEnableResponse:
     """Require authentication on all etcd ports of the cluster."""
     _require_secured_node(call)
     return pb.AuthEnableResponse(header=await _change(call, ops.AccessAuth(on=True)))
 
 
-async def disable(call: Call, _request: pb.AuthDisableRequest) -> pb.AuthDisableResponse:
+async def disable(call: EtcdCall, _request: pb.AuthDisableRequest) -> pb.AuthDisableResponse:
     """Undo `enable`. This never opens a port that the node's options keep closed."""
     _require_secured_node(call)
     if not (call.node.settings.is_open or call.node.settings.shared_user):
@@ -55,7 +55,7 @@ async def disable(call: Call, _request: pb.AuthDisableRequest) -> pb.AuthDisable
     return pb.AuthDisableResponse(header=await _change(call, ops.AccessAuth(on=False)))
 
 
-async def user_add(call: Call, request: pb.AuthUserAddRequest) -> pb.AuthUserAddResponse:
+async def user_add(call: EtcdCall, request: pb.AuthUserAddRequest) -> pb.AuthUserAddResponse:
     """Create a user without roles."""
     await require_admin(call)
     _check_new_name(request.name, "user")
@@ -64,14 +64,16 @@ async def user_add(call: Call, request: pb.AuthUserAddRequest) -> pb.AuthUserAdd
     return pb.AuthUserAddResponse(header=await _change(call, op))
 
 
-async def user_delete(call: Call, request: pb.AuthUserDeleteRequest) -> pb.AuthUserDeleteResponse:
+async def user_delete(
+    call: EtcdCall, request: pb.AuthUserDeleteRequest
+) -> pb.AuthUserDeleteResponse:
     """Delete a user, which invalidates its tokens and ends its streams."""
     op = ops.AccessUserDelete(_lookup_name(request.name))
     return pb.AuthUserDeleteResponse(header=await _change(call, op))
 
 
 async def user_change_password(
-    call: Call, request: pb.AuthUserChangePasswordRequest
+    call: EtcdCall, request: pb.AuthUserChangePasswordRequest
 ) -> pb.AuthUserChangePasswordResponse:
     """Set a user's password, which invalidates its tokens."""
     await require_admin(call)
@@ -80,7 +82,7 @@ async def user_change_password(
 
 
 async def user_grant_role(
-    call: Call, request: pb.AuthUserGrantRoleRequest
+    call: EtcdCall, request: pb.AuthUserGrantRoleRequest
 ) -> pb.AuthUserGrantRoleResponse:
     """Assign a role to a user."""
     op = ops.AccessAssign(_lookup_name(request.user), await _lookup_role(call, request.role))
@@ -88,14 +90,14 @@ async def user_grant_role(
 
 
 async def user_revoke_role(
-    call: Call, request: pb.AuthUserRevokeRoleRequest
+    call: EtcdCall, request: pb.AuthUserRevokeRoleRequest
 ) -> pb.AuthUserRevokeRoleResponse:
     """Take a role from a user."""
     op = ops.AccessUnassign(_lookup_name(request.name), await _lookup_role(call, request.role))
     return pb.AuthUserRevokeRoleResponse(header=await _change(call, op))
 
 
-async def role_add(call: Call, request: pb.AuthRoleAddRequest) -> pb.AuthRoleAddResponse:
+async def role_add(call: EtcdCall, request: pb.AuthRoleAddRequest) -> pb.AuthRoleAddResponse:
     """Create a role without permissions."""
     rules = await require_admin(call)
     if request.name == ROOT:  # It is built in, but etcd's setup scripts create it.
@@ -104,7 +106,9 @@ async def role_add(call: Call, request: pb.AuthRoleAddRequest) -> pb.AuthRoleAdd
     return pb.AuthRoleAddResponse(header=await _change(call, ops.AccessRoleAdd(request.name)))
 
 
-async def role_delete(call: Call, request: pb.AuthRoleDeleteRequest) -> pb.AuthRoleDeleteResponse:
+async def role_delete(
+    call: EtcdCall, request: pb.AuthRoleDeleteRequest
+) -> pb.AuthRoleDeleteResponse:
     """Delete a role, and take it from its users."""
     if request.role == ROOT:  # It cannot be deleted, but it is not listed once nobody has it.
         rules = await require_admin(call)
@@ -116,7 +120,7 @@ async def role_delete(call: Call, request: pb.AuthRoleDeleteRequest) -> pb.AuthR
 
 
 async def role_grant_permission(
-    call: Call, request: pb.AuthRoleGrantPermissionRequest
+    call: EtcdCall, request: pb.AuthRoleGrantPermissionRequest
 ) -> pb.AuthRoleGrantPermissionResponse:
     """Add a permission to a role, or replace its permission for the same range."""
     rules = await require_admin(call)
@@ -137,7 +141,7 @@ async def role_grant_permission(
 
 
 async def role_revoke_permission(
-    call: Call, request: pb.AuthRoleRevokePermissionRequest
+    call: EtcdCall, request: pb.AuthRoleRevokePermissionRequest
 ) -> pb.AuthRoleRevokePermissionResponse:
     """Remove a role's permission for exactly the given range."""
     start, end = from_etcd_range(request.key, request.range_end)
@@ -145,7 +149,7 @@ async def role_revoke_permission(
     return pb.AuthRoleRevokePermissionResponse(header=await _change(call, op))
 
 
-async def _change(call: Call, op: ops.Operation) -> pb.ResponseHeader:
+async def _change(call: EtcdCall, op: ops.Operation) -> pb.ResponseHeader:
     try:
         reply = await call.execute(op)
     except ConditionFailed as error:
@@ -164,7 +168,7 @@ def _failed_precondition(message: str) -> EtcdError:
     return EtcdError(FAILED_PRECONDITION, f"etcdserver: {message}")
 
 
-def _require_secured_node(call: Call) -> None:
+def _require_secured_node(call: EtcdCall) -> None:
     if call.node.settings.keys is None:
         raise _failed_precondition(
             "dkv: a node that runs with --insecure cannot authenticate clients; "
@@ -187,7 +191,7 @@ def _lookup_name(name: str) -> str:
     return name if is_valid_user_name(name) else "?"
 
 
-async def _lookup_role(call: Call, name: str) -> str:
+async def _lookup_role(call: EtcdCall, name: str) -> str:
     """Return dkv's name for a role. An impossible name is replaced as in `_lookup_name`."""
     if name == ADMIN:  # An etcd client means a role of its own, which must not make an admin.
         await require_admin(call)
@@ -198,7 +202,7 @@ async def _lookup_role(call: Call, name: str) -> str:
 
 
 async def _hash_password(
-    call: Call, request: pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest
+    call: EtcdCall, request: pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest
 ) -> str:
     """Return the hash to store, or "" if the request has no password."""
     if not request.password:

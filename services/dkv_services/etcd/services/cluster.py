@@ -17,7 +17,7 @@ from dkv._protocol import ops
 from dkv._protocol.status import ClusterInfo, MemberList, MemberReport
 from dkv.client import MemberInfo, RequestError
 from dkv_services.etcd.budgets import RequestKind
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.settings import PortSettings
 
@@ -26,7 +26,7 @@ from dkv_services.etcd.settings import PortSettings
 _LEADER_TIMEOUT_S = 0.5
 
 
-async def member_list(call: Call, _request: pb.MemberListRequest) -> pb.MemberListResponse:
+async def member_list(call: EtcdCall, _request: pb.MemberListRequest) -> pb.MemberListResponse:
     """List all members. This works without a leader, but then cannot identify learners."""
     reports = await fetch_members_from_leader(call)
     roles = {member.name: member.role for member in reports}
@@ -41,7 +41,7 @@ async def member_list(call: Call, _request: pb.MemberListRequest) -> pb.MemberLi
 
 
 def describe_members(
-    call: Call, members: Sequence[MemberInfo], roles: dict[str, str]
+    call: EtcdCall, members: Sequence[MemberInfo], roles: dict[str, str]
 ) -> list[pb.Member]:
     """Convert members to etcd's format. `roles` has their roles by name, as far as known."""
     scheme = "https" if call.node.settings.cert else "http"
@@ -65,7 +65,7 @@ def describe_members(
     return descriptions
 
 
-async def fetch_members_from_leader(call: Call) -> list[MemberReport]:
+async def fetch_members_from_leader(call: EtcdCall) -> list[MemberReport]:
     """Return the leader's member list, or an empty list if no leader responds promptly."""
     if call.node.has_leader:
         with suppress(RequestError):

@@ -7,14 +7,14 @@ write can be batched. The shape also rules out most of the errors that `check_tx
 
 from dkv._errors import ConditionFailed
 from dkv._protocol import ops
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.services.txn import translate_put
 from dkv_services.etcd.services.validation import check_put
 
 
-async def try_compare_and_swap(call: Call, request: pb.TxnRequest) -> pb.TxnResponse | None:
+async def try_compare_and_swap(call: EtcdCall, request: pb.TxnRequest) -> pb.TxnResponse | None:
     """Run a transaction, which need not have been validated, as a plain conditional write.
 
     Returns:

@@ -7,7 +7,7 @@ member when the quorum is lost. The only service name is "", which stands for th
 import asyncio
 from collections.abc import AsyncIterator
 
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import NOT_FOUND, EtcdError
 from dkv_services.etcd.health import HealthEndpoints
 from dkv_services.etcd.proto import etcd_pb2 as pb
@@ -15,7 +15,7 @@ from dkv_services.etcd.proto import etcd_pb2 as pb
 _WATCH_INTERVAL_S = 1.0
 
 
-async def check(call: Call, request: pb.HealthCheckRequest) -> pb.HealthCheckResponse:
+async def check(call: EtcdCall, request: pb.HealthCheckRequest) -> pb.HealthCheckResponse:
     """Report whether the node is live."""
     if request.service:
         raise EtcdError(NOT_FOUND, "unknown service")
@@ -25,7 +25,7 @@ async def check(call: Call, request: pb.HealthCheckRequest) -> pb.HealthCheckRes
 
 
 async def watch(
-    call: Call, request: pb.HealthCheckRequest
+    call: EtcdCall, request: pb.HealthCheckRequest
 ) -> AsyncIterator[pb.HealthCheckResponse]:
     """Report the current status, and then every change."""
     if request.service:

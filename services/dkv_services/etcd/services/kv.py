@@ -13,7 +13,7 @@ from dkv._errors import Compacted, ConditionFailed, RequestError
 from dkv._limits import MAX_IMPLICIT_KEY_BYTES, MAX_TXN_KEYS, take_within_size
 from dkv._protocol import ops
 from dkv._protocol.results import CompactResult, ListResult, item_from_get
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import OUT_OF_RANGE, EtcdError, invalid_argument
 from dkv_services.etcd.key_values import fill_key_value
 from dkv_services.etcd.proto import etcd_pb2 as pb
@@ -43,7 +43,7 @@ from dkv_services.etcd.services.validation import (
 _MAX_RANGE_ATTEMPTS = 3
 
 
-async def range_(call: Call, request: pb.RangeRequest) -> pb.RangeResponse:
+async def range_(call: EtcdCall, request: pb.RangeRequest) -> pb.RangeResponse:
     """Read a key or a range of keys."""
     check_range(request)
     key = request.key
@@ -70,14 +70,14 @@ async def range_(call: Call, request: pb.RangeRequest) -> pb.RangeResponse:
 
 
 def range_stream(
-    call: Call, request: pb.RangeRequest
+    call: EtcdCall, request: pb.RangeRequest
 ) -> AsyncGenerator[pb.RangeStreamResponse, None]:
     """Read a range of any size in parts, which merge into the response of `range_`."""
     check_range(request)
     return RangeReader(request, call.node.max_key_bytes).stream(call)
 
 
-async def put(call: Call, request: pb.PutRequest) -> pb.PutResponse:
+async def put(call: EtcdCall, request: pb.PutRequest) -> pb.PutResponse:
     """Write a key."""
     check_put(request, call.node)
     try:
@@ -98,7 +98,7 @@ async def put(call: Call, request: pb.PutRequest) -> pb.PutResponse:
     return response
 
 
-async def delete_range(call: Call, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
+async def delete_range(call: EtcdCall, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
     """Delete a key or a range. A range that exceeds one transaction is deleted in batches."""
     check_key(request.key)
     response = pb.DeleteRangeResponse()
@@ -113,7 +113,7 @@ async def delete_range(call: Call, request: pb.DeleteRangeRequest) -> pb.DeleteR
 
 
 async def _delete_atomically(
-    call: Call, request: pb.DeleteRangeRequest, response: pb.DeleteRangeResponse
+    call: EtcdCall, request: pb.DeleteRangeRequest, response: pb.DeleteRangeResponse
 ) -> None:
     """Delete a range, and add the outcome to `response`.
 
@@ -133,7 +133,7 @@ async def _delete_atomically(
 
 
 async def _delete_in_batches(
-    call: Call, request: pb.DeleteRangeRequest, response: pb.DeleteRangeResponse
+    call: EtcdCall, request: pb.DeleteRangeRequest, response: pb.DeleteRangeResponse
 ) -> None:
     """Delete a range that is too large for one transaction, in key order."""
     keys = clamp_range(request.key, request.range_end, call.node.max_key_bytes)
@@ -154,7 +154,7 @@ async def _delete_in_batches(
         keys = clamp_range(split_key, request.range_end, call.node.max_key_bytes)
 
 
-async def _find_split_key(call: Call, keys: KeyRange, batch_size: int) -> bytes | None:
+async def _find_split_key(call: EtcdCall, keys: KeyRange, batch_size: int) -> bytes | None:
     """Return the exclusive end of a range's first batch, or None if there is only one batch."""
     op = ops.List(start=keys.start, end=keys.end, limit=batch_size, keys_only=True)
     page = ListResult.from_wire((await call.execute(op)).result)
@@ -165,7 +165,7 @@ async def _find_split_key(call: Call, keys: KeyRange, batch_size: int) -> bytes 
     return batch[-1] + b"\0" if has_more and batch else None
 
 
-async def txn(call: Call, request: pb.TxnRequest) -> pb.TxnResponse:
+async def txn(call: EtcdCall, request: pb.TxnRequest) -> pb.TxnResponse:
     """Run a transaction."""
     response = await try_compare_and_swap(call, request)
     if response is not None:
@@ -174,7 +174,7 @@ async def txn(call: Call, request: pb.TxnRequest) -> pb.TxnResponse:
     return await execute_txn(call, request)
 
 
-async def compact(call: Call, request: pb.CompactionRequest) -> pb.CompactionResponse:
+async def compact(call: EtcdCall, request: pb.CompactionRequest) -> pb.CompactionResponse:
     """Compact the history. `physical` is ignored: nodes delete old versions in the background."""
     # Unlike etcd, dkv accepts an already compacted revision, so check for that here. Compacting
     # to revision 0 changes nothing, and returns the current compact revision.

@@ -9,7 +9,7 @@ from dkv._limits import KIB, MAX_LEASE_ID, MAX_LEASE_TTL_MS
 from dkv._protocol import ops
 from dkv._protocol.results import LeasesResult
 from dkv.client import Code, Denied, Rejected
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import FAILED_PRECONDITION, OUT_OF_RANGE, EtcdError, invalid_argument
 from dkv_services.etcd.limits import ETCD_MAX_RENEWALS, ETCD_MAX_USER_RENEWALS
 from dkv_services.etcd.node_view import NodeView
@@ -38,7 +38,7 @@ class LeaseIdGenerator:
         return self._last_id
 
 
-async def grant(call: Call, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
+async def grant(call: EtcdCall, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
     """Grant a lease. The node rounds a short TTL up to its minimum."""
     ttl_ms = max(request.TTL, 0) * 1_000
     if ttl_ms > MAX_LEASE_TTL_MS:
@@ -67,7 +67,7 @@ async def grant(call: Call, request: pb.LeaseGrantRequest) -> pb.LeaseGrantRespo
                 raise
 
 
-async def revoke(call: Call, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
+async def revoke(call: EtcdCall, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
     """Revoke a lease, and delete its keys."""
     check_lease(request.ID)
     reply = await call.execute(ops.LeaseRevoke(lease=request.ID))
@@ -75,7 +75,7 @@ async def revoke(call: Call, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeRe
 
 
 async def keep_alive(
-    call: Call, requests: AsyncIterator[pb.LeaseKeepAliveRequest]
+    call: EtcdCall, requests: AsyncIterator[pb.LeaseKeepAliveRequest]
 ) -> AsyncGenerator[pb.LeaseKeepAliveResponse, None]:
     """Renew leases, and respond in request order.
 
@@ -136,7 +136,7 @@ async def keep_alive(
 
 
 async def time_to_live(
-    call: Call, request: pb.LeaseTimeToLiveRequest
+    call: EtcdCall, request: pb.LeaseTimeToLiveRequest
 ) -> pb.LeaseTimeToLiveResponse:
     """Return a lease's remaining TTL in whole seconds, or -1 if the lease does not exist."""
     lease = request.ID
@@ -163,7 +163,7 @@ async def time_to_live(
             )
 
 
-async def list_leases(call: Call, _request: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:
+async def list_leases(call: EtcdCall, _request: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:
     """List the leases in order of expiry, as etcd does."""
     # The rows also have keys, which would take far more memory than the response.
     expiries: list[tuple[int, int]] = []
@@ -179,7 +179,7 @@ async def list_leases(call: Call, _request: pb.LeaseLeasesRequest) -> pb.LeaseLe
     return pb.LeaseLeasesResponse(header=call.header(response.store_revision), leases=statuses)
 
 
-async def _renew(call: Call, lease: int) -> pb.LeaseKeepAliveResponse:
+async def _renew(call: EtcdCall, lease: int) -> pb.LeaseKeepAliveResponse:
     if lease <= 0:
         return pb.LeaseKeepAliveResponse(header=await _read_header(call), ID=lease, TTL=0)
     response = await call.execute(ops.LeaseRenew(lease=lease))
@@ -187,7 +187,7 @@ async def _renew(call: Call, lease: int) -> pb.LeaseKeepAliveResponse:
     return pb.LeaseKeepAliveResponse(header=header, ID=lease, TTL=response.result // 1_000)
 
 
-async def _read_header(call: Call) -> pb.ResponseHeader:
+async def _read_header(call: EtcdCall) -> pb.ResponseHeader:
     """Return a header with the current revision, using a lookup that every user may make."""
     reply = await call.execute(ops.Leases(lease=MAX_LEASE_ID))
     return call.header(reply.store_revision)

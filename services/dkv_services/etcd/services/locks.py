@@ -20,12 +20,12 @@ from typing import Any, NamedTuple
 from dkv._protocol import ops
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.results import ListResult, LockQueueResult, TxnResult, item_from_get
-from dkv._protocol.txn import Compare, TxnBody, pack_txn
+from dkv._protocol.txn import TxnBody, TxnCompare, pack_txn
 from dkv._retry_log import RetryLog
 from dkv.client import Compacted, Denied, Item, RequestError, Unavailable
 from dkv.client._results import Response
 from dkv_services.etcd.budgets import RequestKind
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import UNAVAILABLE, UNKNOWN, EtcdError
 from dkv_services.etcd.key_values import to_key_value
 from dkv_services.etcd.node_view import NodeView
@@ -96,13 +96,13 @@ class CleanupTasks(dict[bytes, asyncio.Task[None]]):
 
 
 # -- Lock ----------------------------------------------------------------------------------------
-async def lock(call: Call, request: pb.LockRequest) -> pb.LockResponse:
+async def lock(call: EtcdCall, request: pb.LockRequest) -> pb.LockResponse:
     """Wait for a lock, and return the key that holds it."""
     item, revision = await _acquire(call, request.name + b"/", request.lease)
     return pb.LockResponse(header=call.header(revision), key=item.key)
 
 
-async def unlock(call: Call, request: pb.UnlockRequest) -> pb.UnlockResponse:
+async def unlock(call: EtcdCall, request: pb.UnlockRequest) -> pb.UnlockResponse:
     """Release a lock by deleting its key."""
     check_key(request.key)
     response = await call.execute(ops.Delete(key=request.key))
@@ -111,7 +111,7 @@ async def unlock(call: Call, request: pb.UnlockRequest) -> pb.UnlockResponse:
 
 
 # -- Election ------------------------------------------------------------------------------------
-async def campaign(call: Call, request: pb.CampaignRequest) -> pb.CampaignResponse:
+async def campaign(call: EtcdCall, request: pb.CampaignRequest) -> pb.CampaignResponse:
     """Wait to become the leader. A repeated campaign with the same lease keeps its position."""
     item, revision = await _acquire(call, request.name + b"/", request.lease, request.value)
     leader_key = pb.LeaderKey(
@@ -120,7 +120,7 @@ async def campaign(call: Call, request: pb.CampaignRequest) -> pb.CampaignRespon
     return pb.CampaignResponse(header=call.header(revision), leader=leader_key)
 
 
-async def proclaim(call: Call, request: pb.ProclaimRequest) -> pb.ProclaimResponse:
+async def proclaim(call: EtcdCall, request: pb.ProclaimRequest) -> pb.ProclaimResponse:
     """Update the leader's value."""
     _check_leader_key(request)
     key = request.leader.key
@@ -133,14 +133,14 @@ async def proclaim(call: Call, request: pb.ProclaimRequest) -> pb.ProclaimRespon
     return pb.ProclaimResponse(header=call.header(result.revision))
 
 
-async def resign(call: Call, request: pb.ResignRequest) -> pb.ResignResponse:
+async def resign(call: EtcdCall, request: pb.ResignRequest) -> pb.ResignResponse:
     """Delete the leader's key, unless it has already been deleted or recreated."""
     _check_leader_key(request)
     result = await _write_if_created_at(call, request.leader.rev, ops.Delete(request.leader.key))
     return pb.ResignResponse(header=call.header(result.revision))
 
 
-async def leader(call: Call, request: pb.LeaderRequest) -> pb.LeaderResponse:
+async def leader(call: EtcdCall, request: pb.LeaderRequest) -> pb.LeaderResponse:
     """Return the leader's key and value."""
     item, revision = await _read_leader(call, request.name + b"/")
     if item is None:
@@ -148,7 +148,9 @@ async def leader(call: Call, request: pb.LeaderRequest) -> pb.LeaderResponse:
     return pb.LeaderResponse(header=call.header(revision), kv=to_key_value(item))
 
 
-async def observe(call: Call, request: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse, None]:
+async def observe(
+    call: EtcdCall, request: pb.LeaderRequest
+) -> AsyncGenerator[pb.LeaderResponse, None]:
     """Stream each value of the current leader, and then those of each following leader."""
     prefix = request.name + b"/"
     sent_revision = 0
@@ -180,7 +182,7 @@ async def observe(call: Call, request: pb.LeaderRequest) -> AsyncGenerator[pb.Le
 
 
 async def _watch_prefix(
-    call: Call, prefix: bytes, start_revision: int
+    call: EtcdCall, prefix: bytes, start_revision: int
 ) -> AsyncGenerator[pb.Event, None]:
     """Yield the events under a prefix. Stop if the next events have been compacted.
 
@@ -211,7 +213,7 @@ async def _watch_prefix(
 
 # -- The queue of contenders ---------------------------------------------------------------------
 async def _acquire(
-    call: Call, prefix: bytes, lease: int, value: bytes | None = None
+    call: EtcdCall, prefix: bytes, lease: int, value: bytes | None = None
 ) -> tuple[Item, int]:
     """Put the caller's key, and wait until it is the oldest. Delete it if the call is aborted.
 
@@ -276,13 +278,13 @@ async def _acquire(
         raise
 
 
-async def _enqueue(call: Call, key: bytes, lease: int, value: bytes | None) -> _Contender:
+async def _enqueue(call: EtcdCall, key: bytes, lease: int, value: bytes | None) -> _Contender:
     """Create a contender's key, or take over the key of an earlier call with the same lease.
 
     The caller must hold a slot of the user's `READ_WRITE` limiter.
     """
     txn = TxnBody(
-        compares=(Compare("create_revision", "=", 0, key),),
+        compares=(TxnCompare("create_revision", "=", 0, key),),
         then=(ops.Put(key=key, value=value or b"", lease=lease),),
         otherwise=(ops.Get(key),),
     )
@@ -302,7 +304,7 @@ async def _enqueue(call: Call, key: bytes, lease: int, value: bytes | None) -> _
 
 
 async def _dequeue(
-    call: Call, key: bytes, lease: int, enqueue_task: asyncio.Task[_Contender], has_waited: bool
+    call: EtcdCall, key: bytes, lease: int, enqueue_task: asyncio.Task[_Contender], has_waited: bool
 ) -> None:
     """Delete the key of an aborted call, unless another call with this lease may hold the lock.
 
@@ -314,9 +316,9 @@ async def _dequeue(
         # stay. But if this call had to wait behind an older key, the earlier call had not acquired
         # the lock either.
         if contender.is_new or has_waited:
-            is_unchanged = Compare("mod_revision", "=", contender.mod_revision, key)
-            is_same_key = Compare("create_revision", "=", contender.create_revision, key)
-            has_lost_lease = Compare("lease", "!=", lease, key)
+            is_unchanged = TxnCompare("mod_revision", "=", contender.mod_revision, key)
+            is_same_key = TxnCompare("create_revision", "=", contender.create_revision, key)
+            has_lost_lease = TxnCompare("lease", "!=", lease, key)
             delete = ops.Delete(key)
             fallback = TxnBody(compares=(is_same_key, has_lost_lease), then=(delete,), otherwise=())
             txn = TxnBody(compares=(is_unchanged,), then=(delete,), otherwise=(fallback,))
@@ -356,7 +358,7 @@ async def _look_up_queue(
 
 
 async def _read_position(
-    call: Call, prefix: bytes, key: bytes, create_revision: int
+    call: EtcdCall, prefix: bytes, key: bytes, create_revision: int
 ) -> _QueuePosition:
     """Find a contender's key and its predecessor, without reading values."""
     read_own_key = ops.List(start=key, end=end_of_prefix(key), limit=1, keys_only=True)
@@ -371,7 +373,7 @@ async def _read_position(
 
 
 async def _list_position(
-    call: Call, prefix: bytes, key: bytes, create_revision: int
+    call: EtcdCall, prefix: bytes, key: bytes, create_revision: int
 ) -> _QueuePosition:
     """Like `_read_position`, but by listing all keys under the prefix."""
     own_item = None
@@ -396,7 +398,7 @@ async def _list_position(
             )
 
 
-async def _read_leader(call: Call, prefix: bytes) -> tuple[Item | None, int]:
+async def _read_leader(call: EtcdCall, prefix: bytes) -> tuple[Item | None, int]:
     """Return the oldest item under a prefix, and the revision at which it was read."""
     while True:
         with suppress(Compacted):  # Start over after a compaction between two reads.
@@ -407,7 +409,7 @@ async def _read_leader(call: Call, prefix: bytes) -> tuple[Item | None, int]:
             return item_from_get(key, reply.result), revision
 
 
-async def _find_oldest_key(call: Call, prefix: bytes) -> tuple[bytes | None, int]:
+async def _find_oldest_key(call: EtcdCall, prefix: bytes) -> tuple[bytes | None, int]:
     queue = await _look_up_queue(call.execute, prefix)
     if queue is not None:
         return queue.first, queue.revision
@@ -426,12 +428,12 @@ async def _find_oldest_key(call: Call, prefix: bytes) -> tuple[bytes | None, int
 
 
 async def _write_if_created_at(
-    call: Call, create_revision: int, op: ops.Put | ops.Delete
+    call: EtcdCall, create_revision: int, op: ops.Put | ops.Delete
 ) -> TxnResult:
     """Run a write only if its key exists and has the given create revision."""
     compares = (
-        Compare("create_revision", "=", max(create_revision, 0), op.key),
-        Compare("version", ">", 0, op.key),
+        TxnCompare("create_revision", "=", max(create_revision, 0), op.key),
+        TxnCompare("version", ">", 0, op.key),
     )
     reply = await call.execute(TxnBody(compares=compares, then=(op,), otherwise=()))
     return TxnResult.from_wire(reply.result)

@@ -4,14 +4,14 @@ from dkv._protocol import ops
 from dkv._protocol.results import HashResult
 from dkv._protocol.status import NodeStatus
 from dkv_actors.core.health import lacks_space, read_problem
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED, EtcdError, no_leader
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.services.auth import require_admin
 from dkv_services.etcd.services.cluster import fetch_members_from_leader
 
 
-async def status(call: Call, _request: pb.StatusRequest) -> pb.StatusResponse:
+async def status(call: EtcdCall, _request: pb.StatusRequest) -> pb.StatusResponse:
     """Report this node's status. This works without a leader."""
     node_status = await _fetch_status(call)
     consensus = node_status.consensus
@@ -40,7 +40,7 @@ async def status(call: Call, _request: pb.StatusRequest) -> pb.StatusResponse:
     )
 
 
-async def alarm(call: Call, request: pb.AlarmRequest) -> pb.AlarmResponse:
+async def alarm(call: EtcdCall, request: pb.AlarmRequest) -> pb.AlarmResponse:
     """Report NOSPACE for members that are low on disk space, and for this node if at its quota.
 
     An alarm clears automatically with its cause, so DEACTIVATE does nothing.
@@ -63,13 +63,13 @@ async def alarm(call: Call, request: pb.AlarmRequest) -> pb.AlarmResponse:
     return pb.AlarmResponse(header=call.header(node_status.state_machine.revision), alarms=alarms)
 
 
-async def defragment(call: Call, _request: pb.DefragmentRequest) -> pb.DefragmentResponse:
+async def defragment(call: EtcdCall, _request: pb.DefragmentRequest) -> pb.DefragmentResponse:
     """Do nothing, but succeed for the sake of cron jobs. dkv frees disk space automatically."""
     node_status = await _fetch_status(call)
     return pb.DefragmentResponse(header=call.header(node_status.state_machine.revision))
 
 
-async def hash_(call: Call, _request: pb.HashRequest) -> pb.HashResponse:
+async def hash_(call: EtcdCall, _request: pb.HashRequest) -> pb.HashResponse:
     """Return 32 bits of the state hash, which is equal on members with the same applied index."""
     reply = await call.execute(ops.Hash(serializable=True))
     hex_hash = HashResult.from_wire(reply.result).hash
@@ -78,7 +78,7 @@ async def hash_(call: Call, _request: pb.HashRequest) -> pb.HashResponse:
     )
 
 
-async def hash_kv(call: Call, request: pb.HashKVRequest) -> pb.HashKVResponse:
+async def hash_kv(call: EtcdCall, request: pb.HashKVRequest) -> pb.HashKVResponse:
     """Return the same hash as `hash_`. Only the current revision is supported."""
     current = await hash_(call, pb.HashRequest())
     revision = current.header.revision
@@ -102,5 +102,5 @@ def _unsupported(what: str) -> EtcdError:
     return EtcdError(UNIMPLEMENTED, f"etcdserver: not supported by dkv: {what}")
 
 
-async def _fetch_status(call: Call) -> NodeStatus:
+async def _fetch_status(call: EtcdCall) -> NodeStatus:
     return NodeStatus.from_wire((await call.execute(ops.Status())).result)

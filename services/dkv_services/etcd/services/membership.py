@@ -12,13 +12,13 @@ from dkv._protocol import ops
 from dkv._protocol.status import MemberList
 from dkv.client import Code, RequestError
 from dkv_services.admin.monitoring.member_list import VOTING_ROLES
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import (
     FAILED_PRECONDITION,
     NOT_FOUND,
     UNAVAILABLE,
+    ErrorStatus,
     EtcdError,
-    Status,
     invalid_argument,
 )
 from dkv_services.etcd.proto import etcd_pb2 as pb
@@ -28,21 +28,21 @@ from dkv_services.etcd.services.cluster import describe_members
 # checks the user's permission first, as etcd does, and records the attempt in its audit log.
 _NO_MEMBER = "?"
 
-_NOT_FOUND = Status(NOT_FOUND, "member not found")
-_NOT_A_LEARNER = Status(FAILED_PRECONDITION, "can only promote a learner member")
-_NOT_IN_SYNC = Status(
+_NOT_FOUND = ErrorStatus(NOT_FOUND, "member not found")
+_NOT_A_LEARNER = ErrorStatus(FAILED_PRECONDITION, "can only promote a learner member")
+_NOT_IN_SYNC = ErrorStatus(
     FAILED_PRECONDITION, "can only promote a learner member which is in sync with leader"
 )
-_TOO_FEW_MEMBERS = Status(
+_TOO_FEW_MEMBERS = ErrorStatus(
     FAILED_PRECONDITION, "re-configuration failed due to not enough started members"
 )
-_UNHEALTHY = Status(UNAVAILABLE, "unhealthy cluster")
-_URL_EXISTS = Status(FAILED_PRECONDITION, "Peer URLs already exists")
-_NOT_LEADER = Status(FAILED_PRECONDITION, "not leader")
-_BAD_TRANSFEREE = Status(FAILED_PRECONDITION, "bad leader transferee")
+_UNHEALTHY = ErrorStatus(UNAVAILABLE, "unhealthy cluster")
+_URL_EXISTS = ErrorStatus(FAILED_PRECONDITION, "Peer URLs already exists")
+_NOT_LEADER = ErrorStatus(FAILED_PRECONDITION, "not leader")
+_BAD_TRANSFEREE = ErrorStatus(FAILED_PRECONDITION, "bad leader transferee")
 
 
-async def remove(call: Call, request: pb.MemberRemoveRequest) -> pb.MemberRemoveResponse:
+async def remove(call: EtcdCall, request: pb.MemberRemoveRequest) -> pb.MemberRemoveResponse:
     """Remove a member, unless the cluster would lose its quorum."""
     cluster = await _fetch_cluster(call)
     errors = {
@@ -53,7 +53,7 @@ async def remove(call: Call, request: pb.MemberRemoveRequest) -> pb.MemberRemove
     return pb.MemberRemoveResponse(header=call.header(revision=0), members=_members(call, result))
 
 
-async def promote(call: Call, request: pb.MemberPromoteRequest) -> pb.MemberPromoteResponse:
+async def promote(call: EtcdCall, request: pb.MemberPromoteRequest) -> pb.MemberPromoteResponse:
     """Make a learner that has caught up a voter."""
     cluster = await _fetch_cluster(call)
     name = _find_name(call, cluster, request.ID)
@@ -68,7 +68,7 @@ async def promote(call: Call, request: pb.MemberPromoteRequest) -> pb.MemberProm
     return pb.MemberPromoteResponse(header=call.header(revision=0), members=_members(call, result))
 
 
-async def update(call: Call, request: pb.MemberUpdateRequest) -> pb.MemberUpdateResponse:
+async def update(call: EtcdCall, request: pb.MemberUpdateRequest) -> pb.MemberUpdateResponse:
     """Set a member's peer address to the host and port of a URL."""
     address = _parse_peer_urls(request.peerURLs)
     cluster = await _fetch_cluster(call)
@@ -82,7 +82,7 @@ async def update(call: Call, request: pb.MemberUpdateRequest) -> pb.MemberUpdate
     return pb.MemberUpdateResponse(header=call.header(revision=0), members=_members(call, result))
 
 
-async def move_leader(call: Call, request: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
+async def move_leader(call: EtcdCall, request: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
     """Transfer this node's leadership to another voter, and wait until that voter leads."""
     cluster = await _fetch_cluster(call)
     name = _find_name(call, cluster, request.targetID)
@@ -97,11 +97,11 @@ async def move_leader(call: Call, request: pb.MoveLeaderRequest) -> pb.MoveLeade
     return pb.MoveLeaderResponse(header=call.header(revision=0))
 
 
-async def _fetch_cluster(call: Call) -> MemberList:
+async def _fetch_cluster(call: EtcdCall) -> MemberList:
     return MemberList.from_wire((await call.execute(ops.MemberList())).result)
 
 
-async def _execute(call: Call, op: ops.Operation, errors: Mapping[Code, Status]) -> Any:
+async def _execute(call: EtcdCall, op: ops.Operation, errors: Mapping[Code, ErrorStatus]) -> Any:
     """Return an operation's result. `errors` gives etcd's equivalents of its error codes."""
     try:
         return (await call.execute(op)).result
@@ -111,7 +111,7 @@ async def _execute(call: Call, op: ops.Operation, errors: Mapping[Code, Status])
         raise
 
 
-def _find_name(call: Call, cluster: MemberList, member_id: int) -> str:
+def _find_name(call: EtcdCall, cluster: MemberList, member_id: int) -> str:
     names = (member.name for member in cluster.members)
     return next((name for name in names if call.node.member_id(name) == member_id), _NO_MEMBER)
 
@@ -120,7 +120,7 @@ def _voters(cluster: MemberList) -> list[str]:
     return [member.name for member in cluster.members if member.role in VOTING_ROLES]
 
 
-def _members(call: Call, result: object) -> list[pb.Member]:
+def _members(call: EtcdCall, result: object) -> list[pb.Member]:
     """Convert the result of a change. A node that has removed itself cannot be asked again."""
     members = MemberList.from_wire(result).members
     roles = {member.name: member.role for member in members}

@@ -3,7 +3,7 @@
 The node returns pages, which all show the store at the revision of the first page. This module
 collects these pages. With a limit, it keeps only the items that can still be part of the response.
 
-`Call.read` charges each page to the call's memory, and waits if memory is short.
+`EtcdCall.read` charges each page to the call's memory, and waits if memory is short.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from dkv._protocol import ops
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.results import ListResult
 from dkv.client import Item
-from dkv_services.etcd.call import ITEM_OVERHEAD_BYTES, Call
+from dkv_services.etcd.call import ITEM_OVERHEAD_BYTES, EtcdCall
 from dkv_services.etcd.errors import UNIMPLEMENTED, EtcdError
 from dkv_services.etcd.key_values import fill_key_value
 from dkv_services.etcd.proto import etcd_pb2 as pb
@@ -100,14 +100,14 @@ class RangeReader:
             total=True,  # Also count the keys beyond this page.
         )
 
-    async def read(self, call: Call) -> pb.RangeResponse:
+    async def read(self, call: EtcdCall) -> pb.RangeResponse:
         """Read the whole range into one response."""
         first_page, header = await self._read_first_page(call)
         response = pb.RangeResponse(header=header)
         await self.fill_response(call, first_page, response)
         return response
 
-    async def stream(self, call: Call) -> AsyncGenerator[pb.RangeStreamResponse, None]:
+    async def stream(self, call: EtcdCall) -> AsyncGenerator[pb.RangeStreamResponse, None]:
         """Yield a response for each page. Only the last has `header`, `more` and `count`.
 
         The next page is read only after a response has been sent, so the call holds one page at a
@@ -129,7 +129,7 @@ class RangeReader:
                 yield await _build_stream_response(items, summary if is_last else None)
 
     async def fill_response(
-        self, call: Call, first_page: ListResult, response: pb.RangeResponse
+        self, call: EtcdCall, first_page: ListResult, response: pb.RangeResponse
     ) -> None:
         """Read the remaining pages, and set all fields of `response` except its header."""
         self._fill_counts(first_page, response)
@@ -143,7 +143,7 @@ class RangeReader:
             items = [replace(item, value=None) for item in items]  # Only read for sorting.
         await move_items(items, response.kvs)
 
-    async def read_items(self, call: Call, first_page: ListResult) -> tuple[list[Item], bool]:
+    async def read_items(self, call: EtcdCall, first_page: ListResult) -> tuple[list[Item], bool]:
         """Read the remaining pages. Return the items, and whether the limit has cut off others."""
         items: list[Item] = []
         has_more = False
@@ -166,7 +166,7 @@ class RangeReader:
         response.count = 0 if self._is_empty else first_page.total
         response.more = 0 < self._limit < response.count and not self._request.count_only
 
-    async def _pages(self, call: Call, result: ListResult) -> AsyncGenerator[_Page, None]:
+    async def _pages(self, call: EtcdCall, result: ListResult) -> AsyncGenerator[_Page, None]:
         """Yield the first page, which is `result`, and then read and yield the others."""
         # The node may return a token even if none of the remaining keys existed at this revision.
         wanted = min(self._limit, result.total) if self._node_applies_limit else result.total
@@ -180,7 +180,7 @@ class RangeReader:
                 return
             result = await self._read_next_page(call, token, count)
 
-    async def _read_first_page(self, call: Call) -> tuple[ListResult, pb.ResponseHeader]:
+    async def _read_first_page(self, call: EtcdCall) -> tuple[ListResult, pb.ResponseHeader]:
         reply = await call.read(replace(self.first_op, serializable=self._request.serializable))
         page = ListResult.from_wire(reply.result)
         # Clients start watches from the header's revision, so unless the request is for a specific
@@ -188,7 +188,7 @@ class RangeReader:
         revision = page.current_revision if self._request.revision > 0 else reply.store_revision
         return page, call.header(revision)
 
-    async def _read_next_page(self, call: Call, token: bytes, item_count: int) -> ListResult:
+    async def _read_next_page(self, call: EtcdCall, token: bytes, item_count: int) -> ListResult:
         limit = self._page_limit(item_count)
         # This node served the first page, so it has the revision without asking the leader.
         op = replace(self.first_op, token=token, total=False, limit=limit, serializable=True)
@@ -222,7 +222,7 @@ async def _build_stream_response(
 
 
 async def read_previous_items(
-    call: Call, revision: int, key: bytes, range_end: bytes = b""
+    call: EtcdCall, revision: int, key: bytes, range_end: bytes = b""
 ) -> list[Item]:
     """Return the items that were in a range just before the write at `revision`."""
     request = pb.RangeRequest(key=key, range_end=range_end, revision=revision - 1)
@@ -248,7 +248,7 @@ async def move_items(items: list[Item], destination: _KeyValues) -> None:
         fill_key_value(destination.add(), item)
 
 
-def _release(call: Call, items: Iterable[Item]) -> None:
+def _release(call: EtcdCall, items: Iterable[Item]) -> None:
     call.charge_response(-sum(map(_item_bytes, items)))
 
 

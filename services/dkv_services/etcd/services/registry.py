@@ -18,7 +18,7 @@ from dkv_services.etcd.services import (
     watch,
 )
 
-# A handler takes a `Call` and the request, or an async iterator for streamed requests. It is a
+# A handler takes an `EtcdCall` and the request, or an async iterator for streamed requests. It is a
 # coroutine that returns the response, or an async generator for streamed responses.
 HANDLERS: dict[str, Callable[..., Any]] = {
     "KV.Range": kv.range_,

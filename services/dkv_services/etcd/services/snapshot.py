@@ -26,7 +26,7 @@ from dkv_actors.core.kv.access import unpack_access
 from dkv_actors.core.kv.version import Version
 from dkv_actors.core.limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
 from dkv_services.backup.file_format import BackupError, BackupHeader, header_from_metadata
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import INTERNAL, RESOURCE_EXHAUSTED, EtcdError
 from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.memory import MemoryAccount
@@ -94,7 +94,9 @@ class _Spool:
         file.flush()
 
 
-async def snapshot(call: Call, _request: pb.SnapshotRequest) -> AsyncIterator[pb.SnapshotResponse]:
+async def snapshot(
+    call: EtcdCall, _request: pb.SnapshotRequest
+) -> AsyncIterator[pb.SnapshotResponse]:
     """Stream the database and then its hash. This needs the role `backup` or `admin`."""
     # Have the node check the caller's permission before the call may wait for its turn. This
     # request continues a backup beyond its end, so it reads nothing.
@@ -118,7 +120,7 @@ async def snapshot(call: Call, _request: pb.SnapshotRequest) -> AsyncIterator[pb
         raise _storage_error(str(error.strerror)) from None
 
 
-async def _build(call: Call, file: IO[bytes]) -> int:
+async def _build(call: EtcdCall, file: IO[bytes]) -> int:
     """Write the database into an empty file, and return its revision."""
     response = await call.execute(ops.Snapshot())
     try:
@@ -134,7 +136,7 @@ async def _build(call: Call, file: IO[bytes]) -> int:
     return response.store_revision
 
 
-async def _write_parts(call: Call, file: IO[bytes], part: SnapshotResult) -> None:
+async def _write_parts(call: EtcdCall, file: IO[bytes], part: SnapshotResult) -> None:
     spool = call.node.singleton(_Spool)
     metadata = BackupMetadata.from_wire(part.metadata)
     header = await asyncio.to_thread(header_from_metadata, metadata, now_ms())
@@ -158,7 +160,9 @@ async def _write_parts(call: Call, file: IO[bytes], part: SnapshotResult) -> Non
     await asyncio.to_thread(spool.write, file, meta_pages)
 
 
-def _create_writer(call: Call, header: BackupHeader, metadata: BackupMetadata) -> SnapshotWriter:
+def _create_writer(
+    call: EtcdCall, header: BackupHeader, metadata: BackupMetadata
+) -> SnapshotWriter:
     """Convert everything but the keys, and log what etcd would not restore."""
     settings = call.node.settings
     access = unpack_access(header.access)

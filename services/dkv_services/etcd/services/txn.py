@@ -23,10 +23,10 @@ from dkv._limits import (
 )
 from dkv._protocol import ops
 from dkv._protocol.results import BranchResult, ListResult, TxnResult
-from dkv._protocol.txn import RELATIONS, Compare, TxnBody, classify_txn, pack_txn
+from dkv._protocol.txn import RELATIONS, TxnBody, TxnCompare, classify_txn, pack_txn
 from dkv.client._results import Response
 from dkv_actors.core.limits import MAX_TXN_READ_BYTES
-from dkv_services.etcd.call import Call, estimate_result_bytes
+from dkv_services.etcd.call import EtcdCall, estimate_result_bytes
 from dkv_services.etcd.errors import (
     INVALID_ARGUMENT,
     UNAVAILABLE,
@@ -93,7 +93,7 @@ def error_after_write(error: RequestError | EtcdError) -> EtcdError:
     return EtcdError(UNAVAILABLE, "etcdserver: request timed out")
 
 
-async def execute_txn(call: Call, request: pb.TxnRequest) -> pb.TxnResponse:
+async def execute_txn(call: EtcdCall, request: pb.TxnRequest) -> pb.TxnResponse:
     """Run a validated transaction, and build its response."""
     result = await commit_txn(call, request)
     response = pb.TxnResponse()
@@ -108,7 +108,7 @@ async def execute_txn(call: Call, request: pb.TxnRequest) -> pb.TxnResponse:
     return response
 
 
-async def commit_txn(call: Call, request: pb.TxnRequest) -> TxnResult:
+async def commit_txn(call: EtcdCall, request: pb.TxnRequest) -> TxnResult:
     """Run a validated transaction, and return the node's result.
 
     Raises:
@@ -134,7 +134,7 @@ async def commit_txn(call: Call, request: pb.TxnRequest) -> TxnResult:
     return TxnResult.from_wire(reply.result)
 
 
-async def _execute_write(call: Call, body: TxnBody, returns_many_keys: bool) -> Response:
+async def _execute_write(call: EtcdCall, body: TxnBody, returns_many_keys: bool) -> Response:
     # Unlike a read, a write cannot be repeated, so it must wait for memory before it is sent.
     reserved_bytes = MAX_LIST_BYTES if returns_many_keys else 0
     if reserved_bytes:
@@ -168,7 +168,7 @@ def _translate_txn(request: pb.TxnRequest, max_key_bytes: int) -> TxnBody:
     )
 
 
-def _translate_compare(compare: pb.Compare, max_key_bytes: int) -> Compare:
+def _translate_compare(compare: pb.Compare, max_key_bytes: int) -> TxnCompare:
     relation = _RELATIONS[compare.result]
     holds = RELATIONS[relation].operator
     operand = _get_operand(compare)
@@ -177,15 +177,15 @@ def _translate_compare(compare: pb.Compare, max_key_bytes: int) -> Compare:
     if keys is not None:
         end = keys.end if compare.range_end else None
         if isinstance(operand, bytes) or operand >= 0:
-            return Compare(_TARGETS[compare.target], relation, operand, keys.start, end)
+            return TxnCompare(_TARGETS[compare.target], relation, operand, keys.start, end)
         # The node accepts no negative operand, and every key compares to one alike. Substitute a
         # constant compare on the same keys, so that the node still checks permissions.
         bound = INT_MAX if holds(0, operand) else 0
-        return Compare("version", "<", bound, keys.start, end)
+        return TxnCompare("version", "<", bound, keys.start, end)
     # An empty range compares like a missing key. The node checks the permission for its start.
     is_true = isinstance(operand, int) and holds(0, operand)
     # The count of a single key is 0 or 1, so "< 2" is always true and "< 0" is always false.
-    return Compare("count", "<", 2 if is_true else 0, compare.key[:max_key_bytes])
+    return TxnCompare("count", "<", 2 if is_true else 0, compare.key[:max_key_bytes])
 
 
 def _get_operand(compare: pb.Compare) -> int | bytes:
@@ -230,7 +230,7 @@ class _ResponseBuilder:
     from there on. Responses are filled in place, because nesting a finished message copies it.
     """
 
-    def __init__(self, call: Call, result: TxnResult) -> None:
+    def __init__(self, call: EtcdCall, result: TxnResult) -> None:
         self._call = call
         self._revision = result.revision - 1 if result.change_count else result.revision
         self._new_revision = result.revision

@@ -27,15 +27,15 @@ from dkv.client import Compacted, Denied, Invalid, RequestError
 from dkv.client._results import Response
 from dkv_actors.core.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS
 from dkv_services.etcd.budgets import RequestKind
-from dkv_services.etcd.call import Call, estimate_result_bytes
+from dkv_services.etcd.call import EtcdCall, estimate_result_bytes
 from dkv_services.etcd.errors import UNAVAILABLE, EtcdError, to_etcd_error, too_many_requests
 from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.services.range_tree import KeyRange
-from dkv_services.etcd.services.watch_feed import Feed, watch_weight
+from dkv_services.etcd.services.watch_feed import WatchFeed, watch_weight
 from dkv_services.etcd.services.watch_history import (
     OVERHEAD_BYTES,
-    Batch,
+    ChangeBatch,
     KeyChange,
     RevisionTooLargeError,
     WatchPosition,
@@ -66,7 +66,7 @@ _TOO_MANY_WATCHES = (
 
 
 async def watch(
-    call: Call, requests: AsyncIterator[pb.WatchRequest]
+    call: EtcdCall, requests: AsyncIterator[pb.WatchRequest]
 ) -> AsyncGenerator[pb.WatchResponse, None]:
     """Serve a watch stream until the client closes it.
 
@@ -177,9 +177,9 @@ class _Watch:
 class _Stream:
     """The watches and the response queue of one call."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: EtcdCall) -> None:
         self.call = call
-        self.feed = call.node.singleton(Feed)
+        self.feed = call.node.singleton(WatchFeed)
         self._watches: dict[int, _Watch] = {}
         self._unsynced: OrderedDict[int, _Watch] = OrderedDict()  # In round-robin order.
         self._next_id = 0
@@ -485,7 +485,7 @@ class _Stream:
         self.call.charge_response(estimate_result_bytes(reply.result))
         return reply
 
-    async def _read(self, watch: _Watch) -> Batch:
+    async def _read(self, watch: _Watch) -> ChangeBatch:
         """Read a watch's next batch from history.
 
         Raises:
@@ -518,7 +518,7 @@ class _Stream:
         batch = await read()
         changes = [change for change in batch.changes if change.revision == compact_revision]
         revision = min(compact_revision, batch.position.revision)
-        return Batch(changes, batch.position._replace(revision=revision))
+        return ChangeBatch(changes, batch.position._replace(revision=revision))
 
     # -- Progress notifications ------------------------------------------------------------------
     def _respond_to_progress_request(self) -> None:

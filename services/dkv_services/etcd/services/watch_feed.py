@@ -43,7 +43,7 @@ from dkv_services.etcd.services.range_tree import (
 )
 from dkv_services.etcd.services.watch_announcer import WatchAnnouncer
 from dkv_services.etcd.services.watch_history import (
-    Batch,
+    ChangeBatch,
     KeyChange,
     PushedPolls,
     RevisionTooLargeError,
@@ -119,7 +119,7 @@ class Watcher(Protocol):
         """Abort the watch's stream."""
 
 
-class Feed:
+class WatchFeed:
     """The process-wide feed, which polls only while there are watches.
 
     Attributes:
@@ -262,7 +262,7 @@ class Feed:
         else:
             self._fan_out(batch)
 
-    def _fan_out(self, batch: Batch) -> None:
+    def _fan_out(self, batch: ChangeBatch) -> None:
         if batch.position.access_version != self.position.access_version:
             self._unsync([watch for watches in self._synced.values() for watch in watches])
         spent_s: dict[Budget, float] = defaultdict(float)

@@ -85,7 +85,7 @@ class KeyChange:
             event.MergeFromString(self._encoded_previous)
 
 
-class Batch(NamedTuple):
+class ChangeBatch(NamedTuple):
     """The changes in a key range, from the reader's previous position up to `position`."""
 
     changes: list[KeyChange]
@@ -175,7 +175,7 @@ async def read_changes(
     max_revision_bytes: int,
     min_bytes: int = 0,
     **arguments: Any,
-) -> Batch:
+) -> ChangeBatch:
     """Read the next complete revisions.
 
     Args:
@@ -222,6 +222,6 @@ async def read_changes(
     # Drop a trailing partial revision. The next read returns it again.
     while changes and changes[-1].revision > result.complete_revision:
         changes.pop()
-    return Batch(
+    return ChangeBatch(
         changes, WatchPosition(after.cluster, result.complete_revision, result.access_version)
     )

@@ -10,13 +10,13 @@ from contextlib import suppress
 from dkv.client import Denied, Invalid
 from dkv_actors.core.kv.access import ADMIN
 from dkv_actors.core.messages.entries import Caller
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.services.auth import read_rules
 from dkv_services.etcd.services.range_tree import KeyRange
 from dkv_services.etcd.services.watch_history import read_current_position
 
 
-async def authorize_ranges(call: Call, ranges: Iterable[KeyRange]) -> dict[KeyRange, int]:
+async def authorize_ranges(call: EtcdCall, ranges: Iterable[KeyRange]) -> dict[KeyRange, int]:
     """Check in bulk which ranges the calling user may watch.
 
     Returns:

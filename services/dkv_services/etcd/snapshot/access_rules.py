@@ -40,7 +40,7 @@ from dkv_services.etcd.auth.role_view import (
 )
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.snapshot import layout
-from dkv_services.etcd.snapshot.bolt import BoltReader, BoltWriter, CorruptFileError
+from dkv_services.etcd.snapshot.bolt import BoltReader, BoltWriter, CorruptDatabaseError
 from dkv_services.etcd.snapshot.history import AUTHOR
 
 _ENABLED_KEY = b"authEnabled"
@@ -64,12 +64,12 @@ def read_auth(database: BoltReader) -> EtcdAuth:
     """Read etcd's users and roles.
 
     Raises:
-        CorruptFileError, DecodeError: A record is malformed.
+        CorruptDatabaseError, DecodeError: A record is malformed.
         BackupError: There are too many.
     """
     enabled = database.get(layout.AUTH, _ENABLED_KEY)
     if enabled not in (b"", b"\0", b"\1"):
-        raise CorruptFileError("the authentication setting is malformed")
+        raise CorruptDatabaseError("the authentication setting is malformed")
     return EtcdAuth(
         is_enabled=enabled == b"\1",
         users=list(_read_records(database, layout.USERS, pb.StoredUser)),
@@ -85,7 +85,7 @@ def _read_records(database: BoltReader, bucket: bytes, kind: type[_Record]) -> I
             raise _limit_error()
         record = kind.FromString(value)
         if record.name != name:
-            raise CorruptFileError("a user or role is stored under another name")
+            raise CorruptDatabaseError("a user or role is stored under another name")
         yield record
 
 

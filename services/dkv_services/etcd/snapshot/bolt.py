@@ -45,7 +45,7 @@ _LEAF_BYTES = 32 * KIB
 _BRANCH_CHILDREN = 100
 
 
-class CorruptFileError(Exception):
+class CorruptDatabaseError(Exception):
     """The database, or a record in it, is malformed."""
 
 
@@ -83,7 +83,7 @@ def _checksum(data: bytes) -> bytes:
 
 
 class BoltReader:
-    """Reads top-level buckets. The constructor and all methods may raise `CorruptFileError`.
+    """Reads top-level buckets. The constructor and all methods may raise `CorruptDatabaseError`.
 
     Args:
         file: A seekable stream, positioned at the start of the database.
@@ -95,12 +95,12 @@ class BoltReader:
         self._start = file.tell()
         self._meta = self._find_meta()
         if self._meta.page_count * self._meta.page_bytes > size:
-            raise CorruptFileError("the file is truncated")
+            raise CorruptDatabaseError("the file is truncated")
         self._buckets: dict[bytes, bytes] = {}
         for name, bucket in self._walk(_BUCKET.pack(self._meta.root, 0), _BUCKET_FLAG):
             fits = len(bucket) >= _BUCKET.size and len(name) + len(bucket) <= _PAGE_SIZES[-1]
             if not fits or len(self._buckets) == _MAX_BUCKETS:
-                raise CorruptFileError("the list of buckets is invalid")
+                raise CorruptDatabaseError("the list of buckets is invalid")
             self._buckets[name] = bucket
 
     @property
@@ -126,7 +126,7 @@ class BoltReader:
         offsets = [first.page_bytes] if first else _PAGE_SIZES
         valid = [meta for meta in (first, *map(self._read_meta, offsets)) if meta]
         if not valid:
-            raise CorruptFileError("both meta pages are invalid")
+            raise CorruptDatabaseError("both meta pages are invalid")
         return max(valid, key=lambda meta: meta.transaction)
 
     def _read_meta(self, offset: int) -> _Meta | None:
@@ -152,18 +152,18 @@ class BoltReader:
                 value_start = key_start + key_size
                 is_in_bounds = end <= key_start and value_start + value_size <= len(leaf)
                 if not is_in_bounds or flags != expected_flags:
-                    raise CorruptFileError("a page has an invalid element")
+                    raise CorruptDatabaseError("a page has an invalid element")
                 end = value_start + value_size
                 key = leaf[key_start:value_start]
                 if key <= previous_key:
-                    raise CorruptFileError("records are out of order")
+                    raise CorruptDatabaseError("records are out of order")
                 yield key, leaf[value_start:end]
                 previous_key = key
                 position += _ELEMENT_BYTES
 
     def _leaves(self, page: int, visited: bytearray, depth: int) -> Iterator[bytes]:
         if depth > _MAX_DEPTH:
-            raise CorruptFileError("a tree is too deep")
+            raise CorruptDatabaseError("a tree is too deep")
         node = self._read_node(page, visited)
         _page, kind, _count, _overflow = _HEADER.unpack_from(node)
         if kind == _LEAF_PAGE:
@@ -176,15 +176,15 @@ class BoltReader:
 
     def _read_node(self, page: int, visited: bytearray) -> bytes:
         if not _META_PAGES <= page < len(visited):
-            raise CorruptFileError(f"page {page} is out of range")
+            raise CorruptDatabaseError(f"page {page} is out of range")
         offset = page * self._meta.page_bytes
         stored_page, _kind, _count, overflow = _HEADER.unpack(self._read(offset, _HEADER.size))
         end = page + 1 + overflow
         size = (end - page) * self._meta.page_bytes
         if stored_page != page or end > len(visited) or size > _MAX_NODE_BYTES:
-            raise CorruptFileError(f"page {page} has an invalid header")
+            raise CorruptDatabaseError(f"page {page} has an invalid header")
         if any(visited[page:end]):
-            raise CorruptFileError(f"page {page} is referenced twice")
+            raise CorruptDatabaseError(f"page {page} is referenced twice")
         visited[page:end] = b"\1" * (end - page)
         return self._read(offset, size)
 
@@ -192,11 +192,11 @@ class BoltReader:
 def _elements(node: bytes, expected_kind: int) -> bytes:
     """Return the array of elements that follows a node's header."""
     if len(node) < _HEADER.size:
-        raise CorruptFileError("an inline bucket is truncated")
+        raise CorruptDatabaseError("an inline bucket is truncated")
     page, kind, count, _overflow = _HEADER.unpack_from(node)
     end = _HEADER.size + count * _ELEMENT_BYTES
     if kind != expected_kind or end > len(node) or (kind == _BRANCH_PAGE and not count):
-        raise CorruptFileError(f"page {page} has an invalid header")
+        raise CorruptDatabaseError(f"page {page} has an invalid header")
     return node[_HEADER.size : end]
 
 

@@ -18,7 +18,7 @@ from dkv_actors.core.limits import MAX_REVISION
 from dkv_services.backup.file_format import BackupError
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.snapshot import layout
-from dkv_services.etcd.snapshot.bolt import BoltReader, CorruptFileError
+from dkv_services.etcd.snapshot.bolt import BoltReader, CorruptDatabaseError
 from dkv_services.etcd.snapshot.layout import VersionDetails
 
 AUTHOR = "etcd"  # etcd records neither who made a change nor when.
@@ -74,7 +74,7 @@ class History:
         """Yield the versions in order, each linked to the previous version of its key.
 
         Raises:
-            CorruptFileError: The rows contradict each other.
+            CorruptDatabaseError: The rows contradict each other.
             BackupError: The keys exceed one of dkv's limits.
         """
         live_ids: dict[bytes, int] = {}
@@ -106,7 +106,7 @@ class History:
             return live_id
         if not (creates_key or tombstone_id) and row.revision <= self.compacted:
             return _COMPACTED_ID
-        raise CorruptFileError(f"revision {row.revision} contradicts the history of its key")
+        raise CorruptDatabaseError(f"revision {row.revision} contradicts the history of its key")
 
     def _rows(self) -> Iterator[_Row]:
         """Join etcd's rows with the details that dkv has saved. Both are sorted by version id."""
@@ -127,13 +127,13 @@ class History:
                 details = VersionDetails(version_id, AUTHOR, cluster_time_ms, 0, 0)
             row = _Row(revision, sub_revision, is_tombstone, pb.KeyValue.FromString(value), details)
             if not _is_valid(row):
-                raise CorruptFileError(f"revision {revision} contains an invalid record")
+                raise CorruptDatabaseError(f"revision {revision} contains an invalid record")
             yield row
 
     def _details(self) -> Iterator[VersionDetails]:
         for _first_id, packed in self._database.items(layout.DKV_VERSIONS):
             if len(packed) > _MAX_DETAILS_BYTES:
-                raise CorruptFileError("a list of authors is too large")
+                raise CorruptDatabaseError("a list of authors is too large")
             yield from _DETAILS_DECODER.decode(packed)
 
     def _compacted_rows(self) -> Iterator[_Row]:

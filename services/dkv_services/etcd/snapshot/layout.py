@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 
 from dkv._limits import INT_MAX
 from dkv_actors.core.kv.revision_gaps import MAX_RESTORABLE_REVISION
-from dkv_services.etcd.snapshot.bolt import CorruptFileError
+from dkv_services.etcd.snapshot.bolt import CorruptDatabaseError
 
 KEYS = b"key"  # Maps a revision and sub-revision to a `KeyValue`.
 LEASES = b"lease"  # Maps a lease id to a `StoredLease`.
@@ -57,12 +57,12 @@ def unpack_revision(packed: bytes) -> tuple[int, int, bool]:
     """Return the revision, the sub-revision, and whether `TOMBSTONE_SUFFIX` follows them.
 
     Raises:
-        CorruptFileError: The revision is malformed or out of range.
+        CorruptDatabaseError: The revision is malformed or out of range.
     """
     suffix = packed[_REVISION.size :]
     if len(packed) < _REVISION.size or suffix not in (b"", TOMBSTONE_SUFFIX):
-        raise CorruptFileError("a revision is malformed")
+        raise CorruptDatabaseError("a revision is malformed")
     revision, separator, sub_revision = _REVISION.unpack_from(packed)
     if separator != b"_" or revision > MAX_RESTORABLE_REVISION:
-        raise CorruptFileError("a revision is out of range")
+        raise CorruptDatabaseError("a revision is out of range")
     return revision, sub_revision, bool(suffix)

@@ -29,7 +29,7 @@ from dkv_services.backup.file_format import BackupError, BackupHeader, parse_sto
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.snapshot import layout
 from dkv_services.etcd.snapshot.access_rules import check_saved_access, import_access, read_auth
-from dkv_services.etcd.snapshot.bolt import BoltReader, CorruptFileError
+from dkv_services.etcd.snapshot.bolt import BoltReader, CorruptDatabaseError
 from dkv_services.etcd.snapshot.history import History
 from dkv_services.formatting.text import format_count
 
@@ -96,9 +96,9 @@ class SnapshotReader:
     def _reporting_corruption(self) -> Iterator[None]:
         try:
             yield
-        except (CorruptFileError, DecodeError, msgspec.DecodeError, UnicodeError) as error:
+        except (CorruptDatabaseError, DecodeError, msgspec.DecodeError, UnicodeError) as error:
             # A library's message might quote a value.
-            problem = error if isinstance(error, CorruptFileError) else "a record is malformed"
+            problem = error if isinstance(error, CorruptDatabaseError) else "a record is malformed"
             raise BackupError(
                 f"{self._name} is not a valid etcd snapshot: {problem}; use another snapshot"
             ) from None
@@ -122,13 +122,13 @@ class SnapshotReader:
                 "down cleanly, the file may also lack the latest writes"
             )
         elif file.read(_HASH_BYTES) != digest.digest():
-            raise CorruptFileError("its SHA-256 hash does not match")
+            raise CorruptDatabaseError("its SHA-256 hash does not match")
         return digest.digest()
 
     def _check_buckets(self) -> None:
         names = self._database.bucket_names
         if layout.KEYS not in names or layout.META not in names:
-            raise CorruptFileError("the database lacks etcd's buckets")
+            raise CorruptDatabaseError("the database lacks etcd's buckets")
         for name in names:
             if name not in layout.BUCKETS:
                 self.warnings.append(f"the unknown bucket {quote_key(name)} is not restored")
@@ -141,20 +141,22 @@ class SnapshotReader:
         if not packed:
             return _DEFAULT_HEADER
         if len(packed) > _MAX_HEADER_BYTES:
-            raise CorruptFileError("dkv's header is too large")
+            raise CorruptDatabaseError("dkv's header is too large")
         stored_format = self._database.get(layout.DKV, layout.FORMAT_KEY)
         try:
             format_number = int(stored_format or legacy.ETCD_SNAPSHOT_FORMAT)
             header = parse_stored_header(unpack(packed), format_number)
             check_saved_access(header.access)
         except (ValueError, TypeError, LookupError, AttributeError, Misconfigured):
-            raise CorruptFileError("dkv's header is malformed, or from a newer version") from None
+            raise CorruptDatabaseError(
+                "dkv's header is malformed, or from a newer version"
+            ) from None
         return header
 
     def _check_history(self, saved: BackupHeader) -> None:
         history = self._history
         if history.revision < saved.revision:
-            raise CorruptFileError(f"the revisions after {history.revision} are missing")
+            raise CorruptDatabaseError(f"the revisions after {history.revision} are missing")
         if history.missing_revision > max(history.compacted, saved.revision):
             self.warnings.append(
                 f"revision {history.missing_revision} is missing although it was not compacted; "
@@ -179,7 +181,7 @@ class SnapshotReader:
             access = import_access(read_auth(self._database), saved.access, self.warnings)
             return header._replace(access=access)
         if self._history.id_sum & SUM_MASK != saved.id_sum:
-            raise CorruptFileError("some key versions are missing")
+            raise CorruptDatabaseError("some key versions are missing")
         # As in dkv's own format, leases without keys expire. A client may have acquired a lock with
         # such a lease after the snapshot, and must find out that the lock is gone.
         if (unused_count := len(header.leases) - len(saved.leases)) > 0:
@@ -196,7 +198,7 @@ class SnapshotReader:
         for key, value in self._database.items(layout.LEASES):
             lease = pb.StoredLease.FromString(value)
             if not lease.ID or key != lease.ID.to_bytes(8, signed=True):
-                raise CorruptFileError("a lease has an invalid id")
+                raise CorruptDatabaseError("a lease has an invalid id")
             if len(ttls_ms) == MAX_LEASES:
                 raise BackupError(
                     f"{self._name} contains more than {MAX_LEASES} leases, which is dkv's limit; "

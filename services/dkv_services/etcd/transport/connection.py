@@ -1,6 +1,6 @@
 """Connection limits, buffer accounting and input scheduling for etcd clients.
 
-A `Connection` sits between a socket and an HTTP protocol object from `http2` or aiohttp. It
+An `EtcdConnection` sits between a socket and an HTTP protocol object from `http2` or aiohttp. It
 decrypts and parses input only when its user is scheduled (see `scheduler`), and charges its buffers
 to that user (see `budgets`). The limits are therefore the same for gRPC and JSON, and do not depend
 on the behavior of either library.
@@ -20,7 +20,7 @@ from time import perf_counter
 from typing import Any, cast
 
 from dkv._limits import KIB
-from dkv_services.etcd.auth.caller import Caller
+from dkv_services.etcd.auth.caller import EtcdCaller
 from dkv_services.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv_services.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from dkv_services.etcd.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS
@@ -47,7 +47,7 @@ _MAX_UNPARSED_BYTES = 8 * IO_CHUNK_BYTES
 _STALLED_BYTES = IO_CHUNK_BYTES + _WRITE_BYTES
 
 
-class Connections:
+class EtcdConnections:
     """The connections of one port.
 
     Part of the capacity is reserved for unauthenticated connections, which only displace each
@@ -64,17 +64,17 @@ class Connections:
         self,
         capacity: int,
         budgets: Budgets,
-        protocol_factory: Callable[["Connection", bool], asyncio.Protocol],
+        protocol_factory: Callable[["EtcdConnection", bool], asyncio.Protocol],
     ) -> None:
         self.budgets = budgets
         self.protocol_factory = protocol_factory
-        self.all: set[Connection] = set()
+        self.all: set[EtcdConnection] = set()
         self.read_buffer = memoryview(bytearray(_READ_BYTES))
-        self.unauthenticated: dict[Connection, None] = {}  # An ordered set, oldest first.
+        self.unauthenticated: dict[EtcdConnection, None] = {}  # An ordered set, oldest first.
         # The distinct certificates of closed authenticated connections, until they are reported.
         self._closed_certificates: dict[object, dict[str, Any]] = {}
         # Each user's connections, the least recently used first.
-        self._by_user: dict[Budget, OrderedDict[Connection, None]] = defaultdict(OrderedDict)
+        self._by_user: dict[Budget, OrderedDict[EtcdConnection, None]] = defaultdict(OrderedDict)
         self._capacity = capacity
         # `ETCD_LOGIN_CONNECTIONS` is the reserve for unauthenticated connections. It shrinks in
         # proportion if the capacity is lower than usual.
@@ -86,7 +86,7 @@ class Connections:
         """Return whether the connection limit has been reached."""
         return len(self.all) >= self._capacity
 
-    def open(self, host: str = "", tls: SSLContext | None = None) -> "Connection":
+    def open(self, host: str = "", tls: SSLContext | None = None) -> "EtcdConnection":
         """Create a connection. At the limit, this closes an unauthenticated connection."""
         if self.is_full():
             self._warn_limit_reached()
@@ -94,12 +94,12 @@ class Connections:
             ((busiest_host, _count),) = counts.most_common(1)
             oldest = next(other for other in self.unauthenticated if other.host == busiest_host)
             oldest.abort()
-        connection = Connection(self, host, tls)
+        connection = EtcdConnection(self, host, tls)
         self.all.add(connection)
         self.unauthenticated[connection] = None
         return connection
 
-    def assign(self, connection: "Connection", budget: Budget) -> None:
+    def assign(self, connection: "EtcdConnection", budget: Budget) -> None:
         """Move a connection to a user's budget, closing another connection if necessary."""
         if connection.account.budget is budget:
             self._by_user[budget].move_to_end(connection)
@@ -112,7 +112,7 @@ class Connections:
         self._by_user[budget][connection] = None
         connection.account.move_to(budget)
 
-    def remove(self, connection: "Connection") -> None:
+    def remove(self, connection: "EtcdConnection") -> None:
         """Stop tracking a connection."""
         self.all.remove(connection)
         if connection in self.unauthenticated:
@@ -174,7 +174,7 @@ class Connections:
         )
 
 
-class Connection(asyncio.BufferedProtocol, asyncio.Transport):
+class EtcdConnection(asyncio.BufferedProtocol, asyncio.Transport):
     """Acts as the protocol of a socket, and as the transport of an HTTP protocol object.
 
     The first bytes from the client select HTTP/2 or HTTP/1.1.
@@ -189,12 +189,12 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         virtual_time_s: The parsing time by which the scheduler orders a user's connections.
     """
 
-    def __init__(self, connections: Connections, host: str, tls: SSLContext | None) -> None:
+    def __init__(self, connections: EtcdConnections, host: str, tls: SSLContext | None) -> None:
         self.host = host
         self.account = ResourceAccount(connections.budgets.unauthenticated, self.drop)
         self.sender: ResourceAccount | None = None
         self.certificate: dict[str, Any] | None = None
-        self.caller: Caller | None = None
+        self.caller: EtcdCaller | None = None
         self.login_attempts = 0
         self.turns = 0
         self.virtual_time_s = 0.0

@@ -44,7 +44,7 @@ async def serve_grpc(dispatcher: Dispatcher, stream: Stream) -> None:
         method = _find_method(stream.headers.get(":path", ""))
         metadata = parse_metadata(stream.connection, method, stream.headers)
         stream.headers.clear()
-        await dispatcher.serve(method, metadata, _Exchange(stream, method))
+        await dispatcher.serve(method, metadata, _GrpcExchange(stream, method))
     except EtcdError as error:
         text = quote(error.message, safe=_UNESCAPED).encode()
         trailers = ((b"grpc-status", b"%d" % error.code), (b"grpc-message", text))
@@ -61,7 +61,7 @@ def _find_method(path: str) -> Method:
     return _METHODS_BY_PATH[path]
 
 
-class _Exchange:
+class _GrpcExchange:
     """Receives and sends the messages of one call, as a `dispatcher.Exchange`."""
 
     def __init__(self, stream: Stream, method: Method) -> None:

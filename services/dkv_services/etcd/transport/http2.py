@@ -18,7 +18,7 @@ from dkv._limits import KIB, MIB
 from dkv_services.etcd.limits import ETCD_MAX_HEADER_BYTES
 from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.memory import MemoryAccount
-from dkv_services.etcd.transport.connection import CALL_BYTES, Connection
+from dkv_services.etcd.transport.connection import CALL_BYTES, EtcdConnection
 from dkv_services.etcd.transport.request_buffer import RequestBuffer
 from dkv_services.etcd.transport.response_body import ResponseBody
 
@@ -78,7 +78,7 @@ class Http2Server(asyncio.Protocol):
     """
 
     def __init__(
-        self, connection: Connection, serve: Callable[["Stream"], Awaitable[None]]
+        self, connection: EtcdConnection, serve: Callable[["Stream"], Awaitable[None]]
     ) -> None:
         self.connection = connection
         self.session = ngh2.Connection(ngh2.Role.SERVER, _CONFIG)

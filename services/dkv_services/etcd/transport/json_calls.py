@@ -21,7 +21,7 @@ from dkv_services.etcd.errors import (
 )
 from dkv_services.etcd.proto.methods import METHODS, Method
 from dkv_services.etcd.proto.reflection import estimate_message_bytes
-from dkv_services.etcd.transport.connection import Connection
+from dkv_services.etcd.transport.connection import EtcdConnection
 from dkv_services.etcd.transport.json_codec import dump, from_json, write_json
 from dkv_services.etcd.transport.request_buffer import RequestBuffer
 from dkv_services.etcd.transport.response_body import ResponseBody
@@ -52,7 +52,7 @@ class JsonExchange(ABC):
         request: Where the body arrives.
     """
 
-    def __init__(self, method: Method, connection: Connection, request: RequestBuffer) -> None:
+    def __init__(self, method: Method, connection: EtcdConnection, request: RequestBuffer) -> None:
         self._method = method
         self._connection = connection
         self._buffer = request

@@ -22,7 +22,7 @@ from dkv_services.etcd.errors import (
 )
 from dkv_services.etcd.limits import ETCD_MAX_HEADER_BYTES
 from dkv_services.etcd.proto.methods import Method
-from dkv_services.etcd.transport.connection import CALL_BYTES, IO_CHUNK_BYTES, Connection
+from dkv_services.etcd.transport.connection import CALL_BYTES, IO_CHUNK_BYTES, EtcdConnection
 from dkv_services.etcd.transport.json_calls import (
     METHODS_BY_PATH,
     JsonExchange,
@@ -53,7 +53,7 @@ class JsonGateway:
         )
 
     async def _handle_request(self, request: web.BaseRequest) -> web.StreamResponse:
-        connection = cast(Connection | None, request.transport)
+        connection = cast(EtcdConnection | None, request.transport)
         if connection is None:
             raise ConnectionResetError
         header_bytes = len(request.raw_path) + 64
@@ -91,10 +91,14 @@ class JsonGateway:
         return web.Response(status=response.status, body=response.body, headers=headers)
 
     async def _serve_call(
-        self, method: Method, request: web.BaseRequest, connection: Connection, body: "_RequestBody"
+        self,
+        method: Method,
+        request: web.BaseRequest,
+        connection: EtcdConnection,
+        body: "_RequestBody",
     ) -> web.StreamResponse:
         buffer = RequestBuffer(connection)
-        exchange = _Exchange(method, connection, request, body, buffer)
+        exchange = _Http1Exchange(method, connection, request, body, buffer)
         metadata = None
         try:
             metadata = parse_metadata(connection, method, request.headers)
@@ -123,13 +127,13 @@ class JsonGateway:
         return exchange.response
 
 
-class _Exchange(JsonExchange):
+class _Http1Exchange(JsonExchange):
     """Receives and sends the messages of one HTTP request, as a `dispatcher.Exchange`."""
 
     def __init__(
         self,
         method: Method,
-        connection: Connection,
+        connection: EtcdConnection,
         request: web.BaseRequest,
         body: "_RequestBody",
         buffer: RequestBuffer,
@@ -181,7 +185,7 @@ class _Exchange(JsonExchange):
 class _RequestBody:
     """The body of an HTTP request. It is read only when a message is needed."""
 
-    def __init__(self, request: web.BaseRequest, connection: Connection) -> None:
+    def __init__(self, request: web.BaseRequest, connection: EtcdConnection) -> None:
         self._request = request
         self._connection = connection
         self._awaits_continue = (

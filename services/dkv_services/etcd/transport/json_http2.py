@@ -56,7 +56,7 @@ async def _serve_endpoint(dispatcher: Dispatcher, stream: Stream, path: str, que
 
 
 async def _serve_call(dispatcher: Dispatcher, stream: Stream, method: Method) -> None:
-    exchange = _Exchange(method, stream)
+    exchange = _Http2Exchange(method, stream)
     metadata = None
     try:
         metadata = parse_metadata(stream.connection, method, stream.headers)
@@ -93,7 +93,7 @@ def _headers(status: int, content_type: str) -> Headers:
     return (b":status", b"%d" % status), (b"content-type", content_type.encode())
 
 
-class _Exchange(JsonExchange):
+class _Http2Exchange(JsonExchange):
     def __init__(self, method: Method, stream: Stream) -> None:
         super().__init__(method, stream.connection, stream.request)
         self.is_sending = False  # Stays set if sending is interrupted.

@@ -16,7 +16,7 @@ from dkv_services.etcd.limits import (
     ETCD_SPARE_CLIENTS,
 )
 from dkv_services.etcd.logging_config import throttled_logger
-from dkv_services.etcd.transport.connection import Connection, Connections
+from dkv_services.etcd.transport.connection import EtcdConnection, EtcdConnections
 from dkv_services.etcd.transport.grpc_server import is_grpc, serve_grpc
 from dkv_services.etcd.transport.http2 import Http2Server, Stream
 from dkv_services.etcd.transport.json_gateway import JsonGateway
@@ -41,7 +41,7 @@ _TCP_OPTIONS = {
 }
 
 
-class Port:
+class PortServer:
     """Serves the connections of listening sockets, which share all limits."""
 
     def __init__(
@@ -50,7 +50,7 @@ class Port:
         self._tls = tls
         self._dispatcher = dispatcher
         self._json = JsonGateway(dispatcher)
-        self.connections = Connections(
+        self.connections = EtcdConnections(
             _raise_connection_limit(), dispatcher.budgets, self._create_protocol
         )
         self._setup_tasks: set[asyncio.Task[None]] = set()
@@ -103,7 +103,7 @@ class Port:
             sock.close()
             connection.abort()
 
-    def _create_protocol(self, connection: Connection, is_http2: bool) -> asyncio.Protocol:
+    def _create_protocol(self, connection: EtcdConnection, is_http2: bool) -> asyncio.Protocol:
         return Http2Server(connection, self._serve_stream) if is_http2 else self._json.protocol()
 
     def _serve_stream(self, stream: Stream) -> Awaitable[None]:

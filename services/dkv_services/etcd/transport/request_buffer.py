@@ -15,7 +15,7 @@ from dkv_services.etcd.limits import ETCD_SMALL_MESSAGE_BYTES
 from dkv_services.etcd.logging_config import throttled_logger
 from dkv_services.etcd.memory import MemoryAccount
 from dkv_services.etcd.proto.methods import Method
-from dkv_services.etcd.transport.connection import Connection
+from dkv_services.etcd.transport.connection import EtcdConnection
 
 T = TypeVar("T")
 
@@ -36,7 +36,7 @@ class RequestBuffer:
 
     __slots__ = ("_account", "_blocks", "_connection", "_is_closed", "_wait", "size")
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: EtcdConnection) -> None:
         self.size = 0
         # Hundreds of large buffers that grow side by side would fragment the heap.
         self._blocks = [bytearray()]

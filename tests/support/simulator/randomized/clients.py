@@ -14,7 +14,7 @@ from dkv._limits import MS, SECOND
 from dkv._protocol.ops import Put, named_arguments, operation
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.schema import RawOp
-from dkv_services.check.linearizability import Operation
+from dkv_services.check.linearizability import RecordedOp
 from tests.support.protocol.outcome import Outcome
 from tests.support.simulator.randomized.history_check import ClientHistory, SerializableRead
 from tests.support.simulator.world import World
@@ -307,12 +307,12 @@ class Worker:
                     outcome.result if op[0] == "put" else 0
                 )
 
-    def _build_record(self, call: Call, op: RawOp, store_revision: int | None = None) -> Operation:
+    def _build_record(self, call: Call, op: RawOp, store_revision: int | None = None) -> RecordedOp:
         """Build a history record. Without `store_revision`, the outcome is unknown."""
         fields = named_arguments(op)
         expected = fields["expected"]
         # "cap" (compare-and-put) is a put that is conditional on the key's revision.
-        return Operation(
+        return RecordedOp(
             "cap" if op[0] == "put" and expected is not None else op[0],
             fields["key"],
             call.started_us,
@@ -334,7 +334,7 @@ class Worker:
             )
             return
         self.client.history.record(
-            Operation(
+            RecordedOp(
                 "get",
                 key,
                 call.started_us,

@@ -8,7 +8,7 @@ their own check in `tests.support.simulator.scripting.history_check`.
 from bisect import bisect_right
 from typing import NamedTuple
 
-from dkv_services.check.linearizability import KeyVerdict, Operation
+from dkv_services.check.linearizability import KeyVerdict, RecordedOp
 from dkv_services.check.linearizability import check as check_history
 from tests.support.stores import SimDisk
 
@@ -26,7 +26,7 @@ class ClientHistory:
     def __init__(self, seed: int, *, may_reach_quota: bool = False) -> None:
         self._seed = seed
         self.may_reach_quota = may_reach_quota
-        self.operations: list[Operation] = []
+        self.operations: list[RecordedOp] = []
         self.serializable_reads: list[SerializableRead] = []
         self.rejected_values: set[bytes] = set()  # The values of definitely rejected puts.
         # The values of the unconditional puts of each request. All or none of them must be stored.
@@ -36,7 +36,7 @@ class ClientHistory:
         self.compactions = 0
         self.aborted_listings = 0  # Listings that a compaction has aborted.
 
-    def record(self, operation: Operation) -> None:
+    def record(self, operation: RecordedOp) -> None:
         self.operations.append(operation)
         if operation.is_known:
             self.completed += 1

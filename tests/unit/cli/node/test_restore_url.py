@@ -9,7 +9,7 @@ from dkv._errors import Misconfigured
 from dkv_cli.node.local import local
 from dkv_cli.node.restore import restore
 from dkv_services.backup.directory_store import DirectoryStore
-from dkv_services.backup.encryption import Identity
+from dkv_services.backup.encryption import AgeIdentity
 from tests.support.backup.sample_backup import until_option
 from tests.support.backup.scripted_history import ScriptedHistory
 
@@ -22,7 +22,7 @@ UNATTENDED = ("--if-empty", until_option(1))
 @pytest.fixture(autouse=True)
 def history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ScriptedHistory:
     monkeypatch.chdir(tmp_path)
-    identity = Identity.generate()
+    identity = AgeIdentity.generate()
     identity.save(Path("key"))
     history = ScriptedHistory(DirectoryStore(REPOSITORY), recipients=(identity.recipient,))
     history.append_segment()

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from dkv._protocol.ops import OPERATIONS, from_wire
 from dkv._protocol.schema import Argument, BuiltInRole, OperationKind, Scope
-from dkv._protocol.txn import TARGETS, Compare, TxnBody
+from dkv._protocol.txn import TARGETS, TxnBody, TxnCompare
 from dkv_actors.core.kv.access import NO_RULES
 from dkv_actors.core.kv.access.permissions import _argument_scopes
 from dkv_actors.core.messages.entries import Caller
@@ -82,7 +82,7 @@ def build_minimal_txns() -> list[TxnBody]:
     txns = []
     for target, declared in TARGETS.items():
         for keys in ((b"k",), (b"k", b"l")):
-            compare = Compare(target, "=", declared.operand_type(), *keys)
+            compare = TxnCompare(target, "=", declared.operand_type(), *keys)
             txns.append(replace(empty, compares=(compare,)))
     branches = [field for field in TxnBody.__struct_fields__ if field != "compares"]
     for name, kind in OPERATIONS.items():

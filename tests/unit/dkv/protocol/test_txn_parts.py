@@ -10,7 +10,7 @@ from dkv._limits import RequestLimits
 from dkv._protocol import ops
 from dkv._protocol import txn as txn_protocol
 from dkv._protocol.errors import FeatureLevelError, InvalidRequestError
-from dkv._protocol.txn import RELATIONS, TARGETS, Compare, TxnBody, decode_txn
+from dkv._protocol.txn import RELATIONS, TARGETS, TxnBody, TxnCompare, decode_txn
 from dkv._protocol.validation import Validator
 from dkv._release import CURRENT_RELEASE, MIN_SUPPORTED_LEVEL
 from dkv.client import Do, If
@@ -82,7 +82,7 @@ def test_reference_model_is_given_every_part() -> None:
     generated = set()
     for _ in range(500):
         for part in decode_txn(generator.body(), VALIDATOR).parts():
-            if isinstance(part, Compare):
+            if isinstance(part, TxnCompare):
                 generated |= {part.target, part.relation}
             else:
                 arguments = ops.explicit_arguments(part.to_wire())

@@ -6,12 +6,12 @@ import weakref
 from random import Random
 
 from dkv.client import Event
-from dkv.recipes._snapshot import CacheSnapshot, Entry, State, StateBuilder, Table
+from dkv.recipes._snapshot import CacheEntry, CacheSnapshot, CacheState, CacheTable, StateBuilder
 
 
 def test_states_match_a_model_and_never_change() -> None:
     rng = Random(1)
-    state = State()
+    state = CacheState()
     stored = {}
     expected = {}
     history = []
@@ -46,22 +46,22 @@ def test_states_match_a_model_and_never_change() -> None:
 
 
 def test_an_update_copies_few_entries_on_average() -> None:
-    table = Table().updated({str(number): Entry(b"", 0) for number in range(10_000)})
+    table = CacheTable().updated({str(number): CacheEntry(b"", 0) for number in range(10_000)})
     copied = 0
     for number in range(1_000):
         base = table.base
-        table = table.updated({str(number): Entry(b"1", 1)})
+        table = table.updated({str(number): CacheEntry(b"1", 1)})
         copied += len(table.recent if table.base is base else table.base)
     assert copied / 1_000 < 200
 
 
 def test_chained_errors_do_not_keep_earlier_states_alive() -> None:
-    def put(state: State, value: bytes) -> State:
+    def put(state: CacheState, value: bytes) -> CacheState:
         builder = StateBuilder(state, b"", json.loads)
         builder.add([Event("put", b"a", value)])
         return builder.finish(0)[0]
 
-    state = put(State(), b"invalid")
+    state = put(CacheState(), b"invalid")
     first_errors = weakref.ref(state.errors)
     for value in (b"also invalid", b"still invalid"):
         state = put(state, value)

@@ -24,9 +24,9 @@ from dkv_services.backup.agent.agent import MAINTENANCE_INTERVAL_S
 from dkv_services.backup.agent.schedule import Schedule
 from dkv_services.backup.agent.status import AgentStatus, Clock
 from dkv_services.backup.catalog import Kind, find_timelines
-from dkv_services.backup.coverage import Span, Status, find_spans
+from dkv_services.backup.coverage import Span, SpanStatus, find_spans
 from dkv_services.backup.download import fetch_changes, fetch_head
-from dkv_services.backup.encryption import Identity
+from dkv_services.backup.encryption import AgeIdentity
 from dkv_services.backup.object_store import StorageDeniedError, StorageUnreachableError
 from dkv_services.backup.repository import IdentityError
 from tests.support.backup.agent_harness import AgentHarness, SteppedAgent, agent_harness
@@ -62,7 +62,7 @@ def test_backup_starts_before_the_first_write() -> None:
         harness.kv.put("a", "1")
         agent.settle()
         assert (harness.timeline.revision, harness.restore()) == (2, {b"a": b"1"})
-        assert [span.status for span in find_spans(harness.timeline)] == [Status.RESTORABLE]
+        assert [span.status for span in find_spans(harness.timeline)] == [SpanStatus.RESTORABLE]
 
 
 def test_idle_cluster_causes_no_uploads_and_few_listings(harness: AgentHarness) -> None:
@@ -141,7 +141,7 @@ def test_compaction_causes_a_gap_and_a_base(harness: AgentHarness) -> None:
     harness.cluster.compact()
     agent.settle()
     second_agent.settle()
-    assert find_spans(harness.timeline)[1:-1] == [Span(Status.GAP, 3, 5)]
+    assert find_spans(harness.timeline)[1:-1] == [Span(SpanStatus.GAP, 3, 5)]
     assert (agent.status.gaps, second_agent.status.gaps) == (1, 0)
     assert harness.restore() == {b"a": b"4"}
 
@@ -292,7 +292,7 @@ def test_base_from_a_slow_clock_expires_no_recent_one(harness: AgentHarness) -> 
 
 def test_missing_identity_names_the_newest_readable_point(harness: AgentHarness) -> None:
     pytest.importorskip("pyrage")
-    identities = [Identity.generate() for _ in range(3)]
+    identities = [AgeIdentity.generate() for _ in range(3)]
     for identity in identities:
         harness.kv.put("a", identity.recipient)
         harness.start_agent(recipients=[identity.recipient])
@@ -308,8 +308,8 @@ def test_missing_identity_names_the_newest_readable_point(harness: AgentHarness)
 def test_newest_identity_alone_can_restore(harness: AgentHarness) -> None:
     pytest.importorskip("pyrage")
     harness.start_agent()
-    first = Identity.generate()
-    for identity in (first, Identity.generate(), first):
+    first = AgeIdentity.generate()
+    for identity in (first, AgeIdentity.generate(), first):
         harness.start_agent(recipients=[identity.recipient])
         assert harness.timeline.bases[-1].is_encrypted
         assert harness.restore(identity) == {b"a": b"1"}
@@ -382,8 +382,8 @@ def test_retention_keeps_a_second_base_in_case_the_newest_is_corrupt(harness: Ag
 
 def test_agents_with_different_recipients_each_keep_a_backup(harness: AgentHarness) -> None:
     pytest.importorskip("pyrage")
-    rare = Identity.generate()
-    daily = Identity.generate()
+    rare = AgeIdentity.generate()
+    daily = AgeIdentity.generate()
     rare_agent = harness.start_agent(recipients=[rare.recipient], snapshot_interval_s=30 * DAY_S)
     daily_agent = harness.start_agent(recipients=[daily.recipient], retention_s=2 * DAY_S)
     for _ in range(5):

@@ -7,7 +7,7 @@ import pytest
 
 from dkv_services.backup.agent.agent import MAINTENANCE_INTERVAL_S
 from dkv_services.backup.catalog import BackupObject, Kind
-from dkv_services.backup.coverage import Status, find_spans
+from dkv_services.backup.coverage import SpanStatus, find_spans
 from dkv_services.backup.download import fetch_head
 from dkv_services.backup.object_store import StorageUnreachableError
 from dkv_services.backup.repository import Repository
@@ -75,7 +75,7 @@ class Run:
             self.agents[0].settle(MAINTENANCE_INTERVAL_S)
         assert self.agents[0].status.lag_s == 0
         assert max(self.restorable()) == max(self.states)
-        assert all(span.status is not Status.MISSING for span in find_spans(harness.timeline))
+        assert all(span.status is not SpanStatus.MISSING for span in find_spans(harness.timeline))
         for revision in self.restorable():
             assert harness.restore(revision=revision) == self.states[revision]
         access = harness.timeline.newest_access()
@@ -133,7 +133,9 @@ def run_with_fault(call_number: int, fault: BaseException) -> list[str]:
                 harness.kv.compact()
                 harness.kv.execute(toggle_op(True))
             run.step(0)
-            assert all(span.status is not Status.MISSING for span in find_spans(harness.timeline))
+            assert all(
+                span.status is not SpanStatus.MISSING for span in find_spans(harness.timeline)
+            )
         run.check_recovery()
     return operations
 

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dkv_services.backup.catalog import BackupObject, Kind, Timeline, parse_name
-from dkv_services.backup.coverage import Status, find_spans
+from dkv_services.backup.coverage import SpanStatus, find_spans
 
 NAME = "0a0b/0000000000000009-changes-20231114T221320.012Z-a4-i20-w5-m6-pab-ecd.dkv.age"
 
@@ -38,7 +38,7 @@ def test_ranges_and_chains_match_a_model(bases: set[int], spans: list[tuple[int,
     objects = [BackupObject(b"c", Kind.SNAPSHOT, 0, revision, 1, 1) for revision in bases]
     objects += [BackupObject(b"c", Kind.CHANGES, after, after + n, 1, 1) for after, n in spans]
     timeline = Timeline(b"c", objects)
-    missing = [span for span in find_spans(timeline) if span.status is Status.MISSING]
+    missing = [span for span in find_spans(timeline) if span.status is SpanStatus.MISSING]
     is_restorable = False
     for revision in range(28):
         is_covered = any(after < revision <= after + length for after, length in spans)

@@ -14,8 +14,8 @@ import pytest
 from dkv._errors import Misconfigured
 from dkv._redaction import redact
 from dkv_services.backup.encryption import (
+    AgeIdentity,
     DecryptionError,
-    Identity,
     WrongIdentityError,
     decrypting,
     encrypting,
@@ -27,20 +27,20 @@ from dkv_services.backup.streams import CHUNK_BYTES, Feeder
 
 pytest.importorskip("pyrage")
 
-KEY = Identity.generate()
-OTHER_KEY = Identity.generate()
+KEY = AgeIdentity.generate()
+OTHER_KEY = AgeIdentity.generate()
 DATA = Random(0).randbytes(4 * CHUNK_BYTES)
 AGE_BLOCK_BYTES = 64 * 1024 + 16
 
 
-def encrypt(data: bytes, *keys: Identity) -> bytes:
+def encrypt(data: bytes, *keys: AgeIdentity) -> bytes:
     output = io.BytesIO()
     with encrypting(output, [key.recipient for key in keys]) as stream:
         stream.write(data)
     return output.getvalue()
 
 
-def decrypt(data: bytes, *keys: Identity) -> bytes:
+def decrypt(data: bytes, *keys: AgeIdentity) -> bytes:
     with decrypting(io.BytesIO(data), keys) as stream:
         return stream.read()
 
@@ -48,7 +48,7 @@ def decrypt(data: bytes, *keys: Identity) -> bytes:
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES, CHUNK_BYTES + 1, len(DATA)])
 def test_only_recipients_can_decrypt(size: int) -> None:
     encrypted = encrypt(DATA[:size], KEY, OTHER_KEY)
-    wrong_key = Identity.generate()
+    wrong_key = AgeIdentity.generate()
     assert decrypt(encrypted, KEY) == decrypt(encrypted, wrong_key, OTHER_KEY) == DATA[:size]
     for keys in ([], [wrong_key]):
         with pytest.raises(WrongIdentityError, match="--identity"):

@@ -33,7 +33,7 @@ from dkv_services.backup.forks import delete_branch
 from dkv_services.backup.newer_timelines import require_single_timeline
 from dkv_services.backup.object_store import StorageDeniedError, StorageUnreachableError
 from dkv_services.backup.repository import Repository
-from dkv_services.backup.restore_point import NotRestorableError, Target, read_point
+from dkv_services.backup.restore_point import NotRestorableError, RestoreTarget, read_point
 from dkv_services.backup.verification import verify_timeline
 from tests.support.actors.replica import Replica, unpack_op_responses, write_as
 from tests.support.backup.agent_harness import ManualExecutor
@@ -132,7 +132,9 @@ class Agent:
 
 def restore(store: MemoryStore, timeline: Timeline) -> tuple[list[bytes], bytes]:
     repository = Repository(store)
-    point = read_point(repository, timeline, Target(), partial(verify_chain, repository), print)
+    point = read_point(
+        repository, timeline, RestoreTarget(), partial(verify_chain, repository), print
+    )
     keys = [version.key for batch in read_versions(repository, point.plan) for version in batch]
     return keys, point.summary.header.access
 

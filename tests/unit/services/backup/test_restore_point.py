@@ -24,12 +24,12 @@ from dkv_services.backup.chain import (
 )
 from dkv_services.backup.download import fetch_head
 from dkv_services.backup.download_cache import DownloadCache
-from dkv_services.backup.encryption import Identity
+from dkv_services.backup.encryption import AgeIdentity
 from dkv_services.backup.file_format import BackupError
 from dkv_services.backup.repository import IdentityError, Repository
 from dkv_services.backup.restore_point import (
     NotRestorableError,
-    Target,
+    RestoreTarget,
     read_point,
     select_timeline,
 )
@@ -42,7 +42,7 @@ DEFAULT_LEASE = BackupLease(7, DEFAULT_LEASE_TTL_MS, "alice")
 
 
 class Backup(ScriptedHistory):
-    def __init__(self, *identities: Identity) -> None:
+    def __init__(self, *identities: AgeIdentity) -> None:
         self.store = MemoryStore()
         self.identities = identities
         self.warnings: list[str] = []
@@ -53,7 +53,9 @@ class Backup(ScriptedHistory):
         repository = Repository(self.store, self.identities, DownloadCache(io.BytesIO()))
         [timeline] = repository.timelines()
         verify = partial(verify_chain, repository)
-        point = read_point(repository, timeline, Target(**target), verify, self.warnings.append)
+        point = read_point(
+            repository, timeline, RestoreTarget(**target), verify, self.warnings.append
+        )
         expected = [item for item in self.versions if item.revision <= point.plan.revision]
         assert [item for part in read_versions(repository, point.plan) for item in part] == expected
         assert point.summary.header.id_sum == point.summary.id_sum
@@ -269,14 +271,14 @@ def test_access_rules_are_the_newest_and_never_silently_older() -> None:
 
 def test_wrong_identity_is_told_from_corruption() -> None:
     pytest.importorskip("pyrage")
-    backup = Backup(Identity.generate())
+    backup = Backup(AgeIdentity.generate())
     item = backup.append_segment()
     backup.restore()
     for offset in (26, 80, -1):  # The recipient's type, the wrapped key, and the payload.
         backup.corrupt(item, offset)
         assert "corrupt" in backup.failure()
         backup.corrupt(item, offset)
-    backup.identities = (Identity.generate(),)
+    backup.identities = (AgeIdentity.generate(),)
     with pytest.raises(IdentityError, match="does not match"):
         backup.restore()
     backup.identities = ()
@@ -288,11 +290,11 @@ def test_timeline_must_be_unambiguous() -> None:
     backup = Backup()
     ScriptedHistory(backup.store, b"\xaa" * 15 + b"\xbb").append_segment()
     timelines = Repository(backup.store).timelines()
-    assert select_timeline(timelines, "BB", Target()) is timelines[1]
-    assert select_timeline(timelines, None, Target(revision=2)) is timelines[1]
-    assert select_timeline(timelines, None, Target(time_ms=2_000)) is timelines[1]
+    assert select_timeline(timelines, "BB", RestoreTarget()) is timelines[1]
+    assert select_timeline(timelines, None, RestoreTarget(revision=2)) is timelines[1]
+    assert select_timeline(timelines, None, RestoreTarget(time_ms=2_000)) is timelines[1]
     for abbreviation in (None, "aa", "cc"):
-        for target in (Target(), Target(revision=1), Target(revision=9)):
+        for target in (RestoreTarget(), RestoreTarget(revision=1), RestoreTarget(revision=9)):
             with pytest.raises(BackupError, match="choose one with --timeline"):
                 select_timeline(timelines, abbreviation, target)
 
@@ -302,7 +304,7 @@ def test_target_does_not_choose_between_clusters_that_ran_side_by_side() -> None
     idle.append_segment()
     ScriptedHistory(idle.store, b"\xbb" * 16).append_segment(9)
     timelines = Repository(idle.store).timelines()
-    for target in (Target(time_ms=8_000), Target(revision=8)):
+    for target in (RestoreTarget(time_ms=8_000), RestoreTarget(revision=8)):
         with pytest.raises(BackupError, match="choose one with --timeline"):
             select_timeline(timelines, None, target)
 
@@ -353,6 +355,6 @@ def test_misdated_write_does_not_select_a_replaced_cluster() -> None:
     misdated = old._replace(revision=2, last_write_ms=99_000)
     new = old._replace(cluster=b"new", revision=9, created_ms=5_000, last_write_ms=5_000)
     timelines = [Timeline(old.cluster, [old, misdated]), Timeline(new.cluster, [new])]
-    assert select_timeline(timelines, None, Target(time_ms=4_000)) is timelines[0]
+    assert select_timeline(timelines, None, RestoreTarget(time_ms=4_000)) is timelines[0]
     with pytest.raises(BackupError, match="choose one with --timeline"):
-        select_timeline(timelines, None, Target(time_ms=6_000))
+        select_timeline(timelines, None, RestoreTarget(time_ms=6_000))

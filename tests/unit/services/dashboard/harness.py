@@ -12,7 +12,7 @@ from dkv.client import AsyncClient
 from dkv.testing import MemoryCluster
 from dkv_services.dashboard.auth import Auth
 from dkv_services.dashboard.listener import AUTH_TIMEOUT_S, Listener
-from dkv_services.dashboard.model import ClusterModel, NodeView
+from dkv_services.dashboard.model import ClusterModel, NodeModel
 from dkv_services.dashboard.routes import Routes
 
 SECRET = "a sécret of 100% + #tests"
@@ -30,7 +30,7 @@ class Dashboard:
     def __init__(self, kv: AsyncClient, allow_writes: bool, auth_timeout_s: float) -> None:
         self.model = ClusterModel()
         self.kv = kv
-        self.model.nodes["n1"] = NodeView("n1", "n1")
+        self.model.nodes["n1"] = NodeModel("n1", "n1")
         self.auth = Auth(SECRET, ["Dashboard.example"])
         self._routes = Routes(self.model, kv, self.auth, allow_writes)
         self._listener = Listener(self._routes.handle, auth_timeout_s)

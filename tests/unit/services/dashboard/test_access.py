@@ -16,7 +16,7 @@ from dkv_services.dashboard.access_poller import MAX_ROWS_PER_TABLE, read_access
 from dkv_services.dashboard.feed import Feed
 from dkv_services.dashboard.lease_poller import LeasePoller
 from dkv_services.dashboard.log_poller import LogPoller
-from dkv_services.dashboard.model import ClusterModel, NodeView
+from dkv_services.dashboard.model import ClusterModel, NodeModel
 from dkv_services.dashboard.recent_log import EntryFilter
 from tests.support.waiting import async_wait_until
 
@@ -37,7 +37,7 @@ def read_tables(cluster: MemoryCluster, **client_options: Any) -> dict[str, Any]
 
 def load_log(cluster: MemoryCluster) -> ClusterModel:
     model = ClusterModel()
-    node = NodeView("n1", "n1", is_up=True)
+    node = NodeModel("n1", "n1", is_up=True)
     model.nodes["n1"] = node
 
     async def read() -> None:
@@ -125,7 +125,7 @@ def test_assigned_role_decides_whether_the_log_is_read(cluster: MemoryCluster, r
     admin.access.user_add("anna")
     admin.access.assign("anna", role)
     model = ClusterModel()
-    node = NodeView("n1", "n1", is_up=True)
+    node = NodeModel("n1", "n1", is_up=True)
     model.nodes["n1"] = node
 
     async def poll() -> None:

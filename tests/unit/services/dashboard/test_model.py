@@ -17,7 +17,7 @@ from dkv.client._results import Response
 from dkv_services.dashboard.feed import MAX_ROWS_PER_UPDATE, Feed
 from dkv_services.dashboard.leader_history import LeaderHistory
 from dkv_services.dashboard.log_poller import LogPoller
-from dkv_services.dashboard.model import MAX_SAMPLES, ClusterModel, NodeView
+from dkv_services.dashboard.model import MAX_SAMPLES, ClusterModel, NodeModel
 from dkv_services.dashboard.payloads import LogRow, PlotSample
 from dkv_services.dashboard.recent_log import (
     MAX_BYTES,
@@ -173,12 +173,12 @@ def test_unreachable_cluster_is_leaderless_only_after_first_response() -> None:
 def build_model(*names: str) -> ClusterModel:
     model = ClusterModel()
     for name in names:
-        model.nodes[name] = NodeView(name, name)
+        model.nodes[name] = NodeModel(name, name)
     return model
 
 
 def receive_status(model: ClusterModel, name: str, **fields: object) -> None:
-    """Set fields of a `NodeView`, as if the node had responded."""
+    """Set fields of a `NodeModel`, as if the node had responded."""
     node = model.nodes[name]
     for field, value in fields.items():
         setattr(node, field, value)

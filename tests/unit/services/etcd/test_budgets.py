@@ -19,7 +19,7 @@ from dkv._limits import MIB
 from dkv_services.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv_services.etcd.errors import EtcdError
 from dkv_services.etcd.scheduler import SLICE_S, TASK_OWNER, FairLoop
-from dkv_services.etcd.transport.connection import CALL_BYTES, Connection, Connections
+from dkv_services.etcd.transport.connection import CALL_BYTES, EtcdConnection, EtcdConnections
 from tests.support.etcd.handlers import make_connections
 
 
@@ -160,7 +160,7 @@ async def test_read_does_not_wait_for_renewals_or_small_responses(budgets: Budge
 
 
 # -- connections ----------------------------------------------------------------------------------
-def busy_connection(connections: Connections, user: str) -> Connection:
+def busy_connection(connections: EtcdConnections, user: str) -> EtcdConnection:
     connection = connections.open()
     connection.assign(connections.budgets.for_user(user))
     connection.begin_call()

@@ -13,12 +13,12 @@ from dkv._protocol import ops
 from dkv._protocol.status import MemberInfo
 from dkv_services.etcd.auth.authenticator import PUBLIC_METHODS, Authenticator
 from dkv_services.etcd.auth.caller_client import CallerClient
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import PERMISSION_DENIED, EtcdError
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import METHODS
 from dkv_services.etcd.services.registry import HANDLERS
-from dkv_services.etcd.transport.connection import Connection
+from dkv_services.etcd.transport.connection import EtcdConnection
 from tests.support.etcd.handlers import DENIED, PortFixture, expect_error, with_port
 from tests.support.etcd.secured_port import EXPIRY, connect, secured_port
 
@@ -27,7 +27,7 @@ def secure(port: PortFixture, shared_user: str = "") -> None:
     port.node.settings = port.node.settings._replace(keys=("", "", ""), shared_user=shared_user)
 
 
-async def expect_rejection(authenticator: Authenticator, connection: Connection) -> str:
+async def expect_rejection(authenticator: Authenticator, connection: EtcdConnection) -> str:
     """Make a call that must be denied, and return the warning that it logs."""
     with patch("dkv_services.etcd.auth.authenticator.logger") as logger:
         assert (
@@ -107,7 +107,7 @@ async def test_revoking_a_certificate_ends_every_kind_of_stream(port: PortFixtur
     """A stream may send nothing to the node, so the port must end it."""
     await port.kv.access.user_add("clients")
 
-    async def revoke_caller(call: Call, _request: object) -> AsyncIterator[pb.Empty]:
+    async def revoke_caller(call: EtcdCall, _request: object) -> AsyncIterator[pb.Empty]:
         await port.kv.execute(ops.AccessRevoke(name=name, serial=1_000, until=2**32))
         await call.node.singleton(Authenticator).catch_up()
         await asyncio.sleep(0)

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 from dkv_services.etcd.budgets import Budgets
 from dkv_services.etcd.errors import too_many_requests
-from dkv_services.etcd.transport.connection import Connections
+from dkv_services.etcd.transport.connection import EtcdConnections
 from dkv_services.etcd.transport.grpc_server import serve_grpc
 from dkv_services.etcd.transport.http2 import Http2Server
 from tests.support.etcd import raw
@@ -29,7 +29,7 @@ def test_call_finishes_if_stalled_connection_closes_while_call_is_aborted() -> N
             except TimeoutError:
                 raise too_many_requests() from None
 
-        connection = Connections(10, Budgets(), Mock()).open()
+        connection = EtcdConnections(10, Budgets(), Mock()).open()
         server = Http2Server(connection, partial(serve_grpc, Mock(serve=serve)))
         server.connection_made(connection)
         server.pause_writing()

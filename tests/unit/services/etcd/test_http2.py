@@ -18,7 +18,7 @@ from h2.settings import SettingCodes
 from dkv._limits import KIB, MIB
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
 from dkv_services.etcd.dispatcher import Dispatcher
-from dkv_services.etcd.transport.connection import Connections
+from dkv_services.etcd.transport.connection import EtcdConnections
 from dkv_services.etcd.transport.grpc_server import serve_grpc
 from dkv_services.etcd.transport.http2 import Http2Server, Stream
 from dkv_services.etcd.transport.json_http2 import serve_json
@@ -35,7 +35,7 @@ class Client:
         self.h2 = H2Connection()
         self.h2.initiate_connection()
         self.events: list[events.Event] = []
-        self.connection = Connections(10, budgets, Mock()).open()
+        self.connection = EtcdConnections(10, budgets, Mock()).open()
         transport = Mock(write=self._receive, is_closing=lambda: False)
         self.connection.connection_made(transport)
         self.server = Http2Server(self.connection, serve)

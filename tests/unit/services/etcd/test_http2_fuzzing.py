@@ -10,7 +10,7 @@ import pytest
 
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
 from dkv_services.etcd.errors import EtcdError
-from dkv_services.etcd.transport.connection import Connections
+from dkv_services.etcd.transport.connection import EtcdConnections
 from dkv_services.etcd.transport.http2 import Http2Server, Stream
 from dkv_services.etcd.transport.response_body import ResponseBody
 from tests.support.etcd import raw
@@ -34,7 +34,7 @@ class FuzzedConnection:
         self._last_stream = -1
         self._tasks: list[asyncio.Task] = []
         self._budgets = Budgets()
-        self._connection = Connections(10, self._budgets, lambda *_: self._server).open()
+        self._connection = EtcdConnections(10, self._budgets, lambda *_: self._server).open()
         self._connection.connection_made(Mock(write=len, is_closing=lambda: False))
         self._server = Http2Server(self._connection, self._serve)
 

@@ -19,7 +19,7 @@ from dkv.client import Code, Do, Uncertain
 from dkv.client._results import Response
 from dkv.testing import MemoryCluster
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import INVALID_ARGUMENT, OUT_OF_RANGE, RESOURCE_EXHAUSTED, UNAVAILABLE
 from dkv_services.etcd.node_view import NodeView
 from dkv_services.etcd.proto import etcd_pb2 as pb
@@ -37,7 +37,7 @@ TIMED_OUT = UNAVAILABLE, "etcdserver: request timed out"
 COMPACTED = OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"
 
 
-class RecordingCall(Call):
+class RecordingCall(EtcdCall):
     """Records the operations that it sends, and runs a hook after each."""
 
     def __init__(self, node: NodeView, kv: Any, timeout: float) -> None:
@@ -134,7 +134,7 @@ def test_multi_page_range_is_one_response(port: KvFixture) -> None:
         assert len(port.call.ops) > 1
 
 
-async def read_stream(call: Call, request: pb.RangeRequest) -> list[pb.RangeResponse]:
+async def read_stream(call: EtcdCall, request: pb.RangeRequest) -> list[pb.RangeResponse]:
     """Collect a `RangeStream`, and check that the call reads and holds one page at a time."""
     assert isinstance(call, RecordingCall)
     parts = []
@@ -262,7 +262,7 @@ def test_response_size_is_limited(port: KvFixture) -> None:
 
 def fill_memory(port: KvFixture) -> ResourceAccount:
     """Return the account of an unread response that takes nearly all memory."""
-    slow = Call(port.node, port.node.kv).account
+    slow = EtcdCall(port.node, port.node.kv).account
     slow.charge(slow.budget.memory.limit_bytes - MIB)
     slow.budget.memory.begin_sending(slow)
     return slow

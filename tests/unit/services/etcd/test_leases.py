@@ -19,7 +19,7 @@ from dkv._protocol.txn import TxnBody
 from dkv.client import Do
 from dkv.client._results import Response
 from dkv_services.etcd.budgets import RequestKind
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import FAILED_PRECONDITION, INVALID_ARGUMENT, OUT_OF_RANGE, EtcdError
 from dkv_services.etcd.limits import ETCD_MAX_RENEWALS, ETCD_MAX_USER_READS, ETCD_MAX_USER_RENEWALS
 from dkv_services.etcd.proto import etcd_pb2 as pb
@@ -134,7 +134,7 @@ async def test_renewals_run_concurrently_up_to_stream_limit(port: PortFixture) -
     request_counter = count(1)
     all_requested = asyncio.Event()
 
-    class BarrierCall(Call):
+    class BarrierCall(EtcdCall):
         async def execute(self, op: ops.Operation | TxnBody) -> Response:
             if next(request_counter) == ETCD_MAX_RENEWALS:
                 all_requested.set()
@@ -155,7 +155,7 @@ async def test_renewals_run_concurrently_up_to_stream_limit(port: PortFixture) -
         assert ids == [*range(2, ETCD_MAX_RENEWALS + 1), ETCD_MAX_RENEWALS + 2]
 
 
-async def count_renewals_read_ahead(call: Call, stream_count: int) -> list[int]:
+async def count_renewals_read_ahead(call: EtcdCall, stream_count: int) -> list[int]:
     """Flood streams whose responses are not read, and return how many requests each accepts.
 
     The limits are scaled to 8 renewals per stream and 16 per user.
@@ -185,7 +185,7 @@ async def count_renewals_read_ahead(call: Call, stream_count: int) -> list[int]:
 
 @with_port
 async def test_streams_of_one_user_share_a_limit_of_running_renewals(port: PortFixture) -> None:
-    call = Call(port.node, port.client(), "greedy", timeout=30)
+    call = EtcdCall(port.node, port.client(), "greedy", timeout=30)
     port.cluster.disconnect(call.kv)  # Keeps all renewals in flight.
     assert await count_renewals_read_ahead(call, 7) == [8, 4, 2, 1, 1, 1, 1]
     assert await count_renewals_read_ahead(call, 1) == [8], "closed streams release theirs"
@@ -193,7 +193,7 @@ async def test_streams_of_one_user_share_a_limit_of_running_renewals(port: PortF
 
 @with_port
 async def test_unread_responses_do_not_slow_down_the_users_other_streams(port: PortFixture) -> None:
-    class InstantCall(Call):
+    class InstantCall(EtcdCall):
         async def execute(self, _op: ops.Operation | TxnBody) -> Response:
             return Response(result=0, store_revision=1)
 
@@ -203,10 +203,10 @@ async def test_unread_responses_do_not_slow_down_the_users_other_streams(port: P
 
 @with_port
 async def test_one_users_renewal_backlog_does_not_delay_another_user(port: PortFixture) -> None:
-    greedy = Call(port.node, port.node.kv, "greedy")
+    greedy = EtcdCall(port.node, port.node.kv, "greedy")
     for _ in range(ETCD_MAX_USER_RENEWALS):
         await greedy.limiter(RequestKind.RENEWAL).acquire()
-    victim = Call(port.node, port.client(), "victim", timeout=30)
+    victim = EtcdCall(port.node, port.client(), "victim", timeout=30)
     async with aclosing(leases.keep_alive(victim, requests_for(1))) as replies:
         assert (await anext(replies)).ID == 1
 

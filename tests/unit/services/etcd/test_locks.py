@@ -22,26 +22,26 @@ from dkv._protocol.txn import TxnBody
 from dkv.client import AsyncClient, Do
 from dkv.client._results import Response
 from dkv_services.etcd.budgets import RequestKind
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, UNKNOWN
 from dkv_services.etcd.limits import ETCD_MAX_USER_READS
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.services import leases, locks
-from dkv_services.etcd.services.watch_feed import Feed, WatchLimits
+from dkv_services.etcd.services.watch_feed import WatchFeed, WatchLimits
 from tests.support.etcd.handlers import DENIED, NO_LEASE, PortFixture, expect_error, with_port
 
 EXPIRED = (UNKNOWN, "mutex: session is expired")
 NOT_LEADER = (UNKNOWN, "election: not leader")
 
 
-async def acquire(call: Call, lease: int, value: bytes | None = None) -> Any:
+async def acquire(call: EtcdCall, lease: int, value: bytes | None = None) -> Any:
     """Acquire the lock `a`. With a value, campaign in the election `a` instead."""
     if value is None:
         return await locks.lock(call, pb.LockRequest(name=b"a", lease=lease))
     return await locks.campaign(call, pb.CampaignRequest(name=b"a", lease=lease, value=value))
 
 
-async def contend(call: Call, lease: int, value: bytes | None = None) -> asyncio.Task[Any]:
+async def contend(call: EtcdCall, lease: int, value: bytes | None = None) -> asyncio.Task[Any]:
     """Grant a lease, and run `acquire` in the background."""
     await leases.grant(call, pb.LeaseGrantRequest(ID=lease, TTL=60))
     return asyncio.create_task(acquire(call, lease, value))
@@ -118,7 +118,7 @@ async def test_call_cancelled_during_put_deletes_only_a_new_key(port: PortFixtur
         put_applied.set()
         await may_respond.wait()
 
-    call = Call(port.node, port.client())
+    call = EtcdCall(port.node, port.client())
     after_each_txn(call.kv, delay_response)
     await leases.grant(port.call, pb.LeaseGrantRequest(ID=1))
     request = pb.LockRequest(name=b"a", lease=1)
@@ -147,7 +147,7 @@ async def test_waiter_keeps_queue_position_during_outage(port: PortFixture) -> N
         port.cluster.disconnect(call.kv)
         has_joined.set()
 
-    call = Call(port.node, port.client(timeout=0.1), timeout=30)
+    call = EtcdCall(port.node, port.client(timeout=0.1), timeout=30)
     after_each_txn(call.kv, partition)
     has_joined = asyncio.Event()
     await (await contend(port.call, 1))
@@ -284,7 +284,7 @@ async def test_an_observer_is_charged_for_the_events_that_it_has_not_read(
 @with_port
 async def test_an_observer_that_cannot_watch_gets_an_error(port: PortFixture) -> None:
     # The feed distributes events to all watches of the port.
-    port.node.singleton(Feed).limits = WatchLimits(watches=0)
+    port.node.singleton(WatchFeed).limits = WatchLimits(watches=0)
     _code, message = await expect_error(
         anext(locks.observe(port.call, pb.LeaderRequest(name=b"a")))
     )
@@ -328,7 +328,7 @@ async def test_late_cleanup_does_not_release_lock_of_retried_call(port: PortFixt
 async def test_a_deadline_during_the_put_leaves_no_key(port: PortFixture) -> None:
     await leases.grant(port.call, pb.LeaseGrantRequest(ID=1, TTL=60))
     port.node.settings = port.node.settings._replace(request_timeout_s=30)
-    call = Call(port.node, port.node.kv, timeout=0.05)
+    call = EtcdCall(port.node, port.node.kv, timeout=0.05)
     port.cluster.lose_responses(10**6)
     task = asyncio.create_task(locks.lock(call, pb.LockRequest(name=b"a", lease=1)))
     while not await list_keys(port):
@@ -349,7 +349,7 @@ async def test_existing_key_without_lease_does_not_win_election(port: PortFixtur
 
 @with_port
 async def test_only_a_limited_number_of_puts_outlive_their_aborted_calls(port: PortFixture) -> None:
-    call = Call(port.node, port.client(), timeout=600)
+    call = EtcdCall(port.node, port.client(), timeout=600)
     await leases.grant(call, pb.LeaseGrantRequest(ID=1, TTL=60))
     port.cluster.disconnect(call.kv)
     requests = [pb.CampaignRequest(name=b"a/%d" % number, lease=1) for number in range(100)]
@@ -370,7 +370,7 @@ async def test_only_a_limited_number_of_puts_outlive_their_aborted_calls(port: P
 @with_port
 async def test_lock_calls_wait_only_once_behind_their_users_transactions(port: PortFixture) -> None:
     """Later transactions must not overtake a burst of lock calls, which would then time out."""
-    call = Call(port.node, port.client(), timeout=600)
+    call = EtcdCall(port.node, port.client(), timeout=600)
     await leases.grant(port.call, pb.LeaseGrantRequest(ID=1, TTL=60))
     limiter = call.limiter(RequestKind.READ_WRITE)
     slot_count = ETCD_MAX_USER_READS // 2

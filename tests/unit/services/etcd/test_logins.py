@@ -23,7 +23,7 @@ from dkv.client import AsyncClient
 from dkv_actors.core.kv.access import Access, apply_change
 from dkv_actors.core.messages.entries import TRUSTED_CALLER
 from dkv_services.etcd.auth.authenticator import Authenticator
-from dkv_services.etcd.auth.caller import Identity
+from dkv_services.etcd.auth.caller import DelegatedIdentity
 from dkv_services.etcd.auth.passwords import _THREADS, Login, PasswordChecker, hash_password
 from dkv_services.etcd.auth.tokens import Tokens
 from dkv_services.etcd.auth.user_clients import UserClients
@@ -163,17 +163,18 @@ def test_clients_are_shared_limited_and_closed_when_idle() -> None:
         with ExitStack() as calls:
             serials = range(ETCD_MAX_USER_CLIENTS - 1)
             busy = [
-                calls.enter_context(clients.acquire(Identity("web", serial))) for serial in serials
+                calls.enter_context(clients.acquire(DelegatedIdentity("web", serial)))
+                for serial in serials
             ]
-            with clients.acquire(Identity("anna", 0)) as anna:
+            with clients.acquire(DelegatedIdentity("anna", 0)) as anna:
                 with (
                     pytest.raises(EtcdError, match="too many requests"),
-                    clients.acquire(Identity("anna", 1)),
+                    clients.acquire(DelegatedIdentity("anna", 1)),
                 ):
                     pass
-                with clients.acquire(Identity("anna", 0)) as same_client:
+                with clients.acquire(DelegatedIdentity("anna", 0)) as same_client:
                     assert same_client is anna
-            with clients.acquire(Identity("bert", 0)) as bert:
+            with clients.acquire(DelegatedIdentity("bert", 0)) as bert:
                 pass
             # Each call closes the clients that have not been used since the previous call.
             clients.close_idle()
@@ -212,13 +213,13 @@ def test_a_user_with_many_certificates_leaves_clients_for_others_and_admins() ->
     clients = UserClients(PortClient("127.0.0.1:1", insecure=True))
     with ExitStack() as calls:
         for serial in range(ETCD_MAX_USER_CLIENTS):
-            calls.enter_context(clients.acquire(Identity("web", serial)))
+            calls.enter_context(clients.acquire(DelegatedIdentity("web", serial)))
         # Spare slots are for users who have no client yet. Admins have further slots.
         for number in range(ETCD_SPARE_CLIENTS):
-            calls.enter_context(clients.acquire(Identity(f"user{number}", 0)))
+            calls.enter_context(clients.acquire(DelegatedIdentity(f"user{number}", 0)))
         with pytest.raises(EtcdError, match="too many requests"):
-            calls.enter_context(clients.acquire(Identity("late", 0)))
-        calls.enter_context(clients.acquire(Identity("root", 0), is_admin=True))
+            calls.enter_context(clients.acquire(DelegatedIdentity("late", 0)))
+        calls.enter_context(clients.acquire(DelegatedIdentity("root", 0), is_admin=True))
 
 
 @with_port

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from dkv_services.etcd.budgets import Budgets, ResourceAccount
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.scheduler import SLICE_S, TASK_OWNER, FairLoop, RunQueue
 from dkv_services.etcd.services.registry import HANDLERS
@@ -90,7 +90,7 @@ def test_other_users_and_lease_renewals_overtake_a_backlog_of_calls(user: str, m
     slow_steps = 0
     steps_waited: int | None = None
 
-    async def slow_range(_call: Call, _request: object) -> pb.RangeResponse:
+    async def slow_range(_call: EtcdCall, _request: object) -> pb.RangeResponse:
         nonlocal slow_calls, slow_steps
         slow_calls += 1
         while steps_waited is None:
@@ -99,14 +99,14 @@ def test_other_users_and_lease_renewals_overtake_a_backlog_of_calls(user: str, m
             clock.return_value += SLICE_S
         return pb.RangeResponse()
 
-    async def one_step(_call: Call, _request: object) -> pb.PutResponse:
+    async def one_step(_call: EtcdCall, _request: object) -> pb.PutResponse:
         nonlocal steps_waited
         steps_before = slow_steps
         await asyncio.sleep(0)
         steps_waited = slow_steps - steps_before
         return pb.PutResponse()
 
-    async def streamed_step(call: Call, requests: object) -> AsyncIterator[pb.PutResponse]:
+    async def streamed_step(call: EtcdCall, requests: object) -> AsyncIterator[pb.PutResponse]:
         yield await one_step(call, requests)
 
     @with_port

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from dkv._security.errors import CertificateError
 from dkv_cli.ctl.main import cli
 from dkv_services.etcd.budgets import Budgets
-from dkv_services.etcd.transport.connection import Connection, Connections
+from dkv_services.etcd.transport.connection import EtcdConnection, EtcdConnections
 from dkv_services.etcd.transport.tls import ServerTls, describe_handshake_error
 from tests.support.certificates.x509_authority import ExternalAuthority
 
@@ -168,8 +168,11 @@ def test_startup_error_names_the_invalid_file(tmp_path: Path) -> None:
 
 
 def connect(
-    connections: Connections, tls: ServerTls, files: tuple[Path, Path] | None, round_trips: int = 2
-) -> Connection:
+    connections: EtcdConnections,
+    tls: ServerTls,
+    files: tuple[Path, Path] | None,
+    round_trips: int = 2,
+) -> EtcdConnection:
     """Open a connection in memory. Its handshake takes two round trips."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -199,7 +202,7 @@ def test_removing_a_ca_closes_only_the_connections_that_may_rely_on_it(tmp_path:
     tls = ServerTls(*new.issue("port"), ca)
 
     async def check() -> None:
-        connections = Connections(100, Budgets(), Mock())
+        connections = EtcdConnections(100, Budgets(), Mock())
         opened = {
             "old": connect(connections, tls, old.issue("a")),
             "chain": connect(connections, tls, ExternalAuthority(tmp_path, "i", old).issue("b")),

@@ -18,7 +18,7 @@ from dkv_services.etcd.errors import RESOURCE_EXHAUSTED
 from dkv_services.etcd.limits import ETCD_MAX_LOGINS, ETCD_TOKEN_IDLE_S, ETCD_TOKEN_TTL_S
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.proto.methods import METHODS
-from dkv_services.etcd.transport.connection import Connection
+from dkv_services.etcd.transport.connection import EtcdConnection
 from tests.support.etcd.handlers import (
     FakeExchange,
     PortFixture,
@@ -39,7 +39,7 @@ async def make_secured_dispatcher(port: PortFixture) -> Dispatcher:
 
 async def serve(
     dispatcher: Dispatcher,
-    connection: Connection,
+    connection: EtcdConnection,
     method: str,
     exchange: FakeExchange,
     token: str = "",
@@ -51,7 +51,7 @@ async def serve(
 
 
 async def log_in(
-    dispatcher: Dispatcher, host: str, password: str, connection: Connection | None = None
+    dispatcher: Dispatcher, host: str, password: str, connection: EtcdConnection | None = None
 ) -> str:
     connection = connection or make_connections(dispatcher.budgets).open(host)
     exchange = FakeExchange(pb.AuthenticateRequest(name="web", password=password))

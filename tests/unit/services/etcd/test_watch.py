@@ -21,12 +21,12 @@ from dkv.client import Do
 from dkv.testing import MemoryCluster
 from dkv_actors.core.kv.revision_gaps import Gap, RevisionGaps
 from dkv_services.etcd.budgets import ResourceAccount
-from dkv_services.etcd.call import Call
+from dkv_services.etcd.call import EtcdCall
 from dkv_services.etcd.errors import UNAVAILABLE, EtcdError
 from dkv_services.etcd.limits import ETCD_MAX_LAG_S
 from dkv_services.etcd.proto import etcd_pb2 as pb
 from dkv_services.etcd.services.watch import _Stream
-from dkv_services.etcd.services.watch_feed import Feed
+from dkv_services.etcd.services.watch_feed import WatchFeed
 from tests.support.etcd.handlers import as_port_client
 from tests.support.etcd.watch_streams import (
     WAIT_TIMEOUT_S,
@@ -269,7 +269,7 @@ async def test_feed_receives_pushes_instead_of_polling(port: WatchFixture) -> No
     assert batch_numbers[-2] == batch_numbers[-1] != []
 
 
-@patch.object(Feed, "_poll", lambda *_: asyncio.Future())
+@patch.object(WatchFeed, "_poll", lambda *_: asyncio.Future())
 @with_watch_port
 async def test_cancellation_has_current_revision_while_feed_lags(port: WatchFixture) -> None:
     stream = port.stream()
@@ -497,7 +497,7 @@ async def test_a_revision_that_is_too_large_cancels_only_its_watches(port: Watch
 
 def test_revision_size_limit_grows_with_the_memory_limit() -> None:
     node = Mock(settings=Mock(memory_bytes=2**31))
-    assert Feed(node).limits.revision_bytes == 2**27
+    assert WatchFeed(node).limits.revision_bytes == 2**27
 
 
 @with_watch_port
@@ -553,7 +553,7 @@ async def test_queued_response_holds_no_protobuf_arena(port: WatchFixture) -> No
 
     That would take about three times the memory that is charged for a queued response.
     """
-    stream = _Stream(Call(port.node, port.kv))
+    stream = _Stream(EtcdCall(port.node, port.kv))
     stream.enqueue(7, pb.WatchResponse(watch_id=1))
     (entry,) = stream._queue
     assert not any(isinstance(field, pb.WatchResponse) for field in entry)

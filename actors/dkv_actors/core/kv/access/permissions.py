@@ -15,7 +15,7 @@ from dkv._protocol import ops
 from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.ranges import end_of_prefix
 from dkv._protocol.schema import BuiltInRole, Operation, OperationKind, Scope
-from dkv._protocol.txn import Compare, TxnBody
+from dkv._protocol.txn import TxnBody, TxnCompare
 from dkv_actors.core.kv.access.denials import Denial, ForeignLease, MissingPermission, MissingRole
 from dkv_actors.core.kv.access.roles import ADMIN, BACKUP, Roles
 
@@ -121,13 +121,13 @@ class Permissions:
         # the advice to grant read access to it would only lead to the next denial.
         compare_denial = None
         for part in txn.parts():
-            if isinstance(part, Compare):
+            if isinstance(part, TxnCompare):
                 compare_denial = compare_denial or self._check_compare(name, part)
             elif denial := self.check(name, part, may_use_lease):
                 return denial
         return compare_denial
 
-    def _check_compare(self, name: str, compare: Compare) -> Denial | None:
+    def _check_compare(self, name: str, compare: TxnCompare) -> Denial | None:
         end = compare.key + b"\0" if compare.end is None else compare.end
         if self.reads_all or self.covers(compare.key, end, write=False):
             return None

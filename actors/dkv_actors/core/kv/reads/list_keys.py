@@ -40,7 +40,7 @@ _COUNTED_KEYS_PER_US = 1_000
 _LAST_SUB_REVISION = MAX_SUB_REVISIONS - 1
 
 
-class Page(NamedTuple):
+class KeyPage(NamedTuple):
     """A page of keys, the revision at which it was read, and the unused part of the size limit."""
 
     revision: int
@@ -70,7 +70,7 @@ def list_keys(state: State, op: ops.List) -> Steps[bytes]:
     return pack_response(page.revision, [page.result])
 
 
-def read_page(state: State, op: ops.List, snapshot_id: int, remaining_bytes: int) -> Steps[Page]:
+def read_page(state: State, op: ops.List, snapshot_id: int, remaining_bytes: int) -> Steps[KeyPage]:
     """Read one page of a key range.
 
     Args:
@@ -114,7 +114,7 @@ def read_page(state: State, op: ops.List, snapshot_id: int, remaining_bytes: int
         result: BriefListResult = ListResult(items, count, next_token, total, state.revision)
     else:
         result = BriefListResult(items, count, next_token)
-    return Page(revision, result, reader.remaining_bytes)
+    return KeyPage(revision, result, reader.remaining_bytes)
 
 
 class _PageReader:

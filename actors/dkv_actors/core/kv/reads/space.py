@@ -30,7 +30,7 @@ _SCANNED_BYTES_PER_PAGE = 2 * MAX_LIST_BYTES
 _US_PER_MATCH = 2  # The time to add one version to its row.
 
 
-class _PageToken(NamedTuple):
+class _SpaceToken(NamedTuple):
     """The version ids left to scan, and the random nonce that identifies this cluster."""
 
     after_id: int
@@ -68,7 +68,7 @@ def read_space_usage(state: State, op: ops.Space) -> Steps[bytes]:
         scanned_bytes += SLICE_BYTES
         if scanned_bytes >= _SCANNED_BYTES_PER_PAGE or len(rows) >= MAX_SPACE_PREFIXES:
             # A restored cluster is a new incarnation with another nonce, and rejects this token.
-            next_token = _PageToken(after_id, through_id, state.incarnation.nonce).pack()
+            next_token = _SpaceToken(after_id, through_id, state.incarnation.nonce).pack()
             break
         yield
     page = SpaceResult([rows[prefix] for prefix in sorted(rows)], next_token)
@@ -89,9 +89,9 @@ def _usage(state: State, prefix: bytes, version: Version) -> SpaceRow:
     return SpaceRow(prefix, history_bytes=size)
 
 
-def _unpack_token(packed: bytes) -> _PageToken:
+def _unpack_token(packed: bytes) -> _SpaceToken:
     try:
-        token = _PageToken(*unpack(packed, max_array_len=3, max_map_len=0, max_ext_len=0))
+        token = _SpaceToken(*unpack(packed, max_array_len=3, max_map_len=0, max_ext_len=0))
     except (ValueError, TypeError) as error:
         raise InvalidRequestError(Code.BAD_REQUEST, "invalid page token") from error
     has_integers = type(token.after_id) is int and type(token.through_id) is int

@@ -25,7 +25,7 @@ from dkv._protocol import ops
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.results import BranchResult, TxnResult
 from dkv._protocol.txn import TxnBody, classify_txn, decode_txn
-from dkv_actors.core.kv.reads.list_keys import Page, read_page
+from dkv_actors.core.kv.reads.list_keys import KeyPage, read_page
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import OPERATION_US, STEP_US, Steps
@@ -51,7 +51,7 @@ class Fill(NamedTuple):
     response: bytes
 
 
-class _PendingRead(NamedTuple):
+class _BranchRead(NamedTuple):
     """A read whose placeholder is `branch_results[op_index]`."""
 
     op: ops.Get | ops.List
@@ -119,7 +119,7 @@ def execute_read_only_txn(state: State, txn: TxnBody) -> Steps[bytes]:
     return (yield from _execute_reads(state, list(_find_reads(txn, result)), result))
 
 
-def _find_reads(txn: TxnBody, txn_result: object) -> Iterator[_PendingRead]:
+def _find_reads(txn: TxnBody, txn_result: object) -> Iterator[_BranchRead]:
     """Yield the reads in the executed branches, given a `BranchResult` or its decoded array.
 
     The result's shape is validated, because it may belong to a different write. The cluster
@@ -140,10 +140,10 @@ def _find_reads(txn: TxnBody, txn_result: object) -> Iterator[_PendingRead]:
         elif isinstance(op, ops.Get | ops.List):
             if type(result) is not int or result < 0:
                 raise InvalidRequestError(Code.SEQUENCE_REUSED, _SEQUENCE_REUSED_MESSAGE)
-            yield _PendingRead(op, results, index)
+            yield _BranchRead(op, results, index)
 
 
-def _execute_reads(state: State, reads: list[_PendingRead], result: TxnResult) -> Steps[bytes]:
+def _execute_reads(state: State, reads: list[_BranchRead], result: TxnResult) -> Steps[bytes]:
     """Replace the placeholders in `result` with real results, and serialize the response."""
     remaining_bytes = MAX_TXN_READ_BYTES
     yield_at_us = state.budget.spent_us + STEP_US
@@ -177,7 +177,7 @@ def _as_list(op: ops.Get | ops.List) -> ops.List:
     return ops.List(start=op.key, end=op.key + b"\0", revision=op.revision, full=True)
 
 
-def _to_get_result(page: Page) -> list[object] | None:
+def _to_get_result(page: KeyPage) -> list[object] | None:
     """Convert a single-key page to the result of a `get`, which is the item without its key."""
     if not page.result.items:
         return None

@@ -22,7 +22,7 @@ from dkv_services.backup.chain import read_versions, verify_chain
 from dkv_services.backup.download import SnapshotDownload
 from dkv_services.backup.file_format import BackupError, BackupReader
 from dkv_services.backup.repository import Repository
-from dkv_services.backup.restore_point import Target, read_point
+from dkv_services.backup.restore_point import RestoreTarget, read_point
 from tests.support.backup.memory_store import MemoryStore
 from tests.support.simulator.blocking import SimulatedExecutor, run_blocking, wait
 from tests.support.simulator.client_process import ClientProcess
@@ -145,7 +145,7 @@ class ContinuousBackup(_Reader):
         self._check_audit_trail(repository, timeline)
         verify = partial(verify_chain, repository)
         for restorable in timeline.ranges:
-            target = Target(revision=restorable.last_revision)
+            target = RestoreTarget(revision=restorable.last_revision)
             plan = read_point(repository, timeline, target, verify, lambda _warning: None).plan
             self.check_contents(read_versions(repository, plan), restorable.last_revision)
             self.counts["restores"] += 1

@@ -3,7 +3,7 @@
 import pytest
 
 from dkv._ids import ClusterSeed
-from dkv_actors.core.cluster.discovery import Adopt, Join, NodeInfo, Stage, Wait, decide
+from dkv_actors.core.cluster.discovery import Adopt, JoinCluster, NodeInfo, Stage, Wait, decide
 
 CONFIGURED = ClusterSeed(b"ca", "token", ("n1", "n2", "n3"))
 RESTORED = CONFIGURED._replace(restore_id=b"a")
@@ -35,9 +35,11 @@ def test_order_of_members_does_not_matter(is_joining: bool) -> None:
 @pytest.mark.parametrize("stage", [Stage.EMPTY, Stage.UNFINISHED])
 def test_running_cluster_wins_over_an_offer(stage: Stage) -> None:
     me = NodeInfo("n2", stage, CONFIGURED)
-    assert isinstance(decide(me, [HOLDER, SURVIVOR], is_joining=True), Join)
+    assert isinstance(decide(me, [HOLDER, SURVIVOR], is_joining=True), JoinCluster)
 
 
 def test_restored_member_joins_survivors_only_when_invited() -> None:
     assert isinstance(decide(HOLDER, [SURVIVOR], is_joining=False), Wait)
-    assert isinstance(decide(HOLDER, [SURVIVOR._replace(invited=("n1",))], is_joining=False), Join)
+    assert isinstance(
+        decide(HOLDER, [SURVIVOR._replace(invited=("n1",))], is_joining=False), JoinCluster
+    )

@@ -11,7 +11,7 @@ import pytest
 from dkv._limits import KIB
 from dkv._protocol.ops import operation
 from dkv._release import CURRENT_RELEASE
-from dkv_actors.core.kv.cache import Cache
+from dkv_actors.core.kv.cache import VersionCache
 from dkv_actors.core.kv.state import State
 from dkv_actors.core.kv.steps import WorkBudget, run_to_completion
 from dkv_actors.core.kv.version import Version
@@ -123,7 +123,7 @@ def test_capacity_bounds_allocated_memory(tmp_path: Path, key_bytes: int, value_
         store.add(Version(n, n.to_bytes(key_bytes), bytes(value_bytes), n, 1, 0, "anna", n, n, n))
     store.commit(store.meta(), (), ())
     store.poll_commit(wait=True)
-    cache = Cache(store, WorkBudget(), CACHE_BYTES)
+    cache = VersionCache(store, WorkBudget(), CACHE_BYTES)
     tracemalloc.start()
     try:
         for version_id in ids:

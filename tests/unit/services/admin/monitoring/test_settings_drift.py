@@ -1,7 +1,7 @@
 """Warnings about options that differ between members."""
 
 from dkv_services.admin.monitoring.settings_drift import describe_drift
-from dkv_services.dashboard.model import ClusterModel, NodeView
+from dkv_services.dashboard.model import ClusterModel, NodeModel
 
 
 def test_warning_groups_nodes_by_value_and_ignores_unreported_options() -> None:
@@ -14,7 +14,7 @@ def test_warning_groups_nodes_by_value_and_ignores_unreported_options() -> None:
 def test_dashboard_compares_only_live_nodes() -> None:
     model = ClusterModel()
     for name, quota in (("n1", "0"), ("n2", "9")):
-        model.nodes[name] = NodeView(name, name, is_up=True, settings={"--quota": quota})
+        model.nodes[name] = NodeModel(name, name, is_up=True, settings={"--quota": quota})
     assert all(node["warnings"] for node in model.summarize_nodes())
     model.nodes["n2"].is_up = False
     assert not any(node["warnings"] for node in model.summarize_nodes())

@@ -8,11 +8,11 @@ compares revisions across keys. A return time of None means that the outcome is 
 
 import pytest
 
-from dkv_services.check.linearizability import KeyVerdict, Operation, check
+from dkv_services.check.linearizability import KeyVerdict, RecordedOp, check
 
 
-def put(key: bytes, revision: int | None, call_time: int, return_time: int | None) -> Operation:
-    return Operation(
+def put(key: bytes, revision: int | None, call_time: int, return_time: int | None) -> RecordedOp:
+    return RecordedOp(
         "put", key, call_time, return_time, value=key, revision=revision, store_revision=revision
     )
 
@@ -24,8 +24,8 @@ def get(
     store_revision: int,
     call_time: int,
     return_time: int,
-) -> Operation:
-    return Operation(
+) -> RecordedOp:
+    return RecordedOp(
         "get",
         key,
         call_time,
@@ -72,7 +72,7 @@ def test_possible_revisions_are_accepted(case: str) -> None:
 
 def test_a_failed_condition_counts_as_no_write() -> None:
     # "cap" (compare-and-put) is a put that is conditional on the key's revision.
-    failed_put = Operation(
+    failed_put = RecordedOp(
         "cap", b"b", 11, 12, value=b"v", expected=4, ok=False, revision=3, store_revision=9
     )
     assert check([put(b"b", 3, 0, 1), PUT_A, failed_put]).verdict is KeyVerdict.LINEARIZABLE

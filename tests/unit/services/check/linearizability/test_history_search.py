@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from dkv_services.check.linearizability import KeyVerdict, Operation, check
+from dkv_services.check.linearizability import KeyVerdict, RecordedOp, check
 from dkv_services.check.linearizability.counterexample import Counterexample, _drop_prefix, describe
 from dkv_services.check.linearizability.model import ABSENT
 from dkv_services.check.linearizability.search import search
@@ -23,7 +23,7 @@ State = tuple[bytes | None, int]  # A key's value, and the revision of its last 
 
 
 # -- the definition ------------------------------------------------------------------------------
-def is_linearizable(operations: Sequence[Operation], optional: Sequence[Operation] = ()) -> bool:
+def is_linearizable(operations: Sequence[RecordedOp], optional: Sequence[RecordedOp] = ()) -> bool:
     """Try every order of the completed operations together with any subset of the others."""
     revision_limit = max(
         (operation.revision or operation.expected or 0 for operation in (*operations, *optional)),
@@ -35,8 +35,8 @@ def is_linearizable(operations: Sequence[Operation], optional: Sequence[Operatio
 
 
 def _can_linearize(
-    pending: tuple[Operation, ...],
-    optional: tuple[Operation, ...],
+    pending: tuple[RecordedOp, ...],
+    optional: tuple[RecordedOp, ...],
     state: State,
     revision_limit: int,
 ) -> bool:
@@ -65,7 +65,7 @@ def _can_linearize(
     return False
 
 
-def _next_states(operation: Operation, state: State, revision_limit: int) -> Iterator[State]:
+def _next_states(operation: RecordedOp, state: State, revision_limit: int) -> Iterator[State]:
     """Yield the key's possible states after the operation, or none if its response is wrong."""
     value, revision = state
     visible_revision = revision if value is not None else 0
@@ -98,7 +98,7 @@ def _next_states(operation: Operation, state: State, revision_limit: int) -> Ite
 
 
 # -- tiny histories ------------------------------------------------------------------------------
-def generate_history(rng: Random, with_revisions: bool) -> list[Operation]:
+def generate_history(rng: Random, with_revisions: bool) -> list[RecordedOp]:
     history = []
     for client in range(rng.randint(2, 6)):
         call_time = rng.randint(0, 8)
@@ -110,12 +110,12 @@ def generate_history(rng: Random, with_revisions: bool) -> list[Operation]:
             "delete",
             *(("cap",) * 2 if with_revisions else ("cas", "append")),
         )
-        operation = Operation(rng.choice(ops), b"k", call_time, return_time, client=client)
+        operation = RecordedOp(rng.choice(ops), b"k", call_time, return_time, client=client)
         history.append(_randomize_fields(operation, rng, with_revisions))
     return history
 
 
-def _randomize_fields(operation: Operation, rng: Random, with_revisions: bool) -> Operation:
+def _randomize_fields(operation: RecordedOp, rng: Random, with_revisions: bool) -> RecordedOp:
     if operation.op in ("put", "append", "cas", "cap"):
         operation = operation._replace(value=rng.choice(VALUES))
     if operation.op == "cas":
@@ -179,8 +179,8 @@ def test_counterexample_fails_regardless_of_omitted_writes(
 
 
 def test_a_search_that_reaches_its_limit_gives_no_verdict() -> None:
-    history = [Operation("append", b"k", 0, 9, value=b"%d" % n) for n in range(9)]
-    history.append(Operation("get", b"k", 10, 11, read_value=b"x"))
+    history = [RecordedOp("append", b"k", 0, 9, value=b"%d" % n) for n in range(9)]
+    history.append(RecordedOp("get", b"k", 10, 11, read_value=b"x"))
     outcome = search(history, (), max_states=50)
     assert outcome.verdict is KeyVerdict.GAVE_UP
     assert check(history, 50).verdict is KeyVerdict.GAVE_UP
@@ -188,12 +188,12 @@ def test_a_search_that_reaches_its_limit_gives_no_verdict() -> None:
 
 def test_a_report_of_a_stale_read_shows_only_the_relevant_operations() -> None:
     history = [
-        Operation("put", b"k", 100, 110, value=b"old", client=1),
-        Operation("get", b"k", 111, 112, read_value=b"old", client=2),
-        Operation("put", b"other", 115, 116, value=b"1", client=4),
-        Operation("put", b"k", 120, 125, value=b"new", client=1),
-        Operation("get", b"k", 130, 131, read_value=b"old", client=2),
-        Operation("get", b"k", 140, 141, read_value=b"new", client=3),
+        RecordedOp("put", b"k", 100, 110, value=b"old", client=1),
+        RecordedOp("get", b"k", 111, 112, read_value=b"old", client=2),
+        RecordedOp("put", b"other", 115, 116, value=b"1", client=4),
+        RecordedOp("put", b"k", 120, 125, value=b"new", client=1),
+        RecordedOp("get", b"k", 130, 131, read_value=b"old", client=2),
+        RecordedOp("get", b"k", 140, 141, read_value=b"new", client=3),
     ]
     assert list(check(history).lines()) == [
         "No valid ordering of these operations matches their results:",
@@ -204,13 +204,13 @@ def test_a_report_of_a_stale_read_shows_only_the_relevant_operations() -> None:
 
 
 def test_equal_times_are_concurrent() -> None:
-    put = Operation("put", b"k", 1, 5, value=b"v")
-    assert check([put, Operation("get", b"k", 5, 6)]).verdict is KeyVerdict.LINEARIZABLE
-    assert check([put, Operation("get", b"k", 6, 6)]).verdict is KeyVerdict.NOT_LINEARIZABLE
+    put = RecordedOp("put", b"k", 1, 5, value=b"v")
+    assert check([put, RecordedOp("get", b"k", 5, 6)]).verdict is KeyVerdict.LINEARIZABLE
+    assert check([put, RecordedOp("get", b"k", 6, 6)]).verdict is KeyVerdict.NOT_LINEARIZABLE
 
 
 def test_a_long_report_shows_the_last_operations() -> None:
-    long = tuple(Operation("get", b"k", n, n) for n in range(100))
+    long = tuple(RecordedOp("get", b"k", n, n) for n in range(100))
     lines = list(describe(Counterexample("message", long)))
     assert len(lines) == 42
     assert "60 earlier operations" in lines[1]
@@ -218,8 +218,8 @@ def test_a_long_report_shows_the_last_operations() -> None:
 
 
 def test_long_history_is_reported_as_suffix_with_initial_state() -> None:
-    puts = [Operation("put", b"k", 3 * n, 3 * n + 1, value=b"%d" % n) for n in range(100)]
-    stale = Operation("get", b"k", 400, 405, read_value=b"98")
+    puts = [RecordedOp("put", b"k", 3 * n, 3 * n + 1, value=b"%d" % n) for n in range(100)]
+    stale = RecordedOp("get", b"k", 400, 405, read_value=b"98")
     assert list(check([*puts, stale]).lines()) == [
         "No valid ordering of these operations matches their results:",
         "  initial value of the key: '99'",

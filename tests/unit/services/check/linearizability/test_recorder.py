@@ -11,10 +11,10 @@ import pytest
 
 from dkv._errors import Code, RequestError, request_error
 from dkv.client._engine.grouping import CallResult
-from dkv_services.check.linearizability import Operation
-from dkv_services.check.linearizability.recorder import _Attempt, _BaseRecorder
+from dkv_services.check.linearizability import RecordedOp
+from dkv_services.check.linearizability.recorder import _BaseRecorder, _PendingOperation
 
-ATTEMPTS: dict[str, Callable[[_BaseRecorder], _Attempt]] = {
+ATTEMPTS: dict[str, Callable[[_BaseRecorder], _PendingOperation]] = {
     "get": lambda recorder: recorder._get(b"k"),
     "put": lambda recorder: recorder._put(b"k", b"v", None),
     "cap": lambda recorder: recorder._put(b"k", b"v", 4),  # "cap" is compare-and-put.
@@ -24,7 +24,7 @@ ATTEMPTS: dict[str, Callable[[_BaseRecorder], _Attempt]] = {
 
 def record_call(
     op: str, error: BaseException | None = None, result: object = None
-) -> list[Operation]:
+) -> list[RecordedOp]:
     recorder = _BaseRecorder("me")
     attempt = ATTEMPTS[op](recorder)
     try:
