@@ -1,11 +1,11 @@
-"""Helpers for opening input files and syncing directories."""
+"""Open input files, detect changes to files, and sync directories."""
 
 import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 
 from dkv._errors import Misconfigured
 from dkv._host.disk import sync_file
@@ -19,6 +19,22 @@ _FD_DIRECTORIES = ("/dev/fd/", "/proc/self/fd/")
 
 class FileError(Misconfigured):
     """A file cannot be read or written. The message contains the path and the reason."""
+
+
+class FileVersion(NamedTuple):
+    """Changes when a file is written or replaced, or a symlink in its path is redirected.
+
+    It uses ctime, which unlike mtime cannot be set.
+    """
+
+    inode: int
+    size: int
+    ctime_ns: int
+
+    @classmethod
+    def from_stat(cls, status: os.stat_result) -> "FileVersion":
+        """Return the version of the file that `os.stat` has described."""
+        return cls(status.st_ino, status.st_size, status.st_ctime_ns)
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from zmq.utils import z85
 
 from dkv._errors import Code, DkvError, Misconfigured
-from dkv._host.files import FileError
+from dkv._host.files import FileError, FileVersion
 from dkv._security.certificate import CLIENT_ROLES, Certificate
 from dkv._security.errors import CertificateError
 from dkv._security.identity import load_identity
@@ -49,14 +49,6 @@ class Credentials(NamedTuple):
 
     keys: CurveKeys | None
     certificate: bytes
-
-
-class _FileVersion(NamedTuple):
-    """File metadata for detecting changes. It uses ctime, which unlike mtime cannot be set."""
-
-    inode: int
-    size: int
-    changed_ns: int
 
 
 class CredentialFiles:
@@ -116,8 +108,8 @@ class CredentialFiles:
         self.endpoints: tuple[str, ...] = ()
         self._passphrase = passphrase
         self._roles = roles
-        self._loaded_versions: list[_FileVersion] = []
-        self._refused_versions: list[_FileVersion] = []
+        self._loaded_versions: list[FileVersion] = []
+        self._refused_versions: list[FileVersion] = []
         self.loaded = Credentials(None, b"")
         self.certificate: Certificate | None = None
         self.trust: Trust | None = None
@@ -181,7 +173,7 @@ class CredentialFiles:
         except (DkvError, OSError):
             return None
 
-    def _stat_files(self) -> list[_FileVersion]:
+    def _stat_files(self) -> list[FileVersion]:
         """Return the files' versions, or an empty list if any file is missing or not regular.
 
         An empty list prevents reloading. Credentials may have come from a named pipe, for example,
@@ -193,4 +185,4 @@ class CredentialFiles:
             return []
         if not all(stat.S_ISREG(status.st_mode) for status in statuses):
             return []
-        return [_FileVersion(entry.st_ino, entry.st_size, entry.st_ctime_ns) for entry in statuses]
+        return [FileVersion.from_stat(entry) for entry in statuses]

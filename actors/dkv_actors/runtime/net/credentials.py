@@ -20,6 +20,7 @@ import zmq
 from zmq.utils import z85
 
 from dkv._errors import Code
+from dkv._host.files import FileVersion
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.schema import BuiltInRole
 from dkv._security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
@@ -74,14 +75,6 @@ class LoadedCredentials(NamedTuple):
         """Return the names, by key, of all members and all other nodes with a valid certificate."""
         members = {key: name for name, keys in peer_list.keys.items() for key in keys}
         return {**members, **self.peers}
-
-
-class _FileVersion(NamedTuple):
-    """Changes when a file is written or replaced, or a symlink in its path is redirected."""
-
-    inode: int
-    size: int
-    ctime_ns: int
 
 
 class NodeCredentials:
@@ -140,17 +133,15 @@ class NodeCredentials:
         is_stable = self._polled_versions == before
         return is_stable and self._polled_versions != self._loaded_versions
 
-    def _stat_files(self) -> dict[Path, _FileVersion]:
+    def _stat_files(self) -> dict[Path, FileVersion]:
         files = self._settings.files
-        versions: dict[Path, _FileVersion] = {}
+        versions: dict[Path, FileVersion] = {}
         if files is not None:
             with suppress(OSError):  # `_load` reports unreadable files.
                 for path in sorted({*files, *files.peer_cert.parent.glob("*.cert")}):
                     with suppress(OSError):
                         status = path.stat()
-                        versions[path] = _FileVersion(
-                            status.st_ino, status.st_size, status.st_ctime_ns
-                        )
+                        versions[path] = FileVersion.from_stat(status)
         return versions
 
     def warnings(self, now_s: int) -> str:
