@@ -37,7 +37,6 @@ class Code(IntEnum):
     INVALID = 1  # The operation's arguments contradict each other, or are unusable.
     TOO_LARGE = 2
     CONDITION_FAILED = 3
-    # A client session numbers its writes with sequence numbers, so that retries are deduplicated.
     SESSION_LOST = 4  # The client session has expired or was evicted.
     STALE_SEQUENCE = 5  # The client has already acknowledged the response for this sequence number.
     SEQUENCE_REUSED = 6  # A different write of the session had this sequence number.

@@ -11,8 +11,7 @@ from binascii import b2a_base64
 from functools import cache
 
 REDACTED = "<redacted>"
-# The error for a key that was given in place of a path. The exception that it mentions is the
-# bundle, the single file with all of a client's credentials.
+# The error for a key that was given in place of a path.
 SECRET_KEY_ERROR = (
     "the value contains a secret key; pass the path of the file instead. If you meant to pass "
     "the contents of a bundle file, pass them unchanged and without any encoding"

@@ -6,7 +6,7 @@ addresses, and a hung lookup delays only the connection that needs it. The threa
 they never delay shutdown.
 
 Callers decide when to resolve a name again, with `Route.refresh`. This module uses `_socket`
-because gevent does not patch it (see `dkv.client._concurrency.gevent_compat`).
+because gevent does not patch it.
 """
 
 import _socket

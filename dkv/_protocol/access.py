@@ -1,7 +1,4 @@
-"""The result of the `access` operation, whose rows are also those of the replicated rules.
-
-See `dkv._protocol.results` for how results are encoded.
-"""
+"""The result of the `access` operation, whose rows are also those of the replicated rules."""
 
 from collections.abc import Mapping
 from typing import Any, Self

@@ -18,10 +18,7 @@ class InvalidRequestError(Exception):
 
 
 class FeatureLevelError(InvalidRequestError):
-    """This release knows a feature, but the cluster has not enabled it yet.
-
-    Features are enabled by the cluster's feature level (see `dkv._release`).
-    """
+    """This release knows a feature, but the cluster has not enabled it yet."""
 
     def __init__(self, feature: str) -> None:
         message = (

@@ -3,8 +3,8 @@
     client → node      [3, id, session, first_sequence, lowest_sequence, ttl_ms, [operation, …]]
     node → client      [3, [id, op_index, errors, revision, results], …]
 
-docs/protocol.md specifies the fields. One special client is the etcd port. It acts on behalf of
-etcd users, so it appends `user`, `serial` and `password_id` to its requests.
+docs/protocol.md specifies the fields. The etcd port acts on behalf of etcd users, so it appends
+`user`, `serial` and `password_id` to its requests.
 
 A request may come from an attacker, so decoding it must use bounded memory: maps are forbidden, and
 a large frame may contain only a few arrays.

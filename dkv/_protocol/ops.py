@@ -5,7 +5,7 @@ argument that is nil, or omitted at the end, has its default value. docs/protoco
 operation in full, and a test compares its tables with these declarations.
 
 Each class has a `kind` with the operation's metadata, and `Rules(minimum, maximum)` bounds the
-value or length of an argument. `dkv._protocol.schema` defines their fields, in particular:
+value or length of an argument. `schema.py` defines their fields, in particular:
 
     scope         the keys or lease for which the caller needs permission
     weight        the extra cost for fair scheduling, where a small `put` or `get` costs 1
@@ -175,7 +175,7 @@ class Compact(Operation, frozen=True):
 
 @register
 class Txn(Operation, frozen=True):
-    """Execute a transaction. `dkv._protocol.txn` encodes and parses the body."""
+    """Execute a transaction. `txn.py` encodes and parses the body."""
 
     kind = replace(_TXN_WRITE, returns=results.TxnResult)
 

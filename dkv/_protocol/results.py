@@ -2,7 +2,7 @@
 
 The field order of an `ArrayResult` and the field names of a `MapResult` are part of the client
 protocol (docs/protocol.md). Readers ignore fields that a newer node adds. In a paginated result,
-`token` requests the next page and is empty on the last page. See also `dkv._protocol.status`.
+`token` requests the next page and is empty on the last page.
 """
 
 import json

@@ -1,7 +1,7 @@
 """The base class of operations, and the metadata that describes them.
 
-`dkv._protocol.ops` declares the operations with these types. Validation, access control and routing
-are all driven by the metadata, so that they cannot overlook a new operation.
+`ops.py` declares the operations with these types. Validation, access control and routing are all
+driven by the metadata, so that they cannot overlook a new operation.
 
 The metadata also states the feature level that an operation, an argument or a choice requires, and
 the level from which a transaction may contain it. The default requirement is BOOTSTRAP_LEVEL, the
@@ -88,7 +88,7 @@ class Argument(NamedTuple):
         default: The value to use if the argument is omitted or nil.
         minimum: The lowest value, or the smallest length.
         required: Whether the argument must be present.
-        level: The cluster feature level that enables the argument (see `dkv._release`).
+        level: The cluster feature level that enables the argument.
         scope: The data that the argument refers to. To be safe, access control treats a bytes
             argument without a scope as accessing all keys.
         txn_level: The feature level from which it may be set inside a transaction, or None if it
@@ -122,7 +122,7 @@ class OperationKind(Struct, frozen=True):
         allows_nodes: Whether it is meant for node certificates. Admins may use it too.
         allows_backup: Whether the backup role may use it, although `role` is ADMIN.
         is_long_poll: Whether it may wait for changes, so that a long duration is normal.
-        level: The cluster feature level that enables the operation (see `dkv._release`).
+        level: The cluster feature level that enables the operation.
         txn_level: The feature level from which a transaction may contain the operation, or None if
             it may not. The operation must be enabled as well.
         weight: Extra cost for fair scheduling, where a small `put` or `get` operation costs 1.

@@ -113,7 +113,7 @@ class JoinResult(MemberList, frozen=True):
 
 # -- Node status -----------------------------------------------------------------------------------
 class Latency(Struct):
-    """A copy of a `dkv_actors.core.counters.Histogram`."""
+    """A copy of a node's `Histogram`."""
 
     counts: list[int] = field(default_factory=list)
     sum_us: int = 0

@@ -8,9 +8,9 @@ body. A body travels as an opaque byte string. This keeps messages flat, and onl
 for the checks that nested data needs.
 
 Every part of a transaction is declared with its feature level: targets and relations here, and the
-operations and their arguments in `dkv._protocol.ops` (`txn_level`). Each replica parses a body when
-it applies it, at the level of that log position. A part that is not enabled yet must get the same
-error code, at the same step of parsing, as from an older release that does not know it.
+operations and their arguments in `ops.py` (`txn_level`). Each replica parses a body when it applies
+it, at the level of that log position. A part that is not enabled yet must get the same error code,
+at the same step of parsing, as from an older release that does not know it.
 """
 
 from collections.abc import Callable, Iterator
@@ -45,7 +45,7 @@ class Target(NamedTuple):
 
     Attributes:
         operand_type: bytes or int.
-        level: The cluster feature level that enables the target (see `dkv._release`).
+        level: The cluster feature level that enables the target.
     """
 
     operand_type: type
@@ -57,7 +57,7 @@ class Relation(NamedTuple):
 
     Attributes:
         operator: The Python operator, which takes the property and the operand.
-        level: The cluster feature level that enables the relation (see `dkv._release`).
+        level: The cluster feature level that enables the relation.
     """
 
     operator: Callable[[Any, Any], Any]

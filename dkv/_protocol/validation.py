@@ -3,8 +3,8 @@
 The result depends only on the operation, the given limits and the cluster's feature level. All
 replicas therefore decide alike, whichever release of dkv they run.
 
-msgspec decides what is valid, using a schema that is derived from `dkv._protocol.ops`. Error codes
-are part of the replicated state, so they must not depend on the wording of msgspec's errors.
+msgspec decides what is valid, using a schema that is derived from `ops.py`. Error codes are part of
+the replicated state, so they must not depend on the wording of msgspec's errors.
 """
 
 from functools import lru_cache
@@ -59,8 +59,8 @@ class Validator:
         """Validate an operation and return it with typed fields.
 
         Args:
-            raw: Any msgpack value, with arrays decoded as tuples. The body of a transaction is
-                not inspected; see `dkv._protocol.txn.decode_txn`.
+            raw: Any msgpack value, with arrays decoded as tuples. The body of a transaction is not
+                inspected; see `decode_txn`.
 
         Raises:
             InvalidRequestError: The operation is invalid.

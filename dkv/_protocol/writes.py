@@ -40,7 +40,7 @@ def classify_writes(writes: Sequence[Operation | RawOp], validator: Validator) -
 
     Args:
         writes: The operations. Those that failed validation are still in wire format. They may
-            merely use a feature that the cluster has not enabled yet (see `dkv._release`).
+            merely use a feature that the cluster has not enabled yet.
         validator: A validator that accepts all features, because the cluster may enable more of
             them before the request is applied.
 

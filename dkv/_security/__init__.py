@@ -8,7 +8,5 @@ Modules:
     armor: PEM encoding.
     files: Reads files, checking their size and permissions.
     dates: Formats dates for messages.
-    certificate_usage: Tracks which certificates a port's clients use.
     errors: Exceptions.
-    issuing: Creates and renews certificates.
 """

@@ -1,7 +1,4 @@
-"""Load the certificate, key and trust file of a node or client, and check that they match.
-
-The trust file holds the public keys of the certificate authority (CA) and the server.
-"""
+"""Load the certificate, key and trust file of a node or client, and check that they match."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -141,7 +138,6 @@ def load_node_certificates(
             errors.append(str(error))
             continue
         previous = certificates.get(certificate.name)
-        # A certificate's serial is the time at which it was issued.
         is_newer = previous is None or certificate.serial > previous.serial
         if certificate.role == "node" and is_newer:
             certificates[certificate.name] = certificate

@@ -17,7 +17,7 @@ The implementation, from top to bottom:
     _blocking/                     what the synchronous client needs to share the asynchronous code
     _async_methods, _pipeline      the request methods, and batches of synchronous calls
     _locks/                        locks and elections
-    _watch, _lease                 watches and leases, as coroutines
+    _watch, _watch_stream, _lease  watches and leases, as coroutines
     _txn, _results                 transactions, and the types that methods return
     _tracing, _spans               OpenTelemetry
     _loop_driver                   drives the engine from an event loop

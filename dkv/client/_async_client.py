@@ -1,8 +1,7 @@
 """The asyncio client.
 
-`async_methods.py` defines most of its methods. `loop_driver.py` executes their calls on an
-`Engine`, the non-blocking core that holds the sockets and the pending calls. This module adds
-watches, leases, locks and elections.
+`_async_methods.py` defines most of its methods. `_loop_driver.py` executes their calls on an
+`Engine`. This module adds watches, leases, locks and elections.
 """
 
 import asyncio

@@ -1,7 +1,8 @@
 """The request methods that `AsyncClient` and `Client` share.
 
-`make regenerate` derives `blocking/methods.py` from this module by removing the coroutine keywords,
-so nothing here may use asyncio. The docstring of `Client` lists the errors that any call can raise.
+`make regenerate` derives `_blocking/methods.py` from this module by removing the coroutine
+keywords, so nothing here may use asyncio. The docstring of `Client` lists the errors that any call
+can raise.
 """
 
 from abc import ABC, abstractmethod

@@ -191,7 +191,6 @@ class AsyncLease:
     async def _grant(self, *then: Do, when: Iterable[Compare] = ()) -> Outcome:
         """Grant the lease in one transaction with other operations, and begin to renew it."""
         sent_at = self._driver.clock()
-        # `Do` builds the operations of a transaction.
         outcome = await self._kv.txn(
             when, [Do.lease_grant(self.id, self.ttl), *then], timeout=self._grant_timeout
         )

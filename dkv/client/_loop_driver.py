@@ -1,8 +1,7 @@
 """`LoopDriver`: executes an `AsyncClient`'s calls and background work in an asyncio event loop.
 
-The engine (`engine/`) is the client's non-blocking core, which holds its sockets and pending
-calls. The loop polls the sockets' file descriptors and drives the engine. A ZeroMQ descriptor is
-edge-triggered, so its socket must be drained after every wakeup and after every send.
+The loop polls the file descriptors of the engine's sockets. A ZeroMQ descriptor is edge-triggered,
+so its socket must be drained after every wakeup and after every send.
 
 Calls that start in the same loop iteration are batched and sent together in a flush right after it.
 No timer delays a batch to wait for more calls.

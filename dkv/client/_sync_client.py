@@ -1,10 +1,9 @@
 """The synchronous client.
 
-Most of its methods are in `blocking/methods.py`, which is generated from `async_methods.py`.
+Most of its methods are in `_blocking/methods.py`, which is generated from `_async_methods.py`.
 
-A call blocks while it runs the `Engine`, the non-blocking core that holds the sockets and pending
-calls. Watches, leases and locks must also make progress between calls, so they run on a background
-thread with its own `AsyncClient`.
+A call blocks while it runs the `Engine`. Watches, leases and locks must also make progress between
+calls, so they run on a background thread with its own `AsyncClient`.
 """
 
 import inspect
@@ -103,9 +102,8 @@ class Client(SyncMethods):
         )
         # The driver runs the engine on behalf of all threads that call this client.
         self._driver = SharedEngine(self._engine)
-        # A `BackgroundRunner` owns the background thread and its `AsyncClient` (`kv`). It is
-        # created on first use. Racing threads may each append one, but all of them then use the
-        # first in the list, so no lock is needed.
+        # The runner is created on first use. Racing threads may each append one, but all of them
+        # then use the first in the list, so no lock is needed.
         self._backgrounds: list[BackgroundRunner] = []
         self._last_leader = ""
 

@@ -1,7 +1,7 @@
 """Decide whether a call is traced, without importing OpenTelemetry.
 
 Only an application that has imported OpenTelemetry can have set a tracer provider. Until it has
-done both, `spans.py` is not loaded, so merely installing the package costs nothing.
+done both, `_spans.py` is not loaded, so merely installing the package costs nothing.
 """
 
 import sys

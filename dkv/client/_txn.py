@@ -8,8 +8,7 @@ For example:
         otherwise=[Do.get("a")],
     )
 
-The functions at the end serve the client methods that may need a transaction. Each call that they
-build is a `CallSpec`: an encoded operation and the function that parses its result.
+The functions at the end serve the client methods that may need a transaction.
 """
 
 from collections.abc import Callable, Iterable

@@ -2,12 +2,8 @@
 
 A watch long-polls any node with a cursor, so it survives reconnects, node failures and leader
 changes. The node may push a limited amount of further events in response to the same poll
-(`watch_stream.py`). A watch starts a poll only when the application waits for an event, so a slow
+(`_watch_stream.py`). A watch starts a poll only when the application waits for an event, so a slow
 consumer causes no unbounded buffering.
-
-A cursor holds the cluster id and a version id. A version id identifies one change: it is the
-revision times MAX_SUB_REVISIONS, plus the index of the change within that revision. It also names a
-term and a log index, by which a node detects that the cluster's data was rolled back.
 
 With the option `initial`, a watch first delivers the existing keys, called the initial keys. If it
 then misses changes because of a compaction, it delivers a "reset" event and all keys again. The

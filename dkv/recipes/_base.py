@@ -299,7 +299,6 @@ class AsyncBackgroundRecipe(ABC):
     def _check_running(self) -> None:
         if not self.running:
             self._check_not_inherited()
-            # LOST is the code for failures that the client detects itself.
             raise self._error or Rejected(
                 Code.CONNECTION_LOST,
                 f"{self._description} is not running; start it, and keep its client open",

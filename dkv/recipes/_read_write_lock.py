@@ -6,7 +6,7 @@
     with lock.write():
         rebuild()
 
-`waiting_line.py` has the algorithm.
+`_waiting_line.py` has the algorithm.
 """
 
 from collections.abc import Callable

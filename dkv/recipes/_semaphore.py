@@ -3,7 +3,7 @@
     with Semaphore(kv, "exports", limit=3):
         export()
 
-`waiting_line.py` has the algorithm.
+`_waiting_line.py` has the algorithm.
 """
 
 from collections.abc import Callable

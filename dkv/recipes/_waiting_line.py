@@ -2,7 +2,7 @@
 
 Holders and waiters have separate keys under the recipe's prefix:
 
-    holders/MODE-LEASE    one permit for each holder (`permit.py`)
+    holders/MODE-LEASE    one permit for each holder (`_permit.py`)
     waiters/LEASE         a plain lock, whose holder is the first waiter
 
 A contender creates its permit in a transaction that counts the conflicting permits. That condition

@@ -19,8 +19,7 @@ _KEY_BYTES = 32
 class Certificates:
     """A fake certificate authority.
 
-    A real node identifies a connection by its user id, which stands for the client's public key.
-    Here each certificate gets a random key, and nothing is signed.
+    Each certificate gets a random key, and nothing is signed.
 
     Args:
         wall_ms: Returns the current time in Unix milliseconds, for serial numbers.

@@ -384,7 +384,7 @@ class MemoryCluster:
         if self._responses_to_lose > 0:
             with suppress(UnreadableFrameError):
                 _message_id, message = read_message(frame)
-                # Only writes carry a session id, with which the node deduplicates retries.
+                # Only writes carry a session id.
                 if isinstance(message, RequestMessage) and message.session:
                     self._responses_to_lose -= 1
                     self._lost_message_ids.setdefault(connection, set()).add(message.id)

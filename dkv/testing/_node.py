@@ -92,9 +92,7 @@ class MemoryNode:
         counters = Counters()
         self.state = State(store, _LIMITS, seed.cluster_id())
         self.certificates = Certificates(lambda: _now().wall_ms)
-        # `Admission` authenticates and validates client requests for the gateway.
         admission = Admission(RequestLimits(), self.certificates.verify, counters)
-        # 1 is the boot id, which identifies a run of the node's process.
         machine = StateMachine(self.state, store, _NAME, 1, Counters())
         self._machine = machine
         gateway = Gateway(
@@ -169,7 +167,6 @@ class MemoryNode:
 
     def write(self, *operations: ops.Operation, user: str = "") -> None:
         """Apply operations directly, on behalf of a user id or by default of the node itself."""
-        # The caller is the identity whose permissions apply. TRUSTED_CALLER is a built-in admin.
         caller = self.certificates.owners[user].caller if user else replace(TRUSTED_CALLER, name="")
         # The request is never retried, so its deduplication fields (the session, two sequence
         # numbers and the digest) are unused.

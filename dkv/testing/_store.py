@@ -1,8 +1,4 @@
-"""An in-memory replacement for the state machine's SQLite store.
-
-The store holds the history of all keys as `Version` records, one for each time that a key was
-written or deleted. Their ids increase in the order of the changes.
-"""
+"""An in-memory replacement for the state machine's SQLite store."""
 
 from collections.abc import Iterable
 
@@ -18,7 +14,7 @@ class DictStore:
     errors = ()  # The exception types that indicate a storage failure.
 
     def __init__(self) -> None:
-        # The id normally identifies a node's data directory. Any value will do here.
+        # Any disk id will do here.
         self._meta = Meta(disk_id=1)
         self._versions: dict[int, Version] = {}
         self._ids = SortedSet(0)  # The argument is a lower bound for the values.

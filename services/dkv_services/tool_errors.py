@@ -1,7 +1,7 @@
 """Exceptions of the operator tools, such as membership changes, imports and health checks.
 
-A `dkv._errors.RequestError` describes one failed request. These exceptions describe the failure of
-a whole task. `dkvctl` prints the message and maps each class to an exit code.
+A `RequestError` describes one failed request. These exceptions describe the failure of a whole
+task. `dkvctl` prints the message and maps each class to an exit code.
 """
 
 from dkv._errors import DkvError

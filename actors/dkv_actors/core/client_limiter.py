@@ -1,7 +1,6 @@
 """Limits how much of a scarce resource each client may use, so that none can starve the others.
 
-A client is identified by the routing id of its connection, and by its principal: the name in its
-certificate.
+A client is identified by the routing id of its connection, and by its principal.
 """
 
 # A "light user" is a principal that uses less than 1/16 of the limit per principal.

@@ -37,14 +37,13 @@ MAX_SESSION_BYTES_PER_PRINCIPAL = 32 * MIB
 # A session whose cached responses are larger cannot run transactions.
 MAX_SESSION_CACHE_BYTES = 2 * MIB
 MAX_TXN_READ_BYTES = 1 * MIB  # Total size of the values read. A single value may be larger.
-# All leases must fit into the first part of a backup (see `dkv_actors.core.kv.reads.backup`).
+# All leases must fit into the first part of a backup.
 MAX_LEASES = 110_000
 # Only short leases may take this last part of the limit, so that leaked leases cannot stop locks.
 RESERVED_LEASES = 10_000
 MAX_SHORT_LEASE_TTL_MS = 60_000  # The TTL of etcd's locks and elections, unless one is given.
-# At the quota, locks and job claims may add a tenth to the live data (see
-# `dkv_actors.core.kv.quota`). That is more than the keys of a work queue grow if all its jobs are
-# retried.
+# At the quota, locks and job claims may add a tenth to the live data. That is more than the keys of
+# a work queue grow if all its jobs are retried.
 QUOTA_MARGIN_DIVISOR = 10
 MIN_QUOTA_MARGIN_BYTES = 64 * KIB
 QUOTA_LOCK_RESERVE_BYTES = 64 * KIB  # Beyond the margin, for claims that write only a leased key.
@@ -82,7 +81,7 @@ READ_CACHE_BYTES = 36 * MIB
 WATCH_RESPONSE_BYTES = 256 * KIB  # Bytes per response. The last event may exceed this limit.
 WATCH_MARGIN_MS = 500  # The part of a request's TTL that is reserved for sending the response.
 
-# -- Client load per node, per principal (certificate name) and per connection --------------------
+# -- Client load per node, per principal and per connection ---------------------------------------
 # Requests in flight, weighted by their size and the kinds of their operations.
 MAX_REQUESTS_IN_FLIGHT = 32_768
 MAX_REQUESTS_PER_CONNECTION = 8_192

@@ -27,7 +27,7 @@ class HardState(NamedTuple):
     Attributes:
         format: The format version of log.db.
         name: The node's name.
-        disk_id: The random id of this data directory.
+        disk_id: This node's disk id.
         joining: Whether the directory was created to join a cluster rather than to bootstrap one.
         genesis: The payload of entry 1: the cluster's bootstrap settings and limits.
         genesis_checksum: The checksum of entry 1.

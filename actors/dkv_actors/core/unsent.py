@@ -5,7 +5,7 @@ report when it has released a particular message, though, and each connection se
 node tracks an occasional message: once that is released, so is everything before it. Closing a
 connection releases all its messages.
 
-Limits apply per connection, per principal (the authenticated name of a client) and per node.
+Limits apply per connection, per principal and per node.
 """
 
 from collections import deque

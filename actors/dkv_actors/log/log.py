@@ -4,9 +4,8 @@ All writes in a batch become one transaction (group commit). A write may carry m
 durability: acknowledgements, votes and vote requests. The actor sends those only after the
 transaction is on disk.
 
-The actor also maintains the watermark. At startup, the watermark reveals a log that has lost data.
-A new term or vote is written to the watermark before any message is sent. The watermark's index is
-updated lazily.
+The actor also maintains the watermark. A new term or vote is written to the watermark before any
+message is sent. The watermark's index is updated lazily.
 
 That update is part of maintenance, together with checkpointing, shrinking the database file and
 measuring free disk space. Maintenance runs within 100 ms of a write, and no more often than that
@@ -103,7 +102,7 @@ class _SyncLatency:
 
 
 class Log:
-    """The log actor. It implements `dkv_actors.core.actor.Actor`.
+    """The log actor. It implements `Actor`.
 
     Attributes:
         deadline: When maintenance is due, in monotonic microseconds.
@@ -267,7 +266,6 @@ class Log:
     def _stop(self, outbox: Outbox) -> None:
         self._log_store.close()
         self._watermark_store.close()
-        # `Local` lists the addresses within this process. `NODE` is the main thread.
         outbox.append((Local.NODE, Stopped(self.name.value)))
         self.deadline = NEVER_US
 

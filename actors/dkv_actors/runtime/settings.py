@@ -20,8 +20,7 @@ from dkv_actors.core.raft.settings import RaftSettings
 class CertificateFiles(NamedTuple):
     """Paths of a node's certificates and keys; see docs/certificates.md.
 
-    The `peer_` files secure the peer port, and the others the client port. A trust file holds the
-    CA's public key, like etcd's trusted CA file.
+    The `peer_` files secure the peer port, and the others the client port.
     """
 
     peer_cert: Path

@@ -1,7 +1,7 @@
 """Schedules commits of state.db, and applies backpressure when the disk cannot keep up.
 
-A commit here is an SQLite transaction on state.db, the key-value database, and not a Raft commit.
-Commits can be infrequent, because the Raft log replays whatever a crash loses.
+A commit here is an SQLite transaction on state.db, and not a Raft commit. Commits can be
+infrequent, because the Raft log replays whatever a crash loses.
 
 A background thread writes one commit while the state machine collects changes for the next. To
 bound memory, the state machine pauses once it has collected `STATE_COMMIT_BYTES`. This limit counts

@@ -1,7 +1,6 @@
 """Queues committed log entries, and applies as many per turn as the work budget allows.
 
-Work is not timed: each operation charges its estimated duration to `State.budget`, and a turn may
-spend `TURN_WORK_US`.
+Work is not timed: a turn may charge `TURN_WORK_US` to `State.budget`.
 
 Applied changes are written to disk in periodic SQLite commits, which `CommitScheduler` starts.
 Applying pauses while too many changes are waiting for such a commit (`has_capacity` is false).
@@ -72,8 +71,6 @@ class ExpiryReporter:
 
 class EntryQueue:
     """Applies committed entries in order.
-
-    `node` is this node's name, and `boot_id` is the random id that it chose when it started.
 
     Attributes:
         waiting: The entries that are not completely applied yet.

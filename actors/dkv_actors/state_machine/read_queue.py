@@ -1,7 +1,7 @@
 """Queues reads until their read index is applied, and serves them fairly and with backpressure.
 
-The reads come from the gateway. So that they do not hold up other work, each read charges its
-estimated duration in microseconds to `State.budget`. Reads may spend `TURN_WORK_US` per turn.
+The reads come from the gateway. So that they do not hold up other work, they may charge only
+`TURN_WORK_US` to `State.budget` in one turn.
 
 Backpressure: a 60-byte request can have a one-megabyte response, and the size is unknown in
 advance. A read therefore starts only while its connection has little unsent data. A large response
@@ -9,9 +9,7 @@ also costs more of the budget, which limits how much data one turn can produce.
 
 Fairness: each connection has one queue per operation type, so a `get` never waits behind a slow
 `list`. Users are served round-robin, and so are the queues of one user. `get` operations at the
-current revision are served directly. Every other queue is served by a job, a generator that
-`JobRunner` advances in short steps. A job yields None to continue as soon as possible, or a time
-until which it sleeps.
+current revision are served directly. Every other queue is served by a job.
 
 Memory: a *long read*, which needs several steps, builds up a response that is not yet counted as
 unsent data. Only a few long reads may therefore run at once. A read turns out to be long when its

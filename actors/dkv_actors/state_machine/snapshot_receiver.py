@@ -6,15 +6,13 @@ restart, the receiver verifies the staging store and resumes where that store en
 A transfer has two phases:
 
 1. The key versions arrive in id order, and are periodically committed to disk.
-2. The rest of the state arrives, copied as of one log entry. It consists of metadata and of
-   records, such as sessions, leases and access rules. If the checksums in the metadata do not match
-   the data, the transfer starts over.
+2. The metadata and the records arrive, copied as of one log entry. If the checksums in the metadata
+   do not match the data, the transfer starts over.
 
 The transfer also starts over if the sender purges history meanwhile. The receiver therefore never
 holds more versions than the sender does.
 
-To keep the node responsive, slow work such as verifying the staging store runs as a job: a
-generator that `JobRunner` advances in short steps.
+To keep the node responsive, slow work such as verifying the staging store runs as a job.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -98,7 +96,7 @@ class SnapshotReceiver:
     ) -> None:
         self._runner = runner
         self._stores = stores
-        self._disk_id = runner.state.meta().disk_id  # The id of this node's data directory.
+        self._disk_id = runner.state.meta().disk_id
         self._counters = counters
         self._staged_bytes = staged_bytes
         self._install = install
@@ -298,8 +296,7 @@ class SnapshotReceiver:
         yield from self._wait_for_commit(store)
         self._stores.adopt()
         self._reset(None)
-        # The snapshot comes from the same cluster, so the new state keeps the old `incarnation`:
-        # the identity that the cluster got when it was bootstrapped or restored.
+        # The snapshot comes from the same cluster, so the new state keeps the old `incarnation`.
         return State(
             store,
             old.limits,
@@ -316,7 +313,6 @@ class SnapshotReceiver:
 
     def discard_if_overtaken(self) -> None:
         """Abort the transfer if log replication has advanced the state past the received data."""
-        # A version's id is `revision * MAX_SUB_REVISIONS + sub_revision`.
         is_overtaken = self.last_id <= self._runner.state.revision * MAX_SUB_REVISIONS
         if self.store is not None and is_overtaken and RECEIVE_JOB not in self._runner:
             self.discard()

@@ -6,12 +6,9 @@ ahead can therefore continue a transfer from the position that the receiver stat
 Chunks are pipelined within a sliding window, like log entries, so that the speed of a transfer does
 not depend on the round trip. The receiver acknowledges a chunk by its running checksum.
 
-The rest of the state is mutable. It consists of metadata and of records, such as client sessions
-and leases.
-
-The mutable state is copied when the last versions are sent. If the records need several chunks, the
-sender keeps that copy until the transfer ends. Requests identify the copy by its applied
-index (`copy_index`).
+The rest of the state, its metadata and records, is mutable. It is copied when the last versions are
+sent. If the records need several chunks, the sender keeps that copy until the transfer ends.
+Requests identify the copy by its applied index (`copy_index`).
 """
 
 from collections import deque
@@ -119,7 +116,6 @@ class SnapshotSender:
         if transfer is None or transfer.position is None or transfer.is_window_full:
             return None
         position = transfer.position
-        # A version's id is its revision times MAX_SUB_REVISIONS, plus its sub-revision.
         if position.version_id // MAX_SUB_REVISIONS > state.revision:
             return None  # This replica is behind the receiver.
         chunk, last_id = self._read_chunk(state, transfer, position)

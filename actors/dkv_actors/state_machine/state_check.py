@@ -3,8 +3,7 @@
 Every row has a checksum, but a corrupt or stale SQLite page can also hide whole rows. Two more
 conditions must therefore hold before the replica serves reads or applies entries:
 
-- The ids of all key versions (each encodes a revision and sub-revision) add up to the `id_sum` that
-  was committed with them.
+- The ids of all key versions add up to the `id_sum` that was committed with them.
 - Each version links to the previous version of its key, unless that version was compacted.
 
 After this pass, the store knows which rows must exist and detects missing rows by itself.

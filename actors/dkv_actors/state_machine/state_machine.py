@@ -5,13 +5,10 @@ node's log. Results go to the gateway. This module routes messages to the other 
 package, and swaps the state when a snapshot has been received.
 
 In each turn, the actor processes its messages, applies entries and serves reads. Periodic
-maintenance, such as committing the state to the SQLite file state.db, runs only when `deadline` is
-reached.
+maintenance, such as committing state.db, runs only when `deadline` is reached.
 
-Long work runs in background jobs, which are generators that yield after each short step. Each step
-adds its estimated duration to `State.budget`, which limits the work per turn. A large entry can
-also take several turns to apply. Reads, maintenance and jobs pause during that time, so that they
-never observe a partially applied entry.
+Long work runs in background jobs. A large entry can also take several turns to apply. Reads,
+maintenance and jobs pause during that time, so that they never observe a partially applied entry.
 """
 
 from functools import partial
@@ -67,13 +64,13 @@ from dkv_actors.state_machine.watches import Watches
 
 
 class StateMachine:
-    """The actor that owns a replica's `State`. See `dkv_actors.core.actor` for the interface.
+    """The actor that owns a replica's `State`. It implements `Actor`.
 
     Args:
         state: The state, as opened from disk.
         stores: Manages the stores of the data directory, for receiving snapshots.
         node: This node's name.
-        boot_id: The random id of this run of the node's process.
+        boot_id: This node's boot id.
         counters: Receives the actor's metrics.
         policy: The quota and the limits on history.
         sizes: The amount of work per step of a job.
@@ -146,7 +143,6 @@ class StateMachine:
                 elif kind is AwaitChanges:
                     self._watches.add(msg)
                 elif kind is CancelReads and msg.poll:
-                    # `poll` identifies a watch's long poll, which an `AwaitChanges` started.
                     self._watches.remove(msg.poll)
                 elif kind is TailQuery:
                     outbox.append((GATEWAY, self._describe_entries(msg, now)))
@@ -194,7 +190,6 @@ class StateMachine:
         return outbox
 
     def _describe_entries(self, query: TailQuery, now: Instant) -> TailResponse:
-        # The `tail` operation lets clients list the most recently applied entries.
         applied = self._entries.applied
         items, after = applied.describe(query, now)
         return TailResponse(
@@ -313,7 +308,7 @@ class StateMachine:
         """Send a member one snapshot chunk per turn, once the state is loaded."""
         runner = self._runner
         while not state.is_loaded:
-            # A job sleeps until the time that it yields. TURN_WORK_US is the budget of one turn.
+            # A job sleeps until the time that it yields.
             yield runner.now_us + TURN_WORK_US
         while self._compactor.track_transfer(member):
             response = self._sender.read_next_chunk(state, member)

@@ -1,18 +1,13 @@
 """Holds the long-poll requests of watches until they have events or time out.
 
-Polls come from the gateway, which identifies each by a batch number. A poll's position in the
-history is a version id, which combines revision and sub-revision. As in etcd, a poll is *synced* if
-it has seen every change so far. A change in its range makes the poll *unsynced*. A background job
-then searches for its events, until the poll gets a response or is synced again. Changes that arrive
-in the meantime are included in that response. If the poll has enough credit, the response is
+Polls come from the gateway, which identifies each by a batch number. As in etcd, a poll is *synced*
+if it has seen every change so far. A change in its range makes the poll *unsynced*. A background
+job then searches for its events, until the poll gets a response or is synced again. Changes that
+arrive in the meantime are included in that response. If the poll has enough credit, the response is
 *pushed*: the poll stays here, synced again, for further events. Equal polls that are next in line
 share that push, so its events are found, read and encoded once.
 
 Each principal has its own job, so that one principal's watches cannot starve those of another.
-
-A job is a generator that `JobRunner` advances in short steps. It yields None to continue as soon as
-possible, or the time until which it wants to sleep. Each step charges its estimated duration in
-microseconds to `State.budget`, which limits the work per turn.
 """
 
 from bisect import bisect_right

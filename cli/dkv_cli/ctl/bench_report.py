@@ -86,10 +86,7 @@ def _per_operation(us: int, count: int) -> float | None:
 
 
 def format_report(report: JsonObject, measurement: Measurement, *, stages: bool) -> str:
-    """Format the result of `report_to_json` as text.
-
-    `stages` is the option --stages, which adds a table of what each node did per log entry.
-    """
+    """Format the result of `report_to_json` as text."""
     console = Console(highlight=False, markup=False, emoji=False, soft_wrap=True)
     with console.capture() as captured:
         console.print(_format_summary(report))

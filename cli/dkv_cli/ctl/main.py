@@ -1,7 +1,6 @@
 """The entry point of `dkvctl`, and the table of its commands.
 
-The root command takes the global options, which select a cluster. For example, --bundle names a
-single file with a client's credentials and the cluster's endpoints.
+The root command takes the global options, which select a cluster.
 """
 
 from functools import partial

@@ -1,10 +1,5 @@
 """The global options of `dkvctl`, which select the cluster, the credentials and the output.
 
-Together, the endpoints and credentials are called the target. `dkv.client._config.target` resolves
-it from these options, from environment variables and from contexts, which are saved targets as in
-kubectl. The credentials are a certificate, its key and the cluster's trust file (`cacert`). They
-come as three files, or as one bundle file that may also list endpoints.
-
 The client library is imported lazily, to keep `--help` and shell completion fast.
 """
 

@@ -1,4 +1,4 @@
-"""`dkv local`: run a three-node cluster for development. See `dkv_services.local`."""
+"""`dkv local`: run a three-node cluster for development."""
 
 import sys
 from functools import partial

@@ -1,6 +1,6 @@
 """`dkv recover`: salvage the data of the surviving nodes after a permanent loss of quorum.
 
-The surviving data directories are never modified. See `dkv_services.restore.quorum_loss`.
+The surviving data directories are never modified.
 """
 
 import tempfile

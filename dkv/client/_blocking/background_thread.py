@@ -105,7 +105,7 @@ class BackgroundRunner:
         if self._is_closed:
             self.close()  # type: ignore[unreachable]
         if thread.id == thread_id():
-            # The thread cannot wait for itself. LOST is the code for client-side failures.
+            # The thread cannot wait for itself.
             raise Rejected(Code.CONNECTION_LOST, _WAITS_FOR_ITSELF)
         job = _Job(thread, partial(work, *args))
         try:

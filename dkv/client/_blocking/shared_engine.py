@@ -1,6 +1,6 @@
 """Let several threads make concurrent calls through one engine, the client's non-blocking core.
 
-The engine (`engine.py`) holds the sockets and the pending calls, and is not thread-safe.
+The `Engine` is not thread-safe.
 
 The threads that wait for a result form a queue. The thread at its head is the driver: it polls the
 sockets for everyone, and is the only thread that changes the engine. Other threads submit their

@@ -38,7 +38,6 @@ class LoopOwner:
             return
         else:
             detail = ", which its thread has not closed yet"
-        # LOST is the code for failures that the client detects itself.
         raise Rejected(
             Code.CONNECTION_LOST,
             f"this AsyncClient is in use by another event loop{detail}; create one client per "

@@ -6,7 +6,7 @@ A bundle contains, in this order:
 - optionally, a line `endpoints: HOST:PORT,HOST:PORT`;
 - the client's certificate;
 - the client's secret key;
-- the trust file, which holds the certificate authority's public key and the server certificates.
+- the trust file.
 """
 
 import os

@@ -1,8 +1,4 @@
-"""Find out which certificate a client presents, for tasks that depend on the caller's role.
-
-The certificate is in a file of its own, or in a bundle: one file that also holds the secret key and
-the trust file. The trust file is dkv's equivalent of a CA certificate.
-"""
+"""Find out which certificate a client presents, for tasks that depend on the caller's role."""
 
 from collections.abc import Sequence
 from pathlib import Path

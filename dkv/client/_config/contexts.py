@@ -35,7 +35,7 @@ class Context(NamedTuple):
         endpoints: The node addresses. If empty, the bundle's endpoints are used.
         cert: The path of the client certificate.
         key: The path of its secret key.
-        cacert: The path of the trust file, dkv's equivalent of a CA certificate.
+        cacert: The path of the trust file.
         insecure: Whether to connect without certificates.
         bundle: The path or contents of a credential bundle (`bundle.py`). Only a path is saved.
     """

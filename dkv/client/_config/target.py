@@ -1,10 +1,6 @@
 """Find the endpoints and credentials for `dkvctl`, and for a `Client()` without arguments.
 
-As in kubectl, a `Context` is a set of endpoints and credentials. The credentials are a certificate,
-its key, and a trust file that identifies the certificate authority (CA). They may also come as a
-bundle, a single file that can list endpoints too.
-
-The context to connect with, called the target, is merged from three sources. In order of
+The `Context` to connect with, called the target, is merged from three sources. In order of
 precedence, they are:
 
 1. the command-line options of `dkvctl`;

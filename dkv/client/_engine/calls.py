@@ -1,7 +1,7 @@
 """Build the operation for each client method, and parse its result.
 
 The builders return a `CallSpec`, which either client can execute. Their arguments are documented on
-the methods of the same name in `async_methods.py`. docs/protocol.md specifies the results. A newer
+the methods of the same name in `_async_methods.py`. docs/protocol.md specifies the results. A newer
 node may append fields to a result, so the parsers ignore extra fields.
 """
 
@@ -380,9 +380,8 @@ def access(consistency: str) -> CallSpec[AccessList]:
 
 def change_access(op: ops.Operation) -> CallSpec[bool]:
     """Build a change of the access control rules."""
-    # Most changes are sent in the client's session, with which nodes deduplicate retries. A
-    # certificate revocation is sent without a session. A session applies to a whole message, so the
-    # revocation needs a message of its own.
+    # Unlike other changes, a certificate revocation is sent without a session. A session applies to
+    # a whole message, so the revocation needs a message of its own.
     kind = UNBATCHED if isinstance(op, ops.AccessRevoke) else ACCESS
     return CallSpec(encode(op), raw_result, kind=kind)
 

@@ -1,10 +1,10 @@
 """Connect the client's retry logic to real sockets and a real clock.
 
 The `Engine` is the core of a client, and never blocks. A driver waits for its sockets and timers:
-`shared_engine.py` for `Client`, and `loop_driver.py` for `AsyncClient`.
+`shared_engine.py` for `Client`, and `_loop_driver.py` for `AsyncClient`.
 
-The first call opens the sockets. Writes also use a session, with which the cluster deduplicates
-their retries. The engine discards both, so that the next call starts from scratch:
+The first call opens the sockets. Writes also open a session. The engine discards both, so that the
+next call starts from scratch:
 
 - in a forked child, because they belong to the parent;
 - after an exception has interrupted the engine and left its state unknown;
@@ -56,7 +56,6 @@ def _now_us() -> int:
 
 def closed_error() -> Rejected:
     """Return the exception for a call on a closed client."""
-    # LOST is the code for failures that the client detects itself.
     error = Rejected(Code.CONNECTION_LOST, _CLOSED)
     error.retry = "never"
     return error
@@ -66,7 +65,7 @@ class Engine:
     """A client's connections, credentials and pending calls.
 
     The arguments are those of `Client`, except for `roles`: the roles that the certificate may
-    have. A `bundle` is a single file with a client's credentials and endpoints.
+    have.
 
     Attributes:
         connections: The sockets. Empty until the first call.

@@ -68,7 +68,7 @@ _SERIALIZABLE_POSITIONS = {
     for name in ("get", "list", "read_txn")
 }
 
-# An error as a node sends it (docs/protocol.md). `dkv._errors.parse_error` converts it.
+# An error as a node sends it (docs/protocol.md). `parse_error` converts it.
 ErrorFields = dict[str, Any]
 
 

@@ -113,7 +113,7 @@ class ClientHealthCheck:
             self._record_silence(now_us)
 
     def record_retry(self, group: CallGroup, code: Code, now_us: int) -> None:
-        """Record that a group's attempt has failed with `code`, which is LOST for no response."""
+        """Record that a group's attempt has failed. Without a response, it is CONNECTION_LOST."""
         if group.pinned_endpoint is not None:
             return
         # A node's own error message may quote the request, so the log gets the standard text.

@@ -1,7 +1,6 @@
 """Choose the node to which a message is sent.
 
-Every node accepts every message, so the choice mostly matters for speed. It depends on the
-message's `CallGroup`, the batch of calls that it carries.
+Every node accepts every message, so the choice mostly matters for speed.
 """
 
 from random import Random

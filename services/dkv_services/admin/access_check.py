@@ -88,7 +88,6 @@ def check_access(
         ignore_revocations: Assume that the certificate is newer than any revocation.
     """
     rules = access_from_result(client.access.rules(consistency="linearizable"))
-    # A certificate's serial number is the time at which it was issued.
     serials = [revocation.serial for revocation in rules.revoked if revocation.name == name]
     if serials and not ignore_revocations:
         cutoff = format_timestamp(max(serials))

@@ -1,7 +1,4 @@
-"""Write bundles: single files with a client's certificate, key, trust file and endpoints.
-
-The trust file holds the public keys of the CA and the server.
-"""
+"""Write bundles: single files with a client's certificate, key, trust file and endpoints."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -105,7 +102,6 @@ def _choose_endpoints(
         origin = " (from the existing bundle)"
     else:
         try:
-            # The target is the cluster that dkvctl would connect to with these options.
             target = find_target(target_options)
         except Misconfigured as error:
             return (), f"no endpoints ({error}); add them with --endpoint"

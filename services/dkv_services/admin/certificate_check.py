@@ -1,7 +1,6 @@
 """Verify certificate files and bundles without contacting a cluster.
 
-A certificate must be signed by the CA in the trust file, and match its secret ZeroMQ CURVE key.
-These are either three separate files, or are combined in one file, a bundle.
+A certificate must be signed by the CA in the trust file, and match its secret key.
 """
 
 from enum import Enum, auto

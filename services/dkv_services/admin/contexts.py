@@ -1,7 +1,6 @@
 """Save, select and delete contexts: named connection settings, as in kubectl.
 
-`dkv.client._config.contexts` describes and reads the files. The functions here raise
-`Misconfigured` if a context does not exist or a file cannot be written.
+The functions raise `Misconfigured` if a context does not exist or a file cannot be written.
 """
 
 import json

@@ -1,12 +1,7 @@
 """Revoke certificates, in the cluster and in the CA's records.
 
 An attacker with a stolen admin key can write to the cluster, but not to the CA's directory. The
-directory is therefore the source of truth for which revocations are genuine
-(`dkv_services.admin.access_reset`).
-
-A revocation covers the certificates that were issued for a name up to a given time. That time is
-called `serial`, because a certificate's serial is its time of issue in Unix milliseconds. A
-revocation may also cover all certificates for one CurveZMQ public key (`curve_key`).
+directory is therefore the source of truth for which revocations are genuine (`access_reset.py`).
 """
 
 from contextlib import ExitStack

@@ -1,1 +1,1 @@
-"""Backup files: their format, downloading them from a cluster, and rotating them."""
+"""Backup files and repositories: their formats, encryption and storage, and the backup agent."""

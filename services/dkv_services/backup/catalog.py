@@ -9,8 +9,7 @@ The name of an encrypted object ends with `-eRECIPIENTS.dkv.age`. `BackupObject`
 fields. TERM and MIN_WRITE are omitted if they are unknown.
 
 A *timeline* consists of the objects of one history. If copies of a cluster have used the same
-repository, their cluster id has *forked*, and each *branch* is a timeline
-(`dkv_services.backup.lineage`).
+repository, their cluster id has *forked*, and each *branch* is a timeline (`lineage.py`).
 
 A revision is restorable if contiguous segments lead to it from the revision of a base snapshot.
 Segments may overlap, and a base's revision may lie inside a segment.

@@ -160,7 +160,6 @@ def fetch_versions(
     while part.versions:
         yield [Version(*fields) for fields in part.versions]
         version_count += len(part.versions)
-        # `last_id` is a version id: revision * MAX_SUB_REVISIONS + sub-revision.
         saved_revisions = gaps.count_through(part.last_id // MAX_SUB_REVISIONS)
         on_progress(version_count, saved_revisions, total_revisions)
         # Every request identifies the snapshot, so another node can take over from a failed one.

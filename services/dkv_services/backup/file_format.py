@@ -1,13 +1,10 @@
 """Write, read and verify backup files.
 
-A backup holds the store's history as key versions, one for each change to a key. Each version has
-an integer id that combines its revision and sub-revision.
-
 A file starts with the line `dkv-backup FORMAT`, followed by records. Each record consists of its
 kind (1 byte), length (4 bytes), content, and a CRC-32 of all three. Integers are big-endian.
 
     1  header    The first record: a msgpack map with the fields of `BackupHeader`.
-    2  versions  A batch of consecutive key versions (see `dkv_actors.core.kv.version`).
+    2  versions  A batch of consecutive key versions, in the format of `pack_versions`.
     3  trailer   The last record: a msgpack map with the number of versions, and the BLAKE2b hash
                  of everything before this record.
 
@@ -72,8 +69,7 @@ class BackupHeader(NamedTuple):
         timestamp_ms: When the backup started, in Unix milliseconds.
         leases: The leases that have keys attached.
         access: The serialized access rules, or empty if there are none.
-        gaps: The ranges of revisions that earlier restores skipped, because the lost cluster may
-            already have used them (`dkv_actors.core.kv.revision_gaps`).
+        gaps: The revision gaps that earlier restores have left.
     """
 
     cluster_id: bytes

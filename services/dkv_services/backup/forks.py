@@ -1,4 +1,4 @@
-"""Report and resolve forks. `dkv_services.backup.lineage` explains how they are found."""
+"""Report and resolve forks. `lineage.py` explains how they are found."""
 
 from collections.abc import Iterable
 

@@ -1,7 +1,7 @@
 """Which positions in a Raft log belong to the same history.
 
-Every object names the term and the log index at which it was read (`dkv_actors.core.kv.terms`). An
-empty object, a *link*, records which term a term continues, and from where:
+Every object names the term and the log index at which it was read. An empty object, a *link*,
+records which term a term continues, and from where:
 
     CLUSTER/term-FIRST_INDEX-TERM-PARENT
 

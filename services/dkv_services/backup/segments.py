@@ -1,8 +1,8 @@
 """Write and read a repository's segments and access rules.
 
-Both consist of the line `dkv-changes FORMAT` and the records of `dkv_services.backup.file_format`.
-An object with access rules has no versions. The header repeats the object's name, which reveals an
-object that has been renamed or copied from another cluster.
+Both consist of the line `dkv-changes FORMAT` and the records of `file_format.py`. An object with
+access rules has no versions. The header repeats the object's name, which reveals an object that has
+been renamed or copied from another cluster.
 """
 
 from collections.abc import Iterator, Sequence

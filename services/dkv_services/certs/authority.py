@@ -2,9 +2,8 @@
 
 Nodes do not need the CA's secret key, so it should not be stored on them.
 
-The CA's self-signed public key is distributed in the trust file (`Trust`), dkv's equivalent of a CA
-certificate. Signed data starts with a prefix for domain separation, followed by a msgpack array
-whose first element is the format version.
+The CA's self-signed public key is distributed in the trust file. Signed data starts with a prefix
+for domain separation, followed by a msgpack array whose first element is the format version.
 """
 
 from hashlib import blake2b

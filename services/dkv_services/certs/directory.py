@@ -412,7 +412,6 @@ class CertificateDirectory:
             *trust.node_certificates,
             *read_revocations(self.path),
         ]
-        # A serial is the time of issue, in Unix milliseconds.
         last_serial = max((item.serial for item in history if item.name == name), default=0)
         # Serials must increase even if the clock has gone backwards.
         return max(self._now_ms, last_serial + 1)

@@ -45,7 +45,6 @@ def pod_names(release: str) -> list[str]:
 def render_cluster_secrets(directory: Path, release: str, namespace: str | None) -> str:
     """Render the Secrets that the chart needs."""
     contents = {
-        # The file "trust" is dkv's equivalent of a CA certificate.
         "certs": [
             "trust",
             "server.cert",

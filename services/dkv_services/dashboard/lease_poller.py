@@ -112,7 +112,7 @@ class LeasePoller:
 
     async def _read_lock(self, name: bytes, cached: list[ContenderRow]) -> LockRow | None:
         """Read a lock's holder and first waiters. Return None if the lock is free."""
-        # `full` adds metadata, such as the author: the principal that wrote the key.
+        # `full` adds the author.
         page = await self._kv.page(name + b"/", limit=MAX_CONTENDER_KEYS, keys_only=True, full=True)
         self._key_budget -= page.count
         contenders = sort_contenders(name, page.items)

@@ -3,7 +3,7 @@
 A `TypedDict` is serialized as an object. A `NamedTuple` is serialized as an array, so its field
 order matters. Three field names recur:
 
-- `author`: the principal that made a change.
+- `author`: who made a change.
 - `problem`: an error message. If a table cannot be read, this is its only field.
 """
 

@@ -270,9 +270,8 @@ class Routes:
 
         The history can list a version whose own revision is no longer readable. For example, a
         value written at revision 5 survives a compaction at 10 if it is still current, but a read
-        at 5 fails. The same happens inside a range of revision numbers that the cluster has skipped
-        (see `dkv_actors.core.kv.revision_gaps`). Such a version is read at the next readable
-        revision instead.
+        at 5 fails. The same happens inside a revision gap. Such a version is read at the next
+        readable revision instead.
         """
         try:
             return await self._kv.get(key, revision=revision)

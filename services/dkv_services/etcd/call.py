@@ -1,7 +1,7 @@
 """The context that a handler receives with each etcd call.
 
 A handler charges the data that it keeps to the call's `ResourceAccount`, which counts it against
-the port's memory limit (see `dkv_services.etcd.memory`).
+the port's memory limit.
 """
 
 import asyncio
@@ -65,7 +65,6 @@ class EtcdCall:
         self.user = user
         self.authority = authority
         self.timeout = timeout
-        # `Budgets` holds each user's usage and limits, and has one instance per process.
         self.account = account or ResourceAccount(node.singleton(Budgets).for_user(user))
         self.connection = connection
         self.request_bytes = 0

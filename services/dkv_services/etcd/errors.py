@@ -64,7 +64,6 @@ _ETCD_EQUIVALENTS = {
     **dict.fromkeys(
         (Code.NO_LEADER, Code.NOT_LEADER, Code.BOOTSTRAPPING, Code.NOT_READY), _NO_LEADER
     ),
-    # The connection (LOST) or the session that deduplicates writes (SESSION_LOST) is gone.
     **dict.fromkeys((Code.TIMEOUT, Code.CONNECTION_LOST, Code.SESSION_LOST), _TIMED_OUT),
 }
 # Errors without an etcd equivalent keep dkv's message, and only get a gRPC status code.

@@ -49,7 +49,6 @@ def main() -> int:
     # Make malloc use mmap for large blocks, which would otherwise fragment the heap. The
     # buffers for a page of keys stay on the heap, which saves a quarter of the CPU time of a range.
     configure_heap(large_block_bytes=2 * MAX_LIST_BYTES)
-    # `FairLoop` shares the event loop's time fairly between users.
     with asyncio.Runner(loop_factory=FairLoop) as runner:
         return runner.run(_serve(PortSettings.from_line(line)))
 

@@ -1,7 +1,4 @@
-"""The JSON form of items and events, as `dkvctl` prints them and passes them to commands.
-
-An item is a key with its value and metadata. "author" is the principal that wrote the key.
-"""
+"""The JSON form of items and events, as `dkvctl` prints them and passes them to commands."""
 
 from dkv.client import Event, Item
 from dkv_services.formatting.json_values import JsonObject

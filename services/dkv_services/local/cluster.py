@@ -85,7 +85,6 @@ def _check_ports(peer_port: int, client_port: int) -> None:
 
 def _ensure_certificates(directory: Path, console: Console) -> None:
     """Create missing certificates and renew expiring ones."""
-    # In this directory, the file `trust` holds the certificate authority's public key.
     certs = directory / "certs"
     nodes_with_data = [name for name in _NODE_NAMES if (directory / name / "log.db").exists()]
     if nodes_with_data and not (certs / "trust").exists():
@@ -343,7 +342,6 @@ class LocalCluster:
             return False
         certs = self._directory / "certs"
         try:
-            # A bundle is a single file with a client's credentials and the cluster's endpoints.
             write_bundle(certs / "admin.dkvkey", certs, "admin", TargetOptions(context.endpoints))
         except DkvError as error:
             self._console.warn(f"warning: cannot write the admin bundle: {error}")

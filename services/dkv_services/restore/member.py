@@ -1,7 +1,4 @@
-"""Restore a member from a verified backup.
-
-`dkv_services.restore.new_directory` writes the directory.
-"""
+"""Restore a member from a verified backup."""
 
 import secrets
 from collections.abc import Iterator

@@ -12,9 +12,8 @@ The state is restored as follows:
   are gone, so retries could not be deduplicated. New session ids come from a range that no other
   cluster uses, derived from its id and a random number that the first leader chooses.
 * The revision jumps ahead, because revisions serve as fencing tokens and the old cluster may have
-  issued many since the backup. The skipped range is a gap (`dkv_actors.core.kv.revision_gaps`).
-  This module makes only a provisional jump, because the cluster may start much later. The final
-  revision is derived later, from the first leader's clock.
+  issued many since the backup. This module makes only a provisional jump, because the cluster may
+  start much later. The final revision is derived later, from the first leader's clock.
 """
 
 from collections.abc import Iterable

@@ -73,7 +73,7 @@ class Survivor(NamedTuple):
         """The revisions of the entries that this node did not know to be committed.
 
         A later leader may have used the same revisions for other writes, which clients have seen.
-        They therefore become a `Gap`: a range of revisions that the restored cluster rejects.
+        They therefore become a `Gap`.
         """
         recent = [revision for index, revision in self.revisions.items() if index >= self.committed]
         confirmed = min(recent, default=self.revision)
@@ -120,14 +120,13 @@ def _replay(directory: Path, exit_stack: ExitStack) -> tuple[Survivor, State]:
         message = "the directory was never fully initialised and contains no data"
         raise FatalError(ExitCode.STORAGE_FAULT, message)
     # There may be several state databases, for example after an interrupted snapshot transfer. If
-    # there is none, one is created and marked with `disk_id`, the random id of this directory.
+    # there is none, one is created and marked with `disk_id`.
     store, others, _corrupt = open_state(directory, hard_state.disk_id)
     for state_store in (store, *others):
         # An orderly close would vacuum and checkpoint the file, which a copy does not need.
         exit_stack.callback(state_store.close, orderly=False)
     applied = store.meta().applied_index
     recovered = start_checks.verify(log_store, watermark_store, store.meta())
-    # The seed holds the cluster's bootstrap settings, which are stored in entry 1 (genesis).
     state = State(store, StateLimits(), recovered.seed.cluster_id())
     run_to_completion(load_state(state))
     base = recovered.hard_state.base

@@ -1,6 +1,5 @@
 """Compare and back up the data directories that survive a loss of quorum.
 
-Replaying a directory applies its whole log to its state, and yields a summary called a `Survivor`.
 These functions replay temporary copies, so the originals stay unmodified.
 """
 
@@ -73,6 +72,5 @@ def back_up_directory(directory: Path, file: Path) -> Survivor:
         replay_directory(copy) as (survivor, state),
         open_output(file) as stream,
     ):
-        # `unconfirmed` is the range of revisions that this node did not know to be committed.
         save(state, stream, time.time_ns() // 1_000_000, survivor.unconfirmed)
     return survivor

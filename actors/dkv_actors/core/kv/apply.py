@@ -2,20 +2,18 @@
 
 All replicas must reach the same state, even if they run different releases. The effect of an
 operation, including whether it is rejected, may therefore depend only on the log, the cluster-wide
-limits and the feature level at that log position. Like etcd's cluster version, that level rises
-only when all members support it (`dkv._release`). Existing behavior must never change; new behavior
+limits and the feature level at that log position. Existing behavior must never change; new behavior
 needs a higher level. The tests enforce this by replaying recorded logs. For the same reason, expiry
 uses cluster time.
 
-Every committed operation gets a result or an error, even if it is malformed. Each change to a key
-is stored as a new *version*, whose id is `revision * MAX_SUB_REVISIONS + sub_revision`.
+Every committed operation gets a result or an error, even if it is malformed.
 
-A large entry must not block the node's event loop. Operations therefore add their estimated CPU
-time in microseconds to `state.budget`, which determines when to pause (`dkv_actors.core.kv.steps`).
+A large entry must not block the node's event loop. Operations therefore charge their estimated CPU
+time to `state.budget`, which determines when to pause.
 
-If an operation does not fit into its entry (`dkv_actors.core.kv.entry_budget`), it and the rest of
-its request are deferred. The session caches the unfinished response, and a retry of the request
-continues from there. Each operation thus still executes once, and in order.
+If an operation does not fit into its entry's budget, it and the rest of its request are deferred.
+The session caches the unfinished response, and a retry of the request continues from there. Each
+operation thus still executes once, and in order.
 """
 
 from collections.abc import Callable, Collection
@@ -75,12 +73,12 @@ class EntryResults(Struct, frozen=True, gc=False):
 
     Attributes:
         node: The node that proposed the entry, or empty if the entry has no client requests.
-        boot_id: Identifies the run of that node's process.
+        boot_id: That node's boot id.
         batch: That node's number for the proposal.
         responses: The serialized response to each request.
         operation_count: The number of operations in the requests, less those of other entries.
-        partial: For a request that spans several entries (see `dkv_actors.core.kv.entry_budget`),
-            the indexes of the operations that this one executed. The key is the request's index.
+        partial: For a request that spans several entries, the indexes of the operations that this
+            one executed. The key is the request's index.
     """
 
     node: str
@@ -202,7 +200,6 @@ class Applier:
         elif entry.kind == EntryKind.BOOTSTRAPPED:
             self._finalize_restore(entry)
             state.set_feature_level(read_level(entry.payload))
-            # The random nonce distinguishes this cluster from earlier ones with equal settings.
             if nonce := read_nonce(entry.payload):
                 state.set_nonce(nonce)
             self._delete_orphaned_keys()
@@ -233,10 +230,8 @@ class Applier:
     def _finalize_restore(self, entry: Entry) -> None:
         """Set the revision at which a restored cluster continues, from the entry's timestamp.
 
-        A restored cluster skips a range of revisions, called a gap, that the lost cluster may have
-        used. The gap that `dkv restore` chose is provisional (see
-        `dkv_actors.core.kv.revision_gaps`). A new cluster has no such gap, and neither has one that
-        keeps its backup's revision.
+        The gap that `dkv restore` chose is provisional. A new cluster has no such gap, and neither
+        has one that keeps its backup's revision.
         """
         state = self._state
         if state.incarnation.gaps.is_lost(state.revision):
@@ -277,7 +272,6 @@ class Applier:
             return pack_rejection(Code.DENIED, state.revision, count=count)
         if not request.session:
             return (yield from self._execute(request.ops))
-        # A client session caches responses by sequence number, so a retry is not applied again.
         session = state.sessions.use(request.session, request.author, state.cluster_time_ms)
         if isinstance(session, Code):
             return pack_rejection(session, state.revision, count=count)

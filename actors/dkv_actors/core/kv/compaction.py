@@ -1,8 +1,5 @@
 """Incrementally purge the versions that a compaction has made unreachable.
 
-Each write to a key stores a version, whose id combines its revision and sub-revision. A revision
-spans `MAX_SUB_REVISIONS` ids, and `State.compacted_id` is the highest id of the compacted revision.
-
 The compacted revision is replicated state. Purging, the physical deletion of old versions, is
 local: every replica proceeds at its own pace, and no response depends on its progress.
 

@@ -27,7 +27,7 @@ class Incarnation(NamedTuple):
     gaps: RevisionGaps = NO_GAPS
 
     def pack(self) -> bytes:
-        """Serialize the nonce for storage (see `dkv_actors.core.kv.records`)."""
+        """Serialize the nonce for storage."""
         return self.nonce
 
     @property

@@ -1,10 +1,8 @@
 """An in-memory index of the latest version of every key.
 
-Each `put` or `delete` operation on a key creates a version, whose id combines its revision and
-sub-revision. A `put` needs the id, creation revision, version count and size of the version that it
-replaces. Reading them from disk would double its cost, so the index holds them for all keys.
-Deleted keys stay in the index until compaction removes their tombstones. The index is rebuilt at
-every start (see `dkv_actors.state_machine.state_check`).
+A `put` needs the id, creation revision, version count and size of the version that it replaces.
+Reading them from disk would double its cost, so the index holds them for all keys. Deleted keys
+stay in the index until compaction removes their tombstones. The index is rebuilt at every start.
 
 The four numbers are packed into one integer, called `latest` throughout this package. That takes
 48 bytes per key, or 64 with the high revisions of a restored cluster, and gives the garbage

@@ -1,9 +1,5 @@
 """The in-memory indexes over a replica's keys: latest versions, leases and sort order.
 
-Each `put` or `delete` operation on a key creates a version, whose id combines its revision and
-sub-revision. As in etcd, the counter `Version.version` is 1 when the key is created and 0 for a
-tombstone.
-
 Live keys and deleted keys are kept in separate sorted sets. Every use of a lock or queue leaves a
 deleted key behind until the next compaction, so a single set would make a range read skip thousands
 of deleted keys to find one live key.
@@ -68,8 +64,7 @@ class Keys:
     """All indexes over a replica's keys.
 
     To build the indexes, pass every stored version to `load` and then run `sort`. Afterwards the
-    state machine keeps the indexes up to date. Slow methods such as `sort` are generators (`Steps`)
-    that yield regularly, so that other work can run.
+    state machine keeps the indexes up to date.
 
     Attributes:
         index: The id, create revision, version count and size of each key's latest version, packed

@@ -136,8 +136,6 @@ class LeasedKeys:
 class Leases:
     """All leases, loaded from and saved to the given `Records`.
 
-    `Records` stores the replicated state other than keys, by integer id.
-
     Attributes:
         records: Where the leases are stored.
         by_id: A read-only view of the leases.

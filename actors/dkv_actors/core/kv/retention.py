@@ -1,7 +1,7 @@
 """The policy for space: when to compact the history, and how far purging may fall behind.
 
 This module only decides. The leader proposes an ordinary `compact` operation, and each replica
-paces its own purging. `dkv_actors.core.kv.usage` defines the terms.
+paces its own purging. `usage.py` defines the terms.
 """
 
 from collections import deque

@@ -1,9 +1,7 @@
 """The format of the Raft snapshot that one member streams to another.
 
 A snapshot is a logical copy, independent of the storage layout. It consists of all key versions in
-id order, followed by the metadata and the records as of one log entry. A version's id combines its
-revision and sub-revision. Records hold the state other than keys, such as leases and client
-sessions (see `dkv_actors.core.kv.records`).
+id order, followed by the metadata and the records as of one log entry.
 """
 
 from collections.abc import Sequence
@@ -23,7 +21,7 @@ def pack_meta(state: State, configuration: bytes) -> bytes:
         configuration: The serialized cluster membership as of the last applied entry.
 
     Returns:
-        The metadata without the data directory's id (`disk_id`). The receiver fills in its own.
+        The metadata without `disk_id`. The receiver fills in its own.
     """
     meta = state.meta()._replace(
         disk_id=0, snapshot_index=state.applied_index, configuration=configuration

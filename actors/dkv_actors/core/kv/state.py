@@ -1,9 +1,8 @@
 """A replica's state as of one log entry: keys, sessions, leases and permissions.
 
-`dkv_actors.core.kv.apply` decides what an entry does, and calls the transition methods here, which
-keep the store, the indexes and the state hash consistent. Other modules read the attributes of
-`State` but never assign them. Methods return only immutable values, so a read cannot modify the
-state by accident.
+`apply.py` decides what an entry does, and calls the transition methods here, which keep the store,
+the indexes and the state hash consistent. Other modules read the attributes of `State` but never
+assign them. Methods return only immutable values, so a read cannot modify the state by accident.
 """
 
 from collections import deque
@@ -55,7 +54,7 @@ class ChangedKey(NamedTuple):
 
 
 class PurgeRound(NamedTuple):
-    """The progress of a replica's latest round of purging (see `dkv_actors.core.kv.compaction`).
+    """The progress of a replica's latest round of purging.
 
     Attributes:
         through_id: The values that writes after this id have replaced are all still stored.
@@ -72,7 +71,6 @@ class PurgeRound(NamedTuple):
 class State:
     """The content of a store, including the entries applied since its last commit.
 
-    A version is one put or delete of a key, and its id combines its revision and sub-revision.
     Attributes that are not listed here mirror `Meta`, the metadata stored with each commit.
 
     Attributes:
@@ -80,9 +78,7 @@ class State:
         limits: The constants that all replicas share.
         keys: The in-memory key indexes. `key_index` and `leased_keys` are shortcuts into them.
         is_loaded: Whether `keys` is complete. Until then, nothing may be applied or read.
-        incarnation: Distinguishes this cluster from an earlier one with equal settings. It holds a
-            random nonce and the revision gaps. A gap is a range of revisions that a restore from a
-            backup skipped, because the earlier cluster may have used them.
+        incarnation: The cluster's id and nonce, and its revision gaps.
         records: The serialized form of `incarnation`, `access`, `sessions` and `leases`.
         validator: Validates operations at the cluster's current feature level.
         cluster_time_ms: A monotonic clock that leaders record in entries, as of the latest entry.
@@ -178,7 +174,7 @@ class State:
     # -- queries ---------------------------------------------------------------------------------
     @property
     def feature_level(self) -> int:
-        """The cluster's feature level (see `dkv._release`) at the current log position."""
+        """The cluster's feature level at the current log position."""
         return self.validator.level
 
     @property
@@ -310,8 +306,7 @@ class State:
     ) -> None:
         """Put or delete a key in the current revision.
 
-        A value of None deletes the key, which must exist. `author` is the principal that writes,
-        and `timestamp_ms` is the Unix time of the write.
+        A value of None deletes the key, which must exist. `timestamp_ms` is in Unix time.
         """
         latest = self.key_index.get(key)
         previous_id, create_revision, put_count = unpack_latest(latest)
@@ -353,7 +348,7 @@ class State:
     def compact(self, revision: int) -> None:
         """Make earlier revisions unreadable.
 
-        `dkv_actors.core.kv.compaction` deletes their versions later.
+        Their versions are purged later.
         """
         if revision > self.compacted_revision:
             self.compacted_revision = revision
@@ -385,7 +380,7 @@ class State:
         self.validator = Validator(self.limits.requests, level)
 
     def set_nonce(self, nonce: bytes) -> None:
-        """Adopt the cluster's random nonce (see `dkv_actors.core.kv.incarnation`)."""
+        """Adopt the cluster's random nonce."""
         self.incarnation = self.incarnation._replace(nonce=nonce)
         self.records.put(NONCE_RECORD, self.incarnation)
         self.sessions.skip_ids(nonce)

@@ -1,12 +1,7 @@
 """The storage interface for key versions, records and metadata.
 
-A version is the result of one `put` or `delete` operation on a key. It is immutable, and its id
-combines its revision and sub-revision into one integer. A record is a mutable item, such as a
-session or a lease.
-
-Nodes use an SQLite implementation, `dkv_actors.runtime.storage.state_db`. The simulator uses an
-in-memory implementation that loses uncommitted changes in a crash. One contract test runs against
-both.
+Nodes use an SQLite implementation, `SqliteStateStore`. The simulator uses an in-memory
+implementation that loses uncommitted changes in a crash. One contract test runs against both.
 
 Here, to *commit* means to make changes durable on the local disk; it is unrelated to Raft's commit
 index. A commit runs in the background while the state machine applies further entries, and the
@@ -37,11 +32,11 @@ class RecordKind(IntEnum):
 
     SESSION = 1
     LEASE = 2
-    ACCESS = 3  # The access rules (`dkv_actors.core.kv.access`).
-    NONCE = 4  # The random part of the cluster's id (`dkv_actors.core.kv.incarnation`).
-    GAPS = 5  # The revisions that restores have skipped (`dkv_actors.core.kv.revision_gaps`).
-    MARGIN = 6  # How far the live data may exceed the quota (`dkv_actors.core.kv.quota`).
-    TERMS = 7  # The recent Raft terms (`dkv_actors.core.kv.terms`).
+    ACCESS = 3  # The access rules.
+    NONCE = 4  # The random part of the cluster's id.
+    GAPS = 5  # The revisions that restores have skipped.
+    MARGIN = 6  # How far the live data may exceed the quota.
+    TERMS = 7  # The recent Raft terms.
 
 
 class RecordId(NamedTuple):
@@ -63,7 +58,7 @@ class Meta(NamedTuple):
     neither on the timing of commits nor on the storage layout.
 
     Attributes:
-        disk_id: The random id of the data directory.
+        disk_id: The disk id of the node that owns this store.
         applied_index: The index of the last applied log entry.
         term: The term of that entry.
         checksum: The checksum of that entry.
@@ -80,8 +75,8 @@ class Meta(NamedTuple):
         cluster_time_ms: The last applied entry's time on the cluster's replicated clock.
         snapshot_index: The log index of the snapshot that this state was installed from, or 0.
         configuration: The serialized cluster membership as of `snapshot_index`.
-        feature_level: The version of the feature set in use (`dkv._release`) as of `applied_index`.
-            It is `BOOTSTRAP_LEVEL`, the lowest, until the cluster has been bootstrapped.
+        feature_level: The cluster's feature level as of `applied_index`. It is `BOOTSTRAP_LEVEL`,
+            the lowest, until the cluster has been bootstrapped.
     """
 
     disk_id: int

@@ -2,8 +2,7 @@
 
 A copy of the data directories has the original's cluster id, and reuses its revisions, log indexes
 and term numbers. But it has to elect a leader before it can do anything, and the checksum of that
-leader's first entry is unique. Continuous backup relies on this (`dkv_services.backup.lineage`),
-and so do watch cursors (`dkv_actors.core.kv.reads.watch_poll`).
+leader's first entry is unique. Continuous backup relies on this, and so do watch cursors.
 """
 
 from struct import Struct

@@ -5,9 +5,9 @@ changes, which cannot fail, so no rollback is ever needed. The outcome equals se
 because a transaction is rejected if one of its operations depends on another's write.
 
 Reads are not executed here. A read's result is a placeholder: the number of changes that precede
-the read. The node that responds to the client fills in the real results (see
-`dkv_actors.core.kv.reads.txn`). The exception is `lock_queue`, whose index has no history. Like a
-compare, it is evaluated here, and does not see the transaction's own writes.
+the read. The node that responds to the client fills in the real results (`reads/txn.py`). The
+exception is `lock_queue`, whose index has no history. Like a compare, it is evaluated here, and
+does not see the transaction's own writes.
 """
 
 import re
@@ -39,8 +39,7 @@ from dkv_actors.core.limits import MAX_TXN_READ_BYTES
 from dkv_actors.core.messages.entries import Caller
 
 _INTEGER_PATTERN = re.compile(rb"-?[0-9]{1,19}")
-# Used to estimate the CPU time of a `lease_revoke` operation. `state.budget` adds up such
-# estimates, so that the state machine knows when to pause and let other work run.
+# Used to estimate the CPU time of a `lease_revoke` operation.
 _REVOKED_KEYS_PER_US = 10
 
 

@@ -38,8 +38,8 @@ class Peer(NamedTuple):
 
     Attributes:
         name: The member's name.
-        disk_id: The random id of the member's data directory, or 0 for any.
-        boot_id: The random id of the member's current run, or 0 for any.
+        disk_id: The member's disk id, or 0 for any.
+        boot_id: The member's boot id, or 0 for any.
     """
 
     name: str

@@ -1,13 +1,9 @@
 """Serializes messages with msgpack, both between nodes and between the actors of one node.
 
 A peer frame is the array `[protocol version, envelope, [message, ...]]`. Peer frames are untrusted,
-so msgspec validates them against the annotations in `dkv_actors.core.messages.messages`. It checks
-every type, the range of every integer, and the length of every array before allocating it. Extra
-fields from a newer release are ignored, and fields that an older release omits get their defaults.
-
-The frame's envelope identifies the sender by its name and by the random ids of its data directory
-(`disk_id`) and its current run (`boot_id`). It identifies the cluster by its id and by the
-checksums of its first log entry (genesis) and its first configuration (bootstrap).
+so msgspec validates them against the annotations in `messages.py`. It checks every type, the range
+of every integer, and the length of every array before allocating it. Extra fields from a newer
+release are ignored, and fields that an older release omits get their defaults.
 
 Messages between the actors of one node need no envelope, so a batch is simply `[message, ...]`.
 """

@@ -7,15 +7,13 @@ A write takes this path:
                          consensus --Apply--> state machine --Applied--> gateway
 
 Messages to actors are serialized even inside a node, and decoding enforces the annotations in this
-file (see `dkv_actors.core.messages.codec`). Section numbers refer to Ongaro's Raft thesis.
+file (`codec.py`). Section numbers refer to Ongaro's Raft thesis.
 
 Terms used throughout:
 
 - A batch is a group of client requests. A gateway numbers its batches from 1 after each start.
-- A boot id is the random id of one run of a node.
 - BOOTSTRAP_LEVEL, the lowest feature level, means that the level is unknown or the cluster is not
   bootstrapped.
-- state.db is the state machine's SQLite database.
 - "Packed" means encoded with msgpack.
 - An index, term or disk id of 0 means "none".
 """
@@ -231,7 +229,7 @@ class Propose(PeerMessage, frozen=True, tag=120):
             knows when it sent its heartbeats, so it can estimate whether `ttl_ms` has passed
             without comparing clocks. The gateway sets 0.
         needs_space: Whether to reject the requests while disk space is low.
-        requests: The packed `dkv_actors.core.messages.entries.Request`s.
+        requests: The packed `Request`s.
         max_write_bytes: The most that the writes of keys can add to the log and the state.
     """
 
@@ -279,7 +277,7 @@ class AdminCall(PeerMessage, frozen=True, tag=122):
 
 # == Consensus → gateway. Responses to forwarded requests return through the follower. ============
 class Refused(PeerMessage, frozen=True, tag=20):
-    """The batch was neither appended nor forwarded. `code` is a `dkv._errors.Code`."""
+    """The batch was neither appended nor forwarded. `code` is a `Code`."""
 
     batch: Uint
     code: Uint
@@ -306,7 +304,7 @@ class AdminResponse(PeerMessage, frozen=True, tag=24):
 
     Attributes:
         batch: The batch number of the call.
-        code: A `dkv._errors.Code`.
+        code: A `Code`.
         result: A packed map on success, otherwise a packed error message.
         applied: Whether the change took effect: "no", "yes" or "unknown".
     """
@@ -585,7 +583,7 @@ class AccessChanged(LocalMessage, frozen=True):
     revoked certificates have changed, the gateway forwards the message to consensus.
 
     Attributes:
-        access: The packed `dkv_actors.core.kv.access.Access`.
+        access: The packed `Access`.
         is_current: False until the state machine has applied the index in `CatchUpTo`.
     """
 
@@ -793,8 +791,7 @@ class CheckDisk(LocalMessage, frozen=True):
 class StallChanged(LocalMessage, frozen=True):
     """Notifies consensus that an essential component, such as the log, has stalled or recovered.
 
-    `part` names the first stalled component (see `dkv_actors.core.health`), and is empty after
-    recovery.
+    `part` names the first stalled component, and is empty after recovery.
     """
 
     part: str

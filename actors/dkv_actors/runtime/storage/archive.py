@@ -91,7 +91,6 @@ def _has_replicated_entries(directory: Path) -> bool:
         return False
     with closing(SqliteLogStore(directory / "log.db")) as log:
         hard_state = log.hard_state()
-        # `base` is the last compacted entry.
         return hard_state is not None and (
             hard_state.base.index > 0 or bool(list(log.entries(2, 2)))
         )

@@ -87,7 +87,7 @@ def open_state(
 
     Args:
         directory: The data directory.
-        disk_id: The directory's id, which is stored in a new state.db.
+        disk_id: This node's disk id, which is stored in a new state.db.
         guard: Passed to `SqliteStateStore`.
         wake: Passed to `SqliteStateStore`.
 
@@ -119,7 +119,7 @@ def open_state(
 
 
 class DataDirectory:
-    """A data directory that this process has locked. Implements `dkv_actors.core.kv.store.Stores`.
+    """A data directory that this process has locked. Implements `Stores`.
 
     Args:
         directory: The path, which is created if necessary.

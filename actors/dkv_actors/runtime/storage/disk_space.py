@@ -9,8 +9,7 @@ So the node reacts in two stages:
   entries are accepted, and a reserve file of that size is deleted so that accepted work can finish.
 
 Even a delete takes space until it is compacted. The leader therefore also admits only entries that
-fit (`dkv_actors.core.raft.disk_reservations`), and each node postpones a commit of state.db that
-does not.
+fit (`DiskReservations`), and each node postpones a commit of state.db that does not.
 
 A checkpoint will copy the pages in a WAL into the database, so their size is subtracted from the
 free space in advance. The Raft log's WAL is preallocated, and new entries can fill its unused part

@@ -113,7 +113,6 @@ def _fill_report(directory: Path, log_store: SqliteLogStore, report: dict[str, A
         "voted_for": f"{hard_state.voted_for:016x}" if hard_state.voted_for else None,
         "base_index": hard_state.base.index,
     }
-    # The watermark file records what the log must at least contain, in order to detect data loss.
     watermark_store = FileWatermarkStore(directory / "watermark")
     watermark = watermark_store.read()
     report["watermark"] = watermark and {
@@ -136,8 +135,6 @@ def _fill_report(directory: Path, log_store: SqliteLogStore, report: dict[str, A
 
 def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> dict[str, Any]:
     """Return the report's fields for the last log entry and the cluster."""
-    # A cluster can be recreated with the same bootstrap settings (the seed). Each such incarnation
-    # needs its own id, so the id also depends on a random nonce that the first leader chose.
     incarnation = Incarnation(
         recovered.seed.cluster_id(), Records(dict(store.records())).get(NONCE_RECORD)
     )

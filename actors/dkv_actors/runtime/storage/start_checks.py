@@ -166,7 +166,7 @@ def _is_snapshot_install_unfinished(reader: "_LogReader", meta: Meta) -> bool:
     if (
         not meta.snapshot_index
         or meta.snapshot_index != meta.applied_index
-        # Both files record the random id of the data directory that they were created in.
+        # Both files record the disk id under which they were created.
         or meta.disk_id != reader.hard_state.disk_id
     ):
         return False

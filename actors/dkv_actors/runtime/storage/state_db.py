@@ -1,12 +1,9 @@
 """state.db: stores the state machine's data in SQLite.
 
-Most of the data consists of key versions. Each `put` or `delete` of a key adds one version, whose
-id combines its revision and sub-revision.
-
 There are three tables, and every row has a checksum:
 
     versions  One row per key version, which is inserted once and deleted by a compaction.
-    records   Client sessions, leases and permissions (`dkv_actors.core.kv.records`).
+    records   Client sessions, leases and permissions.
     meta      One row with the format version and `Meta`: the applied index, revision and so on.
 
 Anything that is not committed here can be replayed from the Raft log. So a commit happens only
@@ -91,13 +88,13 @@ def _pack_meta(meta: Meta) -> bytes:
 
 
 class SqliteStateStore:
-    """A `dkv_actors.core.kv.store.Store` backed by an SQLite file.
+    """A `Store` backed by an SQLite file.
 
     That protocol documents the methods fully.
 
     Args:
         path: The file, which is created if necessary.
-        disk_id: The id of the data directory, which is stored in a new file.
+        disk_id: This node's disk id, which is stored in a new file.
         guard: Detects when another process deletes or replaces the directory's files.
         wake: Called on the writer thread when `poll_commit` has a new result.
 

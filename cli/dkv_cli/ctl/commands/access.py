@@ -234,7 +234,6 @@ def _rules_to_rows(rules: AccessList) -> list[JsonObject]:
         if not permissions:
             rows.append(_build_row("role", role, "no permissions", None))
     for revocation in rules.revoked:
-        # A certificate's serial number is the time at which it was issued.
         details = f"certificates issued up to {format_timestamp(revocation.serial)}"
         rows.append(_build_row("revoked", revocation.name, details, revocation))
     return rows

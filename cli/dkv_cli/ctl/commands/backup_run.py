@@ -1,4 +1,4 @@
-"""`dkvctl backup run`: the backup agent. See `dkv_services.backup.agent`."""
+"""`dkvctl backup run`: the backup agent."""
 
 import logging
 from collections.abc import Iterator

@@ -1,13 +1,9 @@
-"""`dkvctl certs`: issue, renew and verify certificates. See `dkv_services.certs`.
+"""`dkvctl certs`: issue, renew and verify certificates.
 
 The commands in this module work offline. Those that contact a cluster have their own modules.
 
-Most commands create files in dkv's own certificate format. A client needs its certificate, its
-private key, and the trust file, which holds the public keys of the CA and the server. These
-three can be combined with the cluster's endpoints into a single file, a bundle.
-
-Some commands also create X.509 files. Those are used only on the "etcd port", where a node serves
-etcd's API.
+Most commands create files in dkv's own certificate format. Some also create X.509 files, which only
+the etcd port uses.
 """
 
 import sys
@@ -346,7 +342,6 @@ def client(
         with redirect_stdout(sys.stderr if is_piped else sys.stdout):
             _print_issued(ca, result)
         if bundle:
-            # The target is the set of connection options, which supplies the bundle's endpoints.
             target = click.get_current_context().ensure_object(GlobalOptions).command_line_target()
             target = target._replace(endpoint=endpoints or target.endpoint)
             action = write_bundle(bundle, directory, name, target)

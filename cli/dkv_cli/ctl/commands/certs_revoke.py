@@ -1,9 +1,5 @@
 """`dkvctl certs revoke` and `dkvctl access reset`, which use the cluster and the CA directory.
 
-A revocation applies to a principal: a named client, node or user of the etcd API. It covers all of
-the principal's certificates up to a serial number. Serial numbers are times of issue, so
-certificates that are issued later are not covered.
-
 Revocations are stored in the cluster, and also in the directory of the certificate authority (CA)
 if it is available. A reset compares the two to find revocations that an attacker has made.
 """

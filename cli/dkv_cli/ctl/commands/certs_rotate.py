@@ -1,4 +1,4 @@
-"""`dkvctl certs rotate`. See `dkv_services.certs.rotation`."""
+"""`dkvctl certs rotate`: replace the CA and all keys, step by step."""
 
 from pathlib import Path
 

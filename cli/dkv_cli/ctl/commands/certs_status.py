@@ -1,4 +1,4 @@
-"""`dkvctl certs status`. See `dkv_services.admin.certificate_status`."""
+"""`dkvctl certs status`: report the certificates that a cluster uses."""
 
 from collections import defaultdict
 

@@ -1,9 +1,4 @@
-"""`dkvctl context`: manage named connection settings, like kubectl's contexts.
-
-A context refers either to separate credential files or to a bundle: a single file with a client's
-credentials and, optionally, the cluster's endpoints. `dkv_services.admin.contexts` stores the
-contexts.
-"""
+"""`dkvctl context`: manage named connection settings, like kubectl's contexts."""
 
 from pathlib import Path
 
@@ -40,7 +35,6 @@ def save(global_options: GlobalOptions, name: str, no_use: bool) -> None:
     dkvctl context save prod --bundle me.dkvkey
     dkvctl context save prod --endpoint kv.example:3000 --cert me.cert --key me.key --cacert trust
     """
-    # The target is the `Context` that results from the options, environment and saved contexts.
     target = global_options.target()._replace(name=name)
     if not target.endpoints:
         raise click.UsageError("specify at least one --endpoint HOST:PORT")

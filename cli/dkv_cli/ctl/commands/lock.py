@@ -1,7 +1,4 @@
-"""`dkvctl lock` and `dkvctl elect`.
-
-The locking and supervision are in `dkv_services.admin.supervisor`.
-"""
+"""`dkvctl lock` and `dkvctl elect`."""
 
 import asyncio
 import os

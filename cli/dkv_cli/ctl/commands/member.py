@@ -1,10 +1,6 @@
-"""`dkvctl member`: list, add, replace and remove members, using `dkv_services.admin.membership`.
+"""`dkvctl member`: list, add, replace and remove members.
 
 Every command is safe to rerun after an interruption: it resumes, or finds nothing left to do.
-
-A new member is "invited" until its node joins, and then a learner until it is promoted. Replacing a
-member's disk means letting it rejoin with an empty data directory. `MemberReport` documents the
-fields that the leader reports.
 
 Whether a change is safe depends on which members can still persist entries. To find out,
 `probe_members` sends a test write before it fetches the member list. The `*_problem` functions then

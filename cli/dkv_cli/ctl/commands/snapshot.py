@@ -1,7 +1,4 @@
-"""`dkvctl snapshot`: save and verify backups. See `dkv_services.backup`.
-
-A backup contains every retained version of every key.
-"""
+"""`dkvctl snapshot`: save and verify backups."""
 
 import os
 from functools import partial

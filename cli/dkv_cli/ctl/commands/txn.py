@@ -1,7 +1,4 @@
-"""`dkvctl txn`: run a transaction from options or standard input, and print its results.
-
-The syntax of compares and operations is implemented in `dkv_cli.ctl.txn_parser`.
-"""
+"""`dkvctl txn`: run a transaction from options or standard input, and print its results."""
 
 import sys
 from collections.abc import Callable, Iterator, Sequence

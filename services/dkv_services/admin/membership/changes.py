@@ -3,8 +3,7 @@
 The `member_list` arguments are a recent response from the leader. Every function also raises
 `RequestError` if the leader rejects a request.
 
-A member is bound to its data directory by a random id, the disk id. A member that has lost its data
-can therefore rejoin only after `replace_disk`.
+A member that has lost its data has a new disk id, and can rejoin only after `replace_disk`.
 """
 
 import time

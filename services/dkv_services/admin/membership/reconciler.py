@@ -7,8 +7,7 @@ reruns after an interruption therefore need no special handling.
 The order of changes keeps as many voters available as possible:
 
 1. Remove unwanted members that do not vote or cannot store entries. This never risks the quorum.
-2. Add the missing members, up to the member limit, and wait until they are voters. A new member has
-   the role "invited" until its node joins, and is then a learner until it is promoted.
+2. Add the missing members, up to the member limit, and wait until they are voters.
 3. Remove the remaining unwanted voters, starting with those that are low on disk space. Among
    equals the leader goes last, after transferring its leadership.
 """

@@ -1,7 +1,6 @@
 """The checks behind `dkvctl health`, for operators, probes and load balancers.
 
-What counts as a problem is defined in `dkv_actors.core.health` and
-`dkv_services.admin.monitoring.health_rules`.
+What counts as a problem is defined in `dkv_actors.core.health` and `health_rules.py`.
 """
 
 import asyncio

@@ -2,8 +2,7 @@
 
 `query_nodes` does so once. `NodeSet` is for long-running tools, and follows membership changes.
 
-Throughout, `client_options` are keyword arguments for `AsyncClient`. Their `pin` flag restricts a
-client to the configured endpoints, instead of letting it discover the other members.
+Throughout, `client_options` are keyword arguments for `AsyncClient`.
 """
 
 import asyncio

@@ -2,8 +2,8 @@
 
 `dkvctl` extends the deadline each time it renews its lock, so the command is also terminated if
 `dkvctl` is killed, stopped or stuck. On Linux, processes cannot escape through `setsid` or a double
-fork (see `dkv._host.process_tree`). Without a deadline (`dkvctl watch`), the command may leave
-processes running, such as a service that it has started.
+fork. Without a deadline (`dkvctl watch`), the command may leave processes running, such as a
+service that it has started.
 
 The command stays in the process group of `dkvctl`, and so keeps the terminal. The guard leaves that
 group, so that neither Ctrl-Z nor a signal to the whole group reaches the guard.

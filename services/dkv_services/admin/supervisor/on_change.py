@@ -1,7 +1,5 @@
 """Run an external command for the events of a watch, one by one or in batches.
 
-The command runs under the guard, a watchdog process that can terminate it and its children.
-
 Besides changes of keys, the command may receive a "reset" event. It means that the watch has missed
 changes, and that a listing of all current keys follows. `Event.last` marks the final event of a
 revision or of such a listing, and a batch becomes ready when that event arrives.

@@ -1,8 +1,6 @@
 """Hold a lock while an external command runs, or until a signal arrives.
 
 A lock is an election whose value describes its holder, so both use `AsyncElection`.
-
-`GuardedCommand` runs the command under a watchdog process, which terminates it if the lock is lost.
 """
 
 import asyncio

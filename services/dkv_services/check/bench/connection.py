@@ -2,9 +2,8 @@
 
 Operations are not retried. A rejected, lost or timed-out operation is counted under its error code.
 
-Writes are sent in client sessions, which number them so that nodes can detect duplicates (Raft
-thesis, section 6.3). A session may have only a limited window of sequence numbers in flight, so a
-busy connection uses several sessions.
+Writes are sent in sessions. A session may have only a limited window of sequence numbers in flight,
+so a busy connection uses several sessions.
 """
 
 import time

@@ -59,7 +59,7 @@ class Concurrency(NamedTuple):
     Attributes:
         clients: The number of connections.
         outstanding: The number of operations in flight, across all connections.
-        in_session: Whether writes use client sessions, with which nodes deduplicate retries.
+        in_session: Whether writes use client sessions.
     """
 
     clients: int

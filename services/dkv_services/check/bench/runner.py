@@ -47,7 +47,7 @@ class BenchPlan(NamedTuple):
         no_batching: Whether to disable batching, and send one operation per message.
         route: "leader" to connect only to the leader, or "spread" to use all nodes.
         gets: The percentage of operations that are reads.
-        session: Whether writes use a client session, which deduplicates retries.
+        session: Whether writes use a client session.
     """
 
     workload: str
@@ -246,7 +246,6 @@ class Benchmark:
         key = self._key(0)
         ttl_ms = max(int(self._options["timeout"] * 1_000), 1)
         value = self._rng.randbytes(plan.value_size)
-        # A template is a pre-encoded operation, which is reused with different keys.
         put = build_template("put", key, value=value)
         get = build_template("get", key)
         if self._options["consistency"] == "serializable":

@@ -43,11 +43,7 @@ class OperationTemplate(NamedTuple):
         ttl_ms: int,
         keys: list[bytes],
     ) -> bytes:
-        """Encode a message with one operation per key.
-
-        Writes are numbered from `first_sequence` within the client's `session`, so that the cluster
-        can deduplicate retries. `ttl_ms` is the request's timeout.
-        """
+        """Encode a message with one operation per key."""
         header = _HEADER.pack(
             _ARRAY_OF_7,
             PROTOCOL_VERSION,

@@ -21,7 +21,6 @@ from dkv_services.check.linearizability.operation import RecordedOp
 
 def find_revision_violation(operations: Sequence[RecordedOp]) -> Counterexample | None:
     """Return the first pair of operations that violates a rule, or None."""
-    # An outcome is known if the client received a response.
     completed = [op for op in operations if op.is_known]
     violations = chain(
         _find_duplicate_revisions(operations),

@@ -2,7 +2,7 @@
 
 This is the algorithm of Wing and Gong (1993), with Lowe's cache of configurations (2017). An
 operation is a candidate for the next position if no other remaining operation returned before it
-was called. An operation is "known" if the client learned its outcome, and otherwise "unknown".
+was called. A write is *unknown* if its response was lost.
 
 Three optimizations prune the search without affecting the verdict:
 

@@ -3,9 +3,6 @@
 This runs in the etcd port. The port only establishes identity. Each request to the node carries the
 user's name, and the node authorizes it. The port keeps a copy of the cluster's users in order to
 check passwords and tokens, and to abort the streams of users whose credentials are no longer valid.
-
-Tokens are signed with a private key that is derived from the user's password. The cluster stores
-the matching public key, called the token key.
 """
 
 import asyncio

@@ -162,8 +162,8 @@ class PasswordChecker:
                 self._running += 1
                 check = result.get_loop().run_in_executor(self._threads, jobs.pop(result).check)
                 # For fairness, the event loop has one queue of callbacks per user, selected by a
-                # context variable (`dkv_services.etcd.scheduler`). An empty context bypasses those
-                # queues, so that the next job does not wait behind this caller's other work.
+                # context variable (`TASK_OWNER`). An empty context bypasses those queues, so that
+                # the next job does not wait behind this caller's other work.
                 check.add_done_callback(partial(self._finish, result), context=Context())
 
     def _finish(self, result: asyncio.Future[Any], check: asyncio.Future[Any]) -> None:

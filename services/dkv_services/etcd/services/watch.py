@@ -3,10 +3,9 @@
 All responses of a stream pass through one queue, so a progress notification cannot overtake an
 event. Queued responses are charged to `call.account`.
 
-As in etcd, a watch is synced if it has caught up with the store. Synced watches get their events
-from the feed, a single long poll of all keys that all streams share (see `watch_feed`). Unsynced
-watches read from history instead. A stream does one such read each time it has sent its queued
-responses, so a client that does not read causes no work.
+Synced watches get their events from the `WatchFeed`. Unsynced watches read from history instead. A
+stream does one such read each time it has sent its queued responses, so a client that does not read
+causes no work.
 
 A user may lose permission while a watch runs. Each change of the cluster's permissions changes a
 number, the access version. A watch's position records the version under which it was authorized, so

@@ -1,9 +1,9 @@
 """Tells the node which key ranges the etcd clients watch.
 
-The leader sends a follower a change at once if a poll on that follower covers the key (see
-`dkv_actors.core.cluster.watch_hints`). The feed polls all keys, so one idle etcd watch would make
-every write urgent. The feed's polls are therefore `lazy`, which means that they do not count. In
-their place, this module polls each watched range once in a while, and discards the response.
+Watch hints make the leader send a follower a change at once if a poll on that follower covers the
+key. The feed polls all keys, so one idle etcd watch would make every write urgent. The feed's polls
+are therefore `lazy`, which means that they do not count. In their place, this module polls each
+watched range once in a while, and discards the response.
 """
 
 import asyncio

@@ -58,7 +58,6 @@ _LONG_POLL_MS = 10_000
 # them, the user's watches become unsynced, and catch up using the user's own share of CPU time.
 _MAX_MATCHES = 200_000  # Pairs of a change and a watched range that contains it.
 _MAX_DELIVERY_S = 0.1
-# A position consists of a cluster id, a revision and an access version.
 _NO_POSITION = WatchPosition(b"", 0, UNKNOWN_ACCESS_VERSION)  # No watch can sync at this position.
 
 
@@ -69,7 +68,7 @@ class _RecentBatch(NamedTuple):
 
 
 class WatchLimits(NamedTuple):
-    """Limits of the Watch service (see `dkv._limits`). Watches are counted by `watch_weight`.
+    """Limits of the Watch service. Watches are counted by `watch_weight`.
 
     Attributes:
         stream_bytes: The limit on one stream's queued events.

@@ -196,8 +196,7 @@ async def read_changes(
         # The first read therefore passes a revision.
         origin = {"revision": after.revision + 1}
     else:
-        # A cursor addresses one change, as revision * MAX_SUB_REVISIONS + sub-revision. Continue
-        # after the last possible change of `after.revision`.
+        # Continue after the last possible change of `after.revision`.
         origin = {
             "cursor": Cursor(after.cluster, (after.revision + 1) * MAX_SUB_REVISIONS - 1).pack()
         }

@@ -39,7 +39,7 @@ _Milliseconds = Annotated[int, Meta(ge=0, le=2**47)]
 
 
 class VersionDetails(Struct, array_like=True, gc=False):
-    """The id of a `dkv_actors.core.kv.version.Version`, and the fields that etcd does not have."""
+    """The id of a `Version`, and the fields that etcd does not have."""
 
     id: int
     author: Annotated[str, Meta(max_length=1_024)]

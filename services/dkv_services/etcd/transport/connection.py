@@ -5,10 +5,9 @@ decrypts and parses input only when its user is scheduled (see `scheduler`), and
 to that user (see `budgets`). The limits are therefore the same for gRPC and JSON, and do not depend
 on the behavior of either library.
 
-Each user has a `Budget`, with a memory pool and event loop time. A connection records its
-charges to that pool in its `ResourceAccount`, and a charge that exceeds the limit can close the
-connection. The user is unknown until one of the connection's calls has been authenticated. Until
-then the connection is unauthenticated, and shares one budget with all other such connections.
+A charge that exceeds the memory limit can close the connection. The user is unknown until one of
+the connection's calls has been authenticated. Until then the connection is unauthenticated, and
+shares one budget with all other such connections.
 """
 
 import asyncio
@@ -76,8 +75,7 @@ class EtcdConnections:
         # Each user's connections, the least recently used first.
         self._by_user: dict[Budget, OrderedDict[EtcdConnection, None]] = defaultdict(OrderedDict)
         self._capacity = capacity
-        # `ETCD_LOGIN_CONNECTIONS` is the reserve for unauthenticated connections. It shrinks in
-        # proportion if the capacity is lower than usual.
+        # The reserve for logins shrinks in proportion if the capacity is lower than usual.
         self._authenticated_capacity = (
             capacity * ETCD_MAX_CONNECTIONS // (ETCD_MAX_CONNECTIONS + ETCD_LOGIN_CONNECTIONS)
         )

@@ -2,8 +2,8 @@
 
 This is the only module that uses ngh2, the binding of libnghttp2.
 
-The memory that clients can occupy is limited (see `dkv_services.etcd.memory`). Each stream charges
-its connection CALL_BYTES for its task and headers. Flow control never holds back a request.
+The memory that clients can occupy is limited. Each stream charges its connection CALL_BYTES for its
+task and headers. Flow control never holds back a request.
 """
 
 import asyncio

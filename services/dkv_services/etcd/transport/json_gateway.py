@@ -1,8 +1,8 @@
 """Serves etcd's JSON gateway over HTTP/1.1: the same methods as gRPC, and `HttpEndpoints`.
 
 The port's memory is limited, so the server charges what it holds for a call or connection to a
-`ResourceAccount` (see `dkv_services.etcd.budgets`). Each request is charged CALL_BYTES for its task
-and headers. Raw input stays charged to the connection until `mark_parsed` is called.
+`ResourceAccount`. Each request is charged CALL_BYTES for its task and headers. Raw input stays
+charged to the connection until `mark_parsed` is called.
 """
 
 import logging

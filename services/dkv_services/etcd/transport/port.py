@@ -113,7 +113,6 @@ class PortServer:
 
 def _raise_connection_limit() -> int:
     """Raise the open file limit, and return how many connections it allows."""
-    # ETCD_LOGIN_CONNECTIONS are additional slots for clients that have not authenticated yet.
     files = ETCD_MAX_CONNECTIONS + ETCD_LOGIN_CONNECTIONS + _RESERVED_FILES
     files = min(files, request_open_files(files))
     return max(files - _RESERVED_FILES, files // 2)

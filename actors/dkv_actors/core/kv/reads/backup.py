@@ -4,11 +4,7 @@ The first part fixes the backup's revision and carries everything other than key
 versions up to that revision are immutable, so later writes do not affect the remaining parts.
 
 The replica keeps no state between parts. Each request carries the client's position, so any replica
-that has caught up to the start of the backup can serve the next part.
-
-That replica must belong to the same incarnation of the cluster: wiping or restoring a cluster
-starts a new incarnation, with a new cluster id. A restore also skips a range of revisions, called a
-gap. The backup's header records both the id and the gaps.
+of the same incarnation that has caught up to the start of the backup can serve the next part.
 
 With the argument `since`, the operation reads an incremental backup: only the versions after that
 revision. A backup agent polls this every few seconds, so its cost depends only on what has changed.

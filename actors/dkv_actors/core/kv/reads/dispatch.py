@@ -3,9 +3,6 @@
 The reads come from the gateway. Besides the clients' operations, it may send a `Fill`. Applying a
 transaction leaves placeholders for the results of the reads in it, and a `Fill` asks for those
 results.
-
-A long read is a generator (`Steps`) that yields between short steps, so that other work can run.
-`state.budget` adds up the estimated CPU time, in microseconds, that decides when to yield.
 """
 
 from collections.abc import Callable
@@ -64,8 +61,7 @@ def execute_read(
 ) -> Steps[bytes]:
     """Execute one read, in as many steps as it needs.
 
-    A `get` operation at the current revision takes the faster path in
-    `dkv_actors.core.kv.reads.get` instead.
+    A `get` operation at the current revision takes the faster path in `get.py` instead.
 
     Args:
         state: The state to read.

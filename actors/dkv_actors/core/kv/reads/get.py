@@ -1,8 +1,7 @@
 """Executes `get` operations at the current revision.
 
-A request may contain many operations, and must not hold up other requests. Each operation therefore
-adds its estimated CPU time to `state.budget`, and execution stops at a limit (see
-`dkv_actors.core.kv.steps`).
+A request may contain many operations, and must not hold up other requests. Execution therefore
+stops when it has used up its share of `state.budget`.
 """
 
 from collections.abc import Sequence
@@ -49,7 +48,6 @@ def get(state: State, ops: Sequence[Get], caller: Caller, limit_us: int) -> tupl
             results.append(None)
         elif is_live(latest := state.key_index.get(op.key)):
             version = state.cache.get(latest_id(latest))
-            # The result is an item without its key.
             results.append(astuple(version.to_item())[1:])
             budget.charge(1 + version_bytes(version) // RESPONSE_BYTES_PER_US)
         else:

@@ -3,11 +3,7 @@
 The history stops at the value that the key had at the compacted revision. Older versions are hidden
 even if this replica has not purged them yet, so that all nodes return the same result.
 
-A page token is the id of the last returned version, followed by the nonce that identifies the
-cluster (see `dkv_actors.core.kv.incarnation`).
-
-The read is a generator that yields to other work whenever the estimated CPU time in `state.budget`
-has grown by `STEP_US` microseconds.
+A page token is the id of the last returned version, followed by the cluster's nonce.
 """
 
 from dkv._errors import Code
@@ -58,7 +54,6 @@ def _resolve_token(state: State, key: bytes, token: bytes) -> Version:
     version_id = int.from_bytes(token[:VERSION_ID_BYTES])
     if len(token) in (VERSION_ID_BYTES, VERSION_ID_BYTES + NONCE_BYTES) and version_id:
         state.check_nonce(token[VERSION_ID_BYTES:])
-        # Ids increase in write order, and `compacted_id` is where the compacted revision ends.
         if version_id <= state.compacted_id:
             raise InvalidRequestError(
                 Code.COMPACTED,
@@ -85,8 +80,7 @@ def _next_id(state: State, key: bytes, last_version: Version | None) -> int:
         is_put = is_live(latest)
     elif last_version.id > state.compacted_id:
         version_id = last_version.previous_id
-        # `version` counts the writes since the key was created, as in etcd. If it is 1, the key did
-        # not exist before, so any previous version is a tombstone.
+        # If `version` is 1, the key did not exist before, so any previous version is a tombstone.
         is_put = last_version.version != 1
     else:
         return 0

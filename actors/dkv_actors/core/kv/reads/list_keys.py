@@ -1,11 +1,6 @@
 """The `list` operation, which pages through a key range at a fixed point in history.
 
-The store keeps a version for each put or delete of a key. A version's id combines its revision and
-sub-revision, so an id marks a point in history. The read ignores all versions above one such id,
-`snapshot_id`.
-
-The read is a generator that runs in steps. It adds its estimated CPU time to `state.budget`, and
-yields to other work after every `STEP_US` microseconds.
+The read ignores all versions whose id is above `snapshot_id`.
 
 The key index names each key's latest version, so keys that have not changed since the snapshot are
 read in batches. For any other key, the read follows the links from version to version.
@@ -55,7 +50,7 @@ class _PageToken(NamedTuple):
         revision: The revision of the first page.
         next_key: The key at which the next page starts.
         sub_revision: The position within the revision, which matters only inside a transaction.
-        nonce: A random id of the cluster, so that a restored or recreated one rejects the token.
+        nonce: Makes a restored or recreated cluster reject the token.
     """
 
     revision: int

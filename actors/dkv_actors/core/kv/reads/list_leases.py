@@ -3,9 +3,8 @@
 A caller sees only the keys that it may read. Unless it may read all keys, the list has only its own
 leases, and those without an owner that it may use. One that may write nothing has neither.
 
-A page token is the next lease id or key, followed by a random nonce that the cluster chose when it
-was created. If the cluster is recreated, the new incarnation has another nonce, and so rejects the
-old tokens.
+A page token is the next lease id or key, followed by the cluster's nonce. A recreated cluster
+therefore rejects the old tokens.
 """
 
 from collections.abc import Iterator
@@ -24,8 +23,7 @@ from dkv_actors.core.messages.entries import Caller
 # The list of all leases shows this many keys of each lease.
 _PREVIEW_KEY_COUNT = 4
 _LEASE_ID_BYTES = 8
-# A page of the lease list ends once its estimated CPU time, which `state.budget` adds up, reaches
-# this limit.
+# A page of the lease list ends once its estimated CPU time reaches this limit.
 _PAGE_BUDGET_US = 4 * STEP_US
 
 

@@ -1,9 +1,8 @@
 """The `space` operation, which reports storage usage by key prefix, like `du`.
 
-The store keeps one version for each put or delete of a key, with ids in write order. The operation
-scans these versions and groups keys by their leading path components, such as `a/b/`. Each page
-covers a bounded part of the scan, and the client adds up the pages. No request runs for long, and
-the replica keeps no state between pages.
+The operation scans the stored versions in id order, and groups keys by their leading path
+components, such as `a/b/`. Each page covers a bounded part of the scan, and the client adds up the
+pages. No request runs for long, and the replica keeps no state between pages.
 
 The result is only informational: keys written during the scan may be counted partly or not at all.
 """
@@ -31,7 +30,7 @@ _US_PER_MATCH = 2  # The time to add one version to its row.
 
 
 class _SpaceToken(NamedTuple):
-    """The version ids left to scan, and the random nonce that identifies this cluster."""
+    """The version ids left to scan, and the cluster's nonce."""
 
     after_id: int
     through_id: int
@@ -59,7 +58,6 @@ def read_space_usage(state: State, op: ops.Space) -> Steps[bytes]:
     scanned_bytes = 0
     while versions := state.store.scan(after_id, SLICE_BYTES, through_id):
         matches = [version for version in versions if version.key.startswith(op.prefix)]
-        # A long read yields to other requests once `state.budget` has added up enough CPU time.
         # Scanning SLICE_BYTES takes about STEP_US, but a slice may hold over 1,000 small versions.
         state.budget.charge(STEP_US + len(matches) * _US_PER_MATCH)
         for version in matches:
@@ -67,7 +65,7 @@ def read_space_usage(state: State, op: ops.Space) -> Steps[bytes]:
         after_id = versions[-1].id
         scanned_bytes += SLICE_BYTES
         if scanned_bytes >= _SCANNED_BYTES_PER_PAGE or len(rows) >= MAX_SPACE_PREFIXES:
-            # A restored cluster is a new incarnation with another nonce, and rejects this token.
+            # A restored cluster has another nonce, and rejects this token.
             next_token = _SpaceToken(after_id, through_id, state.incarnation.nonce).pack()
             break
         yield

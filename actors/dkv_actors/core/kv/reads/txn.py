@@ -1,17 +1,13 @@
 """Executes the reads of transactions, and `get` operations that ask for a past revision.
 
-Both read from the history, in which every stored version of a key has an id. The id consists of the
-revision and the position within that revision. A read sees the versions up to a given id.
+Both read from the history, and see the versions up to a given id.
 
 Applying a transaction does not execute its reads. In place of each result, it leaves a placeholder:
-the number of changes that the transaction made before that read (see `dkv_actors.core.kv.txn`). The
-node that responds to the client later fills in the results from the history.
+the number of changes that the transaction made before that read. The node that responds to the
+client later fills in the results from the history.
 
 This has two advantages. The responses that are cached for retries stay small, because they hold
 only placeholders. And a read that fails on one node cannot make the replicas diverge.
-
-Reads can take long, so they run as generators (`Steps`). They add their estimated CPU time to
-`state.budget`, and yield to other requests after every `STEP_US` microseconds of it.
 """
 
 from collections.abc import Iterator

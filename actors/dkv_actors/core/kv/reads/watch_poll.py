@@ -7,8 +7,7 @@ progress notification can never overtake an event.
 A poll with a credit stays pending after a response, which is then called a *push*. Each push uses
 up some of the credit, so a client that stops reading is sent only a bounded amount.
 
-A cursor holds the cluster id and a position in the history. Every change to a key is stored as a
-version, whose id combines its revision and sub-revision. The position is such a version id.
+A cursor holds the cluster id and a version id.
 
 A cluster whose data directories were all replaced by older copies keeps its id, and issues the same
 version ids for other changes. A cursor therefore also names the log entry at which it was issued. A
@@ -77,7 +76,6 @@ class WatchPoll:
                 )
             cursor = read_cursor(op.cursor)
             self.position = cursor.version_id
-            # A cluster that is restored or recreated is a new incarnation, with a new cluster id.
             if cursor.cluster != state.incarnation.cluster_id:
                 raise self.compacted_error(state)
             _check_not_rolled_back(state, cursor)
@@ -98,9 +96,8 @@ class WatchPoll:
     def _check_not_lost(self, state: State, start: int) -> None:
         """Reject a client that has seen writes which were lost in a restore.
 
-        Restoring a backup loses the writes that were made after it. The restored cluster, a new
-        `incarnation`, skips their revisions and records the skipped ranges as `gaps`. A client that
-        resumes from within a gap has therefore seen writes that no longer exist.
+        Restoring a backup loses the writes that were made after it. A client that resumes from
+        within a gap has therefore seen writes that no longer exist.
 
         Cursors need no such check, because they contain the cluster id, which a restore changes.
         """
@@ -196,7 +193,6 @@ class WatchPoll:
                 size += version_bytes(version)
                 if self.op.only in ("", "deletes" if version.value is None else "puts"):
                     previous = None
-                    # The field `version` is etcd's per-key counter, which is 1 for a new key.
                     if self.op.prev_kv and version.version != 1:
                         previous = self._read_previous(state, version)
                         size += version_bytes(previous)
