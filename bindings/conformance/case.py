@@ -1,7 +1,7 @@
 """Building blocks for conformance test cases: registration, assertions and fault injection.
 
-The driver is the program that wraps the client under test. The assertions examine the JSON outcomes
-that it reports (see docs/protocol.md), and raise `ConformanceError`.
+The assertions examine the JSON outcomes that the driver reports (see docs/protocol.md), and raise
+`ConformanceError`.
 """
 
 import time

@@ -1,7 +1,6 @@
 """Keys, certificates and trust files for the test cases, some of them invalid on purpose.
 
-They are generated in a temporary directory for each run. A trust file holds the certificate
-authority (CA) and the server certificates.
+They are generated in a temporary directory for each run.
 """
 
 import tempfile

@@ -1,9 +1,7 @@
 """A fake dkv node, which validates requests and lets a test case override its replies.
 
 The node performs no I/O: `Harness` owns its socket. Ids such as "C4" name the client rules in
-docs/protocol.md. For example, a client must first authenticate by sending its certificate in a
-`authenticate` operation. It must also number the writes of its session, so that retries can be
-deduplicated, and may have at most `SEQUENCE_WINDOW` of them in flight.
+docs/protocol.md.
 """
 
 from collections.abc import Callable

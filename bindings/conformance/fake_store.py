@@ -69,9 +69,8 @@ class FakeStore(FakeKeys):
             if first < end and message.first_sequence < first + len(other.ops):
                 raise MessageRejectedError("sequence_reused")
         if message.first_sequence < session.lowest:
-            raise MessageRejectedError(
-                "stale_sequence"
-            )  # The client has promised not to retry this.
+            # The client has promised not to retry this.
+            raise MessageRejectedError("stale_sequence")
         # The window limits how many writes a session may have in flight.
         if end - session.lowest > SEQUENCE_WINDOW:
             raise MessageRejectedError("sequence_window")

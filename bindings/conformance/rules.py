@@ -3,10 +3,6 @@
 docs/protocol.md explains each rule, and `make regenerate` copies this list there.
 
 Rule ids are permanent, and the id of a removed rule is never reused.
-
-The descriptions quote names from the wire protocol. `first_sequence` is the sequence number of a
-message's first write, and `lowest_sequence` the lowest that the client may still retry. `op_index`
-is an operation's index in its message.
 """
 
 from typing import NamedTuple

@@ -9,8 +9,6 @@ file has an input and the `expected` output. Bytes are stored as hex, long ones 
 
 `make regenerate` records the outputs again. They may change only if you have added inputs, reworded
 an error message, or changed an unreleased format on purpose.
-
-A "poll" record is one long-poll request of a watch.
 """
 
 import json
@@ -103,7 +101,6 @@ def _poll(state: State, op: Any) -> bytes:
         poll = WatchPoll(state, Watch.from_wire(op))
     except OperationRejectedError as error:
         return error.pack_response(state.revision)
-    # A version id identifies one change of a key. `last_id` bounds the ids so far.
     version_ids = poll.find_changes_by_key(state)
     assert version_ids is not None
     events, _size = poll.read(state, version_ids, state.last_id)

@@ -1,7 +1,4 @@
-"""Wire bytes, state hashes, responses and request validation are as recorded.
-
-`RUNNERS` maps each file of recordings to the function that replays it.
-"""
+"""Wire bytes, state hashes, responses and request validation are as recorded."""
 
 import pytest
 
@@ -40,5 +37,4 @@ def test_every_operation_has_a_recorded_valid_example() -> None:
 def test_every_read_has_a_recorded_response() -> None:
     reads = [record["read"] for record in load("log.jsonl") if "read" in record]
     recorded = {unpack_input(read)[0] for read in reads}
-    # An operation's `route` is how a node executes it.
     assert recorded >= {name for name, kind in OPERATIONS.items() if kind.route == "read"}, _ADVICE

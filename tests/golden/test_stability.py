@@ -1,8 +1,4 @@
-"""The public API matches the golden files, as docs/stability.md guarantees.
-
-Each of the `GENERATORS` describes one part of the API as lines of text. `filter_stable` drops the
-lines about diagnostics, which may change in any release.
-"""
+"""The public API matches the golden files, as docs/stability.md guarantees."""
 
 from pathlib import Path
 

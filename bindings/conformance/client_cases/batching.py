@@ -1,9 +1,6 @@
 """Conformance cases for calls that are batched into one message.
 
 Ids such as "C3" name the client rules in docs/protocol.md. A client that never batches also passes.
-
-`harness.outstanding` is the number of concurrent calls that the client supports. A case declares
-the minimum that it needs with `outstanding=`.
 """
 
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,6 @@
 """Conformance cases for lease renewal, expiry and revocation.
 
-Ids such as "C100" name the client rules in docs/protocol.md. The driver is the program that wraps
-the client under test, and `needs` names an optional feature that it must support.
+Ids such as "C100" name the client rules in docs/protocol.md.
 """
 
 from bindings.conformance.case import (

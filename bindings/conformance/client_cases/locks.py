@@ -3,11 +3,11 @@
 As in etcd, each contender creates the key NAME/LEASE_ID attached to its lease, and the oldest such
 key holds the lock. The cases simulate other contenders by writing to the store directly.
 
-The holder's fencing token is the `create_revision` of its key. The holder can also guard
-a write, by sending it in a transaction whose compares check that the lock is still held.
+The holder can guard a write, by sending it in a transaction whose compares check that the lock is
+still held.
 
 `harness.call` starts a call in the client under test, and `harness.handler` intercepts its requests
-at the fake node. `needs="lock"` skips a case if the client does not implement locks.
+at the fake node.
 """
 
 import time
@@ -92,7 +92,6 @@ def _expect_waiting(harness: Harness, call_id: int, failure_message: str) -> Non
     others = (_key(_HOLDER), _key(_WAITER))
 
     def is_waiting() -> bool:
-        # A watch is a series of long polls, and "start" is the first key of the watched range.
         return any(
             poll.at_s > since_s and poll.arguments["start"] in others
             for poll in harness.nodes["n1"].polls

@@ -1,12 +1,10 @@
 """Conformance cases for reloading credentials and keeping them secret (rules C130 to C134).
 
-docs/protocol.md defines the rules. A case with `needs` or `bundle` is skipped unless the client
-supports that feature.
+docs/protocol.md defines the rules.
 
-A client has a certificate, a secret key, and a trust file with the CA and the server certificates.
-A bundle combines all three in one file. The cases overwrite these files while the client runs
-inside its test program, the driver. They write either the `renewed` credentials, which have a new
-certificate for the original key, or the `replaced` credentials, which also have a new key.
+The cases overwrite the client's credential files while it runs. They write either the `renewed`
+credentials, which have a new certificate for the original key, or the `replaced` credentials, which
+also have a new key.
 """
 
 import base64

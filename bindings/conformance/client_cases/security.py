@@ -2,10 +2,6 @@
 
 The rules are specified in docs/protocol.md.
 
-A client verifies the server against its trust file, which holds the CA and the server certificates.
-It then authenticates by sending its certificate in an `authenticate` operation. It reads these
-credentials from separate files, or from a bundle: a single file that also lists endpoints.
-
 The client under test runs inside a driver program, which gets its credentials and endpoints at
 startup. To change them, a case kills the driver, and the next call starts a new one.
 """

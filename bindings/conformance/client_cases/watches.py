@@ -1,7 +1,6 @@
 """Conformance cases for watches: every event once and in order, or an error.
 
-Ids such as "C110" name the client rules in docs/protocol.md. `needs` names an optional feature that
-the client must support.
+Ids such as "C110" name the client rules in docs/protocol.md.
 
 A "watch" call makes the client collect `count` events that follow the revision `after`. The client
 fetches them by long polling, and each reply has a cursor from which the next poll resumes. The

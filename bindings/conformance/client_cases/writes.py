@@ -2,10 +2,6 @@
 
 Each case names the rule of docs/protocol.md that it checks, from C60 to C73.
 
-Nodes deduplicate writes by client session and sequence number (Raft thesis, section 6.3). In each
-message, `first_sequence` is the sequence number of the first write, and `lowest_sequence` is the
-lowest sequence number that the client may still retry.
-
 A node caches each write's result, and returns it again for a retry. If it has already discarded the
 result, it responds with the error `stale_sequence`. Every error has an `applied` field, which
 states whether that attempt took effect.

@@ -1,12 +1,6 @@
 """The list of all mutants. A feature that adds a guarantee should add mutants that violate it.
 
-Section numbers refer to the Raft paper or, for membership changes, to the Raft thesis. state.db
-holds the state machine's data.
-
-A boot id identifies one run of a node. Each mutant is a deliberate bug: a name, a description, the
-simulation that must detect it, and edits of the form (class or module, function, old source, new
-source). A session caches responses by sequence number to deduplicate retries. A speculative read
-runs while its ReadIndex is still being confirmed.
+Section numbers refer to the Raft paper or, for membership changes, to the Raft thesis.
 """
 
 from dkv_actors.core.cluster import address_book, peer_filter

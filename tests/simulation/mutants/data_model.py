@@ -1,12 +1,4 @@
-"""Mutants of transactions, leases, watches and locks, which the reference model must detect.
-
-Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (owner, function, old source, new source).
-
-An edit's owner is the class or module that contains the function. A fault profile configures a
-randomized simulation. A lock's fence is the condition that makes a transaction succeed only while
-the lock is held.
-"""
+"""Mutants of transactions, leases, watches and locks, which the reference model must detect."""
 
 from dkv.client._lease import AsyncLease
 from dkv.client._locks.contenders import QueuePosition

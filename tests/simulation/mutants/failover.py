@@ -1,8 +1,4 @@
-"""Mutants of the election that replaces a leader whose process has exited.
-
-Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (module or class, function, old source, new source).
-"""
+"""Mutants of the election that replaces a leader whose process has exited."""
 
 from dkv_actors.consensus.consensus import Consensus
 from dkv_actors.core.cluster.leader_monitor import LeaderMonitor

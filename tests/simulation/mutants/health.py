@@ -1,8 +1,4 @@
-"""Mutants of the rules by which a member counts as able to persist a write.
-
-Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (module or class, function, old source, new source).
-"""
+"""Mutants of the rules by which a member counts as able to persist a write."""
 
 from dkv_actors.core.raft import member_health, transfer
 from tests.simulation.mutants import Edit, Mutant

@@ -1,8 +1,4 @@
-"""Mutants that affect new members, new keys and cluster growth.
-
-Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (owner, function, old source, new source).
-"""
+"""Mutants that affect new members, new keys and cluster growth."""
 
 from dkv_actors.consensus.consensus import Consensus
 from dkv_actors.core.cluster import bootstrap_guard

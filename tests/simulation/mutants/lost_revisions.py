@@ -1,10 +1,7 @@
 """Mutants that let a client continue from a revision that was lost by restoring a backup.
 
-A restore advances the revision past any that the old cluster could have issued. The skipped range
-is called a gap. The size of the jump depends on the time of the restore.
-
-Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (module or class, function, old source, new source).
+A restore advances the revision past any that the old cluster could have issued. The size of the
+jump depends on the time of the restore.
 """
 
 from dkv_actors.core.kv.apply import Applier

@@ -1,10 +1,4 @@
-"""Mutants of access control: roles, certificate revocation and lease ownership.
-
-Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (class or module, function, old source, new source).
-
-A move renames all keys under a prefix.
-"""
+"""Mutants of access control: roles, certificate revocation and lease ownership."""
 
 from collections.abc import Callable
 

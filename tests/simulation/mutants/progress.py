@@ -1,8 +1,4 @@
-"""Mutants that keep every write safe, but make a cluster get stuck.
-
-Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (module or class, function, old source, new source).
-"""
+"""Mutants that keep every write safe, but make a cluster get stuck."""
 
 from collections.abc import Callable
 

@@ -1,8 +1,4 @@
-"""Mutants of pushed watch events: several responses to one request, limited by a credit.
-
-Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (module or class, function, old source, new source).
-"""
+"""Mutants of pushed watch events: several responses to one request, limited by a credit."""
 
 from dkv.client._watch_stream import WatchStream
 from dkv_actors.core.kv.reads.watch_poll import WatchPoll

@@ -1,8 +1,4 @@
-"""Mutants of reading versions in batches, through the cache.
-
-Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (module or class, function, old source, new source).
-"""
+"""Mutants of reading versions in batches, through the cache."""
 
 from dkv_actors.core.kv.cache import VersionCache
 from dkv_actors.core.kv.key_index import KeyIndex

@@ -1,9 +1,6 @@
 """Mutants that make a wiped and recreated cluster accept identifiers from its predecessor.
 
 A random nonce, chosen at bootstrap, normally distinguishes clusters with identical settings.
-
-`Incarnation` combines that nonce with the bootstrap id, which is derived from the settings alone. A
-mutant is a deliberate bug, and each `Edit` replaces a fragment of a function's source.
 """
 
 from dkv.client import _txn as txn

@@ -1,8 +1,4 @@
-"""Mutants that break the limits on disk space and memory, or the handling of overload.
-
-Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (owner, function, old source, new source).
-"""
+"""Mutants that break the limits on disk space and memory, or the handling of overload."""
 
 from dkv_actors.core.client_limiter import ClientLimiter
 from dkv_actors.core.raft import log_retention, proposals, turn

@@ -1,7 +1,4 @@
-"""Finds mutants that no longer fit the code, without running a simulation.
-
-A mutant is a deliberate bug, made of edits to the source, that a simulation must detect.
-"""
+"""Finds mutants that no longer fit the code, without running a simulation."""
 
 import builtins
 import dis

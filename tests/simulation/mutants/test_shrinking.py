@@ -1,9 +1,4 @@
-"""A failing schedule or seed can be shrunk to a short script that reproduces the failure.
-
-A plan is the cluster configuration and fault schedule that a random seed determines. A mutant is a
-deliberate bug, made of edits to the source, that a simulation must detect. A schedule is a list of
-timed script commands, and a trace is a hash of all messages of a run.
-"""
+"""A failing schedule or seed can be shrunk to a short script that reproduces the failure."""
 
 import pytest
 
@@ -81,7 +76,6 @@ def test_normalized_failures_ignore_numbers_and_values() -> None:
 
 
 def test_schedule_generation_is_deterministic() -> None:
-    # A profile holds the parameters of random schedules, such as the kinds of fault.
     profile = BY_NAME["two_votes_per_term"].profile
     assert ScheduleGenerator(profile, 5).schedule() == ScheduleGenerator(profile, 5).schedule()
     assert ScheduleGenerator(profile, 5).schedule() != ScheduleGenerator(profile, 6).schedule()

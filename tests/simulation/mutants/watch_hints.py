@@ -1,8 +1,4 @@
-"""Mutants of the hints with which followers tell the leader what their clients watch.
-
-Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (module or class, function, old source, new source).
-"""
+"""Mutants of the hints with which followers tell the leader what their clients watch."""
 
 from dkv_actors.core.cluster.watch_hints import WatchHints
 from dkv_actors.core.raft import replication

@@ -1,8 +1,4 @@
-"""A simulated cluster whose clients authenticate with certificates.
-
-`SeedWorld` is the simulated cluster of the randomized tests. `traced=False` skips the hashing of
-messages that serves to check determinism.
-"""
+"""A simulated cluster whose clients authenticate with certificates."""
 
 from typing import Any
 

@@ -3,9 +3,6 @@
 A write must return the model's result for its log entry. A linearizable read must match the model
 at some point between request and response. Any other read may be as old as the state of the node
 that served it.
-
-A session numbers a client's writes, so that the cluster can deduplicate retries. `world` is the
-simulated cluster.
 """
 
 from collections import Counter, defaultdict
@@ -94,7 +91,6 @@ class PermissionChecker:
     def finish(self) -> None:
         """Compare all stored versions with the model, which covers writes with lost responses."""
         for version_id, version in self._world.all_versions.items():
-            # A version id combines a revision and the position of the change within it.
             changes = self.model.changes[version_id // MAX_SUB_REVISIONS]
             assert changes[version_id % MAX_SUB_REVISIONS] == astuple(version.to_item()), (
                 f"{version} is not in {changes}"

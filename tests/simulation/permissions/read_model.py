@@ -1,9 +1,6 @@
 """Checks the result of a read against the model's state at one log index.
 
-The operation "space" reports disk usage by key prefix, and
-"access" lists the access rules.
-
-`model.snapshots` holds all keys as of each revision. A `token` continues a paginated read.
+`model.snapshots` holds all keys as of each revision.
 """
 
 from collections import Counter

@@ -3,11 +3,8 @@
 Most parts of a request are permitted, so that a single part determines whether it is denied.
 Clients also reuse and tamper with each other's page tokens and watch cursors.
 
-The operation "space" reports disk usage by key prefix, and
-"access" lists the access rules.
-
 `ROOT` is the common prefix of all test keys. `_maybe(value, p)` returns the value with probability
-p, and otherwise None. A session numbers a client's writes, so that retries can be deduplicated.
+p, and otherwise None.
 """
 
 from collections.abc import Callable

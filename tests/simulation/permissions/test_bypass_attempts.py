@@ -3,9 +3,7 @@
 `web` may write `web/` and read `config/`. `bank` may write `secret/` and `web/shared/`. `anybody`
 has the built-in writer role.
 
-The operation "space" reports disk usage by key prefix, and
-"access" lists the access rules. `world` is a simulated cluster that runs in virtual time. Its
-`execute_all` runs operations that must succeed, by default as the admin `ROOT`.
+`world.execute_all` runs operations as the admin `ROOT` by default.
 """
 
 from typing import Any
@@ -266,7 +264,7 @@ def test_token_of_another_keys_history_is_rejected(world: AuthenticatedWorld) ->
 
 
 def test_forged_cursor_cannot_escape_range(world: AuthenticatedWorld) -> None:
-    # A cursor is the position from which a watch resumes. Rewind it to just before revision 1.
+    # Rewind the cursor to just before revision 1.
     cursor = parse_watch(world.call_as(BANK, ("watch", b"secret/", b"secret0"))).cursor
     forged_token = read_cursor(cursor)._replace(version_id=MAX_SUB_REVISIONS - 1).pack()
     outcome = world.call_as(WEB, operation("watch", **WEB_RANGE, cursor=forged_token, prev_kv=True))
@@ -330,7 +328,6 @@ def test_denial_leaks_neither_revision_nor_existence(world: AuthenticatedWorld) 
 def execute_in_session(world: AuthenticatedWorld, op: RawOp) -> dict[str, Any]:
     """Execute a write as `web` in a new session, and return the header for retrying it."""
     session, _ttl_ms = world.call_as(WEB, ("open_session",)).result
-    # The session header numbers the write, so that the cluster can deduplicate retries.
     header = session_header(session)
     assert world.call_as(WEB, op, **header).ok
     return header

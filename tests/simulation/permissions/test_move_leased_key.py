@@ -1,7 +1,4 @@
-"""A move keeps the key's lease, so only those who may use the lease may move a leased key.
-
-A move renames all keys under a prefix.
-"""
+"""A move keeps the key's lease, so only those who may use the lease may move a leased key."""
 
 from dkv._errors import Code
 from dkv._protocol import ops

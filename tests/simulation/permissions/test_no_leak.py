@@ -8,8 +8,6 @@ carries its position in that order. This reveals how many hidden keys of the lea
 visible key. With odd seeds, hidden and visible keys share leases, so both clusters use hidden keys
 that sort alike relative to the visible keys. With even seeds, hidden keys have a lease of their own
 and are chosen freely.
-
-`world` is a simulated cluster that runs in virtual time.
 """
 
 from random import Random

@@ -1,8 +1,4 @@
-"""A workload in which clients send random requests while permissions change and nodes fail.
-
-A session numbers a client's writes, so that the cluster can deduplicate retries. `world` is the
-simulated cluster.
-"""
+"""A workload in which clients send random requests while permissions change and nodes fail."""
 
 from collections import Counter
 from functools import partial
@@ -80,8 +76,6 @@ class Workload:
 
     def _is_settled(self) -> bool:
         world = self._world
-        # The highest log index that any node has applied. `node.actors` is None while a node is
-        # down.
         last = max(self._world.invariants.applied)
         return all(
             node.actors and node.state.applied_index == last for node in world.nodes.values()

@@ -1,8 +1,6 @@
 """Tests of the simulator itself: determinism, coverage requirements and the history check.
 
-A plan is the cluster configuration and fault schedule that a random seed determines. The oracle
-checks client applications against a reference model. A trace is a hash of all messages. `world` is
-a simulated cluster that runs in virtual time.
+The oracle checks client applications against a reference model.
 """
 
 import os

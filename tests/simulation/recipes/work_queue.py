@@ -77,9 +77,8 @@ class WorkQueueWorkload(Workload):
     async def _produce_forever(self) -> None:
         while True:
             with suppress(*OUTAGE_ERRORS):
-                count = self.rng.choice(
-                    (1, 1, 4)
-                )  # A burst makes workers race, and claim in batches.
+                # A burst makes workers race, and claim in batches.
+                count = self.rng.choice((1, 1, 4))
                 await self._produce(delay=self.rng.uniform(0, 1.5) * count, count=count)
 
     async def _produce(

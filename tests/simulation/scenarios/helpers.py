@@ -1,8 +1,4 @@
-"""Setup steps and checks that several scenarios share.
-
-`world` is the simulated cluster. Messages between nodes are held back if its `peer_filter` returns
-False.
-"""
+"""Setup steps and checks that several scenarios share."""
 
 from dkv._errors import Code, ExitCode, FatalError
 from dkv._limits import SECOND
@@ -34,7 +30,6 @@ def check_convergence(world: World) -> None:
     )
     world.run(SECOND)
     states = [node.state for node in nodes]
-    # `id_sum` is a checksum of the stored key versions. `records` include sessions and leases.
     fingerprints = {
         (state.state_hash, state.id_sum, state.records.checksum(), len(state.key_index))
         for state in states
@@ -44,8 +39,6 @@ def check_convergence(world: World) -> None:
 
 def is_purged(world: World) -> bool:
     """Return whether all running nodes have durably deleted all compacted versions."""
-    # A node's `actors` are None while the node is down.
-    # Compacted versions are deleted in the background. `purged_id` tracks the progress.
     return all(
         node.disk.meta.purged_id == node.state.compacted_id  # type: ignore[union-attr]
         for node in world.nodes.values()

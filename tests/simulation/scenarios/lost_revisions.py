@@ -3,11 +3,6 @@
 The model is two lists: every revision that any cluster has shown to a client, and the revisions
 that the current cluster has inherited or written. Each run restores the same backup twice, a backup
 of a restored cluster, and an older backup after a newer one.
-
-`world` is the simulated cluster.
-
-A restored cluster jumps to a revision above any that the old cluster can have reached. The
-revisions that were written after the backup are lost.
 """
 
 from random import Random

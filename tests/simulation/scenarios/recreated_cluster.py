@@ -3,11 +3,6 @@
 Both clusters get the same settings and the same writes, so any id that is a plain counter would be
 equal in both. The seed chooses the cluster size, the release that bootstraps the first cluster,
 whether both are restored from the same backup, and the faults during the second bootstrap.
-
-`world` is the simulated cluster.
-
-A session deduplicates a client's retried writes, a cursor is the position of a watch, and a token
-continues a paginated read.
 """
 
 from contextlib import ExitStack
@@ -157,9 +152,7 @@ def check_recreated_cluster(seed: int) -> None:
         # Without certificates all clients are the same principal, like two runs of one program.
         old = _Application(processes.enter_context(ClientProcess(world, "old")))
         old.start("old")
-        # The fence is a transaction condition that is true only while the lock is held.
         fence = old.permit.held
-        # The fencing token is the revision at which the lock was requested.
         fencing_token = old.permit.token
         assert old.increment() == 1
         fill(world)
@@ -193,13 +186,12 @@ def _check_during_bootstrap(world: World, rng: Random) -> None:
     lagging = rng.choice(world.names)
     world.restart(lagging)
     world.run(1)  # Let the actors start.
-    # `runners` holds the simulator's scheduling state for each of a node's actors.
     world.nodes[lagging].runners[Local.STATE_MACHINE].busy_until = world.now_us + 3 * SECOND
     world.run_until(world.is_serving)
     world.run(200 * MS)
-    # `incarnation` is the cluster's identity: a bootstrap id, which is derived from the settings
-    # and so is equal in both clusters, and a random nonce. Until the node learns the nonce, its
-    # cluster id equals the bootstrap id, but it must not accept a cursor with that id.
+    # The bootstrap id is derived from the settings, and so is equal in both clusters. Until the
+    # node learns the nonce, its cluster id equals the bootstrap id, but it must not accept a cursor
+    # with that id.
     cursor = Cursor(world.nodes[lagging].state.incarnation.bootstrap_id, last_id_in(1))
     poll = operation("watch", cursor=cursor.pack())
     assert not execute_op(world, lagging, poll).ok, (

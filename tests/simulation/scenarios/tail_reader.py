@@ -1,7 +1,4 @@
-"""A client of the `tail` operation, which lists the entries that a node has recently applied.
-
-`world` is the simulated cluster.
-"""
+"""A client of the `tail` operation, which lists the entries that a node has recently applied."""
 
 from typing import Any
 

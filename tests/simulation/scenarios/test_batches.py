@@ -1,8 +1,4 @@
-"""Tests that concurrent writes are batched into entries and frames within the size limits.
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
-"""
+"""Tests that concurrent writes are batched into entries and frames within the size limits."""
 
 from typing import Any, NamedTuple
 

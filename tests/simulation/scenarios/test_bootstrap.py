@@ -2,9 +2,6 @@
 
 Bootstrap commits the initial members with their disk ids (INITIAL_CONFIG), and completes once all
 members have that entry. Until then, the error code is "bootstrapping".
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
 """
 
 from functools import partial

@@ -1,9 +1,5 @@
 """Tests that a node that is replaying the log does not act on outdated permissions or members.
 
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False. Messages to a node's actors (its internal components) are dropped
-if `message_filter` returns False.
-
 The mutation tests also call the scenario functions that take a seed.
 """
 

@@ -1,7 +1,4 @@
-"""Tests that the client releases locks and leases wherever the calling task is cancelled.
-
-`world` is a simulated cluster that runs in virtual time.
-"""
+"""Tests that the client releases locks and leases wherever the calling task is cancelled."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -74,8 +71,8 @@ def test_cancellation_at_any_point_leaks_no_lease(
             if action is _revoke:
                 ben.run(ben.kv.execute(ops.LeaseGrant(7, 600_000)))
             with ClientProcess(world, f"anna {after_us}") as anna:
-                # A client's first write also opens a session for deduplicating retries. Do that
-                # now, so that the cancellation hits the action itself.
+                # A client's first write also opens a session. Do that now, so that the cancellation
+                # hits the action itself.
                 anna.run(anna.kv.put("session", "opened"))
                 task = anna.start(action(anna.kv))
                 world.run(after_us)

@@ -1,8 +1,4 @@
-"""Tests that clock jumps, clock drift and outages neither expire sessions nor break elections.
-
-A session numbers a client's writes, so that the cluster can deduplicate retries. `world` is a
-simulated cluster that runs in virtual time.
-"""
+"""Tests that clock jumps, clock drift and outages neither expire sessions nor break elections."""
 
 from dkv._limits import SECOND
 from dkv_actors.core.limits import StateLimits

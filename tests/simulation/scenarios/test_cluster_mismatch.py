@@ -1,8 +1,4 @@
-"""Tests that data directories and settings from another cluster are rejected with a reason.
-
-`world` is a simulated cluster that runs in virtual time. Its `reset_history` makes the simulator's
-checks forget the previous cluster.
-"""
+"""Tests that data directories and settings from another cluster are rejected with a reason."""
 
 from typing import Any
 

@@ -1,7 +1,4 @@
-"""Tests compaction: all nodes compact at the same entry, then purge old versions independently.
-
-`world` is a simulated cluster that runs in virtual time.
-"""
+"""Tests compaction: all nodes compact at the same entry, then purge old versions independently."""
 
 from typing import Any
 
@@ -198,7 +195,6 @@ def test_retried_compaction_returns_the_same_result() -> None:
     leader = world.serve()
     session = world.open_session(leader)
     write_history(world, leader, 1)
-    # The session header numbers the write, so that the cluster can deduplicate retries.
     header = session_header(session)
     # `keep` is the number of recent revisions to retain.
     first = world.call(leader, "compact", header, keep=1)

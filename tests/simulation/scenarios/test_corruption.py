@@ -1,7 +1,4 @@
-"""Tests that a node with a corrupt or failing disk exits rather than serve incorrect data.
-
-`world` is a simulated cluster that runs in virtual time.
-"""
+"""Tests that a node with a corrupt or failing disk exits rather than serve incorrect data."""
 
 from random import Random
 
@@ -26,7 +23,6 @@ def start_with_data(seed: int) -> tuple[World, str, str]:
     leader = world.serve()
     session = world.open_session(leader)
     for number in range(12):
-        # The session header numbers the write, so that the cluster can deduplicate retries.
         header = session_header(session, sequence=number + 1, lowest_sequence=number + 1)
         assert world.put(leader, b"%d" % (number % 5), b"of %d" % number, **header).ok
     world.run(5 * SECOND)  # Wait for the commit to state.db, even if fsync is slow.
@@ -132,5 +128,4 @@ def test_full_rollback_is_detected_from_leaders_first_message() -> None:
     assert "lost acknowledged log entries" in str(world.nodes[victim].exit_error)
     world.start(victim)
     # The node has recorded the loss on disk, so it refuses to start.
-    # A node's `actors` are None while the node is down.
     assert world.nodes[victim].actors is None

@@ -4,8 +4,6 @@ The node is a deposed leader. It replaces its uncommitted entries, votes, and ma
 This covers log truncation, appends, the term and vote, state.db, and the watermark. After any crash
 the node must recover everything that it acknowledged, and converge with the other nodes.
 
-`world` is a simulated cluster that runs in virtual time.
-
 A step is one disk operation. A `FaultInjector` records the steps, and cuts the power at step number
 `crash_at`.
 """
@@ -36,7 +34,6 @@ def run_scenario(injector: FaultInjector) -> list[str]:
     world.run(300 * MS)
     world.crash(new_leader)  # The old leader must now vote or campaign.
     world.run(2 * SECOND)
-    # A node's `actors` are None while the node is down.
     if world.nodes[old_leader].actors is not None:
         world.submit(old_leader, "put", key=b"perhaps", value=b"")
         world.run(2 * SECOND)  # Wait for the periodic commit of state.db.

@@ -3,10 +3,6 @@
 The leader sends immediately only to the fastest majority and to followers with waiting clients. The
 other followers get batches after a delay. This must save work without adding latency. All
 durations are in simulated time.
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False. Messages to a node's actors (its internal components) are dropped
-if `message_filter` returns False.
 """
 
 from itertools import pairwise

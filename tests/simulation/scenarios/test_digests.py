@@ -2,12 +2,6 @@
 
 A client that finds a collision gets the cached response to a different request, which must not
 harm the node or other clients.
-
-A session caches responses by sequence number. `tail` lists the operations (commands) in recent log
-entries.
-
-`world` is a simulated cluster that runs in virtual time. Messages to a node's actors (its internal
-components) are dropped if `message_filter` returns False.
 """
 
 from typing import Any

@@ -1,7 +1,4 @@
-"""Tests disks that fail, stall or fill up, on one node or on all nodes.
-
-`world` is a simulated cluster that runs in virtual time.
-"""
+"""Tests disks that fail, stall or fill up, on one node or on all nodes."""
 
 import pytest
 
@@ -71,7 +68,6 @@ def test_low_disks_reject_only_writes_that_need_space() -> None:
     assert world.call(leader, "keep_alive", session=session).ok
     world.run(SECOND)
     for name in world.names:
-        # The session header numbers the write, so that the cluster can deduplicate retries.
         session_fields = session_header(session)
         for header in ({}, session_fields):
             rejection = world.put(name, b"more", b"v", **header)

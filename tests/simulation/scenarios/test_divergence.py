@@ -2,9 +2,6 @@
 
 A replica that differs from the majority exits, and the others continue. If no hash has a majority,
 all replicas continue and the leader reports the divergence.
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
 """
 
 import pytest
@@ -99,7 +96,6 @@ def get_diverged_members(world: World) -> list[str]:
         member.name for member in members if "Replicas differ" in problem_seen_by_leader(member)
     )
     node = world.nodes[leader]
-    # A node's `actors` are None while the node is down.
     assert node.actors is not None
     assert len(node.actors.consensus.status().diverged_voters) == len(names)
     assert [

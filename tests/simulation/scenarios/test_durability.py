@@ -1,10 +1,6 @@
 """Tests that acknowledgements and votes are sent only after they are durable.
 
-Every simulation checks this (`tests.support.simulator.invariants`). These tests set up the timings
-that are most likely to violate it.
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
+Every simulation checks this. These tests set up the timings that are most likely to violate it.
 """
 
 from typing import Any

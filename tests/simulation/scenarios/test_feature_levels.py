@@ -1,12 +1,4 @@
-"""Tests that the feature level rises only when all members run the new release.
-
-The feature level determines which features the cluster may use.
-
-`world` is a simulated cluster that runs in virtual time.
-
-NEXT is a made-up future release. `world.reinstall` restarts a node with NEXT, unless it is given
-another release.
-"""
+"""Tests that the feature level rises only when all members run the new release."""
 
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,4 @@
-"""Tests the `hash` operation, which returns a replica's state hash at a given log index.
-
-`world` is a simulated cluster that runs in virtual time.
-"""
+"""Tests the `hash` operation, which returns a replica's state hash at a given log index."""
 
 from tests.support.simulator.world import World
 

@@ -1,8 +1,4 @@
-"""Tests that health and quorum checks count exactly the members that can persist a write.
-
-A quorum's `margin` is the number of further voters that may fail. `preview` is dkvctl's dry run of
-a membership change. `world` is a simulated cluster that runs in virtual time.
-"""
+"""Tests that health and quorum checks count exactly the members that can persist a write."""
 
 from random import Random
 from typing import Any

@@ -1,8 +1,4 @@
-"""Tests that a leader transfers leadership when it shuts down, so writes pause only briefly.
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
-"""
+"""Tests that a leader transfers leadership when it shuts down, so writes pause only briefly."""
 
 import pytest
 
@@ -36,7 +32,6 @@ def stop_and_write(world: World, leader: str, endpoint: str, crashing_node: str 
     if crashing_node:
         world.crash(crashing_node)
     world.stop(leader)
-    # The session header numbers the write, so that the cluster can deduplicate retries.
     assert world.put(endpoint, b"k", b"v", **session_header(session)).ok
     assert world.nodes[endpoint].raft.term == term + 1
     assert world.now_us - start_us < 500 * MS

@@ -1,8 +1,4 @@
-"""Tests leader elections and the forwarding of writes to the leader.
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
-"""
+"""Tests leader elections and the forwarding of writes to the leader."""
 
 import pytest
 
@@ -41,8 +37,6 @@ def test_session_writes_survive_leader_crash(seed: int, proposal_state: str) -> 
     leader = world.serve()
     follower = next(name for name in world.names if name != leader)
     session = world.open_session(follower)
-    # The session header numbers the write, so that the cluster can deduplicate retries. "ttl_ms" is
-    # the request's timeout.
     request_ids = [
         world.submit(
             follower,

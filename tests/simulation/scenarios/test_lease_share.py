@@ -1,7 +1,4 @@
-"""Tests that leaked leases cannot stop locks, and that each principal keeps to its share.
-
-A request's `author` is the principal (the user) that sends it.
-"""
+"""Tests that leaked leases cannot stop locks, and that each principal keeps to its share."""
 
 from random import Random
 

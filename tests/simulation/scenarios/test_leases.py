@@ -3,9 +3,6 @@
 docs/decisions/data-model.md lists the failure modes that these tests cover.
 
 The leader expires leases by appending an EXPIRE entry.
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
 """
 
 import pytest

@@ -1,10 +1,7 @@
 """Tests lock and lease holders that are suspended, blocked or partitioned.
 
 A blocked process runs no code. A suspended process also has its event loop's clock stopped, as
-during system sleep. `world` is a simulated cluster that runs in virtual time.
-
-A process's `engine` is its simulated connection to the cluster, and `reply_us` is the latency of
-replies. A permit's or lease's `remaining` is the number of seconds for which it is safely held.
+during system sleep.
 """
 
 import asyncio
@@ -145,7 +142,6 @@ def test_suspended_holder_detects_lost_lock_on_resume(scenario: Scenario) -> Non
     world.run(1_100 * MS)
     assert loss_reports == [permit]
     anna.heal()
-    # `permit.held` is a transaction condition that is true only while the lock is held.
     assert not anna.run(anna.kv.txn([permit.held], [Do.put("result", "late")]))
 
 

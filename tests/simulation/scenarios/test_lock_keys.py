@@ -1,9 +1,4 @@
-"""Tests locks and elections whose keys are modified by other clients, using the real client.
-
-A fence (`permit.held`) is a transaction condition that is true only while the lock is held.
-
-`world` is a simulated cluster that runs in virtual time.
-"""
+"""Tests locks and elections whose keys are modified by other clients, using the real client."""
 
 import asyncio
 from collections.abc import Iterator
@@ -70,7 +65,6 @@ def test_put_without_lease_passes_lock_to_next_waiter(scenario: Scenario) -> Non
     scenario.world.run(100 * MS)
     with pytest.raises(LeaseLost, match="detached from the lease"):
         scenario.annas_permit.check()
-    # The fencing token is the create revision of the candidate's key.
     assert scenario.bens_campaign.result().token > scenario.annas_item.create_revision
     assert scenario.values() == {b"ben"}
 

@@ -1,7 +1,4 @@
-"""Tests the cost of a lock's handover, and a waiter that loses its key during one.
-
-`world` is a simulated cluster that runs in virtual time.
-"""
+"""Tests the cost of a lock's handover, and a waiter that loses its key during one."""
 
 import asyncio
 from collections.abc import Iterator

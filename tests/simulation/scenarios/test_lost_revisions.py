@@ -1,12 +1,7 @@
 """Tests clients that have seen revisions which were lost by restoring an older backup.
 
-A restore makes the revision jump ahead, by an amount that depends on the wall clock. The skipped
-range is called a gap, and reads and watches inside a gap fail with `compacted`.
-
-`world` is a simulated cluster that runs in virtual time.
-
-`restore_cluster` returns the restored cluster's first revision. `check_refused` asserts that a
-client that has seen the given revision gets `compacted`.
+A restore makes the revision jump ahead, by an amount that depends on the wall clock. Reads and
+watches inside the resulting gap fail with `compacted`.
 """
 
 import io

@@ -1,11 +1,6 @@
 """Tests that session expiry and automatic compaction are proposed again after a failure.
 
 No client retries these entries, so the leader must do so if one is lost or cannot be written.
-
-A session numbers a client's writes, so that the cluster can deduplicate retries.
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
 """
 
 import pytest

@@ -1,13 +1,8 @@
 """Tests --feature-level-max, which keeps a downgrade to the previous release possible.
 
 The feature level normally rises once all members are upgraded. These tests use the current release
-and `tests.support.compatibility.next_release`. A downgrade of real processes is tested in
+and `tests.support.compatibility.next_release`. A downgrade of real nodes is tested in
 tests/system/membership/test_downgrade.py.
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
-
-`NEXT` is that made-up next release, and `PUT_NEW` is an operation that only it supports.
 """
 
 from random import Random

@@ -1,7 +1,4 @@
-"""Tests that `dkvctl member set` reaches the target membership, or fails before any change.
-
-`world` is a simulated cluster that runs in virtual time.
-"""
+"""Tests that `dkvctl member set` reaches the target membership, or fails before any change."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -76,7 +73,6 @@ class MemberSetHarness:
         world.run_until(lambda: request_id in world.admin_responses or world.now_us > deadline_us)
         response = world.admin_responses.get(request_id)
         if response is None:
-            # LOST means that the connection closed, so the outcome is unknown.
             raise request_error(Code.CONNECTION_LOST, "no response", "unknown")
         if response.code != Code.OK:
             raise request_error(Code(response.code), msgpack.unpackb(response.result), "no")

@@ -2,11 +2,6 @@
 
 A member is identified by its name and its disk id. `member_add` invites a name, and the node then
 joins with its disk id.
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
-
-`member_replace` marks a member as replaceable, which lets a new disk join under its name.
 """
 
 from dataclasses import replace
@@ -115,7 +110,6 @@ def test_learner_unaware_of_its_promotion_still_votes(seed: int) -> None:
     other = next(name for name in ("n1", "n2", "n3") if name != leader)
     world.crash(leader)
     world.crash(other)
-    # A node's `actors` are None while the node is down.
     survivor = next(name for name in ("n1", "n2", "n3") if world.nodes[name].actors is not None)
     assert world.nodes["n4"].raft.config.voters == ("n1", "n2", "n3")
     world.start(other)
@@ -497,7 +491,6 @@ def test_transfer_during_writes_loses_none() -> None:
     session = world.open_session(leader)
     request_ids = []
     for number in range(1, 41):
-        # The session header numbers the write, so that the cluster can deduplicate retries.
         header = session_header(session, sequence=number) | {"ttl_ms": 10_000}
         node = world.names[number % 3]
         request_ids.append(world.submit(node, "put", header, key=b"%d" % number, value=b"v"))

@@ -1,9 +1,6 @@
 """Tests requests that contain several operations.
 
 Each operation gets its own result. Within a session, the request is executed as a unit, once.
-
-A session numbers a client's writes, so that the cluster can deduplicate retries. `world` is a
-simulated cluster that runs in virtual time.
 """
 
 import pytest

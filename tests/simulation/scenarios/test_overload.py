@@ -1,10 +1,4 @@
-"""Tests that overload keeps the log and memory within their limits, and expires no lease.
-
-`world` is a simulated cluster that runs in virtual time. Messages to a node's actors (its internal
-components) are dropped if `message_filter` returns False.
-
-`traced=False` saves time by not hashing all messages. An actor's `slow_us` delays its processing.
-"""
+"""Tests that overload keeps the log and memory within their limits, and expires no lease."""
 
 from random import Random
 
@@ -97,7 +91,6 @@ def test_member_catches_up_with_entries_that_are_larger_than_fetch() -> None:
     for name in world.names:  # Now the entries are only on disk.
         world.restart(name)
         # A slow log actor keeps the test short if a bug causes an endless fetch loop.
-        # `runners` holds the simulator's scheduling state for each of a node's actors.
         world.nodes[name].runners[Local.LOG].slow_us = 20 * MS
     world.run_until(lambda: have_applied_all(world), 3 * SECOND)
 

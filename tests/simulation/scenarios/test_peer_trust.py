@@ -3,11 +3,6 @@
 A node accepts messages only from members, identified by name, key and disk id. A member may
 introduce other members to a lagging node in a `Hello`, but introduced members count towards no
 quorum. A node exits as removed only if a majority reports it.
-
-The envelope is the header of a peer frame. Its boot id identifies one run of the sender.
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
 """
 
 from typing import Any

@@ -2,9 +2,6 @@
 
 CheckQuorum would hide most bugs here, so isolated leaders do not step down for a minute.
 
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
-
 A read is relayed if a follower or learner receives it, and asks the leader for the read index.
 """
 

@@ -3,8 +3,6 @@
 One replica serves every kind of read while the others serve none, and their states must stay equal.
 The reads come from `OPERATIONS` and the comparison covers every attribute of the state, so new
 operations and attributes are tested automatically.
-
-`world` is a simulated cluster that runs in virtual time.
 """
 
 import inspect
@@ -85,8 +83,7 @@ class ReadWorkload(RandomOperations):
         # `leases` and `space` (disk usage by prefix) paginate only with a lot of data, so construct
         # their page tokens here.
         state = self.world.nodes[self.reader].state
-        # Every token includes the random nonce that identifies this incarnation of the cluster,
-        # which began with a bootstrap or a restore.
+        # Every token includes the cluster's nonce.
         nonce = state.incarnation.nonce
         version_id = rng.randint(0, state.last_id)
         self.tokens["leases"].append(rng.choice(KEYS) + nonce)

@@ -1,7 +1,4 @@
-"""Tests clients that keep running while their cluster is wiped and recreated.
-
-`world` is a simulated cluster that runs in virtual time.
-"""
+"""Tests clients that keep running while their cluster is wiped and recreated."""
 
 import pytest
 

@@ -1,7 +1,4 @@
-"""Tests that a restored cluster has the backup's data and is isolated from the original cluster.
-
-`world` is a simulated cluster that runs in virtual time.
-"""
+"""Tests that a restored cluster has the backup's data and is isolated from the original cluster."""
 
 import io
 from typing import Any
@@ -227,7 +224,6 @@ def test_member_of_original_cluster_cannot_disrupt_restored_cluster() -> None:
 def test_restore_drops_sessions_and_does_not_reuse_their_ids() -> None:
     world = start_with_data(8)
     session = world.open_session("n1")
-    # The session header numbers the write, so that the cluster can deduplicate retries.
     header = session_header(session)
     assert world.call("n1", "put", header, key=b"once", value=b"v").ok
     data = take_backup(world, lambda _: "n1")

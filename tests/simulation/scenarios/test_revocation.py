@@ -1,14 +1,6 @@
 """Tests that roles and certificate revocations are enforced, even on a lagging node.
 
-ROOT and EVE are the certificates of two admins, and WEB is that of a writer. `tail` lists recent
-log entries.
-
-`world` is a simulated cluster that runs in virtual time. Messages to a node's actors (its internal
-components) are dropped if `message_filter` returns False.
-
 A fake certificate has the form "name:role:serial", and doubles as the key of its connection.
-`world.pause_apply` keeps `world.follower` from applying entries. An outcome's `applied` states
-whether the request took effect.
 """
 
 from typing import Any
@@ -43,9 +35,8 @@ def test_revoked_certificate_is_denied_for_every_operation() -> None:
     for op in ("status", "members", "member_list", "tail", "leader_transfer", "open_session"):
         assert is_revoked(world.call_as(EVE, world.initial_leader, op)), op
     assert is_revoked(world.authenticate(EVE, world.initial_leader))
-    assert is_revoked(
-        world.authenticate("eve:admin:0", world.initial_leader)
-    )  # A key that was not connected.
+    # A key that was not connected.
+    assert is_revoked(world.authenticate("eve:admin:0", world.initial_leader))
     assert is_revoked(world.call_as("eve:admin:0", world.initial_leader, "status"))
     gateway = world.nodes[world.initial_leader].actors.gateway
     # Neither key counts as authenticated any more.
@@ -288,7 +279,6 @@ def test_denials_and_admin_actions_are_logged_without_values() -> None:
 def test_write_in_another_principals_session_is_denied_and_logged() -> None:
     world = SecuredWorld()
     session, _ttl_ms = world.call_as(EVE, world.initial_leader, "open_session").result
-    # The session header numbers the write, so that the cluster can deduplicate retries.
     frame = pack_message(999, (("put", b"k", b"v"),), **session_header(session))
     world.deliver(world.initial_leader, Local.GATEWAY, FromClient(WEB.encode(), WEB, frame))
     assert "belongs to another user" in world.wait_for_outcome(999).error_message

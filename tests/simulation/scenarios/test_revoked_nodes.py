@@ -1,10 +1,6 @@
 """Tests that a node with a revoked certificate cannot join, and that revoking keeps the quorum.
 
-`world` is a simulated cluster that runs in virtual time.
-
-A revocation covers a name's certificates up to a serial number. A node's fake certificates and keys
-are numbered, starting with 0 for the original. A `SecuredWorld` also authenticates clients, and
-ROOT is an admin's certificate.
+A node's fake certificates and keys are numbered, starting with 0 for the original.
 """
 
 from dkv._errors import Code

@@ -3,9 +3,6 @@
 Causes include a controller that ignores fsync, a volume restored from a backup, and a lost file.
 SQLite opens such files without an error. The loss is detected either by the watermark or by the
 other members.
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
 """
 
 from collections.abc import Callable
@@ -92,7 +89,6 @@ def test_log_rolled_back_is_detected_by_its_watermark() -> None:
     disk = scenario.current_disk
     disk.hard_state = scenario.old_disk.hard_state
     disk.entries = scenario.old_disk.entries
-    # `meta` is the metadata of state.db, which includes the applied index.
     disk.meta = scenario.old_disk.meta
     assert "previously stored entry" in expect_storage_fault(scenario, disk)
 
@@ -377,7 +373,6 @@ def test_state_older_than_base_of_its_log_is_rejected() -> None:
     world.crash(victim)
     disk = world.nodes[victim].disk
     assert disk.hard_state is not None
-    # The log's base is the last entry that was trimmed.
     assert disk.hard_state.base > LogPosition(256, 0, b"")
     current_disk = disk.copy()
     disk.meta = old_disk.meta

@@ -1,8 +1,4 @@
-"""Tests how a node reports, in its log and to clients, whether it is ready to serve.
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
-"""
+"""Tests how a node reports, in its log and to clients, whether it is ready to serve."""
 
 import pytest
 

@@ -1,8 +1,4 @@
-"""Tests the eviction of idle sessions, which clients leave behind when they exit uncleanly.
-
-A session numbers a client's writes, so that the cluster can deduplicate retries. `world` is a
-simulated cluster that runs in virtual time.
-"""
+"""Tests the eviction of idle sessions, which clients leave behind when they exit uncleanly."""
 
 import pytest
 

@@ -2,8 +2,6 @@
 
 `bootstraps_alone` means that the node's options would make it start a new single-node cluster if it
 lost its data directory. With other members, that would be a split brain.
-
-`world` is a simulated cluster that runs in virtual time.
 """
 
 from dkv._errors import Code
@@ -47,7 +45,6 @@ def test_grown_cluster_warns_about_unsafe_options_but_allows_changes() -> None:
     world.join("n2", "n1")
     world.run_until(lambda: "n2" in world.voters())
     restart_first_node(world, bootstraps_alone=True)
-    # A log line's `reason` names the kind of event.
     (warning,) = [
         line.message for line in world.nodes["n1"].log_lines if line.reason == "single_node_mode"
     ]

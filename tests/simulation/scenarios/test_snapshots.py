@@ -1,13 +1,6 @@
 """Tests snapshot transfer to members that need entries which the leader has already trimmed.
 
 The chunk size is tiny, so that a few values need many chunks.
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False. Messages to a node's actors (its internal components) are dropped
-if `message_filter` returns False.
-
-A snapshot sends the versions of all keys in the order of their ids. `machine._receiver` is the part
-of the state machine that receives it, and its `last_id` is the last version received.
 """
 
 import pytest
@@ -55,7 +48,6 @@ def start_with_lagging_follower(world: World, values: int = 30) -> tuple[str, st
 
 
 def needs_snapshot(world: World, leader: str, lagging: str) -> bool:
-    # `base` is the last trimmed entry.
     base = world.nodes[leader].raft.log.base.index
     return bool(base > world.nodes[lagging].raft.log.last.index)
 
@@ -269,7 +261,6 @@ def run_scenario(injector: FaultInjector) -> list[str]:
     world.nodes[lagging].disk.injector = injector
     world.heal()
     node = world.nodes[lagging]
-    # A node's `actors` are None while the node is down.
     world.run_until(lambda: node.actors is None or count_installs(world, lagging) == 1)
     world.run(300 * MS)
     steps = [*injector.steps]
@@ -329,7 +320,6 @@ def test_transfer_restarts_only_if_it_holds_back_too_much(writes: int) -> None:
 def test_corrupt_snapshot_is_logged() -> None:
     world = World(1, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader, lagging = start_with_lagging_follower(world)
-    # `id_sum`, the sum of all version ids, is a checksum that reveals missing versions.
     world.nodes[leader].state.id_sum += 1
     world.heal()
     world.run_until(

@@ -1,10 +1,7 @@
 """Tests that a node that may not know the cluster's feature level redirects clients.
 
-The feature level determines which operations are available. If such a node responded with
-`unsupported`, clients would abandon their watches and locks whenever a member joins.
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
+If such a node responded with `unsupported`, clients would abandon their watches and locks whenever
+a member joins.
 """
 
 import pytest

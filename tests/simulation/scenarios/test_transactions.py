@@ -1,8 +1,6 @@
 """Tests that transactions are deterministic across replicas and stay within their limits.
 
 docs/decisions/data-model.md lists the failure modes that these tests cover.
-
-`world` is a simulated cluster that runs in virtual time.
 """
 
 import pytest
@@ -38,7 +36,6 @@ def test_new_operations_are_rejected_until_all_members_support_them() -> None:
     new_operation = ("put_new", b"new", b"v")
     new_argument = ("delete", b"k", None, 1)
     assert "upgrade all members" in execute_op(world, "n1", new_operation).error_message
-    # The session header numbers the write, so that the cluster can deduplicate retries.
     header = session_header(world.open_session("n1"))
     outcomes = world.call_many("n1", PUT, new_operation, new_argument, **header)
     assert [outcome.code for outcome in outcomes] == ["ok", "unsupported", "unsupported"]

@@ -4,10 +4,6 @@ The logs look like this:
 
     old leader   1 .. k  u1 u2 u3        partitioned, so never committed
     other nodes  1 .. k  c1 c2 c3 ...    committed under a new leader
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False. Messages to a node's actors (its internal components) are dropped
-if `message_filter` returns False.
 """
 
 from typing import Any

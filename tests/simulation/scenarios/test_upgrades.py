@@ -3,11 +3,8 @@
 The new release is `tests.support.compatibility.next_release`, which adds a feature of each kind.
 `World` compares the states of all nodes after every entry.
 
-`world` is a simulated cluster that runs in virtual time.
-
 The operation `put_new` sets a key only if it is absent, and the new last argument of `delete`
-deletes a key only if its revision is lower. `world.reinstall` restarts a node with another release,
-by default the next one.
+deletes a key only if its revision is lower.
 """
 
 from random import Random
@@ -77,7 +74,6 @@ class NewFeatureClient:
             self._sequence += 4
             first = self._sequence
             ops = ("put", b"old", b"v"), PUT_NEW, DELETE_BEFORE, ("delete", b"new")
-            # The session numbers these writes from `first_sequence` on, to deduplicate retries.
             request_id = world.send(
                 node, *ops, session=self._session, first_sequence=first, lowest_sequence=first
             )

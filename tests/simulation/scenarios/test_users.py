@@ -2,11 +2,6 @@
 
 The etcd API server is a privileged client of its node. It authenticates etcd users and forwards
 their requests with the user's name, but the node decides what each user may do.
-
-`world` is a simulated cluster that runs in virtual time.
-
-The source calls that server the etcd port. A `serial` is the time at which a password or
-certificate was issued, and `access_revoke` revokes all of a user's credentials up to that serial.
 """
 
 from typing import Any

@@ -1,7 +1,6 @@
 """Tests that a node pushes events to the real client, within the credit that the client grants.
 
-`world` is a simulated cluster that runs in virtual time. The gateway accepts watches only while
-`LeaderAlive` messages show contact with a leader.
+The gateway accepts watches only while `LeaderAlive` messages show contact with a leader.
 """
 
 import gc

@@ -1,13 +1,8 @@
 """Tests that watches deliver each change exactly once, at a bounded cost.
 
-A watch is a series of long polls, each of which continues from the previous poll's cursor.
 docs/decisions/data-model.md lists the failure modes that these tests cover.
 
-The gateway accepts polls only while `LeaderAlive` messages show contact with a leader. `world` is a
-simulated cluster that runs in virtual time.
-
-A response's `complete_revision` is the last revision whose events have all been delivered.
-`is_at_revision_end` is false if the response ends in the middle of a revision.
+The gateway accepts polls only while `LeaderAlive` messages show contact with a leader.
 """
 
 from cProfile import Profile

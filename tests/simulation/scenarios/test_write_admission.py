@@ -2,8 +2,6 @@
 
 Only a client with write permission can cause a log entry. When the cluster is out of space, any
 large payload is rejected, even if it belongs to an invalid or failing operation.
-
-`world` is a simulated cluster that runs in virtual time.
 """
 
 import asyncio

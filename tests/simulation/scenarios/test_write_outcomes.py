@@ -1,13 +1,4 @@
-"""Tests that each write is applied at most once and that its client gets the correct outcome.
-
-`origin` is the node that receives a write from the client and forwards it to the leader.
-
-A session numbers a client's writes, so that the cluster can deduplicate retries. An outcome's
-`applied` states whether the write took effect: "yes", "no" or "unknown".
-
-`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
-its `peer_filter` returns False.
-"""
+"""Tests that each write is applied at most once and that its client gets the correct outcome."""
 
 import pytest
 
@@ -24,7 +15,7 @@ def test_result_from_before_restart_is_not_matched_to_new_request() -> None:
     """A batch from before the restart is applied while the node waits for its new first batch.
 
     A node forwards writes in numbered batches, and the numbers begin again after a restart. The two
-    batches therefore differ only in the boot id, a random number that is new at each start.
+    batches therefore differ only in the boot id.
     """
     world = World(seed=1)
     # `serve` starts the nodes, and returns the name of the leader.

@@ -1,10 +1,4 @@
-"""Contract test steps that compare log.db and the watermark file with their in-memory fakes.
-
-The watermark file records the log's commit index, term and vote separately, so that a node can
-detect a log that has lost data. `GENESIS` is a log's first entry, derived from the cluster's
-bootstrap settings (`ClusterSeed`). A log's `base` is the position of the last entry that was
-trimmed from its start.
-"""
+"""Contract test steps that compare log.db and the watermark file with their in-memory fakes."""
 
 import shutil
 from collections.abc import Callable
@@ -30,7 +24,7 @@ from tests.storage.contract.steps import Step, assert_same, capture_result
 from tests.support.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
 
 GENESIS = genesis(ClusterSeed(b"", "contract", ("n1",)))
-# Throughout this file, 7 is the id of the node's data directory. Votes refer to such ids.
+# Throughout this file, 7 is the disk id.
 HARD_STATE = HardState(DIRECTORY_FORMAT, "n1", 7, False, GENESIS.payload, GENESIS.checksum)
 _MAX_INDEX = 2**62
 _PAYLOAD_SIZES = (0, 20, 20, 300, 300, 5_000)

@@ -1,8 +1,4 @@
-"""Contract test steps that compare state.db with its in-memory fake.
-
-A version is one write to a key, and its id combines the revision and the sub-revision.
-`Meta` is the metadata, such as the applied index, that each commit stores.
-"""
+"""Contract test steps that compare state.db with its in-memory fake."""
 
 import shutil
 from collections.abc import Callable

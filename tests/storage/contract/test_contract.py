@@ -6,11 +6,8 @@ minimal sequence of steps and the seed that reproduces it:
 
     DKV_SEED=71 pytest tests/storage/contract
 
-The watermark file records the log's commit index, term and vote separately, so that a node can
-detect a log that has lost data.
-
-The log store holds the Raft log, and the state store the versions of all keys. A pair runs each
-step on both implementations, and its `weights` are the relative frequencies of the steps.
+A pair runs each step on both implementations, and its `weights` are the relative frequencies of the
+steps.
 """
 
 import pytest

@@ -1,9 +1,6 @@
 """The simulated disk: crashes, disk images and I/O errors.
 
 A turn's writes are only certain to be durable when it is over.
-
-The watermark file records the log's commit index, term and vote separately, so that a node can
-detect a log that has lost data.
 """
 
 from collections.abc import Callable
@@ -38,7 +35,7 @@ SECOND_ENTRY = create_entry(
     timestamp_ms=0,
     payload=b"",
 )
-# Throughout this file, 7 is the id of the node's data directory.
+# Throughout this file, 7 is the disk id.
 HARD_STATE = HardState(DIRECTORY_FORMAT, "n1", 7, False, GENESIS.payload, GENESIS.checksum)
 INITIAL_WATERMARK = Watermark(1, 0, GENESIS.checksum, 0, 0)
 # A version of the key "k", written at revision 1 and sub-revision 0.

@@ -5,10 +5,6 @@ The directories are written by the real actors, which are shut down in one of th
     stopped   A clean shutdown, which leaves no WAL.
     idle      Killed after a pause, so the watermark file is up to date with the log.
     busy      Killed under load, so the watermark file lags behind the log.
-
-The watermark file records the log's commit index, term and vote separately, so that a node can
-detect a log that has lost data. The workload records its progress, such as acknowledgements, as
-"marks" in a file of that name.
 """
 
 import tempfile
@@ -72,7 +68,6 @@ def create_baseline(scratch: Path, seed: int, shutdown_mode: str) -> Baseline:
 
 def _quiesce(workload: Workload) -> None:
     """Commit and apply everything, and pause until the watermark is written."""
-    # `workload.tail` is the in-memory end of the log.
     entries = tuple(e for e in workload.tail if e.index > workload.dispatched_index)
     workload.commit_index = workload.last.index
     workload.dispatched_index = workload.last.index

@@ -1,7 +1,6 @@
 """Starts a node on a corrupt directory and checks that it serves correct data or refuses.
 
-The node runs the real startup code and state machine. The baseline is the directory before it was
-corrupted, together with an in-memory model of what it must contain.
+The node runs the real startup code and state machine.
 
 Startup detects lost log entries by comparing the log with the watermark. It misses two cases: all
 files, including the watermark, were rolled back to the same moment, or the lost entries were
@@ -139,7 +138,6 @@ class Node:
     def replay_and_check_reads(self, baseline: Baseline) -> None:
         """Apply all committed entries of the log, and read everything."""
         applied = self.actors.state_machine._runner.state.applied_index
-        # `dispatched_index` is the last entry that the original state machine received.
         entries = [e for e in self._entries() if applied < e.index <= baseline.dispatched_index]
         applied_index = entries[-1].index if entries else applied
         messages: list[Any] = [Apply(tuple(entries))] if entries else []
@@ -193,7 +191,7 @@ class Node:
     def compare_state(self, baseline: Baseline) -> None:
         state = self.actors.state_machine._runner.state
         model = baseline.history.model
-        # The data directory's id is random, but the model always uses 1.
+        # The disk id is random, but the model always uses 1.
         if state.meta()._replace(disk_id=1) != model.meta():
             raise UndetectedCorruptionError(f"metadata is {state.meta()}, expected {model.meta()}")
         actual = _sessions(state)
@@ -225,7 +223,6 @@ class Node:
         hard_state = self.log_store.hard_state()
         entries = self._entries()
         assert hard_state is not None
-        # `base` is the position of the last entry that was trimmed from the log.
         last = entry_position(entries[-1]) if entries else hard_state.base
         actual = LogState(
             last.index, last.checksum, hard_state.term, hard_state.voted_for, hard_state.base.index
@@ -248,7 +245,6 @@ class Node:
         """Deliver the leader's next heartbeat and return the resulting fatal error as text."""
         acknowledged_state = baseline.history.acknowledged_state
         assert acknowledged_state is not None
-        # `start` is the recovered state with which Raft is initialized.
         start = start_checks.verify(
             self.log_store, self.watermark_store, self.state_store.meta()
         ).start

@@ -2,10 +2,6 @@
 
 Offsets are biased towards SQLite's page headers and the two slots of the watermark file, so that
 few changes land in unused space. Each function returns a description of its change.
-
-The watermark file records the log's commit index, term and vote separately, so that a node can
-detect a log that has lost data. A baseline is an intact data directory, with an older copy and a
-record of its expected contents.
 """
 
 from collections.abc import Callable

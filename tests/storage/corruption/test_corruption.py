@@ -4,10 +4,6 @@ The tests flip bits, zero, swap or revert pages, and truncate, delete or revert 
 must be detected at startup or on the leader's first heartbeat. A failure prints its seed:
 
     DKV_SEED=71 pytest tests/storage/corruption
-
-A baseline is an intact data directory, with an older copy and a record of its expected contents.
-
-The heartbeat carries the node's match index, which reveals the loss of acknowledged entries.
 """
 
 from collections import Counter
@@ -94,7 +90,6 @@ def test_intact_directory_starts(scratch: Path, baselines: list[Baseline]) -> No
 @pytest.mark.nightly
 def test_checker_detects_wrong_values(scratch: Path, baselines: list[Baseline]) -> None:
     """Another node's directory is intact, but does not match this node's history."""
-    # `dispatched_index` is the last entry that the node has passed to its state machine.
     shortest, *_, longest = sorted(
         baselines[:: len(SHUTDOWN_MODES)], key=lambda baseline: baseline.dispatched_index
     )

@@ -5,8 +5,6 @@ be detected too, because they would silently truncate lists, usage totals and ba
 prints its seed:
 
     DKV_SEED=71 pytest tests/storage/corruption
-
-A baseline is an intact data directory, with an older copy and a record of its expected contents.
 """
 
 from collections import Counter

@@ -1,11 +1,4 @@
-"""Runs the real startup code on a crash image and checks that no acknowledged data is lost.
-
-The watermark file records the log's commit index, term and vote separately, so that a node can
-detect a log that has lost data.
-
-A crash image is a data directory as a power cut could have left it. `History` records what the node
-had done before the cut, and its `allowed_states` are the log states that recovery may produce.
-"""
+"""Runs the real startup code on a crash image and checks that no acknowledged data is lost."""
 
 from contextlib import ExitStack
 from pathlib import Path
@@ -87,7 +80,6 @@ class _RecoveredNode:
     def _compare_log(self, history: History) -> str:
         hard_state = self.log_store.hard_state()
         assert hard_state is not None
-        # `base` is the position just before the first entry that the log still has.
         entries: list[Entry] = list(self.log_store.entries(hard_state.base.index + 1, 2**62))
         last = entry_position(entries[-1]) if entries else hard_state.base
         actual = LogState(
@@ -118,10 +110,9 @@ class _RecoveredNode:
         expected = history.metas.get(meta.applied_index)
         if expected is None:
             return f"state.db has {meta}, which was never applied"
-        # Compaction may have made any amount of progress, so ignore `purged_id` (how far it got)
-        # and `id_sum` (a checksum of the remaining versions' ids). The startup scan has verified
-        # that sum, and the next check ensures that no deleted key has reappeared. `disk_id`, the
-        # data directory's id, is random, but always 1 in the history.
+        # Compaction may have made any amount of progress, so ignore `purged_id` and `id_sum`. The
+        # startup scan has verified that sum, and the next check ensures that no deleted key has
+        # reappeared. `disk_id` is random, but always 1 in the history.
         if expected != meta._replace(
             disk_id=1, id_sum=expected.id_sum, purged_id=expected.purged_id
         ):

@@ -1,10 +1,4 @@
-"""Replays a trace on the disk model and checks recovery from simulated power cuts.
-
-The workload records its progress, such as acknowledgements, as "marks" in a file of that name.
-
-A trace is the sequence of file operations that a workload performed. `crash_mode` selects what
-happens to unsynced writes, such as "kept", "lost" or "torn".
-"""
+"""Replays a trace on the disk model and checks recovery from simulated power cuts."""
 
 import shutil
 from pathlib import Path

@@ -1,9 +1,5 @@
 """After a failed sync or a partial write, a node exits without acknowledging anything more.
 
-The watermark file records the log's commit index, term and vote separately, so that a node can
-detect a log that has lost data. The workload records its progress, such as acknowledgements, as
-"marks" in a file of that name.
-
 The recorder is a preloaded C library that traces the workload's writes and syncs, and can make the
 nth call fail.
 """

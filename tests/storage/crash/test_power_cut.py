@@ -5,8 +5,6 @@ crash images: directories as a power cut could have left them. The real startup 
 image. A failure prints its seed:
 
     DKV_SEED=7 pytest --suite nightly tests/storage/crash
-
-The workload records its progress, such as acknowledgements, as "marks" in a file of that name.
 """
 
 from collections.abc import Iterator

@@ -2,8 +2,6 @@
 
 `generate_records` builds the log for the current release. `replay` applies a recorded log with the
 current code, so that the results can be compared.
-
-A session deduplicates retried writes by their sequence numbers and a digest of their operations.
 """
 
 from collections.abc import Iterator
@@ -173,7 +171,6 @@ def _put(key: bytes, value: bytes = b"v", expected: int | None = None) -> RawOp:
 
 
 def _bootstrap(log: _LogBuilder) -> None:
-    # The seed holds the bootstrap settings: CA key, cluster token and member names.
     seed = ClusterSeed(b"", "golden", ("n1", "n2"))
     log.apply_entry("the cluster's seed", EntryKind.GENESIS, genesis(seed).payload)
     log.apply_entry("a new leader's first entry", EntryKind.NOOP)
@@ -347,7 +344,6 @@ def _apply_internal_entries(log: _LogBuilder) -> None:
         pack_change(MEMBERS, (), CURRENT_RELEASE.level),
     )
     log.apply_entry(
-        # The random nonce distinguishes clusters that have the same bootstrap settings.
         "the nonce of a new cluster",
         EntryKind.BOOTSTRAPPED,
         pack_bootstrapped(CURRENT_RELEASE.level, b"a nonce."),

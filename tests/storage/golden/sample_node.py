@@ -1,7 +1,4 @@
-"""Runs a node with sample data to record golden files, and reads the same data back.
-
-Golden files are recorded once per release, and every later release must be able to read them.
-"""
+"""Runs a node with sample data to record golden files, and reads the same data back."""
 
 import tarfile
 import tempfile
@@ -28,7 +25,6 @@ from tests.support.protocol.raw_client import RawClient, RawConnection, expect_o
 from tests.support.protocol.requests import txn
 from tests.support.waiting import WAIT_TIMEOUT_S
 
-# The watermark file records the log's commit index, so that a node can detect lost entries.
 FILES = ("log.db", "state.db", "watermark")
 COMPACTED_REVISION = 12  # The oldest revision that can still be read.
 RETRIED_WRITE = ("put", b"in a session", b"once")
@@ -218,14 +214,12 @@ def inspect_directory(directory: Path) -> dict[str, Any]:
             assert hard_state is not None
             meta = data_directory.state_store(hard_state.disk_id).meta()
             recovered = start_checks.verify(log_store, watermark_store, meta)
-    # `recovered.start` is the state with which Raft would start.
     config = recovered.start.config_history[-1]
     return {
         "name": hard_state.name,
         "disk_id": hard_state.disk_id,
         "term": hard_state.term,
         "last": [recovered.last.index, recovered.last.term, recovered.last.checksum.hex()],
-        # The seed holds the bootstrap settings.
         "cluster": recovered.seed.cluster_id().hex(),
         "members": [list(member) for member in config.members],
         "voters": list(config.voters),

@@ -3,8 +3,7 @@
 Each step is either the operations of one request, or the number of milliseconds that pass before an
 EXPIRE entry, which expires the leases that are due.
 
-The golden log is a recorded Raft log that later releases must replay with the same results. "add"
-increments a counter, and "copy" copies a prefix, or moves it if its last argument is True.
+"add" increments a counter, and "copy" copies a prefix, or moves it if its last argument is True.
 """
 
 from typing import Any

@@ -1,7 +1,4 @@
-"""An operator opens, deletes, moves or corrupts the files in a node's data directory.
-
-The `node` fixture is a running single-node cluster.
-"""
+"""An operator opens, deletes, moves or corrupts the files in a node's data directory."""
 
 import signal
 import subprocess
@@ -55,7 +52,6 @@ def test_other_process_cannot_open_databases(node: Cluster) -> None:
 
 
 def _delete_auxiliary_files(directory: Path) -> None:
-    # The watermark file records the log's commit index, so that a node can detect lost entries.
     for name in ("log.db-wal", "state.db-wal", "lock", "watermark"):
         (directory / name).unlink()
 

@@ -1,7 +1,4 @@
-"""Connections that send faster than a node reads must not exhaust its memory or starve others.
-
-The `node` fixture is a running single-node cluster.
-"""
+"""Connections that send faster than a node reads must not exhaust its memory or starve others."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, suppress

@@ -1,9 +1,6 @@
 """An attacker with the key of a removed or stopped member sends forged peer messages.
 
 The attacker also has that member's data directory, and so knows the ids that peers check.
-
-A boot id identifies one run of a node, and the genesis checksum identifies the cluster's first log
-entry.
 """
 
 import shutil

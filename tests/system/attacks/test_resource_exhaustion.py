@@ -1,7 +1,4 @@
-"""An authenticated client cannot exhaust a node's request slots or connection slots.
-
-The `node` fixture is a running single-node cluster.
-"""
+"""An authenticated client cannot exhaust a node's request slots or connection slots."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,7 @@
 """A node whose data directory was replaced by an older copy must not rejoin the cluster.
 
 It has lost entries that it acknowledged. Its peers detect that even after a restart, because they
-persist each member's acknowledged index in a file named "watermark".
+persist each member's acknowledged index in the watermark.
 """
 
 import shutil

@@ -2,8 +2,6 @@
 
 Any CURVE key completes the handshake. A client authenticates afterwards, by presenting its
 certificate in a request.
-
-The `node` fixture is a running single-node cluster.
 """
 
 import ctypes
@@ -138,7 +136,6 @@ def test_reply_is_not_delivered_to_another_key(node: Cluster) -> None:
     """An admin disconnects during a long poll, and an attacker reuses the admin's routing id."""
     same_routing_id = [(zmq.ROUTING_ID, b"app-1")]
     with ProtocolClient(node, "n1", "admin", options=same_routing_id) as admin:
-        # `tail` is a long poll for new log entries.
         admin.send(operation("tail", wait_ms=8_000), ttl_ms=10_000)
         assert reply_code(admin.request("members")) == "ok"
     with ProtocolClient(node, "n1", options=same_routing_id) as attacker, node.client() as kv:

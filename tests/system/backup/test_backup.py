@@ -1,7 +1,4 @@
-"""Backups of real nodes: saving under load, restoring, and rejecting corrupt files.
-
-The `node` fixture is a running single-node cluster.
-"""
+"""Backups of real nodes: saving under load, restoring, and rejecting corrupt files."""
 
 import json
 import os

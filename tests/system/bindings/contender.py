@@ -1,6 +1,6 @@
 """A program that contends for a lock and watches a prefix.
 
-Each binding (a dkv client library in another language) has an equivalent program.
+Each binding has an equivalent program.
 
     contender NAME LOCK PREFIX AFTER_REVISION TTL_S
 
@@ -47,7 +47,6 @@ async def take_turn(kv: AsyncClient, permit: AsyncPermit, name: str, key: str) -
     await write(f"enter:{name}:{token}")
     await asyncio.sleep(_WORK_S)
     await write(f"leave:{name}:{token}")
-    # `permit.remaining` is the time for which the lock is still safely held, or 0 if it is lost.
     end_ns = time.monotonic_ns()
     print(f"held {token} {start_ns} {end_ns}" if permit.remaining else f"lost {token}", flush=True)
 
@@ -57,7 +56,6 @@ async def main(name: str, lock_name: str, prefix: str, after_revision: str, ttl_
         watch = asyncio.create_task(print_events(kv, prefix, int(after_revision)))
         lock = kv.lock(lock_name, ttl=float(ttl_s), timeout=_ACQUIRE_TIMEOUT_S)
         while not watch.done():
-            # `Uncertain` means that a write may or may not have been applied.
             with suppress(LeaseLost, LockTimeout, Unavailable, Uncertain):
                 async with lock as permit:
                     await take_turn(kv, permit, name, prefix + "turn")

@@ -5,8 +5,7 @@
 Python always takes part. `make bindings` builds the other contenders (see contender.py) and then
 runs this script. Each step waits for progress rather than a fixed time, so load cannot fail it.
 
-A turn is one period of holding the lock. A bundle is a file with a client's credentials and
-endpoints.
+A turn is one period of holding the lock.
 """
 
 import os

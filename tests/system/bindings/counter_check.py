@@ -2,8 +2,6 @@
 
     python -m tests.system.bindings.counter_check CMD ARG...
 
-A binding is a client library for another language.
-
 CMD is a binding's `dkv-counter`, which increments a counter and verifies the total. Here it runs
 against a fake cluster. A write with an unknown outcome may be applied after the read that checks
 for it, and the program must accept that. It must fail on a lost or extra increment.

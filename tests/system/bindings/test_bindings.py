@@ -2,8 +2,6 @@
 
 bindings/run.sh does the work. A binding is skipped if its toolchain is missing. The builds are
 slow, so these tests run nightly.
-
-A binding is a dkv client library in another programming language.
 """
 
 import subprocess

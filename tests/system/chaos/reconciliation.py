@@ -58,7 +58,6 @@ class Replay(NamedTuple):
 
 def replay(entries: list[Entry]) -> Replay:
     disk = SimDisk()
-    # The first entry holds the cluster's bootstrap settings and limits.
     state = State(MemoryStateStore(disk, 1), StateLimits())
     for entry in entries:
         Applier(state).apply(entry)

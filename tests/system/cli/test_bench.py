@@ -1,7 +1,4 @@
-"""`dkvctl bench` reports consistent numbers on a running cluster, with and without faults.
-
-The `node` fixture is a running no_batching-node cluster.
-"""
+"""`dkvctl bench` reports consistent numbers on a running cluster, with and without faults."""
 
 import json
 import signal

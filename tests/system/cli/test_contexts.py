@@ -1,7 +1,6 @@
 """How `dkvctl` selects a cluster: from options, environment variables or a saved context.
 
-`shell.ctl` runs dkvctl with `shell.options`, which initially select a running node. Tests run
-without Linux capabilities, except in a `privileges()` block.
+Tests run without Linux capabilities, except in a `privileges()` block.
 """
 
 import errno

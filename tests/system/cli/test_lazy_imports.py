@@ -52,7 +52,6 @@ def _parse_import_log(lines: str) -> Iterator[str]:
 
 
 def test_get_with_a_saved_context_loads_only_what_it_needs(shell: Shell) -> None:
-    # A context is a saved set of endpoints and credentials, as in kubectl.
     assert shell.ctl("context", "save", "here").returncode == Exit.OK
     assert shell.ctl("put", "k", "v").returncode == Exit.OK
     modules = _trace_imports(shell, "dkvctl", "get", "k")

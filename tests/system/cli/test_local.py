@@ -1,8 +1,4 @@
-"""`dkv local` and `dkvctl`, as a new user would use them.
-
-`Local` runs the development cluster of `dkv local`. Its `terminal` executes the commands of a
-documentation page, and checks their output.
-"""
+"""`dkv local` and `dkvctl`, as a new user would use them."""
 
 import json
 import os
@@ -51,7 +47,6 @@ def test_tutorial(local: Local) -> None:
     assert local.ctl(*save_context).returncode == 0
     local.start()
     local.wait_for("dkvctl context use local")
-    # A bundle is a single file with a client's credentials and the cluster's endpoints.
     for option in ("--context=local", "--bundle=.local/certs/admin.dkvkey"):
         assert local.ctl(option, "get", "greeting", "--timeout", "20s").stdout.strip() == "hi"
     with (local.directory / "second").open("w+b") as sink, local.launch(sink) as second:

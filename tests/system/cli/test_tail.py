@@ -1,8 +1,4 @@
-"""`dkvctl tail`, `dkvctl top` and their `NodeSet`, during failover and membership changes.
-
-`tail` streams committed operations and node events, such as "unreachable". `top`
-shows the load of each node, one frame per interval. `NodeSet` keeps a client for each member.
-"""
+"""`dkvctl tail`, `dkvctl top` and their `NodeSet`, during failover and membership changes."""
 
 import asyncio
 import json

@@ -2,8 +2,7 @@
 
 The `start` fixture runs `dkvctl` in the background, optionally with a shell script as its command.
 
-`finish` optionally sends a signal, checks the exit code, and returns the remaining output. `Do`
-builds the operations of a transaction.
+`finish` optionally sends a signal, checks the exit code, and returns the remaining output.
 """
 
 import json

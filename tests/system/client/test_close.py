@@ -1,9 +1,4 @@
-"""Closing a client: twice, from another thread or task, during calls, and using it afterwards.
-
-Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
-calls a function, and returns its error's class or "done". `resource_counts()` counts open file
-descriptors and threads. `NODE` is the node's process id. `LONG_POLL` blocks for a second.
-"""
+"""Closing a client: twice, from another thread or task, during calls, and using it afterwards."""
 
 from tests.support.processes.programs import Programs
 

@@ -1,9 +1,4 @@
-"""Using a client in several event loops, and running out of file descriptors.
-
-Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
-calls a function, and returns its error's class or "done". `resource_counts()` counts open file
-descriptors and threads.
-"""
+"""Using a client in several event loops, and running out of file descriptors."""
 
 import pytest
 

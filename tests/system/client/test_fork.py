@@ -1,11 +1,6 @@
 """Clients inherited across `fork`, as in pre-forking servers and worker pools.
 
-Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
-calls a function, and returns its error's class or "done". `in_child()` runs a function in a forked
-child. Tailing the Raft log (`tail`) serves as a call that blocks.
-
-A session is the server-side state that deduplicates a client's retries. A result's `node` is the
-name of the node that responded.
+Tailing the Raft log serves as a call that blocks.
 """
 
 from tests.support.processes.programs import Programs

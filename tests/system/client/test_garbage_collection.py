@@ -1,8 +1,4 @@
-"""Clients that are never closed still release their threads and file descriptors.
-
-Each test runs a script in a new process, where `client()` connects to a running node.
-`resource_counts()` counts open file descriptors and threads. `LONG_POLL` blocks for a second.
-"""
+"""Clients that are never closed still release their threads and file descriptors."""
 
 from tests.support.processes.programs import Programs
 

@@ -1,8 +1,4 @@
-"""`Client` under gevent's monkey patching, applied before or after dkv is imported.
-
-Each test runs a script in a new process, where `client()` connects to a running node.
-`resource_counts()` counts open file descriptors and threads.
-"""
+"""`Client` under gevent's monkey patching, applied before or after dkv is imported."""
 
 import pytest
 

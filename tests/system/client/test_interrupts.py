@@ -1,9 +1,4 @@
-"""Calls that are interrupted by Ctrl-C, a signal handler or task cancellation.
-
-Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
-calls a function, and returns its error's class or "done". `resource_counts()` counts open file
-descriptors and threads. `NODE` is the node's process id. `LONG_POLL` blocks for a second.
-"""
+"""Calls that are interrupted by Ctrl-C, a signal handler or task cancellation."""
 
 import pytest
 

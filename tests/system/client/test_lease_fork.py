@@ -1,12 +1,4 @@
-"""Leases, locks and watches of a process that forks.
-
-Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
-calls a function, and returns its error's class or "done". `in_child()` runs a function in a forked
-child.
-
-Acquiring a lock returns a permit, or None on timeout. `permit.held` is a
-transaction condition, and `remaining` is the time left on a lease.
-"""
+"""Leases, locks and watches of a process that forks."""
 
 from tests.system.client.forking import FORK_HELPER, Run
 

@@ -1,8 +1,4 @@
-"""Leases, locks and watches that outlast their client, their event loop or their program.
-
-Each test runs a script in a new process, where `client()` connects to a running node.
-`resource_counts()` counts open file descriptors and threads.
-"""
+"""Leases, locks and watches that outlast their client, their event loop or their program."""
 
 from tests.support.processes.programs import Programs
 

@@ -1,12 +1,4 @@
-"""Leases, locks and watches under Ctrl-C, and in signal handlers and `on_lost`.
-
-Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
-calls a function, and returns its error's class or "done". `resource_counts()` counts open file
-descriptors and threads. `NODE` is the node's process id.
-
-`signal_when_blocked()` signals the process once its main thread waits in a client call. `on_lost`
-is a callback for a lost lock. `acquire()` returns a permit, or None if it times out.
-"""
+"""Leases, locks and watches under Ctrl-C, and in signal handlers and `on_lost`."""
 
 import pytest
 

@@ -1,7 +1,4 @@
-"""Pipelined calls against real nodes are executed exactly once, even across a failover.
-
-The `node` fixture is a running single-node cluster.
-"""
+"""Pipelined calls against real nodes are executed exactly once, even across a failover."""
 
 import asyncio
 from collections.abc import Coroutine, Iterable
@@ -74,7 +71,6 @@ def test_pipeline_returns_results_in_call_order(shared_node: Cluster, prefix: st
 
 
 def test_pipeline_accepts_more_writes_than_a_session_window(node: Cluster) -> None:
-    """A session numbers writes to deduplicate retries. Its window limits those in flight."""
     with node.client(timeout=60.0) as kv:
         with kv.pipeline() as pipeline:
             puts = [pipeline.put(b"k%d" % number, b"v") for number in range(6_000)]

@@ -1,7 +1,4 @@
-"""Programs keep running while their cluster is wiped and started again.
-
-`dkvctl tail` streams committed operations. `add` increments a counter and returns its new value.
-"""
+"""Programs keep running while their cluster is wiped and started again."""
 
 import json
 import shutil

@@ -1,7 +1,4 @@
-"""Threads that share a client.
-
-Each test runs a script in a new process, where `client()` connects to a running node.
-"""
+"""Threads that share a client."""
 
 from tests.support.processes.programs import Programs
 

@@ -1,8 +1,6 @@
 """The dkv equivalent of each etcd RPC, as listed in docs/etcd-api.md.
 
 There is one test per RPC of the KV, Watch, Lease, Lock and Election services, named after the RPC.
-
-`If` builds a transaction's comparisons, and `Do` builds its operations.
 """
 
 import re
@@ -176,7 +174,6 @@ def test_unlock(kv: Client) -> None:
     first.release()
     second = lock.acquire(WAIT_TIMEOUT_S)
     assert second.token > first.token
-    # `held` is a transaction comparison that is true while this acquisition lasts.
     assert kv.txn([second.held])
     assert not kv.txn([first.held])
     assert not first.remaining

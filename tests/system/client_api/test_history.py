@@ -1,7 +1,4 @@
-"""Key history, diffs, reverts, and the client methods built on transactions.
-
-`Do` builds the operations of a transaction.
-"""
+"""Key history, diffs, reverts, and the client methods built on transactions."""
 
 import pytest
 

@@ -1,11 +1,4 @@
-"""Client watches: cursors, revision boundaries, compaction, and shared long polls.
-
-The `memory` fixture is an in-process cluster. A cursor is an opaque position from which a watch
-resumes. `initial=True` first delivers the existing keys, and a "reset" event tells the application
-to discard its copy of them. `event.last` marks the last event of a revision.
-
-`Do` builds the operations of a transaction.
-"""
+"""Client watches: cursors, revision boundaries, compaction, and shared long polls."""
 
 import asyncio
 import sys

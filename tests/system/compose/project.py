@@ -161,7 +161,6 @@ class Project:
         credentials = {
             "cert": certs / "admin.cert",
             "key": certs / "admin.key",
-            # The trust file holds the CA's key and the accepted server certificates.
             "cacert": certs / "trust",
         }
         return Client(self.endpoints(*nodes), pin=True, timeout=timeout, **credentials)

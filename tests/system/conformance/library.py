@@ -154,8 +154,7 @@ async def serve(kv: AsyncClient, lines: asyncio.StreamReader, timeout_s: float) 
 
 async def main() -> None:
     env = os.environ
-    # The library cannot write without a session (which deduplicates retries). It can read a bundle,
-    # a single file with credentials and endpoints.
+    # The library cannot write without a session.
     capabilities = {
         "lacks": ["sessionless"],
         "bundle": True,

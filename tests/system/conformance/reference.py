@@ -5,12 +5,10 @@
 The program reads the kit's JSON commands from stdin. Each FAULT enables a deliberate bug that the
 kit must detect. This module must not import `dkv.client`, or the two could share a bug unnoticed.
 
-A session deduplicates writes by their sequence numbers. Each message carries the lowest number that
-is still pending, so that the node can discard older responses. A recipe is a multi-step command,
-such as acquiring a lock.
+A recipe is a multi-step command, such as acquiring a lock.
 
-A trust file holds the certificates of the CA (the authority) and of the servers. An error's "retry"
-field says where or when to retry: on the "same" node, on an "other" node, "later" or "never".
+An error's "retry" field says where or when to retry: on the "same" node, on an "other" node,
+"later" or "never".
 """
 
 import base64
@@ -92,7 +90,7 @@ def read_secret(path: str, fault: str) -> bytes:
 
 
 def read_bundle(path: str) -> tuple["Credentials", str]:
-    """Return the credentials and the endpoints from a bundle, a single file that holds both."""
+    """Return the credentials and the endpoints from a bundle."""
     is_text = "-----BEGIN " in path and not has_fault("treats_bundle_text_as_path")
     text = path.encode() if is_text else read_secret(path, "accepts_readable_bundle")
     certificate, key, trust = re.split(rb"(?<=-----\n)(?=#|-----BEGIN)", text, maxsplit=2)

@@ -2,8 +2,6 @@
 
 The inputs are mutations of the golden frames in docs/vectors. Work is counted in lines of Python.
 Those miss the work inside msgpack's C code, which shows as allocated memory instead.
-
-`Admission` is the gateway's parser.
 """
 
 import os

@@ -1,8 +1,4 @@
-"""Tests a real node's handling of raw frames: ids, types, limits and errors (docs/protocol.md).
-
-A session deduplicates writes: `first_sequence` is the sequence number of a message's first write,
-and `lowest_sequence` is the lowest number that still awaits its response.
-"""
+"""Tests a real node's handling of raw frames: ids, types, limits and errors (docs/protocol.md)."""
 
 from typing import Any
 

@@ -1,7 +1,7 @@
 """Tests watches, history and leases on a real node with raw frames (docs/protocol.md).
 
-A watch is a series of long polls. Each returns the events, a cursor for the next poll, the revision
-up to which all events were delivered, and whether the cursor is at the end of a revision.
+Each poll returns the events, a cursor for the next poll, the revision up to which all events were
+delivered, and whether the cursor is at the end of a revision.
 
 An event is an array of key, value, revision, create revision, version, author, time, lease,
 sub-revision and previous version.

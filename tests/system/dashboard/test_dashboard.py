@@ -1,7 +1,6 @@
 """The dashboard's Cluster, Leases and Access views, in a real browser with three nodes.
 
-`dashboard.link` is the login URL. `find_violations` runs an accessibility audit. A grant lets a
-user read or write a key prefix. "#limited" is the notice that the dashboard is not an admin.
+"#limited" is the notice that the dashboard is not an admin.
 """
 
 import json

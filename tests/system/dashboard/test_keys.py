@@ -1,7 +1,6 @@
 """The dashboard's Keys view, in a real browser.
 
-`dashboard.link` is the login URL. `find_violations` runs an accessibility audit. In a view's URL,
-`against` is the revision to compare with.
+In a view's URL, `against` is the revision to compare with.
 """
 
 import json

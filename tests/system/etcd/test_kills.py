@@ -49,7 +49,6 @@ def test_guarantees_hold_while_nodes_and_ports_are_killed(tmp_path: Path, rounds
             _kill_in_turn(cluster, rounds)
         for name in cluster.names:
             assert "internal error in" not in cluster.read_log(name)
-    # "cap" is a compare-and-put. `is_known` means that the client received a response.
     assert {op.op for op in workload.history if op.is_known} == {"get", "put", "cap", "delete"}
 
 

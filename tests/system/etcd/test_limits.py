@@ -1,7 +1,7 @@
 """The etcd port enforces each of its resource limits, and keeps serving other clients.
 
 `raw.call` builds the HTTP/2 frames of a call from a stream id, headers and a body; a final argument
-of 0 leaves the stream open. `fresh_node` is a single-node cluster that no other test uses.
+of 0 leaves the stream open.
 """
 
 import json

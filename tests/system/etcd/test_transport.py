@@ -1,8 +1,4 @@
-"""The etcd port serves gRPC and etcd's JSON gateway to real clients on a single TCP port.
-
-The fixtures `etcd` and `gateway` are gRPC and JSON clients of `shared_node`, and `prefix` is a key
-prefix that no other test uses.
-"""
+"""The etcd port serves gRPC and etcd's JSON gateway to real clients on a single TCP port."""
 
 import json
 import shutil

@@ -4,8 +4,7 @@ The tests share two nodes. Each test has its own user, and prefixes its keys wit
 
 `--etcd-open` allows etcd clients without credentials.
 
-A `pair` is a TLS certificate with its key. `gateway` is a client of etcd's JSON gateway, and
-`secured.ctl` runs `dkvctl`.
+A `pair` is a TLS certificate with its key.
 """
 
 import re

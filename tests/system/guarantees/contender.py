@@ -51,7 +51,6 @@ async def write_while_locked(name: str, permit: AsyncPermit, lease: int, pause_f
     """
     for _ in range(_WRITES):
         checked_at = time.monotonic()
-        # `remaining` is the time left on the lock's lease, as far as this client knows.
         if not permit.remaining:
             return
         with suppress(FileNotFoundError):

@@ -1,9 +1,4 @@
-"""Floods a node's native client port from many connections.
-
-The native port serves dkv's own ZeroMQ protocol, as opposed to the etcd API. A session numbers a
-client's writes, and the node keeps up to `SEQUENCE_WINDOW` responses per session to deduplicate
-retries.
-"""
+"""Floods a node's native client port from many connections."""
 
 import threading
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,4 @@
-"""Chart behaviour that depends on the live cluster's state, so `helm template` cannot test it.
-
-The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv.
-"""
+"""Chart behaviour that depends on the live cluster's state, so `helm template` cannot test it."""
 
 import json
 

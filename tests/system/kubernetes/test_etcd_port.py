@@ -1,9 +1,4 @@
-"""The chart's etcd port, set up as described in docs/kubernetes.md.
-
-The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv.
-
-`dkv.ctl` runs dkvctl in a pod, and `dkv.ctl_outside` runs it on this machine.
-"""
+"""The chart's etcd port, set up as described in docs/kubernetes.md."""
 
 from tests.support.external.external_commands import eventually
 from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace

@@ -1,8 +1,4 @@
-"""Installation as described in docs/kubernetes.md, and access from outside Kubernetes.
-
-The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `dkv.workload`
-runs clients during its block, and then checks that their history is linearizable.
-"""
+"""Installation as described in docs/kubernetes.md, and access from outside Kubernetes."""
 
 import json
 import time

@@ -1,8 +1,4 @@
-"""Upgrade, rollback, certificate renewal and CA rotation, as described in docs/kubernetes.md.
-
-The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `dkv.workload`
-runs clients during its block, and then checks that their history is linearizable.
-"""
+"""Upgrade, rollback, certificate renewal and CA rotation, as described in docs/kubernetes.md."""
 
 import json
 from functools import partial

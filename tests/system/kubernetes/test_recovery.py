@@ -1,8 +1,4 @@
-"""Recovery from a lost volume and from a backup, as described in docs/kubernetes.md.
-
-The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `dkv.workload`
-runs clients during its block, and then checks that their history is linearizable.
-"""
+"""Recovery from a lost volume and from a backup, as described in docs/kubernetes.md."""
 
 import json
 from collections.abc import Callable

@@ -1,8 +1,4 @@
-"""`helm template | kubectl apply`, which has neither hooks nor access to the cluster's state.
-
-The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `dkv.workload`
-runs clients during its block, and then checks that their history is linearizable.
-"""
+"""`helm template | kubectl apply`, which has neither hooks nor access to the cluster's state."""
 
 from tests.support.external.external_commands import eventually
 from tests.system.kubernetes.namespace import ASSIGNED_IDS, INITIAL_MEMBERS, Namespace

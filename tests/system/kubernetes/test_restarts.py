@@ -1,8 +1,4 @@
-"""Pods are deleted, and come back on their volumes with new addresses.
-
-The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `dkv.workload`
-runs clients during its block, and then checks that their history is linearizable.
-"""
+"""Pods are deleted, and come back on their volumes with new addresses."""
 
 from tests.system.kubernetes.namespace import CREDENTIALS, INITIAL_MEMBERS, Namespace
 

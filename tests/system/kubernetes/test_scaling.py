@@ -1,8 +1,4 @@
-"""Scaling with Helm changes the membership. `kubectl scale` changes only the number of pods.
-
-The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `dkv.workload`
-runs clients during its block, and then checks that their history is linearizable.
-"""
+"""Scaling with Helm changes the membership. `kubectl scale` changes only the number of pods."""
 
 import json
 

@@ -1,8 +1,4 @@
-"""All nodes of a cluster move to new addresses at the same time.
-
-`Operator` performs an administrator's membership changes. Its `add_next` adds and starts a new
-node.
-"""
+"""All nodes of a cluster move to new addresses at the same time."""
 
 from pathlib import Path
 

@@ -124,7 +124,7 @@ class Scenario:
         """Check that all nodes have the same state hash.
 
         The hash covers session ids, so this first opens a new session through each node. A client
-        opens its session, which deduplicates retries, with its first write.
+        opens its session with its first write.
         """
         for name in self.cluster.processes:
             with self.cluster.client(name) as kv:

@@ -1,8 +1,4 @@
-"""A node restarts after the membership has changed during its downtime.
-
-`Operator` performs an administrator's membership changes. Its `add_next` adds and starts a new
-node.
-"""
+"""A node restarts after the membership has changed during its downtime."""
 
 import pytest
 

@@ -1,7 +1,4 @@
-"""`dkvctl member`, `leader` and `health` with real nodes: correct and mistyped commands.
-
-In the output, a member is "invited" if it was added but has not joined yet.
-"""
+"""`dkvctl member`, `leader` and `health` with real nodes: correct and mistyped commands."""
 
 import json
 import time

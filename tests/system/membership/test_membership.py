@@ -1,8 +1,4 @@
-"""Real nodes: members are added, removed, moved and replaced, and no acknowledged write is lost.
-
-`Operator` performs an administrator's membership changes. Its `add_next` adds and starts a new
-node.
-"""
+"""Real nodes: members are added, removed, moved and replaced, and no acknowledged write is lost."""
 
 import shutil
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 In each test, a counter or a closed connection proves that the input arrived. The validation of
 decoded messages is tested in `tests/unit/dkv/test_bad_input.py`.
 
-An envelope is the header of a peer frame. It identifies the sender by its name and disk id.
-
 `wait_until_closed` returns the number of bytes that the node sent before it closed the connection.
 Its optional second argument is data to send slowly in the meantime.
 """

@@ -1,7 +1,4 @@
-"""Real nodes are killed, wiped and restarted: no acknowledged write is lost.
-
-The `node` fixture is a running single-node cluster.
-"""
+"""Real nodes are killed, wiped and restarted: no acknowledged write is lost."""
 
 import asyncio
 import itertools

@@ -2,9 +2,6 @@
 
 All tests share one node, so each test uses its own principal and key prefix. In command lines, NAME
 stands for that principal and DIR for the directory of the certificate authority.
-
-A bundle is a single file with a
-client's credentials.
 """
 
 import asyncio
@@ -278,7 +275,6 @@ def test_revocation_covers_future_dated_certificate_until_it_expires(
 ) -> None:
     ctl.run("access grant NAME --read k")
     key = ctl.certificate().curve_key
-    # A certificate's serial number is its time of issue in milliseconds.
     future_ms = time.time_ns() // 1_000_000 + 600_000
     long_lived_cert = cluster.authority.certify(name, key, "client", future_ms - 1, AUTHORITY_DAYS)
     renewed_cert = cluster.authority.certify(name, key, "client", future_ms, 1)

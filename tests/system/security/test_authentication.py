@@ -1,8 +1,7 @@
 """Which keys and certificates the client port and the peer port accept.
 
 Any CURVE key completes the handshake at the client port. The client then authenticates by sending
-its certificate in an `authenticate` request. The "trust" file holds the certificates of the
-certificate authority (CA) and of the server.
+its certificate in an `authenticate` request.
 
 All nodes share the "server" key and certificate for the client port, and have their own for the
 peer port.

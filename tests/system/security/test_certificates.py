@@ -1,7 +1,6 @@
 """Certificates that are missing, have expired, or are renewed while nodes and clients run.
 
-`dkv local` runs a development cluster on one machine. The file "trust" holds the CA's public key
-and the accepted server certificates. `reissue_certificate` takes the new expiry time last.
+`reissue_certificate` takes the new expiry time last.
 """
 
 import json

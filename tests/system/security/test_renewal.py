@@ -24,7 +24,6 @@ def test_node_reloads_updated_kubernetes_secret(tmp_path: Path) -> None:
         cluster.start()
         cluster.wait_serving()
 
-        # The file "trust" holds the public key of the CA.
         old_cert = load_certificate(
             old_directory / "n1.cert", load_trust(old_directory / "trust"), None, ("node",)
         )

@@ -89,13 +89,11 @@ def test_revoked_key_stays_revoked(tmp_path: Path) -> None:
         revoke_while_connected(cluster, ctl)
 
         ctl.run("certs renew web --dir DIR")
-        # `curve_key` is the certificate's CurveZMQ public key.
         assert ctl.certificate().curve_key != stolen_cert.curve_key
         assert_only_new_key_works(cluster)
 
         # An outdated copy of the CA directory would issue a newer certificate for the stolen key.
         # Certificates are public, so the attacker could obtain it.
-        # A serial number is the time of issue in milliseconds.
         newer_serial = ctl.certificate().serial + 1
         renewed_cert = cluster.authority.certify(
             "web", stolen_cert.curve_key, "client", newer_serial, 1

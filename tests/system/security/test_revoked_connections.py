@@ -1,8 +1,4 @@
-"""A node closes the connections of a revoked key, and clients report that or switch keys.
-
-The `node` fixture is a
-running single-node cluster.
-"""
+"""A node closes the connections of a revoked key, and clients report that or switch keys."""
 
 import subprocess
 import sys
@@ -98,7 +94,6 @@ def test_client_recovers_with_certificate_of_another_principal(node: Cluster) ->
         for suffix in ("cert", "key"):
             (certs / f"new.{suffix}").replace(certs / f"old.{suffix}")
         # The client needs a new session, because its session belongs to the old principal.
-        # Sessions are how the cluster deduplicates retried writes.
         kv.put("renamed", "2")
 
 

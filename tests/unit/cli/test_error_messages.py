@@ -1,8 +1,4 @@
-"""Error messages give advice, and are punctuated correctly when joined from several parts.
-
-`RULES` has the default message of each error code. `Applied` lists the possible answers to whether
-a failed request took effect, which the message also mentions.
-"""
+"""Error messages give advice, and are punctuated correctly when joined from several parts."""
 
 import errno
 import re

@@ -1,8 +1,4 @@
-"""A secret passed to the wrong parameter never leaks into output, errors, logs or files.
-
-A bundle is a single file with a client's certificate, secret key and endpoints. A context is a
-saved set of endpoints and credential paths, as in kubectl.
-"""
+"""A secret passed to the wrong parameter never leaks into output, errors, logs or files."""
 
 import base64
 import inspect

@@ -1,7 +1,6 @@
 """Tests of the fake node that the conformance kit runs clients against.
 
-The kit checks that a client library follows the protocol. The node records each broken rule in
-`violations`.
+The node records each broken rule in `violations`.
 """
 
 import pytest

@@ -1,10 +1,6 @@
 """Invalid input from clients and peers is rejected, or dropped and counted.
 
-It never raises an exception or reaches the Raft log. A client authenticates by sending its
-certificate in an `authenticate` operation.
-
-A peer's frame has an envelope that identifies the cluster, the sender and the recipient. The
-genesis and bootstrap checksums are those of the first log entry and of the initial configuration.
+It never raises an exception or reaches the Raft log.
 """
 
 from random import Random

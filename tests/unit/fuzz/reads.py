@@ -1,8 +1,4 @@
-"""Runs read operations on a replica, for the fuzz tests.
-
-The state machine executes a long read in small steps, and serves watches as background jobs of a
-`JobRunner`.
-"""
+"""Runs read operations on a replica, for the fuzz tests."""
 
 from dkv._packing import pack
 from dkv._protocol.schema import RawOp

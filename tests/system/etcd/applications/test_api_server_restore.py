@@ -25,9 +25,8 @@ def cached_secrets(api: ApiServer) -> list[str]:
 
 def test_the_watch_cache_shows_the_restored_objects(tmp_path: Path) -> None:
     backup = tmp_path / "backup.dkv"
-    store = Cluster(
-        tmp_path / "dkv", 1, secure=False, etcd="http"
-    )  # One dkv node that serves etcd's API.
+    # One dkv node that serves etcd's API.
+    store = Cluster(tmp_path / "dkv", 1, secure=False, etcd="http")
     with store, closing(ApiServer(tmp_path, [f"http://{store.etcd.address()}"])) as api:
         store.serve()
         api.start()

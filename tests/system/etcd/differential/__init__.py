@@ -5,4 +5,5 @@ state               tracks the metadata of the stores that the other modules nee
 stores              starts both stores, and sends a call to one of them.
 comparison, watches compare the responses.
 differences         lists the permitted differences, each with its sentence in the docs.
+mismatch            is the error that reports any other difference.
 """

@@ -2,12 +2,6 @@
 
 ZeroMQ does not report the size of a send queue. `UnsentResponses` estimates it by tracking when
 ZeroMQ releases an occasional message.
-
-A `Pipe` simulates one connection's send queue: `send` queues a response of a given size, and `take`
-lets the client read responses.
-
-A principal is an authenticated user. A connection is full when it or its principal has reached a
-limit on unsent bytes.
 """
 
 from dkv._limits import KIB, MIB

@@ -1,7 +1,6 @@
 """Helpers for tests in which one client floods a gateway while another uses it lightly.
 
-The gateway sends clients' writes to Raft in proposals, each of which is identified by a batch
-number. Without certificates, every client is the user "insecure".
+Without certificates, every client is the user "insecure".
 """
 
 from dkv._limits import MIB

@@ -1,7 +1,4 @@
-"""Tests that an open connection loses its permissions when its certificate expires.
-
-`Admission` authenticates, validates and authorizes each client request that reaches a node.
-"""
+"""Tests that an open connection loses its permissions when its certificate expires."""
 
 import pytest
 
@@ -28,7 +25,6 @@ def test_connection_is_authorized_exactly_while_certificate_is_valid(offset_ms: 
 
     def is_admitted(op: RawOp, wall_ms: int) -> bool:
         msg = FromClient(b"c1", "key", pack_message(1, (op,)))
-        # An `Instant` holds the monotonic time and the wall-clock time.
         (request,) = admission.admit(msg, Instant(0, wall_ms))
         return not isinstance(request, RejectedRequest)
 

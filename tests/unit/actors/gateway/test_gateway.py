@@ -1,13 +1,12 @@
 """Tests for how the gateway batches and retries requests, and routes responses to clients.
 
-A session deduplicates retried writes by their sequence numbers. `harness.error()` returns an error
-code and whether the write was applied: "no" if it certainly was not, and otherwise "unknown".
+`harness.error()` returns an error code and whether the write was applied: "no" if it certainly was
+not, and otherwise "unknown".
 
 `harness.authenticate(name, role, key)` authenticates a connection key by presenting a certificate,
 and `user=` selects the key that sends a request.
 
-`harness.actor_messages` holds the gateway's proposals and reads. Each has a `batch` number, which
-its response repeats. Without certificates, every client is the user "insecure".
+Without certificates, every client is the user "insecure".
 """
 
 import pytest

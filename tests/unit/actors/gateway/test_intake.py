@@ -121,9 +121,6 @@ def test_turn_decodes_few_large_transactions(last_op: RawOp, session: int) -> No
     ops = [txn(*deletes, last_op)]
     if session:
         ops.append(PUT)
-    # A session numbers writes to deduplicate retries. `first_sequence` is the number of this
-    # message's first write, and `lowest_sequence` is the lowest number that still awaits a
-    # response.
     frame = pack_message(1, ops, session=session, first_sequence=1, lowest_sequence=1)
     harness.handle(*[FromClient(FLOODING_CLIENT, "insecure", frame)] * 100)
     assert 0 < len(take_proposed_requests(harness)) + len(harness.responses) <= 12

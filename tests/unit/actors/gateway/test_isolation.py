@@ -1,7 +1,5 @@
 """Tests that a user's load counts against that user's limits, and nobody else's.
 
-The proposal window limits the writes that are proposed but not yet applied.
-
 `harness.authenticate(name, role, key)` authenticates a connection key by presenting a certificate,
 and `user=` selects the key that sends a request.
 """
@@ -135,7 +133,6 @@ def test_etcd_users_have_separate_limits_on_unsent_responses(harness: GatewayHar
 
 def test_only_etcd_port_can_charge_another_user(harness: GatewayHarness) -> None:
     forged_message = build_etcd_message("bert", b"", PUT)
-    # The charged principal is the user whose limits the message counts against.
     assert harness.admission.find_charged_principal("anna", forged_message.frame) == "anna"
 
 

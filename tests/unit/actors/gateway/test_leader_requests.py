@@ -2,11 +2,8 @@
 
 `harness.error()` returns an error code and whether the request was applied: "no" or "unknown".
 
-`harness.present` authenticates a connection by presenting a certificate. In a `join`, `disk` is the
-new node's disk id, and `level` is the highest feature level that the node supports.
-
-`harness.actor_messages` holds what the gateway sends to other actors. Each request there has a
-`batch` number, which its response repeats.
+In a `join`, `disk` is the new node's disk id, and `level` is the highest feature level that the
+node supports.
 """
 
 import sys

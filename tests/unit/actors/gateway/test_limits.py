@@ -1,8 +1,7 @@
 """Tests for the gateway's limits on replies, authentication and shutdown time.
 
-A client authenticates by sending its certificate in an `authenticate` operation. `user=` is the
-public key of the client's connection. `harness.error()` returns an error code and whether the
-request was applied.
+`user=` is the public key of the client's connection. `harness.error()` returns an error code and
+whether the request was applied.
 """
 
 import pytest

@@ -3,10 +3,7 @@
 The leader executes a single get speculatively, while it obtains the read index. The result may be
 sent only once that index is known, and only if the state that was read had applied the index.
 
-The gateway groups reads into numbered batches.
-
-`harness.actor_messages` collects what the gateway sends to Raft and to the state machine. A `Read`
-asks the state machine to read once it has applied `index`, so index 0 means at once.
+A `Read` asks the state machine to read once it has applied `index`, so index 0 means at once.
 """
 
 import pytest

@@ -1,11 +1,6 @@
 """Tests for how the gateway packs replies into frames and matches results to operations.
 
-`harness.error()` returns an error code and whether the request was applied. A session deduplicates
-writes by sequence number: in a header, "first_sequence" is the number of the first write, and
-"lowest_sequence" is the lowest number that still awaits a response.
-
-`harness.actor_messages` holds the gateway's proposals and reads. Each has a `batch` number, which
-its response repeats.
+`harness.error()` returns an error code and whether the request was applied.
 """
 
 from typing import Any

@@ -2,8 +2,6 @@
 
 The window limits the total cost of the writes that are proposed but not yet applied. Further
 writes wait in a queue that is fair between clients. A small put has a cost of 1.
-
-`harness.wait` advances the gateway's simulated clock.
 """
 
 import pytest

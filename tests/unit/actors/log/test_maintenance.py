@@ -1,10 +1,6 @@
 """The log actor's periodic maintenance, and its prediction of which batches will be slow.
 
-Maintenance checks the free disk space and updates the watermark. If the log is shorter at startup,
-the node knows that it lost data.
-
-The log actor writes the Raft log (`Persist`) and reads it (`Fetch`). It handles such messages in
-batches, and its `deadline` is when it next wants to run.
+Maintenance checks the free disk space and updates the watermark.
 """
 
 from typing import Any
@@ -33,7 +29,6 @@ class LogHarness:
 
     def __init__(self) -> None:
         self.disk = SimDisk()
-        # The genesis entry is the first entry of every log.
         self._last_entry = GENESIS
         self.now_us = 0
         self.disk.sync_us = 300

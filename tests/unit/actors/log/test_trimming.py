@@ -2,9 +2,6 @@
 
 The cluster configuration in trimmed entries moves into the hard state, so those entries are
 verified first. Most tests use the in-memory store, where a corrupt row looks as it does in SQLite.
-
-The genesis entry is the first entry of every log. The INITIAL_CONFIG and BOOTSTRAPPED entries
-follow while a cluster bootstraps. If the log ends before the watermark, it has lost data.
 """
 
 from collections.abc import Callable

@@ -2,8 +2,6 @@
 
 "Commit" here means a database commit, not a Raft commit. The state machine starts one after
 `STATE_COMMIT_US` microseconds, `STATE_COMMIT_OPERATIONS` operations or `STATE_COMMIT_BYTES` bytes.
-
-`machine.deadline` is when the state machine next wants to run, where 0 means immediately.
 """
 
 from collections.abc import Callable, Iterable

@@ -1,9 +1,7 @@
 """Tests that small but expensive requests cannot monopolize the state machine.
 
-A turn must stay short. A poll is one long-poll request of a watch. Work is measured in function
-calls and store reads, because both are deterministic.
-
-The BOOTSTRAPPED entry sets a new cluster's feature level.
+A turn must stay short. Work is measured in function calls and store reads, because both are
+deterministic.
 """
 
 import weakref
@@ -75,7 +73,6 @@ def run_read_turn(replica: Replica, read: RawOp) -> list[Any]:
     """Submit 20 copies of a read on each of two connections, and return one turn's responses."""
     machine = StateMachine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
     batches = [
-        # `TRUSTED_CALLER` is the identity of a client in an insecure cluster.
         Read(batch, 0, (ClientRead(b"%d" % batch, 2, pack([read]), TRUSTED_CALLER),) * 20)
         for batch in (1, 2)
     ]
@@ -326,7 +323,7 @@ def prepare_apply(replica: Replica, *ops: RawOp) -> tuple[StateMachine, Apply]:
 
 def test_turn_scans_full_session_table_only_few_times() -> None:
     replica, _store = create_replica(0, b"")
-    # Sessions deduplicate a client's retries. Open as many as one user may have.
+    # Open as many sessions as one user may have.
     for _ in range(replica.limits.sessions_per_name_max):
         replica.state.sessions.open("", 0)
     machine, msg = prepare_apply(replica, *[("open_session",)] * 300)

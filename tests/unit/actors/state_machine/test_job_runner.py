@@ -1,8 +1,4 @@
-"""Tests for the cooperative scheduler of the state machine's background jobs.
-
-A job is a generator that yields after each step, and charges the estimated CPU time of the step to
-`state.budget`. One call of `JobRunner.run`, a turn, may spend `TURN_WORK_US` microseconds.
-"""
+"""Tests for the cooperative scheduler of the state machine's background jobs."""
 
 from functools import partial
 

@@ -2,9 +2,6 @@
 
 The principal must not learn others' lease ids, gain permissions, or stall the node by prolonging a
 turn.
-
-A `Caller` identifies a request's sender by its certificate. `AwaitChanges` is a watch's long poll,
-and `batch` is the number that matches a response to its request.
 """
 
 from typing import Any
@@ -49,7 +46,6 @@ WEB = Caller("web", serial=1, key=b"w" * 32)
 def create_restricted_replica() -> Replica:
     """Return a replica on which the principal "web" can access only the prefix "web/"."""
     replica = create_bootstrapped_replica()
-    # TRUSTED_CALLER is the caller in a cluster without security, and has admin permissions.
     write_as(replica, TRUSTED_CALLER, grant_op("web", b"web/", True))
     return replica
 

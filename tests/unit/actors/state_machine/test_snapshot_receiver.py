@@ -4,8 +4,6 @@ The key versions are transferred first. The metadata and the client sessions fol
 that the sender makes for each receiver.
 
 The receiver writes to a staged store, which replaces the active store once it is complete.
-`records` are the serialized sessions. A version id combines a revision and a sub-revision, as in
-`id_at(revision, sub_revision)`.
 """
 
 from collections.abc import Callable, Iterator
@@ -33,7 +31,7 @@ from dkv_actors.state_machine.snapshot_sender import SnapshotSender
 from tests.support.actors.replica import Replica
 from tests.support.stores import DiskError, MemoryStores, SimDisk
 
-DISK_ID = 9  # The random id of the node's data directory.
+DISK_ID = 9
 # These sizes are tiny, so that a small state needs many chunks and commits.
 CHUNK_BYTES = 150
 BYTES_PER_COMMIT = 300

@@ -1,8 +1,7 @@
 """Tests that the state machine's work per turn is bounded, however large its state.
 
-A node's actors (its components, such as Raft and the state machine) share a thread, so a long turn
-would delay Raft's heartbeats. `benchmarks.scenarios.turns` measures the same turns in CPU time,
-which includes native code.
+A node's actors share a thread, so a long turn would delay Raft's heartbeats.
+`benchmarks.scenarios.turns` measures the same turns in CPU time, which includes native code.
 """
 
 from contextlib import ExitStack

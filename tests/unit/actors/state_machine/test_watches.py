@@ -1,8 +1,4 @@
-"""Compares the long polls of watches, with random ranges and cursors, to the history of writes.
-
-A cursor is the position after which a watch resumes. `JobRunner` runs the background work of the
-state machine, which includes responding to polls.
-"""
+"""Compares the long polls of watches, with random ranges and cursors, to the history of writes."""
 
 from random import Random
 from typing import NamedTuple
@@ -28,7 +24,7 @@ from tests.support.protocol.results import WatchEvent
 
 
 class Change(NamedTuple):
-    """A write to a key. `version_id` combines the revision and the sub-revision."""
+    """A write to a key."""
 
     version_id: int
     key: bytes

@@ -1,7 +1,6 @@
 """Tests for issuing, renewing and verifying certificates with `dkvctl certs`.
 
-The trust file holds the CA's public key and the server certificates that clients accept. All nodes
-share the "server" certificate. `--lock` encrypts a key with a passphrase.
+All nodes share the "server" certificate. `--lock` encrypts a key with a passphrase.
 """
 
 import stat

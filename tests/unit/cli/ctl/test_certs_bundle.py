@@ -1,8 +1,6 @@
 """Tests for bundles: single files with a client's certificate, key, trust file and endpoints.
 
-The trust file holds the CA's public key and the server certificates that clients accept. A context
-is a saved set of endpoints and credentials, as in kubectl. `--lock` encrypts a key with a
-passphrase.
+`--lock` encrypts a key with a passphrase.
 """
 
 import os

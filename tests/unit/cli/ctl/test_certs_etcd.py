@@ -110,8 +110,6 @@ def test_expiring_certificates_are_renewed_and_ca_keeps_its_key(
 
 
 def test_reissued_certificate_starts_after_revocation(certs: CertsCli) -> None:
-    # A certificate's serial number is its issue time in milliseconds. A revocation covers all of a
-    # user's certificates up to the given serial number.
     serial = time.time_ns() // 1_000_000 - 5_000
     append_revocations(certs.path, [RevocationRecord("admin", serial, None)])
     assert files_changed_by(certs, "renew") == set()

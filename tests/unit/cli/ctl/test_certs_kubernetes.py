@@ -1,7 +1,6 @@
 """Tests for `dkvctl certs kubernetes`, which prints certificates as Kubernetes Secrets.
 
-The trust file holds the CA's public key and the server certificates that clients accept. `--lock`
-encrypts a key with a passphrase.
+`--lock` encrypts a key with a passphrase.
 """
 
 import re

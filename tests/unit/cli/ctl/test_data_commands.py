@@ -1,7 +1,4 @@
-"""Output and exit codes of the `dkvctl` commands for keys, transactions, leases and history.
-
-`Exit.FAILED` is the exit code for a condition that does not hold, such as an expected revision.
-"""
+"""Output and exit codes of the `dkvctl` commands for keys, transactions, leases and history."""
 
 import errno
 import json

@@ -1,7 +1,6 @@
 """`dkvctl edit`, with shell scripts as editors. Each script gets the file to edit as "$0".
 
-`Exit.FAILED` is the exit code for a condition that does not hold, such as an expected revision. The
-draft is the edited temporary file.
+The draft is the edited temporary file.
 """
 
 import os

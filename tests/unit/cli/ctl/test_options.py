@@ -1,8 +1,4 @@
-"""The credential options of `dkvctl`: keys from pipes, and defaults from --certs.
-
-The trust file holds the CA's public key and the server certificates that clients accept. A context
-is a saved set of endpoints and credentials, as in kubectl.
-"""
+"""The credential options of `dkvctl`: keys from pipes, and defaults from --certs."""
 
 import json
 import os

@@ -1,8 +1,4 @@
-"""How `dkvctl tail` merges the logs of several nodes, and how `dkvctl top` computes rates.
-
-`tail` streams the Raft log, and `top` shows the load of each node. A command is one client
-operation in a log entry. `include_internal` also reports entries without commands.
-"""
+"""How `dkvctl tail` merges the logs of several nodes, and how `dkvctl top` computes rates."""
 
 import json
 from typing import Any
@@ -171,9 +167,8 @@ def test_unreachable_node_is_reported_once_and_again_on_recovery(
 
 def test_durations_are_counted_from_the_leaders_proposal() -> None:
     assert apply_latency_us(make_entry(1, b"k", delay_ms=4)) == 5_500
-    assert (
-        apply_latency_us(make_entry(1, b"k", delay_ms=-4)) == 1_500
-    )  # Negative delays are clock skew.
+    # Negative delays are clock skew.
+    assert apply_latency_us(make_entry(1, b"k", delay_ms=-4)) == 1_500
     assert apply_latency_us(make_entry(1, b"k", applied_us=None)) is None
 
 

@@ -1,6 +1,6 @@
 """Parsing the comparisons and operations of `dkvctl txn`.
 
-The client's `If` and `Do` build comparisons and operations. Lease ids are hexadecimal.
+Lease ids are hexadecimal.
 """
 
 import click

@@ -1,11 +1,4 @@
-"""`dkvctl` without a cluster: usage errors, saved contexts and exit codes.
-
-A context is a saved set of endpoints and credentials, as in kubectl. `Exit.FAILED` is the exit code
-for a condition that does not hold, such as an expected revision. `Exit.OUTCOME_UNKNOWN` means that
-a write may or may not have been applied.
-
-An error's `applied` field is "no" if the request had no effect, and "unknown" if it may have had.
-"""
+"""`dkvctl` without a cluster: usage errors, saved contexts and exit codes."""
 
 import json
 import os

@@ -1,6 +1,6 @@
 """Tests for `--listen-etcd` and the related options of `dkv`.
 
-The options configure the etcd port. An open port (`--etcd-open`) does not authenticate its clients.
+An open port (`--etcd-open`) does not authenticate its clients.
 """
 
 import sys

@@ -1,9 +1,4 @@
-"""Tests for `dkv recover`, which salvages data after a permanent loss of quorum.
-
-A survivor is the summary of one intact data directory. A log that ends before the watermark must
-have lost entries. The genesis entry is the first entry of every log. It holds the seed: the
-bootstrap settings from which the cluster id is derived.
-"""
+"""Tests for `dkv recover`, which salvages data after a permanent loss of quorum."""
 
 import errno
 import fcntl
@@ -311,7 +306,6 @@ def test_directories_of_recreated_cluster_are_rejected(tmp_path: Path) -> None:
 def test_uncommitted_revisions_are_recorded_as_gap(
     tmp_path: Path, committed: int, gaps: tuple[Gap, ...]
 ) -> None:
-    """A gap is a range of revisions that the recovered cluster rejects as compacted."""
     file = tmp_path / "backup"
     run_recover(
         create_directory(tmp_path / "a", STALE_LOG._replace(committed=committed)), "--save", file

@@ -1,8 +1,7 @@
 """Tests for `dkv restore --if-empty`, which runs before every start of a pod.
 
 The command restores only before the deadline in `--until`, so that a member that later loses its
-disk does not return with old data. The files of a node are log.db, state.db and `watermark`, which
-records how long the log must be.
+disk does not return with old data.
 """
 
 import os

@@ -51,7 +51,6 @@ def test_watch_does_not_join_poll_more_than_1000_revisions_behind() -> None:
         spec = WatchSpec(b"", b"", None, prev_kv=False, wait_ms=1)
         async with AsyncClient("127.0.0.1:1", insecure=True) as kv:
             polls = SharedPolls(kv._driver)
-            # A cursor is a position in the history. It advances by MAX_SUB_REVISIONS per revision.
             poll = _SharedPoll(
                 kv._driver, spec, Cursor(b"cluster", MAX_SUB_REVISIONS), credit_bytes=0
             )

@@ -1,8 +1,4 @@
-"""Client connections over real sockets: reconnecting, and discovering and dropping endpoints.
-
-The engine holds a client's connections, credentials and pending calls. `pin=True` restricts it to
-the configured endpoints, and `release` closes its sockets.
-"""
+"""Client connections over real sockets: reconnecting, and discovering and dropping endpoints."""
 
 import time
 from collections.abc import Callable, Iterator

@@ -1,8 +1,4 @@
-"""When the client engine opens and closes its sockets. No node is running in these tests.
-
-The engine holds a client's connections, credentials and pending calls. `pin=True` restricts it to
-the configured endpoints, and `release` closes its sockets.
-"""
+"""When the client engine opens and closes its sockets. No node is running in these tests."""
 
 import os
 import shutil

@@ -1,14 +1,10 @@
 """How the client batches calls into messages, and how it completes and retries a batch.
 
-The cluster deduplicates writes by session and sequence number. `sequence_numbers` is the triple
-(session id, the write's sequence number, lowest pending sequence number). The session id is 7.
-
-The session window limits how far a sequence number may be ahead of the lowest pending one. A write
-fails with `Uncertain` if it may have been applied. A client authenticates by sending its
-certificate in an `authenticate` operation.
+`sequence_numbers` is the triple (session id, the write's sequence number, lowest pending sequence
+number). The session id is 7.
 
 The harness plays the nodes: `client.sent` lists the operations that they have received, and `take`
-removes the oldest. `client.retries` is the retry engine under test, which calls a batch a group.
+removes the oldest.
 """
 
 from collections import Counter

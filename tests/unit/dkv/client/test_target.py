@@ -1,7 +1,7 @@
 """How `dkvctl` and `Client()` choose their endpoints and credentials.
 
-The sources are arguments, `DKVCTL_*` environment variables, saved contexts (as in kubectl), and
-bundles, which hold credentials and optionally endpoints in one file. `a` and `b` are two clusters.
+The sources are arguments, `DKVCTL_*` environment variables, saved contexts and bundles. `a` and `b`
+are two clusters.
 """
 
 import json
@@ -34,7 +34,6 @@ def config_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         make_certificates(directory, ())
         write_bundle(directory / "full", directory, "writer", TargetOptions((f"{name}-bundle:1",)))
         write_bundle(directory / "bare", directory, "reader", TargetOptions())
-        # The file "trust" is dkv's equivalent of a CA certificate.
         files = (str(directory / file) for file in ("admin.cert", "admin.key", "trust"))
         save_context(Context(name, (f"{name}-context:1",), *files))
 

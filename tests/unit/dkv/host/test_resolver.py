@@ -1,7 +1,6 @@
 """Host name resolution: caching, multiple or changing IP addresses, and DNS failures.
 
-A `Route` tracks the IP address in use for one host. DNS is faked, but probes (test connections) use
-real local sockets.
+DNS is faked, but probes (test connections) use real local sockets.
 """
 
 import socket

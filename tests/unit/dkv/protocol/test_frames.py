@@ -1,8 +1,4 @@
-"""Encoding and decoding of client requests and replies, including malformed frames.
-
-A session deduplicates writes. A request carries the sequence number of its first write, and the
-lowest number that still awaits a reply. The lag in a reply is the staleness of a serializable read.
-"""
+"""Encoding and decoding of client requests and replies, including malformed frames."""
 
 import tracemalloc
 from typing import Any

@@ -1,12 +1,4 @@
-"""Tests for parsing and verifying certificates and trust files.
-
-dkv's certificates are not X.509: each is a signed msgpack array of format version, name, CurveZMQ
-public key, role, validity period and serial number. `blob` is the binary form and `text` the PEM
-form. The trust file holds the CA's public key and the server certificates that clients accept.
-
-The serial number is the time of issue in milliseconds. `certify` takes that time, and a lifetime in
-days.
-"""
+"""Tests for parsing and verifying certificates and trust files."""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress

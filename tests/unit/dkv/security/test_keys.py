@@ -1,8 +1,4 @@
-"""Tests for the format, permissions and encryption of secret key files.
-
-A key file is a `KeyRecord` in PEM. Its `kind` distinguishes CurveZMQ keys from the CA's key, and
-`ops` and `memory` are the Argon2 costs of deriving the encryption key from a passphrase.
-"""
+"""Tests for the format, permissions and encryption of secret key files."""
 
 import stat
 from contextlib import suppress

@@ -1,9 +1,4 @@
-"""`MemoryCluster`: its virtual clock, fault injection and access control.
-
-`lock.acquire(timeout)` returns a permit, or None on timeout. `kv.add` increments a counter.
-`Uncertain` means that a write may or may not have been applied. A grant lets a principal (a user)
-read or write a key prefix.
-"""
+"""`MemoryCluster`: its virtual clock, fault injection and access control."""
 
 import asyncio
 from collections.abc import Iterator

@@ -1,8 +1,4 @@
-"""Saving contexts, without ever replacing the context of another cluster automatically.
-
-A context is a named set of endpoints and credentials, as in kubectl. `offer_context` saves one for
-a new local cluster, and returns the options that `dkvctl` then needs and a hint for the user.
-"""
+"""Saving contexts, without ever replacing the context of another cluster automatically."""
 
 from pathlib import Path
 

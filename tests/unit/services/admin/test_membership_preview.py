@@ -1,8 +1,4 @@
-"""Previewing the effect of a membership change on the quorum.
-
-A plan is a list of steps, the first of which is the current membership. The `*_problem` functions
-return why a change is impossible, or "".
-"""
+"""Previewing the effect of a membership change on the quorum."""
 
 from typing import Any
 

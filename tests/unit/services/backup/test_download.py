@@ -28,7 +28,6 @@ def test_progress_excludes_revisions_skipped_by_a_restore() -> None:
         unused_leases=[],
     )
     version = (0,) * len(Version.__struct_fields__)
-    # A position is a revision times MAX_SUB_REVISIONS, plus an index within that revision.
     first_part, *other_parts = [
         SnapshotResult([version], revision * MAX_SUB_REVISIONS, metadata)
         for revision in (20, gap_end + 10, gap_end + 60)

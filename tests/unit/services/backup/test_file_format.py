@@ -1,8 +1,4 @@
-"""Tests for writing backup files and detecting corruption in them.
-
-A backup consists of a format line, a header, batches of key versions, and a trailer with a hash.
-The header's `id_sum` is the sum of all version ids, and reveals missing versions.
-"""
+"""Tests for writing backup files and detecting corruption in them."""
 
 import io
 import math
@@ -35,10 +31,9 @@ CLUSTER_ID = bytes(range(16))
 def build_replica() -> Replica:
     """Build a store with overwritten, deleted, recreated and binary keys, and a range delete."""
     replica = Replica()
-    # The incarnation is the cluster's identity from its bootstrap until it is restored.
     replica.state.incarnation = Incarnation(CLUSTER_ID)
     replica.cluster_time_ms = 70
-    # Open a client session (used to deduplicate retries), so that the header counts one.
+    # Open a client session, so that the header counts one.
     replica.session()
     for key in (b"a", b"b", b"c", b"\xff"):
         replica.put(key, b"of " + key)

@@ -1,8 +1,6 @@
 """Tests for `CertificateDirectory`: crash recovery, revocation, repair and renewal.
 
-The trust file holds the CA's public key and the server certificates that clients accept. A
-certificate's `curve_key` is its CurveZMQ public key, and its serial number is the time of issue in
-milliseconds. The action "" means that a certificate was left unchanged.
+The action "" means that a certificate was left unchanged.
 """
 
 import pytest

@@ -1,7 +1,4 @@
-"""The dashboard shows access control rules, and only data that its certificate may read.
-
-A `Feed` produces the updates for one browser.
-"""
+"""The dashboard shows access control rules, and only data that its certificate may read."""
 
 import asyncio
 from collections.abc import Iterator

@@ -1,9 +1,4 @@
-"""The dashboard's cluster model: the log cache, leader history, update feed and log polling.
-
-A command is one client operation in a Raft log entry. The dashboard reads entries with the `tail`
-operation. The log source is the one node from which it reads the commands. A `Feed` produces the
-updates for one browser.
-"""
+"""The dashboard's cluster model: the log cache, leader history, update feed and log polling."""
 
 import asyncio
 import gc
@@ -191,7 +186,6 @@ def test_first_update_is_complete_and_later_updates_are_incremental() -> None:
         model, "n1", role="leader", term=1, leader="n1", applied_index=1, persisted_index=2
     )
     model.recent_log.add(entry(1, b"a"))
-    # A sample is one point in time on the dashboard's plots.
     model.take_sample(7)
     feed = Feed(model, NO_FILTER, "token")
     first = feed.next_update(9)

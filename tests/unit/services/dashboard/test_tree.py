@@ -1,6 +1,6 @@
 """The dashboard's key tree: its rows, pagination, scan cost and live updates.
 
-A folder is a key prefix that ends with "/". A listing is "partial" if permissions may hide keys.
+A listing is "partial" if permissions may hide keys.
 """
 
 import asyncio

@@ -1,9 +1,7 @@
 """Sharing of memory, connections and CPU time at the etcd port.
 
-A `Budget` tracks the resources of one user, and `Budgets` those of the whole port. An account holds
-the memory of one call or connection, and is closed when it is evicted. Lease renewals are urgent:
-they run first and are evicted last.
-`test_memory_rule.py` covers slow clients.
+Lease renewals are urgent: they run first and are evicted last. `test_memory_rule.py` covers slow
+clients.
 """
 
 import asyncio

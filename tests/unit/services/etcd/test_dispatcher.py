@@ -1,9 +1,4 @@
-"""How the dispatcher aborts calls.
-
-The port's dispatcher runs the handler of each call, within per-user resource limits (`budgets`). An
-exchange is a call's transport: it supplies requests and accepts responses. `port.node.kv` is the
-port's client of the node.
-"""
+"""How the dispatcher aborts calls."""
 
 import asyncio
 import weakref

@@ -1,7 +1,4 @@
-"""The etcd port's health endpoints.
-
-`port.node` is the port's view of its node.
-"""
+"""The etcd port's health endpoints."""
 
 import asyncio
 

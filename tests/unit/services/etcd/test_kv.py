@@ -61,7 +61,6 @@ class KvFixture:
         self.run = runner.run
         self.admin = cluster.client()
         self.clients = [cluster.async_client()]
-        # `NodeView` holds the port's client of the node, and what the port knows about the cluster.
         self.node = NodeView(self.clients[0], PortSettings("n1", "", Address("", 0)))
         self.run(self.node.initialize())
         self.call = RecordingCall(self.node, self.node.kv, 30)
@@ -311,7 +310,7 @@ def test_concurrent_writes_share_log_entry_but_have_distinct_revisions(port: KvF
             *[kv.delete_range(port.call, pb.DeleteRangeRequest(key=key)) for key in keys[5:]],
         )
 
-    # A client's first write takes an extra log entry, to open a session for deduplication.
+    # A client's first write takes an extra log entry, to open a session.
     first = port.invoke(kv.put, key=b"opens the session").header.revision + 1
     entries = port.admin.execute(Hash()).result[0]
     revisions = [response.header.revision for response in port.run(write())]

@@ -1,9 +1,4 @@
-"""etcd's Lease service on a `MemoryCluster`.
-
-In the `port` fixture, `call` is the context that a handler takes, `kv` is a dkv admin client that
-bypasses the port, and `node` is the state that all calls share. A call charges its memory to an
-`account` in its user's `budget`. A user may have `SEQUENCE_WINDOW` writes in flight.
-"""
+"""etcd's Lease service on a `MemoryCluster`."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,9 +1,4 @@
-"""etcd's Lock and Election services on a `MemoryCluster`.
-
-In the `port` fixture, `call` is the context that a handler takes, `kv` is a dkv admin client that
-bypasses the port, and `node` is the state that all calls share. A call's `account` tracks its
-memory.
-"""
+"""etcd's Lock and Election services on a `MemoryCluster`."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -2,7 +2,7 @@
 
 The etcd API forwards each user's calls to the node through a dkv client, which is pooled by user
 name and certificate serial number. A token is signed with a key that is derived from the user's
-password. `Access` holds the access control rules.
+password.
 """
 
 import asyncio

@@ -1,8 +1,4 @@
-"""etcd's Maintenance service on a `MemoryCluster`. Alarms need real nodes.
-
-In the `port` fixture, `call` is the context that a handler takes, and `kv` is a dkv admin client
-that bypasses the port.
-"""
+"""etcd's Maintenance service on a `MemoryCluster`. Alarms need real nodes."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,4 @@
-"""Memory use and accounting while a large response is encoded and sent.
-
-An account tracks the memory of one etcd call, which counts against the limit in `Budgets`.
-"""
+"""Memory use and accounting while a large response is encoded and sent."""
 
 import asyncio
 import tracemalloc

@@ -1,8 +1,4 @@
-"""Unauthenticated clients cannot disturb the users of a secured etcd port.
-
-A connection's `account` charges its memory to a `budget`: that of its user, or one that all
-unauthenticated connections share. An exchange supplies a call's request and collects its responses.
-"""
+"""Unauthenticated clients cannot disturb the users of a secured etcd port."""
 
 import asyncio
 import time

@@ -1,9 +1,5 @@
 """etcd's Watch service: responses, progress, compaction, permissions and limits.
 
-The "feed" is the port's single long poll of the node, which all synced watches share. The feed uses
-the client `port.node.kv`, while `port.kv` is an admin client that bypasses the port. `port.budgets`
-tracks the memory of all users.
-
 Queued events are limited per stream (`stream_bytes`), and are charged three times their size.
 `recent_bytes` limits the feed's cache of recent events.
 """
@@ -279,9 +275,8 @@ async def test_cancellation_has_current_revision_while_feed_lags(port: WatchFixt
     assert await stream.read() == {"revision": 2, "watch_id": 0, "canceled": True}
 
 
-@patch(
-    "dkv_services.etcd.services.watch_feed._LONG_POLL_MS", 10
-)  # Ends the poll at the old cluster.
+# The short poll ends at the old cluster.
+@patch("dkv_services.etcd.services.watch_feed._LONG_POLL_MS", 10)
 @with_watch_port
 async def test_recreated_cluster_cancels_watches(port: WatchFixture) -> None:
     stream = port.stream()

@@ -1,9 +1,6 @@
 """Randomized test of watches with slow readers, delays, compactions and permission changes.
 
 No event may be missed, duplicated or sent without permission, and progress must never be early.
-
-`port.node.kv` is the port's client of the node, while `port.kv` is an admin client that bypasses
-the port.
 """
 
 from collections import deque

@@ -1,7 +1,6 @@
 """Tests for creating a data directory from a backup.
 
-The seed holds the bootstrap settings from which the new cluster's id is derived, including a random
-restore id. The restored log is empty and starts after its base position.
+The restored log is empty and starts after its base position.
 """
 
 import os
@@ -46,7 +45,6 @@ def test_restored_directory_passes_start_checks_and_has_all_data(tmp_path: Path)
     assert hard_state is not None
     state_store = data_directory.state_store(hard_state.disk_id)
     recovered = start_checks.verify(log_store, watermark_store, state_store.meta())
-    # `start` is the state with which Raft is initialized.
     assert recovered.seed == SEED
     assert recovered.last == recovered.start.base == base_position(SEED, summarize_sample())
     assert (recovered.start.name, recovered.start.voted_for, recovered.start.joining) == (
@@ -62,7 +60,6 @@ def test_restored_directory_passes_start_checks_and_has_all_data(tmp_path: Path)
     assert dict(state.key_index.items()) == dict(replica.state.key_index.items())
     assert state.applied_index == replica.state.applied_index
     assert state.incarnation.gaps.is_lost(state.revision)
-    # `id_sum` is a checksum over the ids of all stored key versions.
     assert (state.state_hash, state.id_sum) == (replica.state.state_hash, replica.state.id_sum)
     assert len(state.sessions) == 0
     for resource in (state_store, log_store, watermark_store, data_directory):

@@ -1,14 +1,8 @@
 """The peer filter, which authenticates frames from other nodes before Raft sees them.
 
-A frame's envelope identifies the sender by name, disk id (its data directory) and boot id (its
-process). The filter caches its decision for an envelope, so the tests send each frame twice.
+The filter caches its decision for an envelope, so the tests send each frame twice.
 
-The envelope also identifies the cluster: by its id, which is derived from the bootstrap settings
-(the seed), and by the checksums of the first log entry (genesis) and of the initial configuration
-entry (bootstrap). `DiskReplaced` notifies a sender that its name belongs to another data directory.
-
-`bootstrapped_index` is the index of the entry that completed the bootstrap, or 0 before that. The
-node under test is n1, with disk id 11 and boot id 101.
+The node under test is n1, with disk id 11 and boot id 101.
 """
 
 from dataclasses import replace

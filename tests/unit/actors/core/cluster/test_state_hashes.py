@@ -10,7 +10,7 @@ needed.
 
 from dkv_actors.core.cluster.state_hashes import ReportedHashes
 
-# A voter is identified by its name and the id of its data directory.
+# A voter is identified by its name and its disk id.
 N1 = ("n1", 1)
 N2 = ("n2", 2)
 N3 = ("n3", 3)

@@ -1,10 +1,4 @@
-"""Access control rules: roles, certificate revocations, users, and their limits.
-
-A revocation applies to a principal's certificates up to a serial number, which is the time of issue
-in milliseconds, and optionally to a public key. It expires at `until`, in Unix seconds.
-
-`TRUSTED_CALLER` is the admin caller in a cluster without security.
-"""
+"""Access control rules: roles, certificate revocations, users, and their limits."""
 
 import pytest
 from hypothesis import given

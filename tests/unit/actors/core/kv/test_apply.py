@@ -1,8 +1,4 @@
-"""Applying log entries: puts, deletes, conditions, determinism and corruption detection.
-
-A `Replica` is a state machine on a simulated disk. `state.commit()` makes its state durable, and
-`state.meta()` returns its metadata, which includes a hash of all changes.
-"""
+"""Applying log entries: puts, deletes, conditions, determinism and corruption detection."""
 
 import pytest
 from hypothesis import given, settings
@@ -215,7 +211,6 @@ def create_replica_with_sessions() -> tuple[Replica, dict[int, bytes]]:
     replica = Replica()
     replica.session()
     replica.session()
-    # A session deduplicates retried writes. "first_sequence" is the write's sequence number.
     replica.execute("put", {"session": 1, "first_sequence": 1}, key=b"a", value=b"1")
     replica.state.commit()
     stale_rows = dict(replica.disk.records)

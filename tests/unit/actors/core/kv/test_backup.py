@@ -2,8 +2,6 @@
 
 Each result is (key versions, position to continue after, metadata). Only the first part has
 metadata. Any replica can serve the next part.
-
-The position is a version id, which `id_at` builds from a revision and a sub-revision.
 """
 
 import io
@@ -43,7 +41,6 @@ class SqliteReplica(Replica):
 
 def fill(replica: Replica, start: int, stop: int, size: int = 40) -> None:
     """Set the cluster id, and apply a deterministic mix of puts and range deletes."""
-    # `Incarnation` holds the cluster id, which changes when a cluster is restored.
     replica.state.incarnation = Incarnation(CLUSTER_ID)
     for number in range(start, stop):
         replica.cluster_time_ms += 1

@@ -104,7 +104,6 @@ def test_state_hash_is_independent_of_purge_progress(seed: int) -> None:
         assert len({tuple(_list_keys(r)) for r in replicas}) == 1
     for replica in replicas:
         replica.run_compaction()
-        # `id_sum` is a checksum: the sum of the ids of all stored versions.
         assert replica.state.id_sum == sum(replica.disk.versions)
     assert len({(r.state.id_sum, *stored_versions(r), *indexed_keys(r)) for r in replicas}) == 1
 

@@ -1,9 +1,6 @@
 """The in-memory index of every key's latest version.
 
 An entry packs the version id, the creation revision and the version count into one integer.
-
-A version id combines a revision and a sub-revision, as in `id_at(revision, sub_revision)`.
-`KeyIndex.drop(count)` frees up to `count` keys, so that a large index can be discarded in steps.
 """
 
 import gc

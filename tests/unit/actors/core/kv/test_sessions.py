@@ -1,14 +1,4 @@
-"""Client sessions, which deduplicate retried writes (Raft thesis §6.3).
-
-A request's header has the session id, the sequence number of its first write, and the lowest
-sequence number for which the client still awaits a response. `author` is the client's principal.
-
-A sequence number below `lowest_sequence` is rejected as STALE_SEQUENCE, and one that is
-`SEQUENCE_WINDOW` or more above it is rejected too. `Records` stores the serialized sessions. The
-BOOTSTRAPPED entry sets a new cluster's feature level.
-
-In `sessions_per_name_max`, a name is a principal.
-"""
+"""Client sessions, which deduplicate retried writes (Raft thesis §6.3)."""
 
 import pytest
 

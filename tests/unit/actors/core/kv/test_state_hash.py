@@ -1,7 +1,6 @@
 """Reading a replica's state hash at a log index, and comparing the hashes of several nodes.
 
-The state hash is a checksum of the key-value history, like the result of etcd's HashKV. A request
-for index 0 returns the latest hash.
+A request for index 0 returns the latest hash.
 """
 
 import pytest

@@ -1,11 +1,4 @@
-"""Encoding and decoding of peer messages: round trips, compatibility and malformed frames.
-
-A frame is the msgpack array (protocol version, envelope, messages). The envelope identifies the
-sender and the recipient. Each message is an array that starts with the numeric tag of its type.
-
-The genesis and bootstrap checksums are those of the first log entry and of the initial
-configuration.
-"""
+"""Encoding and decoding of peer messages: round trips, compatibility and malformed frames."""
 
 import tracemalloc
 import types

@@ -4,12 +4,7 @@
 Messages from `N1` come from the node's own actors: the log, the state machine, and the gateway.
 Heartbeats are numbered in rounds, with which the leader confirms its leadership for reads.
 
-`raft.log` is the in-memory end of the log. A boot id identifies one run of a member's process. A
-heartbeat carries the follower's `match_index`, and in `min_match_index` that of the slowest member.
-
 `harness.append(*terms, prev=N)` builds an AppendEntries with entries of these terms after index N.
-`batch` is the number that the gateway gives to a group of client requests. A proposal with
-`needs_space` is rejected while disk space is low.
 """
 
 from typing import Any
@@ -653,7 +648,6 @@ def test_follower_behind_trimmed_log_gets_snapshot_even_if_entries_are_cached() 
         )
     last = harness.raft.log.last
     harness.raft.now = Instant(harness.raft.now.us + 500 * MS, wall_ms=0)
-    # The log's base is its last trimmed entry.
     outbox = harness.receive(N1, BaseAdvanced(last))
     offer = InstallSnapshot(harness.raft.term, last.index, CURRENT_RELEASE.level)
     assert offer in sent_to(N3, outbox)

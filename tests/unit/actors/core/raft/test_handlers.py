@@ -1,8 +1,6 @@
 """Raft's handler table covers every combination of role and message type.
 
-Raft runs in the consensus actor. Local messages come from the node's other actors, and peer
-messages from other nodes. Only the classification of each type matters here;
-`dkv_actors.core.messages.messages` documents what the types mean.
+Only the classification of each type matters here.
 """
 
 import pytest

@@ -1,11 +1,5 @@
 """Log compaction: which entries a node trims from the start of its log.
 
-The state machine reports with `Durable` how far its database is on disk. Raft then sends
-`AdvanceBase` to `Local.LOG`, the component that stores the log, to delete the entries up to an
-index. `min_match_index` is the index that all members have reached.
-
-`LogRetention` keeps the newest `tail` entries, or up to `entries` for a lagging member, within a
-limit of `bytes`. It trims `step` entries at a time.
 `RaftHarness(*terms)` is node n1 of three, with a fixed first log entry followed by entries of these
 terms.
 """

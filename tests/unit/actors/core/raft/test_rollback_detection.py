@@ -1,7 +1,6 @@
 """Detecting a member whose disk was rolled back, for example to a VM snapshot.
 
-Members exchange (disk id, index) pairs: the highest committed index that each data directory has
-acknowledged. A log that ends before that index has lost data. The node under test has disk id 11.
+The node under test has disk id 11.
 
 `RaftHarness(*terms)` is node n1 of three, with a fixed first log entry followed by entries of these
 terms.

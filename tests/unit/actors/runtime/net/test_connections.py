@@ -3,9 +3,7 @@
 A connection is unauthenticated until its key has presented a certificate, and silent until it has
 sent its first byte.
 
-A routing id is ZeroMQ's name for a connection. A `KeyHolder` is the principal that has
-authenticated with a public key. Admins have the name "", which exempts them from the limit on
-connections per principal (the quota).
+Admins have the name "", which exempts them from the limit on connections per principal (the quota).
 
 `ConnectionLimits` takes the table's capacity, and how many more connections may be open briefly.
 `add` registers a new TCP connection, and `admit` decides on its handshake, given the client's key.

@@ -1,7 +1,6 @@
 """Reloading a running node's certificates, and related warnings.
 
-The trust file holds the CA's public key and the server certificates that clients accept. All nodes
-share the "server" certificate, with which they serve clients.
+All nodes share the "server" certificate, with which they serve clients.
 """
 
 import shutil

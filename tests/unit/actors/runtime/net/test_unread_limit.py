@@ -2,10 +2,6 @@
 
 Connections with too much unread data are closed. Frames that a closed connection leaves in the
 queue are orphaned, and a key with too many orphaned frames is blocked from reconnecting.
-
-A user is identified by the public key of its connection, and a `KeyHolder` is the principal that
-has authenticated with that key. `WINDOW_BYTES` and `CLIENT_WINDOW_BYTES` are how much a
-well-behaved peer or client sends without an acknowledgement.
 """
 
 import pytest

@@ -1,8 +1,6 @@
 """The file that a node writes when an actor fails.
 
 The dump contains the batch of messages that the actor was handling. Any messages will do here.
-
-An actor is a component of a node, such as consensus, that is driven by messages.
 """
 
 import runpy

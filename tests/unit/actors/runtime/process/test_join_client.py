@@ -1,7 +1,4 @@
-"""Tests for the membership that a new node learns from the join response.
-
-`World` is a simulated cluster, and `serve` runs it until it accepts requests.
-"""
+"""Tests for the membership that a new node learns from the join response."""
 
 from pathlib import Path
 
@@ -39,7 +36,7 @@ def test_join_response_overrides_stale_certificates_after_restart(tmp_path: Path
     files = (fake_member_certificate("n1", -1), fake_member_certificate("n9"))
     checks = CertificateChecks(parse_serial)
     initial_config = initial_configuration(("n1", "n9"))
-    disk_id = world.nodes["n2"].raft.disk_id  # The random id of its data directory.
+    disk_id = world.nodes["n2"].raft.disk_id
     address_book = AddressBook(
         "n2", disk_id, initial_config, stale_peers, files, checks, restarted.join_config
     )

@@ -2,8 +2,7 @@
 
 Only files with the evicted disk id may be archived.
 
-A node is evicted when the cluster no longer accepts its data directory. The files first move to
-`former/moving-DISK_ID`, which is then renamed to the next archive number.
+The files first move to `former/moving-DISK_ID`, which is then renamed to the next archive number.
 """
 
 from contextlib import closing
@@ -20,13 +19,10 @@ from dkv_actors.runtime.storage.archive import MAX_ARCHIVED_DIRECTORIES
 from dkv_actors.runtime.storage.data_dir import list_node_files
 from dkv_actors.runtime.storage.log_db import SqliteLogStore
 
-# The file `watermark` records a committed log index, so that a node notices if log.db loses
-# entries.
 FILES = ["log.db", "state.db", "watermark"]
 
 
 def create_node_files(directory: Path, disk_id: int, entries: int = 2) -> None:
-    # The first log entry holds the cluster's bootstrap settings (the seed) and limits.
     first_entry = genesis(ClusterSeed(b"", "", ("n1",)))
     hard_state = HardState(
         DIRECTORY_FORMAT, "n1", disk_id, False, first_entry.payload, first_entry.checksum

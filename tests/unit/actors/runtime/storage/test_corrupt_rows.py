@@ -2,8 +2,6 @@
 
 A flipped bit can change a column's type or the schema. That must not surface as an arbitrary
 exception, which would look like a bug in dkv.
-
-A version id combines a revision and a sub-revision, as in `id_at(revision, sub_revision)`.
 """
 
 import shutil
@@ -28,7 +26,6 @@ from dkv_actors.runtime.storage.log_db import SqliteLogStore
 from dkv_actors.runtime.storage.state_db import SqliteStateStore
 from dkv_actors.state_machine.state_check import check_store
 
-# The first log entry holds the cluster's bootstrap settings (the seed) and limits.
 GENESIS = genesis(ClusterSeed(b"", "dkv", ("n1",)))
 
 

@@ -18,8 +18,8 @@ from dkv_actors.core.kv.store import Meta
 from dkv_actors.core.log_store import DIRECTORY_FORMAT, HardState
 from dkv_actors.runtime.storage.data_dir import DataDirectory
 
-DISK_ID = 7  # The random id of the node's data directory.
-# `Meta` is a state file's metadata. A `snapshot_index` marks a completely received snapshot.
+DISK_ID = 7
+# A `snapshot_index` marks a completely received snapshot.
 SNAPSHOT_META = Meta(DISK_ID, applied_index=5, snapshot_index=5)
 _OPEN_SCRIPT = """
 import sqlite3, sys

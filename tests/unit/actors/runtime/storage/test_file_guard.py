@@ -1,8 +1,4 @@
-"""Files that another program deletes, renames or replaces while a node uses them.
-
-A `FileGuard` remembers the files that are added to it, and `check` raises if a path no longer
-refers to the same file.
-"""
+"""Files that another program deletes, renames or replaces while a node uses them."""
 
 import shutil
 import subprocess

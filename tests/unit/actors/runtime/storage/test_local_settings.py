@@ -1,7 +1,4 @@
-"""local_settings.db: persistence, locking, and recovery from corruption without blocking.
-
-The file holds what a node remembers outside the Raft log, such as the addresses of its peers.
-"""
+"""local_settings.db: persistence, locking, and recovery from corruption without blocking."""
 
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """The log store. Tests of its interface run against both SQLite and the simulator's fake.
 
-The genesis entry is the first entry of every log. The INITIAL_CONFIG and BOOTSTRAPPED entries
-follow while a cluster bootstraps. The base is the last entry that was trimmed.
 `replace(index, entries)` truncates the log from `index`, unless that is 0, and then appends.
 """
 

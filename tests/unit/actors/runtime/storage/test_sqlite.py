@@ -1,7 +1,7 @@
 """The SQLite wrapper of both stores: pragmas, locking, checkpoints and error handling.
 
-The stores are log.db (the Raft log) and state.db (the keys). A `shared` database has a second,
-read-only connection for another thread. `close(orderly=False)` simulates a crash.
+A `shared` database has a second, read-only connection for another thread. `close(orderly=False)`
+simulates a crash.
 """
 
 import os

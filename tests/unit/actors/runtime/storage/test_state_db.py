@@ -1,10 +1,4 @@
-"""The state store. Tests of its interface run against both SQLite and the simulator's fake.
-
-A version id combines a revision and a sub-revision, as in `id_at(revision, sub_revision)`. The id
-is 4096 times the revision if the sub-revision is 0. `Meta` is the metadata that each commit stores,
-and its `id_sum`, the sum of all version ids, reveals missing versions. Records are other serialized
-state, such as client sessions.
-"""
+"""The state store. Tests of its interface run against both SQLite and the simulator's fake."""
 
 import sqlite3
 from collections.abc import Callable, Iterator
@@ -27,7 +21,7 @@ from dkv_actors.state_machine.state_check import check_store
 from tests.support.stores import MemoryStateStore, SimDisk
 
 Reopen = Callable[[], Store]
-DISK_ID = 7  # The random id of the node's data directory.
+DISK_ID = 7
 
 
 def make_version(

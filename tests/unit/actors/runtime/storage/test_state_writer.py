@@ -15,7 +15,7 @@ from dkv_actors.runtime.storage.sqlite import PAGE_BYTES
 from dkv_actors.runtime.storage.state_db import SqliteStateStore
 from dkv_actors.runtime.storage.state_writer import LOW_DISK_WAL_PAGES, STATE_CHECKPOINT_PAGES
 
-# The metadata that each commit stores: the data directory's id, applied index and revision.
+# The disk id, applied index and revision.
 META = Meta(7, 1, revision=1)
 
 

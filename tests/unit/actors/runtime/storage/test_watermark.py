@@ -1,8 +1,7 @@
 """The watermark file, and how the startup checks use it to detect data loss.
 
-The watermark records a committed entry, the term and the vote in a file of its own. If the Raft log
-is behind the watermark at startup, the log has lost data. Writes to the watermark file
-alternate between two slots, so that one slot always survives a torn write.
+Writes to the watermark file alternate between two slots, so that one slot always survives a torn
+write.
 """
 
 from collections.abc import Callable
@@ -205,9 +204,8 @@ def test_a_power_cut_during_a_write_leaves_the_older_slot() -> None:
     assert MemoryWatermarkStore(disk).read() == OLD
 
 
-# The first log entry holds the cluster's bootstrap settings (the seed) and limits.
 GENESIS = genesis(ClusterSeed(b"", "", ("n1",)))
-# 7 is the id of this node's data directory. Votes and the state's metadata (`Meta`) use that id.
+# 7 is this node's disk id.
 HARD_STATE = HardState(
     DIRECTORY_FORMAT, "n1", 7, False, GENESIS.payload, GENESIS.checksum, term=5, voted_for=7
 )
@@ -224,7 +222,6 @@ def run_startup_checks(
 
 
 def test_log_consistent_with_watermark_is_accepted(harness: WatermarkHarness) -> None:
-    # `last` is the position of the last log entry, and `start` is the initial state for Raft.
     assert run_startup_checks(harness, HARD_STATE, WATERMARK).last == entry_position(GENESIS)
     assert (
         run_startup_checks(harness, HARD_STATE, WATERMARK._replace(voted_for=0)).start.voted_for

@@ -1,13 +1,6 @@
 """Tests of `LoadConnection` against a fake node, over a real socket.
 
-`fill` sends operations until `capacity` is used up, and `move` switches to another node. A client
-authenticates by sending its certificate in an `authenticate` operation. A session deduplicates puts
-by sequence number: each message has the number of its first put, and the lowest number that still
-awaits a reply.
-
-`LoadConnection` generates the load of a benchmark. Its `maintain` method handles connecting,
-opening sessions and timeouts. An error's "applied" states whether the operation took effect, and
-"retry" whether and where to send it again. The fake node always reports revision 4.
+The fake node always reports revision 4.
 """
 
 from collections.abc import Iterator

@@ -1,8 +1,4 @@
-"""Tests that the load generator's pre-encoded messages pass the node's decoder.
-
-A session deduplicates writes. A message carries the session id, the sequence number of its first
-write, and the lowest sequence number that still awaits a reply.
-"""
+"""Tests that the load generator's pre-encoded messages pass the node's decoder."""
 
 from typing import Any
 

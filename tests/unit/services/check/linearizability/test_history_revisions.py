@@ -2,8 +2,6 @@
 
 The linearizability checker searches for a valid order of each key's operations separately, and also
 compares revisions across keys. A return time of None means that the outcome is unknown.
-
-`revision` is the key's mod revision, and `store_revision` is the revision in the response header.
 """
 
 import pytest

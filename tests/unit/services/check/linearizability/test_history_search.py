@@ -3,8 +3,7 @@
 The brute-force checker tries every order of a tiny history, and every revision for each write.
 
 "cas" is a put that is conditional on the key's value, and "cap" (compare-and-put) one that is
-conditional on its `expected` revision. An operation `is_known` if its response arrived, and `found`
-is whether a delete found its key.
+conditional on its `expected` revision.
 """
 
 from collections.abc import Iterator, Sequence

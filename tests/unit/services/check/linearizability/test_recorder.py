@@ -1,8 +1,6 @@
 """Tests how each outcome of a call is recorded in the history.
 
-The history is the input of the linearizability checker. An operation `is_known` if its outcome is
-certain, and `found` is whether a delete found its key. The last argument of `request_error` states
-whether the request was applied.
+The last argument of `request_error` states whether the request was applied.
 """
 
 from collections.abc import Callable
