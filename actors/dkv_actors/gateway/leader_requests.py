@@ -14,7 +14,11 @@ from dkv._limits import MS, NEVER_US
 from dkv._packing import unpack
 from dkv._protocol import ops
 from dkv._protocol.errors import InvalidRequestError
-from dkv_actors.core.cluster.admin_requests import AdminRequest, pack_request
+from dkv_actors.core.cluster.admin_requests import (
+    AdminRequest,
+    OperationWithAddresses,
+    pack_request,
+)
 from dkv_actors.core.kv.response import pack_response
 from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import AdminCall, AdminResponse
@@ -141,7 +145,7 @@ class LeaderRequests:
         """
         op = request.op
         assert op is not None
-        if isinstance(op, ops.MemberAdd | ops.MemberUpdate | ops.Join):
+        if isinstance(op, OperationWithAddresses):
             op = replace(
                 op,
                 peer_address=_normalize_address(op.peer_address, "peer_address"),

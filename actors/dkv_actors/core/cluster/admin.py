@@ -12,23 +12,16 @@ from msgspec.structs import asdict, replace
 
 from dkv._errors import Code
 from dkv._limits import MS
+from dkv._protocol import ops
 from dkv._protocol.results import LeaderTransferResult
+from dkv._protocol.schema import Operation
 from dkv._protocol.status import JoinResult
 from dkv_actors.core.cluster import bootstrap_guard
 from dkv_actors.core.cluster.address_book import AddressBook
 from dkv_actors.core.cluster.admin_requests import (
     AdminRequest,
-    Command,
-    CommandWithAddresses,
-    Join,
-    LeaderTransfer,
-    MemberAdd,
-    MemberList,
-    MemberPromote,
-    MemberRemove,
-    MemberReplace,
-    MemberUpdate,
-    parse_command,
+    OperationWithAddresses,
+    parse_operation,
     read_request,
 )
 from dkv_actors.core.cluster.key_rotation import is_key_superseded
@@ -60,7 +53,7 @@ class _PendingChange(NamedTuple):
     origin: _Origin
     leader: Leader
     log_index: int
-    command: Command
+    op: Operation
 
 
 class _PendingTransfer(NamedTuple):
@@ -134,7 +127,7 @@ class Admin:
             self._respond(pending.origin, Code.TIMEOUT, message, applied="unknown")
             self.pending = None
         elif pending.log_index <= self._raft.commit_index:
-            self._respond_with_members(pending.leader, pending.origin, pending.command)
+            self._respond_with_members(pending.leader, pending.origin, pending.op)
             self.pending = None
 
     def _poll_transfer(self, pending: _PendingTransfer) -> None:
@@ -171,10 +164,10 @@ class Admin:
         else:
             self._raft.send(origin.peer, response)
 
-    def _respond_with_members(self, leader: Leader, origin: _Origin, command: Command) -> None:
+    def _respond_with_members(self, leader: Leader, origin: _Origin, op: Operation) -> None:
         raft = self._raft
         result = list_members(raft, leader, self._address_book, self._hash_checker.diverged_voters)
-        if isinstance(command, Join):
+        if isinstance(op, ops.Join):
             # The new node needs the public keys of the current and the removed members.
             configuration = pack_configuration(raft.config_history.committed)
             result = JoinResult(**asdict(result), configuration=configuration)
@@ -193,15 +186,15 @@ class Admin:
         if request is None:
             raft.counters.add("admin_requests_malformed")
             raise MembershipError(Code.BAD_REQUEST, "the leader cannot decode the admin request")
-        command = parse_command(request)
-        if command is None:
+        op = parse_operation(request)
+        if op is None:
             raise MembershipError(
                 Code.UNSUPPORTED,
                 f"leader {raft.name} does not support the operation {request.op}; it may be "
                 "running an older version of dkv",
             )
 
-        if isinstance(command, MemberList):
+        if isinstance(op, ops.MemberList):
             # The leader must have committed the first entry of its term.
             if raft.commit_index < leader.first_index:
                 message = (
@@ -209,16 +202,16 @@ class Admin:
                     "yet; try again shortly"
                 )
                 raise MembershipError(Code.NOT_LEADER, message)
-            self._respond_with_members(leader, origin, command)
-        elif isinstance(command, LeaderTransfer):
-            self._transfer_leadership(leader, origin, command.name)
-        elif (change := self._plan_change(leader, command, request)) is not None:
+            self._respond_with_members(leader, origin, op)
+        elif isinstance(op, ops.LeaderTransfer):
+            self._transfer_leadership(leader, origin, op.name)
+        elif (change := self._plan_change(leader, op, request)) is not None:
             membership.propose_change(raft, leader, change)
-            self.pending = _PendingChange(origin, leader, raft.config.index, command)
+            self.pending = _PendingChange(origin, leader, raft.config.index, op)
         else:
             # The configuration is already as requested, but it may not be committed yet.
             membership.check_ready_for_change(raft, leader)
-            self._respond_with_members(leader, origin, command)
+            self._respond_with_members(leader, origin, op)
 
     def _transfer_leadership(self, leader: Leader, origin: _Origin, name: str) -> None:
         raft = self._raft
@@ -252,85 +245,83 @@ class Admin:
         return target
 
     def _plan_change(
-        self, leader: Leader, command: Command, request: AdminRequest
+        self, leader: Leader, op: Operation, request: AdminRequest
     ) -> MembershipChange | None:
-        """Return the change that a command asks for, or None if nothing needs to change."""
-        match command:
-            case MemberAdd():
-                return self._plan_add(command)
-            case Join():
-                return self._plan_join(leader, command, request)
-            case MemberUpdate():
-                return self._plan_update(command, request)
-            case MemberReplace():
-                return membership.allow_replacement(self._raft.config, command.name)
-            case MemberPromote():
-                return self._plan_promote(leader, command)
-            case MemberRemove():
-                return self._plan_remove(leader, command)
+        """Return the change that an operation asks for, or None if nothing needs to change."""
+        match op:
+            case ops.MemberAdd():
+                return self._plan_add(op)
+            case ops.Join():
+                return self._plan_join(leader, op, request)
+            case ops.MemberUpdate():
+                return self._plan_update(op, request)
+            case ops.MemberReplace():
+                return membership.allow_replacement(self._raft.config, op.name)
+            case ops.MemberPromote():
+                return self._plan_promote(leader, op)
+            case ops.MemberRemove():
+                return self._plan_remove(leader, op)
             case _:
-                raise AssertionError(f"expected a membership change command, got {command}")
+                raise AssertionError(f"expected a membership change, got {op}")
 
-    def _plan_add(self, command: MemberAdd) -> MembershipChange:
+    def _plan_add(self, op: ops.MemberAdd) -> MembershipChange:
         # With `promote`, the member becomes a voter automatically once it has caught up.
-        record = _to_record(command)._replace(
-            promote=not command.learner, added_at_ms=self._raft.now.wall_ms
-        )
+        record = _to_record(op)._replace(promote=not op.learner, added_at_ms=self._raft.now.wall_ms)
         change = membership.invite(self._raft.config, record)
         self._check_can_grow()
         return change
 
     def _plan_join(
-        self, leader: Leader, command: Join, request: AdminRequest
+        self, leader: Leader, op: ops.Join, request: AdminRequest
     ) -> MembershipChange | None:
         raft = self._raft
         level = raft.config.feature_level
-        if command.feature_level < level:
+        if op.feature_level < level:
             message = (
-                f"the cluster is at feature level {level}, but {command.name} only supports level "
-                f"{command.feature_level}; upgrade it to dkv {raft.settings.release.version}, "
+                f"the cluster is at feature level {level}, but {op.name} only supports level "
+                f"{op.feature_level}; upgrade it to dkv {raft.settings.release.version}, "
                 "which the leader runs"
             )
             raise MembershipError(Code.UPGRADE_REQUIRED, message)
-        if command.name != raft.name:
+        if op.name != raft.name:
             # The earlier `MemberAdd` request passed this check too. But the check depends on the
             # leader's command-line options, which a restart may have changed since.
             self._check_can_grow()
-        record = _to_record(command)._replace(
-            disk_id=command.disk_id, key=request.key, certificate=request.certificate
+        record = _to_record(op)._replace(
+            disk_id=op.disk_id, key=request.key, certificate=request.certificate
         )
         record = self._validate_certificate(record)
-        is_alive = member_health.get_health(raft, leader, command.name).alive
+        is_alive = member_health.get_health(raft, leader, op.name).alive
         return membership.join(raft.config, record, is_member_alive=is_alive)
 
-    def _plan_update(self, command: MemberUpdate, request: AdminRequest) -> MembershipChange | None:
-        record = _to_record(command)
-        if command.certificate:
-            record = record._replace(key=request.key, certificate=command.certificate)
+    def _plan_update(self, op: ops.MemberUpdate, request: AdminRequest) -> MembershipChange | None:
+        record = _to_record(op)
+        if op.certificate:
+            record = record._replace(key=request.key, certificate=op.certificate)
         return membership.update(self._raft.config, self._validate_certificate(record))
 
-    def _plan_promote(self, leader: Leader, command: MemberPromote) -> MembershipChange:
+    def _plan_promote(self, leader: Leader, op: ops.MemberPromote) -> MembershipChange:
         raft = self._raft
-        change = membership.promote(raft.config, command.name)
-        if not command.force:
-            progress = leader.progress[command.name]
+        change = membership.promote(raft.config, op.name)
+        if not op.force:
+            progress = leader.progress[op.name]
             if not membership.is_learner_ready(raft, leader, progress):
                 lag = raft.commit_index - progress.match_index
                 raise MembershipError(
                     Code.LEARNER_NOT_READY,
-                    f"cannot promote {command.name} until it has caught up: it is {lag:,} "
+                    f"cannot promote {op.name} until it has caught up: it is {lag:,} "
                     "entries behind the leader",
                 )
             membership.validate_change(raft, leader, change)
         return change
 
-    def _plan_remove(self, leader: Leader, command: MemberRemove) -> MembershipChange:
+    def _plan_remove(self, leader: Leader, op: ops.MemberRemove) -> MembershipChange:
         # A member leaves the configuration as soon as its removal is appended to the log. If the
         # client retries before the commit, it must learn that a change is pending. Without this
         # check, it would get MEMBER_NOT_FOUND.
         membership.check_ready_for_change(self._raft, leader)
-        change = membership.remove(self._raft.config, command.name)
-        if not command.force:
+        change = membership.remove(self._raft.config, op.name)
+        if not op.force:
             membership.validate_change(self._raft, leader, change)
         return change
 
@@ -383,7 +374,5 @@ class Admin:
         return record
 
 
-def _to_record(command: CommandWithAddresses) -> MemberRecord:
-    return MemberRecord(
-        command.name, peer_address=command.peer_address, client_address=command.client_address
-    )
+def _to_record(op: OperationWithAddresses) -> MemberRecord:
+    return MemberRecord(op.name, peer_address=op.peer_address, client_address=op.client_address)

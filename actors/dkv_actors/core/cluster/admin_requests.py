@@ -1,104 +1,28 @@
-"""The admin requests that the leader executes, and their encoding inside an AdminCall message.
+"""The encoding of admin requests inside an AdminCall message.
 
-The node that received a request from the client has authenticated and validated it. The leader
-checks the argument types again, because that node may run a different version, and no message from
-a member may crash the leader.
+An admin request is an operation of `dkv._protocol.ops` whose route is "leader". The node that
+received it from the client has authenticated and validated it. The leader validates it again,
+because that node may run a different version, and no message from a member may crash the leader.
 """
 
-import dataclasses
-from dataclasses import dataclass
 from typing import NamedTuple
 
+from dkv._errors import Code
 from dkv._ids import is_valid_address
+from dkv._limits import INT_MAX
 from dkv._packing import pack, unpack
+from dkv._protocol import ops
+from dkv._protocol.errors import InvalidRequestError
+from dkv._protocol.schema import Operation
+from dkv._protocol.validation import Validator
+from dkv._release import BOOTSTRAP_LEVEL
+from dkv_actors.core.limits import REQUEST_CEILINGS
 
+# The operations that give a member's addresses, each as HOST:PORT or empty.
+OperationWithAddresses = ops.MemberAdd | ops.MemberUpdate | ops.Join
 
-@dataclass(frozen=True)
-class Command:
-    """The base class for the typed arguments of an admin request."""
-
-
-@dataclass(frozen=True)
-class CommandWithAddresses(Command):
-    """A command that gives the addresses of the member `name`, each as HOST:PORT or empty."""
-
-    name: str
-    peer_address: str
-    client_address: str
-
-
-@dataclass(frozen=True)
-class MemberList(Command):
-    """List the members and their health."""
-
-
-@dataclass(frozen=True)
-class MemberAdd(CommandWithAddresses):
-    """Allow a node to join. Unless `learner` is set, it becomes a voter once it has caught up."""
-
-    learner: bool
-
-
-@dataclass(frozen=True)
-class MemberUpdate(CommandWithAddresses):
-    """Change a member's addresses or certificate. Empty fields are left unchanged."""
-
-    certificate: bytes
-
-
-@dataclass(frozen=True)
-class Join(CommandWithAddresses):
-    """Register the requesting node, or update its addresses and key.
-
-    Attributes:
-        disk_id: The id of the node's data directory.
-        feature_level: The highest level that the node supports.
-    """
-
-    disk_id: int
-    feature_level: int
-
-
-@dataclass(frozen=True)
-class MemberPromote(Command):
-    """Make a learner a voter. `force` skips the checks for lag and for a healthy quorum."""
-
-    name: str
-    force: bool
-
-
-@dataclass(frozen=True)
-class MemberRemove(Command):
-    """Remove a member. `force` skips the check for a healthy quorum."""
-
-    name: str
-    force: bool
-
-
-@dataclass(frozen=True)
-class MemberReplace(Command):
-    """Allow a member that has lost its data to rejoin with an empty data directory."""
-
-    name: str
-
-
-@dataclass(frozen=True)
-class LeaderTransfer(Command):
-    """Transfer leadership to the voter `name`, or to the best voter if `name` is empty."""
-
-    name: str
-
-
-_COMMAND_TYPES: dict[str, type[Command]] = {
-    "member_list": MemberList,
-    "member_add": MemberAdd,
-    "member_update": MemberUpdate,
-    "join": Join,
-    "member_promote": MemberPromote,
-    "member_remove": MemberRemove,
-    "member_replace": MemberReplace,
-    "leader_transfer": LeaderTransfer,
-}
+# The node that received a request has already applied its own limits and the feature level.
+_VALIDATOR = Validator(REQUEST_CEILINGS, INT_MAX)
 
 
 class AdminRequest(NamedTuple):
@@ -106,7 +30,7 @@ class AdminRequest(NamedTuple):
 
     Attributes:
         op: The name of the operation in the client protocol.
-        fields: The operation's arguments by name. `parse_command` gives them types.
+        fields: The operation's arguments by name. `parse_operation` validates them.
         principal: The name in the requester's certificate.
         key: The public key of `certificate`, if that is a node certificate.
         certificate: The requester's certificate or, for `member_update`, the member's new one.
@@ -134,33 +58,32 @@ def read_request(data: bytes) -> AdminRequest | None:
         request = AdminRequest(*unpack(data, use_list=False))
         if not all(map(isinstance, request, (str, dict, str, bytes, bytes))):
             return None
-        parse_command(request)
+        parse_operation(request)
     except Exception:  # The bytes come from another node, so they may contain anything.
         return None
     return request
 
 
-def parse_command(request: AdminRequest) -> Command | None:
-    """Convert a request's arguments to a command. Unknown arguments are ignored.
+def parse_operation(request: AdminRequest) -> Operation | None:
+    """Validate a request's operation. Unknown arguments are ignored.
 
     Returns:
-        The command, or None if this version does not know the operation.
+        The operation, or None if this version knows no such admin request.
 
     Raises:
-        ValueError: An argument is missing or invalid.
+        InvalidRequestError: An argument is missing or invalid.
     """
-    command_type = _COMMAND_TYPES.get(request.op)
-    if command_type is None:
+    kind = ops.OPERATIONS.get(request.op)
+    if kind is None or kind.route != "leader":
         return None
-    arguments = {}
-    for field in dataclasses.fields(command_type):
-        value = request.fields.get(field.name)
-        if type(value) is not field.type:
-            raise ValueError(f"{field.name} is missing or has the wrong type")
-        arguments[field.name] = value
-    command = command_type(**arguments)
-    if isinstance(command, CommandWithAddresses):
-        for address in (command.peer_address, command.client_address):
+    values = [request.fields.get(argument.name) for argument in kind.arguments]
+    for argument, value in zip(kind.arguments, values, strict=True):
+        # Unlike a client, a node sends every argument that its release knows.
+        if value is None and argument.level == BOOTSTRAP_LEVEL:
+            raise InvalidRequestError(Code.BAD_REQUEST, f"`{argument.name}` is required")
+    op = _VALIDATOR.parse((kind.name, *values))
+    if isinstance(op, OperationWithAddresses):
+        for address in (op.peer_address, op.client_address):
             if address and not is_valid_address(address):
-                raise ValueError(f"invalid address {address!r}")
-    return command
+                raise InvalidRequestError(Code.BAD_REQUEST, f"invalid address {address!r}")
+    return op

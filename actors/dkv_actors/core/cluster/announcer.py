@@ -4,10 +4,12 @@ from contextlib import suppress
 
 from msgspec import DecodeError
 from msgspec.msgpack import decode
+from msgspec.structs import asdict
 
 from dkv._errors import Code
 from dkv._ids import UNKNOWN
 from dkv._limits import MS
+from dkv._protocol import ops
 from dkv_actors.core.backoff_timer import BackoffTimer
 from dkv_actors.core.cluster.address_book import AddressBook
 from dkv_actors.core.cluster.admin import INTERNAL_BATCH_ID, Admin
@@ -110,16 +112,16 @@ class Announcer:
         raft = self._raft
         raft.counters.add("announcements")
         current = self._address_book.certificate(raft.name)
+        op = ops.Join(
+            name=raft.name,
+            disk_id=raft.disk_id,
+            peer_address=address.peer_address,
+            client_address=address.client_address,
+            feature_level=raft.settings.release.level,
+        )
         request = AdminRequest(
-            op="join",
-            fields={
-                "name": raft.name,
-                "disk_id": raft.disk_id,
-                "peer_address": address.peer_address,
-                "client_address": address.client_address,
-                # The newest version of the feature set that this node supports.
-                "feature_level": raft.settings.release.level,
-            },
+            op=op.kind.name,
+            fields=asdict(op),
             principal=raft.name,
             key=current.key,
             certificate=current.certificate,
