@@ -108,6 +108,9 @@ _ACCESS = replace(_ADMIN_WRITE, returns=bool)
 _READ = OperationKind("read", BuiltInRole.READER, returns=None)
 _TXN_READ = replace(_READ, txn_level=BOOTSTRAP_LEVEL)
 _LOCAL = OperationKind("local", BuiltInRole.READER, returns=None, scope=Scope.NOTHING)
+# Clients need these operations to find another node, and operators to diagnose this one. A starting
+# node needs `join_info` to learn that this one has data.
+_ALWAYS_SERVED = replace(_LOCAL, allows_stale_access=True)
 _LEADER = OperationKind(
     "leader", BuiltInRole.ADMIN, status.MemberList, weight=_HEAVY_WEIGHT, scope=Scope.NOTHING
 )
@@ -226,7 +229,7 @@ class LeaseRevoke(Operation, frozen=True):
 class LeaseRenew(Operation, frozen=True):
     """Restart the TTL of a lease."""
 
-    kind = replace(_WRITE, is_sequenced=False)
+    kind = replace(_WRITE, is_sequenced=False, is_renewal=True, is_reproposed=True)
 
     lease: _LeaseId
 
@@ -235,7 +238,7 @@ class LeaseRenew(Operation, frozen=True):
 class OpenSession(Operation, frozen=True):
     """Open a client session, which deduplicates retried writes (Raft thesis, section 6.3)."""
 
-    kind = replace(_SESSION, returns=results.OpenSessionResult)
+    kind = replace(_SESSION, returns=results.OpenSessionResult, is_reproposed=True)
 
 
 @register
@@ -509,7 +512,7 @@ class Watch(Operation, frozen=True):
 class WatchCancel(Operation, frozen=True):
     """Cancel the pending watch that this connection sent in the message `id`."""
 
-    kind = replace(_LOCAL, returns=bool)
+    kind = replace(_ALWAYS_SERVED, returns=bool)
 
     id: _Number
 
@@ -611,16 +614,17 @@ class Space(Operation, frozen=True):
 class Members(Operation, frozen=True):
     """Read this node's view of the members, the leader and its own size limits."""
 
-    kind = replace(_LOCAL, returns=status.ClusterInfo)
+    kind = replace(_ALWAYS_SERVED, returns=status.ClusterInfo)
 
 
 @register
 class Status(Operation, frozen=True):
-    """Read the status of this node."""
+    """Read the status of this node, which operators need most when it is overloaded."""
 
     kind = replace(
-        _LOCAL,
+        _ALWAYS_SERVED,
         returns=status.NodeStatus,
+        allows_overload=True,
         weight=_HEAVY_WEIGHT,
     )
 
@@ -637,6 +641,7 @@ class Tail(Operation, frozen=True):
         returns=results.TailResult,
         role=BuiltInRole.ADMIN,
         is_long_poll=True,
+        reads_log=True,
         weight=_HEAVY_WEIGHT,
         scope=Scope.ALL,
     )
@@ -653,7 +658,7 @@ class Tail(Operation, frozen=True):
 class MemberList(Operation, frozen=True):
     """Read the leader's view of the members and their replication progress."""
 
-    kind = replace(_LEADER, role=BuiltInRole.READER)
+    kind = replace(_LEADER, role=BuiltInRole.READER, is_read_only=True)
 
 
 @register
@@ -740,7 +745,7 @@ class JoinInfo(Operation, frozen=True):
     """Read the cluster settings that a new node needs to create its data directory and join."""
 
     kind = replace(
-        _LOCAL,
+        _ALWAYS_SERVED,
         returns=results.JoinInfoResult,
         role=BuiltInRole.NONE,
         allows_nodes=True,
@@ -751,7 +756,9 @@ class JoinInfo(Operation, frozen=True):
 class Authenticate(Operation, frozen=True):
     """Authenticate with a certificate. The weight reflects the cost of verifying its signature."""
 
-    kind = replace(_LOCAL, returns=results.AuthenticateResult, role=BuiltInRole.NONE, weight=31)
+    kind = replace(
+        _ALWAYS_SERVED, returns=results.AuthenticateResult, role=BuiltInRole.NONE, weight=31
+    )
 
     certificate: Annotated[bytes, Rules(1, 4096, scope=Scope.NOTHING)]
 

@@ -121,7 +121,18 @@ class OperationKind(Struct, frozen=True):
             that it is executed at most once.
         allows_nodes: Whether it is meant for node certificates. Admins may use it too.
         allows_backup: Whether the backup role may use it, although `role` is ADMIN.
+        allows_overload: Whether only its connection's limit applies to it, and not those of its
+            principal and of the node.
+        allows_stale_access: Whether a node serves it while catching up, although its own access
+            rules, which authorize it, may then be far out of date.
         is_long_poll: Whether it may wait for changes, so that a long duration is normal.
+        is_renewal: Whether a lease expires if it is delayed. It overtakes its principal's other
+            requests, and may use reserve capacity.
+        is_reproposed: Whether a node proposes this write again if it may be lost, even without a
+            session, because applying it twice is harmless.
+        is_read_only: Whether it changes nothing, although its route is "leader".
+        reads_log: Whether it reveals log entries, although its route is "local". It then needs a
+            bootstrapped cluster, and a read barrier before it is authorized.
         level: The cluster feature level that enables the operation.
         txn_level: The feature level from which a transaction may contain the operation, or None if
             it may not. The operation must be enabled as well.
@@ -138,7 +149,13 @@ class OperationKind(Struct, frozen=True):
     is_sequenced: bool = False
     allows_nodes: bool = False
     allows_backup: bool = False
+    allows_overload: bool = False
+    allows_stale_access: bool = False
     is_long_poll: bool = False
+    is_renewal: bool = False
+    is_reproposed: bool = False
+    is_read_only: bool = False
+    reads_log: bool = False
     level: int = BOOTSTRAP_LEVEL
     txn_level: int | None = None
     weight: int = 0
@@ -149,7 +166,7 @@ class OperationKind(Struct, frozen=True):
     @property
     def is_mutation(self) -> bool:
         """Whether it may change state, so that a lost response leaves the outcome unknown."""
-        return self.route == "write" or (self.route == "leader" and self.name != "member_list")
+        return self.route == "write" or (self.route == "leader" and not self.is_read_only)
 
 
 def to_snake_case(class_name: str) -> str:

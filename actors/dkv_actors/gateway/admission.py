@@ -29,7 +29,7 @@ from dkv._protocol.frames import (
     read_id,
     read_message,
 )
-from dkv._protocol.ops import OPERATIONS
+from dkv._protocol.ops import CLASSES, OPERATIONS
 from dkv._protocol.schema import BuiltInRole, Operation, OperationKind, RawOp
 from dkv._protocol.txn import WriteFlags, copies_values, decode_txn
 from dkv._protocol.validation import Validator
@@ -425,13 +425,13 @@ class Admission:
         # so that the audit log can record what it tried to do.
         is_revoked = msg.user_id in self._principals
         op_count, op_name = peek_operations(msg.frame)
-        return op_count == 1 and (op_name == "authenticate" or is_revoked)
+        return op_count == 1 and (CLASSES.get(op_name) is ops.Authenticate or is_revoked)
 
     def _authenticate(self, user_id: str, message: RequestMessage, now: Instant) -> Principal:
         """Verify the certificate that an unauthenticated client presents; reject anything else."""
         assert self._verify is not None
         match message.ops:
-            case [("authenticate", bytes(certificate))]:
+            case [(str(name), bytes(certificate))] if CLASSES.get(name) is ops.Authenticate:
                 principal = self._verify(certificate, user_id, now.wall_ms // 1000)
             case _:
                 raise self._unauthenticated_error(user_id)

@@ -12,7 +12,7 @@ from typing import Any
 
 from dkv._limits import SECOND
 from dkv._protocol import ops
-from dkv._protocol.ops import OPERATIONS, UNKNOWN_OPERATION, operation_name
+from dkv._protocol.ops import CLASSES, OPERATIONS, UNKNOWN_OPERATION, operation_name
 from dkv._protocol.schema import BuiltInRole, RawOp
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.messages import Reason
@@ -23,10 +23,12 @@ from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
 MAX_DENIED_LINES_PER_S = 10
 MAX_ADMIN_LINES_PER_S = 1_000
 
-# `tail`, which lists recent log entries, is exempt: it changes nothing, reveals no values, and a
-# dashboard polls it constantly.
+# Tailing the log is exempt: it changes nothing, reveals no values, and a dashboard does it
+# constantly.
 AUDITED_OPERATIONS = frozenset(
-    name for name, kind in OPERATIONS.items() if kind.role is BuiltInRole.ADMIN and name != "tail"
+    name
+    for name, kind in OPERATIONS.items()
+    if kind.role is BuiltInRole.ADMIN and not kind.reads_log
 )
 # The allowlist, by the argument names in `dkv._protocol.ops`.
 _KEY_ARGUMENTS = {"key", "start", "end", "prefix", "to", "lease", "revision", "keep"}
@@ -137,7 +139,7 @@ def _format_operation(raw_op: RawOp) -> str:
         value: Any = values.get(argument.name)
         if argument.name not in _LOGGED_ARGUMENTS or type(value) is not argument.type:
             continue
-        if name in ("access_revoke", "access_unrevoke") and argument.name == "key":
+        if CLASSES[name] in (ops.AccessRevoke, ops.AccessUnrevoke) and argument.name == "key":
             value = value.hex()  # This is a public key, not a key in the store.
         if isinstance(value, bytes | str):
             suffix = "..." if len(value) > _MAX_ARGUMENT_LENGTH else ""

@@ -4,12 +4,13 @@ The response to a write is part of the replicated state, so it contains only an 
 gateway reconstructs the explanation from that code and the operation.
 """
 
+from typing import get_args
+
 from dkv._errors import Code
 from dkv._host.text import quote_key
 from dkv._limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 from dkv._protocol import ops
 from dkv._protocol.errors import InvalidRequestError
-from dkv._protocol.ops import OPERATIONS
 from dkv._protocol.schema import Operation, RawOp
 from dkv._protocol.txn import TxnBody, decode_txn
 from dkv._protocol.validation import Validator
@@ -19,59 +20,56 @@ from dkv_actors.core.kv.response import OperationFailure
 from dkv_actors.core.limits import MAX_SHORT_LEASE_TTL_MS
 from dkv_actors.core.messages.entries import Caller
 
-# Explanations by error code and operation name. The `access_*` operations manage permissions,
-# users, and the keys for authentication tokens.
-_EXPLANATIONS = {
+_EXPLANATIONS: dict[Code, dict[type[Operation], str]] = {
     Code.INVALID: {
-        "copy": "source and destination prefixes must not overlap",
-        "txn": (
+        ops.Copy: "source and destination prefixes must not overlap",
+        ops.Txn: (
             "transaction contains conflicting operations: it must not change a key twice, write a "
             "key that it also deletes or copies, attach a key to a lease that it revokes, or use "
             "conflicting put options"
         ),
-        **{
-            name: "invalid name: use only letters, digits, '.', '_', '-', ':' and '@'"
-            for name in OPERATIONS
-            if "access_" in name
-        },
-        "access_role_grant": (
+        **dict.fromkeys(
+            get_args(AccessChange),
+            "invalid name: use only letters, digits, '.', '_', '-', ':' and '@'",
+        ),
+        ops.AccessRoleGrant: (
             "either the user name is invalid, or the key range is empty: its end must be greater "
             "than its start"
         ),
     },
     Code.CONDITION_FAILED: {
-        "txn": (
+        ops.Txn: (
             "transaction aborted: either a key is not at its expected revision, an `add` "
             "operation found a non-integer value, or the `ignore_lease` or "
             "`ignore_value` option was "
             "used on a missing key"
         ),
-        "access_token_key": "the user's password was changed during login",
+        ops.AccessTokenKey: "the user's password was changed during login",
     },
     Code.TOO_LARGE: {
         **dict.fromkeys(
             (
-                "access_user_add",
-                "access_password",
-                "access_role_add",
-                "access_role_grant",
-                "access_assign",
+                ops.AccessUserAdd,
+                ops.AccessPassword,
+                ops.AccessRoleAdd,
+                ops.AccessRoleGrant,
+                ops.AccessAssign,
             ),
             "the access rules would exceed 2 MiB, 10,000 users, or 100,000 permissions of all "
             "users together; delete unused users and roles (see `dkvctl access list`)",
         ),
-        "access_revoke": "the certificate revocation list is full",
+        ops.AccessRevoke: "the certificate revocation list is full",
     },
     Code.DENIED: {
-        "access_token_key": (
+        ops.AccessTokenKey: (
             "permission denied: only a node's own etcd API process can store the keys that sign "
             "authentication tokens"
         ),
-        "access_reset": (
+        ops.AccessReset: (
             "permission denied: a reset requires a certificate that itself carries the admin role; "
             "create one with `dkvctl certs client NAME --role admin`"
         ),
-        "access_unrevoke": (
+        ops.AccessUnrevoke: (
             "permission denied: undoing a certificate revocation requires an admin certificate "
             "issued after that revocation; create one with "
             "`dkvctl certs client NAME --role admin`"
@@ -137,7 +135,7 @@ def explain_write_error(
         return error.message
     if explanation := (_explain_txn(txn, failure) if txn else _explain_operation(op, failure)):
         return explanation
-    if explanation := _EXPLANATIONS.get(code, {}).get(op.kind.name, ""):
+    if explanation := _EXPLANATIONS.get(code, {}).get(type(op), ""):
         return explanation
     if code is Code.DENIED:
         if explanation := access.denial_reason(caller, txn or op):

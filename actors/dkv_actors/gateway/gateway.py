@@ -87,11 +87,6 @@ from dkv_actors.gateway.request_stats import RequestStats
 from dkv_actors.gateway.watches import ClientWatches, is_watch_poll
 from dkv_actors.gateway.writes import ClientWrites
 
-# Clients need these operations to find another node, and operators to diagnose this node.
-# Starting nodes need `join_info` to learn that this node has data.
-_SERVED_WHILE_CATCHING_UP = frozenset(
-    ("authenticate", "members", "status", "join_info", "watch_cancel")
-)
 _CATCHING_UP = Rejection(
     Code.NOT_READY, "this node is still catching up and cannot check permissions yet"
 )
@@ -371,9 +366,7 @@ class Gateway:
         if self._shutdown_rejection:
             return self._shutdown_rejection
         kind = request.kind
-        if not self._context.cluster.is_bootstrapped and (
-            kind.route != "local" or kind.name == "tail"
-        ):
+        if not self._context.cluster.is_bootstrapped and (kind.route != "local" or kind.reads_log):
             return self._availability.rejection
         # Requests normally wait for an election. But a node that has just started may simply not
         # have heard from the leader yet, and then the client is better off with another node.
@@ -387,13 +380,13 @@ class Gateway:
         reason = limiter.rejection_reason(request.client, request.charged_principal)
         if not reason:
             return None
-        if kind.name == "lease_renew":
+        if kind.is_renewal:
             # A principal's own overload must not make its leases expire, so renewals may use
             # reserve capacity beyond the normal limits.
             is_busy = not limiter.fits_reserve(
                 request.client, request.charged_principal, request.cost
             )
-        elif kind.name == "status":
+        elif kind.allows_overload:
             # Operators need the status most when the node is overloaded.
             is_busy = limiter.connection_usage(request.client) >= MAX_REQUESTS_PER_CONNECTION
         else:
@@ -547,7 +540,7 @@ def _needs_leader(request: PendingRequest) -> bool:
 
 def _needs_local_permissions(request: PendingRequest) -> bool:
     """Return whether a request is authorized only against this node's own state."""
-    return not _needs_leader(request) and request.kind.name not in _SERVED_WHILE_CATCHING_UP
+    return not _needs_leader(request) and not request.kind.allows_stale_access
 
 
 def _needs_barrier(request: PendingRequest, has_leader: bool) -> bool:
@@ -563,5 +556,5 @@ def _needs_barrier(request: PendingRequest, has_leader: bool) -> bool:
     if request.was_denied or request.was_ahead:
         return True
     # Without security, every client is ANONYMOUS_ADMIN, whose access cannot be taken away.
-    is_sensitive = request.kind.is_mutation or request.kind.name == "tail"
+    is_sensitive = request.kind.is_mutation or request.kind.reads_log
     return is_sensitive and request.principal is not ANONYMOUS_ADMIN

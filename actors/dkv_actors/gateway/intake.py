@@ -48,6 +48,7 @@ _MAX_OVERDRAFT = 4 * TURN_BUDGET
 _MESSAGE_OVERHEAD_BYTES = 512
 # A frame that contains only lease renewals never exceeds this size.
 _MAX_RENEWAL_FRAME_BYTES = 20 * MAX_OPERATIONS_PER_MESSAGE
+_RENEWALS = frozenset(name for name, kind in OPERATIONS.items() if kind.is_renewal)
 
 
 class _QueuedMessage(NamedTuple):
@@ -100,9 +101,7 @@ class Intake:
             return
         op_count, first_op_name = peek_operations(msg.frame)
         # An unauthenticated client's renewal must not overtake the certificate sent before it.
-        is_urgent = (
-            first_op_name == "lease_renew" and charged_principal != UNAUTHENTICATED_PRINCIPAL
-        )
+        is_urgent = first_op_name in _RENEWALS and charged_principal != UNAUTHENTICATED_PRINCIPAL
         # A flow is one FIFO within the fair queue. A connection has an urgent and a normal flow.
         flow = Flow(client, is_urgent)
         size = len(msg.frame) + _MESSAGE_OVERHEAD_BYTES

@@ -214,14 +214,12 @@ class PendingRequest:
     def is_retryable(self) -> bool:
         """Whether these writes may be proposed again.
 
-        Writes in a session are deduplicated. `open_session` and `lease_renew` may be applied twice,
-        but that only leaves an unused session or renews a lease once more.
+        Writes in a session are deduplicated. Otherwise `kind` must allow it, and must describe all
+        of the writes. Only renewals are never grouped with other operations.
         """
-        return (
-            self.dedup_key is not None
-            or self.op_names == ["open_session"]
-            or self.op_names[0] == "lease_renew"
-        )
+        if self.dedup_key is not None:
+            return True
+        return self.kind.is_reproposed and (self.op_count == 1 or self.kind.is_renewal)
 
     @property
     def is_definitely_unapplied(self) -> bool:

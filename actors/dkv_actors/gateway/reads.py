@@ -23,6 +23,7 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from dkv._errors import Code
+from dkv._protocol import ops
 from dkv_actors.core.messages.address import CONSENSUS, STATE_MACHINE
 from dkv_actors.core.messages.messages import (
     CancelReads,
@@ -133,8 +134,11 @@ class ClientReads:
         context = self._context
         number = self._tracker.add_sent_batch(self, requests, context.now.us)
         context.outbox.append((CONSENSUS, ReadIndex(number)))
-        is_single_get = len(requests) == 1 and requests[0].op_names == ["get"]
-        if is_single_get and requests[0].attempts == 1 and context.cluster.leader == self._node:
+        first = requests[0]
+        is_single_get = (
+            len(requests) == 1 and first.kind is ops.Get.kind and len(first.op_names) == 1
+        )
+        if is_single_get and first.attempts == 1 and context.cluster.leader == self._node:
             self._execute_speculatively(number, requests)
         self._linearizable_reads = []
 

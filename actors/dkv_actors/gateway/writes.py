@@ -96,7 +96,7 @@ class ClientWrites:
         """Queue a request to be proposed."""
         self._tracker.open(request)
         self.has_unproposed = True
-        if request.kind.name == "lease_renew":
+        if request.kind.is_renewal:
             self._renewals.append(request)
             renewed_us = self._renewed_us.get(request.client, -NEVER_US)
             if self._context.now.us - renewed_us < RENEWAL_LINGER_US:
@@ -288,7 +288,7 @@ class ClientWrites:
             if not request.done:
                 request.ready_us = msg.received_us  # When the request was committed.
                 self._complete(request, response)
-                if request.kind.name == "lease_renew":
+                if request.kind.is_renewal:
                     self._renewed_us[request.client] = now_us
             # Pending retries get the same response, unless the whole request was rejected. In that
             # case a retry may still succeed. For example, the original may have arrived too late.

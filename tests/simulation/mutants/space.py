@@ -70,7 +70,7 @@ SPACE = (
         "renewals_wait_behind_a_flood",
         "A renewal of a lease waits behind the other messages of its connection.",
         test_overload.lease_survives_request_flood,
-        (Edit(Intake, "receive", 'first_op_name == "lease_renew"', "False"),),
+        (Edit(Intake, "receive", "first_op_name in _RENEWALS", "False"),),
     ),
     Mutant(
         "renewals_exempt_from_limits",
