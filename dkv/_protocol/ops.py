@@ -431,7 +431,7 @@ class Access(Operation, frozen=True):
 class Get(Operation, frozen=True):
     """Read one key, as of `revision` unless that is 0."""
 
-    kind = replace(_TXN_READ, returns=results.GetResult)
+    kind = replace(_TXN_READ, returns=results.GetResult, is_speculated=True)
 
     key: _Key
     serializable: _Flag = False

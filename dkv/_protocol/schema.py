@@ -130,6 +130,8 @@ class OperationKind(Struct, frozen=True):
             requests, and may use reserve capacity.
         is_reproposed: Whether a node proposes this write again if it may be lost, even without a
             session, because applying it twice is harmless.
+        is_speculated: Whether a leader executes this read while it confirms its leadership, if no
+            other read is in the batch.
         is_read_only: Whether it changes nothing, although its route is "leader".
         reads_log: Whether it reveals log entries, although its route is "local". It then needs a
             bootstrapped cluster, and a read barrier before it is authorized.
@@ -154,6 +156,7 @@ class OperationKind(Struct, frozen=True):
     is_long_poll: bool = False
     is_renewal: bool = False
     is_reproposed: bool = False
+    is_speculated: bool = False
     is_read_only: bool = False
     reads_log: bool = False
     level: int = BOOTSTRAP_LEVEL

@@ -41,12 +41,21 @@ from dkv_actors.core.limits import MAX_CONNECTIONS, REQUEST_CEILINGS
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.entries import Credential
 from dkv_actors.core.messages.messages import FromClient
-from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
 from dkv_actors.gateway.principal import (
     ANONYMOUS_ADMIN,
     ANONYMOUS_ETCD_CLIENT,
     ETCD_PORT_PRINCIPAL,
     Principal,
+)
+from dkv_actors.gateway.requests import (
+    ClientRequest,
+    LinearizableRead,
+    PendingOperation,
+    PendingRequest,
+    PendingWrite,
+    ReplyAddress,
+    SerializableRead,
+    WatchPoll,
 )
 
 MAX_UNAUTHENTICATED_MESSAGE_BYTES = 16 * KIB
@@ -59,7 +68,6 @@ Verifier = Callable[[bytes, str, int], Principal]
 # messages. No certificate can have this name.
 UNAUTHENTICATED_PRINCIPAL = "the pool of unauthenticated clients"
 
-_DEFAULT_FLAGS = WriteFlags()
 _RAW_OPEN_SESSION = ops.OpenSession().to_wire()
 # Each new session may evict another session of the same principal. Without this limit, a single
 # message could evict a large number of them.
@@ -137,7 +145,6 @@ class Admission:
         return frozenset(
             user_id
             for user_id, principal in self._principals.items()
-            # `caller` is the principal's identity in the form that the access rules check.
             if access.is_revoked(principal.caller) and not previous.is_revoked(principal.caller)
         )
 
@@ -229,7 +236,7 @@ class Admission:
                 return user
         return principal.name if principal else UNAUTHENTICATED_PRINCIPAL
 
-    def admit(self, msg: FromClient, now: Instant) -> Sequence[PendingRequest | RejectedRequest]:
+    def admit(self, msg: FromClient, now: Instant) -> Sequence[ClientRequest | RejectedRequest]:
         """Return the requests in a frame. A frame without a readable message id has none."""
         principal = self._find_unexpired_principal(msg.user_id, now)
         message: RequestMessage | InvalidRequestError
@@ -277,7 +284,7 @@ class Admission:
     # -- Validation --------------------------------------------------------------------------------
     def _admit_session_writes(
         self, reply_to: ReplyAddress, principal: Principal, message: RequestMessage, now_us: int
-    ) -> PendingRequest:
+    ) -> PendingWrite:
         """Admit a message with a session as a single request.
 
         The session recognizes a retry only if it is identical, so the message cannot be split.
@@ -309,20 +316,16 @@ class Admission:
             if not kind.is_sequenced:
                 reason = f"operation {kind.name} must be sent without a session"
                 raise InvalidRequestError(Code.BAD_REQUEST, reason)
-        # The flags summarize the writes, for example whether they need disk space.
         flags = self._classify(writes)
         first_kind = next(iter(kinds.values()))
-        first_op = writes[0] if isinstance(writes[0], Operation) else None
-        return PendingRequest(
-            reply_to, principal, message, first_kind, message.ops, first_op, flags, now_us
-        )
+        return PendingWrite(reply_to, principal, message, first_kind, message.ops, flags, now_us)
 
     def _admit_groups(
         self, reply_to: ReplyAddress, principal: Principal, message: RequestMessage, now_us: int
-    ) -> list[PendingRequest | RejectedRequest]:
+    ) -> list[ClientRequest | RejectedRequest]:
         """Split a message without a session into groups of similar, adjacent operations."""
         _check_new_session_count(message)
-        requests: list[PendingRequest | RejectedRequest] = []
+        requests: list[ClientRequest | RejectedRequest] = []
         group: list[Operation] = []
         group_key = None
         denied = self.access.permissions_for(principal.caller).denied_operations
@@ -358,17 +361,27 @@ class Admission:
         message: RequestMessage,
         group: list[Operation],
         now_us: int,
-    ) -> PendingRequest | RejectedRequest:
+    ) -> ClientRequest | RejectedRequest:
         """Create the request for the operations that start at `reply_to.op_index`."""
         raw_ops = message.ops[reply_to.op_index : reply_to.op_index + len(group)]
-        kind = group[0].kind
-        flags = _DEFAULT_FLAGS
-        if kind.route == "write":
+        op = group[0]
+        if op.kind.route == "write":
             try:
                 flags = self._classify(group)
             except InvalidRequestError as error:
                 return self._reject(reply_to, error, principal, raw_ops[0])
-        return PendingRequest(reply_to, principal, message, kind, raw_ops, group[0], flags, now_us)
+            return PendingWrite(reply_to, principal, message, op.kind, raw_ops, flags, now_us)
+        request_class: type[PendingOperation]
+        if op.kind.route != "read":
+            request_class = PendingOperation
+        elif type(op) is ops.Watch and (op.revision or op.cursor):
+            # A watch without a starting point only fetches the current position, as a plain read.
+            request_class = WatchPoll
+        elif getattr(op, "serializable", False):
+            request_class = SerializableRead
+        else:
+            request_class = LinearizableRead
+        return request_class(reply_to, principal, message, op, raw_ops, now_us)
 
     def _classify(self, writes: Sequence[Operation | RawOp]) -> WriteFlags:
         """Return what a request's writes may do, or raise `InvalidRequestError`.

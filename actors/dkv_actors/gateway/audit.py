@@ -17,7 +17,7 @@ from dkv._protocol.schema import BuiltInRole, RawOp
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.messages.messages import Reason
 from dkv_actors.gateway.context import GatewayContext
-from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
+from dkv_actors.gateway.requests import PendingOperation, PendingRequest, ReplyAddress
 
 # Above these rates, only the first denial or admin action of each principal is logged.
 MAX_DENIED_LINES_PER_S = 10
@@ -61,16 +61,16 @@ class AuditLog:
 
     def record_actions(self, request: PendingRequest) -> None:
         """Record the audited operations in a request. A snapshot is logged once, not per page."""
-        if isinstance(request.op, ops.Snapshot) and request.op.since is not None:
+        op = request.op if isinstance(request, PendingOperation) else None
+        if isinstance(op, ops.Snapshot) and op.since is not None:
             if not self._note_backup_agent(request):
                 return
-        elif isinstance(request.op, ops.Snapshot):
+        elif isinstance(op, ops.Snapshot):
             # `after` is the pagination cursor, which is set on every page but the first.
-            if request.op.after and request.client == self._last_snapshot_client:
+            if op.after and request.client == self._last_snapshot_client:
                 return
             self._last_snapshot_client = request.client
-        # A request holds either a batch of writes or one other operation, in wire ("raw") format.
-        for raw_op in request.unpack_writes() or (request.raw_op,):
+        for raw_op in request.unpack_ops():
             if operation_name(raw_op) in AUDITED_OPERATIONS:
                 self._counters.add("admin_actions")
                 self._actions.write(request.principal.name, request.reply_to, raw_op)

@@ -9,7 +9,7 @@ from dkv._limits import SECOND
 from dkv_actors.core.backoff_timer import BackoffTimer
 from dkv_actors.core.messages.messages import LeaderChanged
 from dkv_actors.gateway.context import GatewayContext
-from dkv_actors.gateway.pending import Rejection
+from dkv_actors.gateway.requests import Rejection
 
 
 class Availability:
@@ -47,7 +47,6 @@ class Availability:
     @property
     def problem(self) -> str:
         """What is wrong while the node is unavailable, as a phrase to follow its name."""
-        # `cluster` is the latest `LeaderChanged` message from the consensus actor.
         missing_members = ", ".join(self._context.cluster.waiting_for)
         if not self._context.cluster.is_bootstrapped:
             if self.bootstrap_wait_reason:

@@ -1,25 +1,20 @@
 """The gateway actor, which receives clients' requests and replies to them.
 
-`Intake` decides when a message is decoded, and `Admission` validates it. The gateway then checks
-that the node has capacity, and routes each request to one component:
+`Intake` decides when it is a client message's turn. The message then takes one route,
+`Gateway._route`, and each stage may end it with an error reply:
 
-    ClientWrites     writes, through the Raft log
-    ClientReads      reads, to this node's state machine
-    ClientWatches    long polls of watches, to this node's state machine
-    LeaderRequests   membership requests, to the leader
-    LocalRequests    requests about this node
+    1. admit            Admission        authenticates and validates it, and splits it into requests
+    2. check capacity   Capacity         whether the node is ready for a request, and has room
+    3. authorize        Authorization    checks the sender's roles, perhaps after a read barrier
+    4. execute          ClientWrites     writes, through the Raft log
+                        ClientReads      reads, in this node's state machine
+                        ClientWatches    long polls of watches, in this node's state machine
+                        LeaderRequests   membership requests, at the leader
+                        LocalRequests    requests about this node
+    5. reply            ReplySender      called by the executing component once it has the outcome
 
-A client is identified by its public key, which ZeroMQ reports as the `user_id`. Permissions belong
-to the principal, the identity that the key's certificate names.
-
-The state machine checks permissions for reads and writes. All other requests are authorized here,
-against this node's possibly stale copy of the access rules. Membership changes and `tail`, which
-lists recent log entries, therefore first wait for a *read barrier*, a linearizable read that brings
-the copy up to date. While the node is catching up, its rules may be far out of date. It then
-rejects most requests other than writes and linearizable reads.
-
-A request whose sender lacks the role for it is never routed, so readers cannot fill the log. But
-the role may just have been assigned, so the denial also waits for a barrier.
+A request that must be authorized again, as after its barrier, returns to stage 3 through
+`GatewayContext.resumed`. How the stages treat an operation is declared in its `OperationKind`.
 
 The gateway shares a thread with other actors, so each turn must be short. Every request has a
 `cost`, where one small operation costs 1, and `TURN_BUDGET` limits the total cost per turn.
@@ -38,7 +33,7 @@ from dkv._protocol.results import JoinInfoResult
 from dkv._protocol.status import GatewayStatus, NodeStatus
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.access import unpack_access
-from dkv_actors.core.limits import MAX_REQUESTS_PER_CONNECTION, Timing
+from dkv_actors.core.limits import Timing
 from dkv_actors.core.messages.address import Instant, Local, Outbox
 from dkv_actors.core.messages.messages import (
     AccessChanged,
@@ -64,35 +59,38 @@ from dkv_actors.core.messages.messages import (
     WatchPush,
 )
 from dkv_actors.core.unsent import UnsentResponses
-from dkv_actors.gateway.admission import Admission
-from dkv_actors.gateway.audit import AUDITED_OPERATIONS, AuditLog
+from dkv_actors.gateway.admission import Admission, RejectedRequest
+from dkv_actors.gateway.audit import AuditLog
+from dkv_actors.gateway.authorization import Authorization
 from dkv_actors.gateway.availability import Availability
+from dkv_actors.gateway.capacity import Capacity
 from dkv_actors.gateway.context import GatewayContext
-from dkv_actors.gateway.intake import TURN_BUDGET, Intake
+from dkv_actors.gateway.intake import TURN_BUDGET, Intake, estimate_parsing_cost
 from dkv_actors.gateway.leader_requests import LeaderRequests, MemberVerifier
 from dkv_actors.gateway.local_requests import LocalRequests
 from dkv_actors.gateway.pending import (
     RECHECK_INTERVAL_US,
-    PendingRequest,
-    Rejection,
+    PendingBatch,
     RequestTracker,
     parse_leader_code,
 )
-from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, KeyHolder, Principal
+from dkv_actors.gateway.principal import KeyHolder, Principal
 from dkv_actors.gateway.progress_notices import ProgressNotices
 from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.gateway.reads import ClientReads
 from dkv_actors.gateway.replies import ReplySender
 from dkv_actors.gateway.request_stats import RequestStats
-from dkv_actors.gateway.watches import ClientWatches, is_watch_poll
+from dkv_actors.gateway.requests import (
+    ClientRequest,
+    LinearizableRead,
+    PendingWrite,
+    Rejection,
+    SerializableRead,
+    WatchPoll,
+)
+from dkv_actors.gateway.watches import ClientWatches
 from dkv_actors.gateway.writes import ClientWrites
 
-_CATCHING_UP = Rejection(
-    Code.NOT_READY, "this node is still catching up and cannot check permissions yet"
-)
-_ROLES_CHANGED = Rejection(
-    Code.NOT_READY, "this node has only just learned of your new permissions; retry"
-)
 _UNSENT_REFRESH_INTERVAL_US = 20 * MS
 _STOP_GRACE_US = 2 * SECOND
 # How long a revoked key stays connected, so that it can receive its last replies.
@@ -154,21 +152,17 @@ class Gateway:
 
         context = GatewayContext(timing)
         tracker = RequestTracker()
-        self._audit = AuditLog(context, counters)
-        replies = ReplySender(context, tracker, admission, self.stats, self._audit)
+        audit = AuditLog(context, counters)
+        replies = ReplySender(context, tracker, admission, self.stats, audit)
         self._context = context
         self._tracker = tracker
         self._replies = replies
         self._availability = Availability(context, self._node)
-        self._intake = Intake(context, admission, replies, unsent, self._accept)
-        self._watches = ClientWatches(context, tracker, replies, unsent, self._dispatch)
-        self._reads = ClientReads(
-            node, context, tracker, replies, self._watches, self.readiness, self._dispatch
-        )
+        self._intake = Intake(context, admission, replies, unsent, self._route)
+        self._watches = ClientWatches(context, tracker, replies, unsent)
+        self._reads = ClientReads(node, context, tracker, replies, self._watches, self.readiness)
         self._writes = ClientWrites(context, tracker, replies, self._reads, counters)
-        self._leader_requests = LeaderRequests(
-            context, tracker, replies, verify_member, self._dispatch
-        )
+        self._leader_requests = LeaderRequests(context, tracker, replies, verify_member)
         self._local_requests = LocalRequests(
             node,
             context,
@@ -180,7 +174,8 @@ class Gateway:
             get_join_info,
             self._collect_status,
         )
-
+        self._capacity = Capacity(context, self._availability, admission, tracker.limiter)
+        self._authorization = Authorization(context, admission, replies, audit, self._reads)
         self._notices = ProgressNotices(context, replies)
 
         self._leader_term = 0  # The last term in which this node knew a leader.
@@ -191,7 +186,6 @@ class Gateway:
         self._disconnects: deque[_ScheduledDisconnect] = deque()
         self._next_connection_check_us = 0
         self._next_unsent_refresh_us = 0
-        self._shutdown_rejection: Rejection | None = None  # Set once `Stop` has arrived.
         self._stop_deadline_us = NEVER_US  # Finite only between `Stop` and `Stopped`.
         self._handlers: dict[type, Callable[[Any], None]] = {
             FromClient: self._intake.receive,
@@ -247,6 +241,8 @@ class Gateway:
         self._context.begin(now)
         for msg in batch:
             self._handlers[type(msg)](msg)
+            if self._context.resumed:
+                self._resume()
 
         due_us = NEVER_US
         # The batch may contain requests from a connection that has just closed. Cleaning up after
@@ -274,7 +270,7 @@ class Gateway:
         if self._stop_deadline_us < NEVER_US:
             due_us = min(due_us, self._continue_shutdown())
         if now.us >= self._notices.due_us:
-            waiting = self._writes.list_unproposed() + self._tracker.list_in_flight()
+            waiting = [*self._writes.list_unproposed(), *self._tracker.list_in_flight()]
             self._notices.send(self._tracker.with_duplicates(waiting))
         if self._notices.due_us == NEVER_US and self._tracker.op_count:
             self._notices.start_timer()
@@ -306,93 +302,50 @@ class Gateway:
     def _collect_status(self) -> NodeStatus:
         return replace(self._get_node_status(), gateway=self.status())
 
-    # -- Routing -----------------------------------------------------------------------------------
-    def _accept(self, request: PendingRequest) -> int:
-        """Route or reject an admitted request, and return the cost to charge its sender."""
-        if rejection := self._find_rejection(request):
-            self.counters.add(f"rejected_{rejection.code.name.lower()}")
-            self._replies.reject(request, rejection.code, rejection.message)
-            # The request was only decoded, so do not charge `weight`, the cost of executing it.
-            return request.cost - request.weight
-        if self._admission.check_roles(request):
-            request.was_denied = True
-            self._dispatch(request)
-            return request.cost - request.weight
-        if not AUDITED_OPERATIONS.isdisjoint(request.op_names):
-            self._audit.record_actions(request)
-        route = request.kind.route
-        if route == "write":
+    # -- The route ---------------------------------------------------------------------------------
+    def _route(self, msg: FromClient) -> int:
+        """Take a client's message through the stages, and return the cost to charge its sender."""
+        cost = 0
+        is_admitted = True
+        for request in self._admission.admit(msg, self._context.now):
+            if isinstance(request, RejectedRequest):
+                self._replies.reject_unadmitted(request)
+                is_admitted = False
+                continue
+            if rejection := self._capacity.find_rejection(request):
+                self.counters.add(f"rejected_{rejection.code.name.lower()}")
+                self._replies.reject(request, *rejection)
+            elif self._authorization.authorize(request):
+                self._execute(request)
+            # Do not charge `weight`, the cost of executing, for a request that was only decoded.
+            cost += request.cost - (request.weight if rejection or request.was_denied else 0)
+        return cost if cost and is_admitted else cost + estimate_parsing_cost(msg.frame)
+
+    def _resume(self) -> None:
+        """Take the requests that have returned to the route through its remaining stages."""
+        while self._context.resumed:
+            request = self._context.resumed.popleft()
+            if self._authorization.reauthorize(request):
+                self._execute(request)
+
+    def _execute(self, request: ClientRequest) -> None:
+        """Pass an authorized request to the component that executes it and replies."""
+        if isinstance(request, PendingWrite):
             self._writes.add(request)
-        elif route != "read" or is_watch_poll(request):
-            self._dispatch(request)
-        elif request.is_serializable:
-            self._reads.add_local(request)
-        else:
+        elif isinstance(request, LinearizableRead):
             self._reads.add_linearizable(request)
-        return request.cost
-
-    def _dispatch(self, request: PendingRequest) -> None:
-        """Authorize and route a request that was denied, or is no write or ordinary read.
-
-        This runs again after the request's read barrier, and before each retry.
-        """
-        # Rejecting is always safe, so a known revocation needs no barrier.
-        if reason := self._admission.revocation_reason(request.principal):
-            self._replies.reject(request, Code.DENIED, reason)
-        elif rejection := self._shutdown_rejection:
-            self._replies.reject(request, rejection.code, rejection.message)
-        elif _needs_barrier(request, has_leader=bool(self._context.cluster.leader)):
-            # By then a node that is cut off has noticed, and has stopped its progress notices.
-            timeout_us = self._context.timing.election_us_max
-            self._reads.add_linearizable(request.create_barrier(self._context.now.us, timeout_us))
-        elif denial := self._admission.check_roles(request):
-            self._replies.reject(request, Code.DENIED, denial.message())
-        elif request.was_denied and not is_watch_poll(request):
-            # Later writes may have overtaken this request, so the client decides how to go on.
-            self._replies.reject(request, *_ROLES_CHANGED)
+        elif isinstance(request, SerializableRead):
+            self._reads.add_local(request)
+        elif isinstance(request, WatchPoll):
+            self._watches.add(request)
         elif isinstance(request.op, ops.WatchCancel):
             self._watches.cancel_watch(request, request.op)
-        elif request.kind.route == "local":
-            if isinstance(request.op, ops.Authenticate) and self.on_certificate is not None:
-                self.on_certificate(request.client, request.principal, request.op.certificate)
-            self._local_requests.add(request)
         elif request.kind.route == "leader":
             self._leader_requests.add(request)
         else:
-            self._watches.add(request)
-
-    def _find_rejection(self, request: PendingRequest) -> Rejection | None:
-        """Return why the node cannot accept a request now, or None if it can."""
-        if self._shutdown_rejection:
-            return self._shutdown_rejection
-        kind = request.kind
-        if not self._context.cluster.is_bootstrapped and (kind.route != "local" or kind.reads_log):
-            return self._availability.rejection
-        # Requests normally wait for an election. But a node that has just started may simply not
-        # have heard from the leader yet, and then the client is better off with another node.
-        if self._availability.is_starting and _needs_leader(request):
-            return self._availability.rejection
-        if not self._admission.is_access_current and _needs_local_permissions(request):
-            return _CATCHING_UP
-
-        limiter = self._tracker.limiter
-        # `charged_principal` is the principal against whose limit the request counts.
-        reason = limiter.rejection_reason(request.client, request.charged_principal)
-        if not reason:
-            return None
-        if kind.is_renewal:
-            # A principal's own overload must not make its leases expire, so renewals may use
-            # reserve capacity beyond the normal limits.
-            is_busy = not limiter.fits_reserve(
-                request.client, request.charged_principal, request.cost
-            )
-        elif kind.allows_overload:
-            # Operators need the status most when the node is overloaded.
-            is_busy = limiter.connection_usage(request.client) >= MAX_REQUESTS_PER_CONNECTION
-        else:
-            # A request that gets an immediate reply takes no capacity.
-            is_busy = kind.route != "local" or kind.is_long_poll
-        return Rejection(Code.BUSY, reason) if is_busy else None
+            if isinstance(request.op, ops.Authenticate) and self.on_certificate is not None:
+                self.on_certificate(request.client, request.principal, request.op.certificate)
+            self._local_requests.add(request)
 
     # -- Timers. A method that returns an int returns when it must be called again. ----------------
     def _check_connections(self) -> int:
@@ -438,10 +391,7 @@ class Gateway:
         return self._stop_deadline_us
 
     def _check_batches(self) -> None:
-        """Fail expired requests, and retry the batches of requests that are due.
-
-        A batch's `owner` is the component that sent it, such as `ClientWrites`.
-        """
+        """Fail expired requests, and retry the batches of requests that are due."""
         now_us = self._context.now.us
         for number, batch in self._tracker.collect_due_batches(now_us, TURN_BUDGET).items():
             open_requests = self._replies.fail_expired(batch.requests)
@@ -453,6 +403,7 @@ class Gateway:
                 self._tracker.schedule(batch, now_us + RECHECK_INTERVAL_US)
             else:
                 batch.owner.retry(number, batch, open_requests)
+                self._resume()
 
     def _retry_all(self) -> None:
         """Make every batch that may be retried due immediately."""
@@ -467,7 +418,7 @@ class Gateway:
     def _handle_refused(self, msg: Refused) -> None:
         # Consensus has refused the batch, so it leaves the window of proposals in flight.
         self._writes.release_window(msg.batch)
-        batch = self._tracker.pop_batch(msg.batch)
+        batch: PendingBatch[Any] | None = self._tracker.pop_batch(msg.batch)
         if batch is None:
             self.readiness.handle_response(msg, self._context)
         else:
@@ -519,42 +470,14 @@ class Gateway:
             self._disconnects.append(_ScheduledDisconnect(due_us, user_ids))
 
     def _handle_probe(self, msg: Probe) -> None:
-        rejection = self._shutdown_rejection or self._availability.rejection
+        rejection = self._context.shutdown_rejection or self._availability.rejection
         self.readiness.start(msg, self._tracker.next_batch_number(), rejection, self._context)
 
     def _handle_stop(self, _msg: Stop) -> None:
-        if self._shutdown_rejection:
+        if self._context.shutdown_rejection:
             return
-        self._shutdown_rejection = Rejection(Code.STOPPING, f"node {self._node} is shutting down")
+        rejection = Rejection(Code.STOPPING, f"node {self._node} is shutting down")
+        self._context.shutdown_rejection = rejection
         self._stop_deadline_us = self._context.now.us + _STOP_GRACE_US
-        self._local_requests.cancel_tails(self._shutdown_rejection)
-        self._watches.cancel_all(self._shutdown_rejection)
-
-
-def _needs_leader(request: PendingRequest) -> bool:
-    """Return whether a request is a write or a linearizable read."""
-    if request.kind.route == "read":
-        return not (request.is_serializable or is_watch_poll(request))
-    return request.kind.route == "write"
-
-
-def _needs_local_permissions(request: PendingRequest) -> bool:
-    """Return whether a request is authorized only against this node's own state."""
-    return not _needs_leader(request) and not request.kind.allows_stale_access
-
-
-def _needs_barrier(request: PendingRequest, has_leader: bool) -> bool:
-    """Return whether this node must catch up with the leader before it judges a request."""
-    if request.has_passed_barrier:
-        return False
-    # A barrier needs a leader. Without one, `tail` is judged like a serializable read, because
-    # operators then need to see what this node has applied.
-    if not has_leader and (request.kind.route == "local" or request.is_serializable):
-        return False
-    # The request may have been denied only because this node had not yet applied a new permission.
-    # Likewise, a watch's cursor may be ahead only because this node lags.
-    if request.was_denied or request.was_ahead:
-        return True
-    # Without security, every client is ANONYMOUS_ADMIN, whose access cannot be taken away.
-    is_sensitive = request.kind.is_mutation or request.kind.reads_log
-    return is_sensitive and request.principal is not ANONYMOUS_ADMIN
+        self._local_requests.cancel_tails(rejection)
+        self._watches.cancel_all(rejection)

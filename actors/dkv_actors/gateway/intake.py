@@ -34,8 +34,8 @@ from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.gateway.admission import UNAUTHENTICATED_PRINCIPAL, Admission
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.fair_queue import FairQueue, Flow
-from dkv_actors.gateway.pending import BYTES_PER_COST_UNIT, TXN_PARTS_PER_COST_UNIT, PendingRequest
 from dkv_actors.gateway.replies import ReplySender
+from dkv_actors.gateway.requests import BYTES_PER_COST_UNIT, TXN_PARTS_PER_COST_UNIT
 
 # Messages that are queued for parsing. One principal may use half. Further messages get `busy`.
 MAX_WAITING_BYTES = 128 * MIB
@@ -62,7 +62,7 @@ class _QueuedMessage(NamedTuple):
 class Intake:
     """Schedules the decoding of client messages.
 
-    The callback `accept` receives each admitted request, and returns the cost to charge for it.
+    The callback `route` receives each message whose turn has come, and returns its cost.
     """
 
     def __init__(
@@ -71,13 +71,13 @@ class Intake:
         admission: Admission,
         replies: ReplySender,
         unsent: UnsentResponses,
-        accept: Callable[[PendingRequest], int],
+        route: Callable[[FromClient], int],
     ) -> None:
         self._context = context
         self._admission = admission
         self._replies = replies
         self._unsent = unsent
-        self._accept = accept
+        self._route = route
         self._budget = TURN_BUDGET
         self._overdraft = 0  # The cost by which earlier turns have exceeded their budgets.
         self._queue: FairQueue[_QueuedMessage] = FairQueue(self._process_queued)
@@ -150,30 +150,24 @@ class Intake:
         return self._process(item.msg)
 
     def _process(self, msg: FromClient) -> int:
-        """Decode a message, pass on its requests, and return their cost."""
+        """Pass on a message, and return its cost."""
         # Even error replies are larger than requests, so they can fill the memory if the client
         # never reads them. Send such a client one error per message instead of one per operation.
         if self._unsent.is_congested and self._unsent.is_blocked(msg.client):
             self._reject_as_busy(msg, "client is not reading its responses fast enough")
             return 1
-        cost = 0
-        has_rejection = False
-        for request in self._admission.admit(msg, self._context.now):
-            if isinstance(request, PendingRequest):
-                cost += self._accept(request)
-            else:
-                self._replies.reject_unadmitted(request)
-                has_rejection = True
-        if has_rejection or not cost:
-            # Charge for rejected messages too, because parsing them may have been expensive. The
-            # estimate counts the operations, and the parts (compares and nested operations) of a
-            # transaction. It adds the `weight`, the fixed extra cost of an expensive operation.
-            op_count, first_op_name = peek_operations(msg.frame)
-            cost += op_count + estimate_part_count(msg.frame) // TXN_PARTS_PER_COST_UNIT
-            if first_op_name in OPERATIONS:
-                cost += OPERATIONS[first_op_name].weight
-        return cost
+        return self._route(msg)
 
     def _reject_as_busy(self, msg: FromClient, reason: str) -> None:
         if request := self._admission.reject_frame(msg, Code.BUSY, reason):
             self._replies.reject_unadmitted(request)
+
+
+def estimate_parsing_cost(frame: bytes) -> int:
+    """Return what to charge for a message that was not admitted, which may have been expensive.
+
+    The estimate counts the operations, a transaction's parts, and the first operation's weight.
+    """
+    op_count, first_op_name = peek_operations(frame)
+    cost = op_count + estimate_part_count(frame) // TXN_PARTS_PER_COST_UNIT
+    return cost + OPERATIONS[first_op_name].weight if first_op_name in OPERATIONS else cost

@@ -27,11 +27,11 @@ from dkv_actors.gateway.pending import (
     RECHECK_INTERVAL_US,
     TRANSIENT_CODES,
     PendingBatch,
-    PendingRequest,
     RequestTracker,
     parse_leader_code,
 )
 from dkv_actors.gateway.replies import ReplySender
+from dkv_actors.gateway.requests import PendingOperation
 
 # Verifies a member's certificate and returns its public key. The arguments are the certificate,
 # the member's name, and the Unix time in seconds.
@@ -41,10 +41,7 @@ _RETRYABLE_CODES = TRANSIENT_CODES | {Code.CHANGE_PENDING}
 
 
 class LeaderRequests:
-    """Handles the operations that the leader executes.
-
-    The callback `dispatch` authorizes a request again, and then rejects it or passes it to `add`.
-    """
+    """Handles the operations that the leader executes."""
 
     def __init__(
         self,
@@ -52,17 +49,15 @@ class LeaderRequests:
         tracker: RequestTracker,
         replies: ReplySender,
         verify_member: MemberVerifier,
-        dispatch: Callable[[PendingRequest], None],
     ) -> None:
         self._context = context
         self._tracker = tracker
         self._replies = replies
         self._verify_member = verify_member
-        self._dispatch = dispatch
 
-    def add(self, request: PendingRequest) -> None:
+    def add(self, request: PendingOperation) -> None:
         """Send a request to the leader, through this node's consensus actor."""
-        self._tracker.open(request)  # The request counts as in flight until it is closed.
+        self._tracker.open(request)
         try:
             payload = self._pack_admin_request(request)
         except InvalidRequestError as error:
@@ -84,21 +79,24 @@ class LeaderRequests:
         msg = AdminCall(batch=number, ttl_ms=ttl_ms, round=0, request=payload)
         self._context.outbox.append((Local.CONSENSUS, msg))
 
-    def retry(self, number: int, batch: PendingBatch, requests: list[PendingRequest]) -> None:
+    def retry(
+        self, number: int, batch: PendingBatch[PendingOperation], requests: list[PendingOperation]
+    ) -> None:
         """Start over with authorization, because the certificate may have been revoked by now."""
         (request,) = requests
-        if request.kind.is_mutation and not request.is_definitely_unapplied:
+        if not request.is_definitely_unapplied:
             # The leader may have applied the change, and may still respond.
             batch.is_in_flight = False
             self._tracker.schedule(batch, NEVER_US)
             return
         self._tracker.pop_batch(number)
         self._tracker.close(request)
-        # Repeat the read barrier, a linearizable read that updates this node's access rules.
         request.has_passed_barrier = False
-        self._dispatch(request)
+        self._context.resumed.append(request)
 
-    def handle_rejection(self, batch: PendingBatch, code: Code, message: str = "") -> None:
+    def handle_rejection(
+        self, batch: PendingBatch[PendingOperation], code: Code, message: str = ""
+    ) -> None:
         """Schedule a retry after a short delay."""
         (request,) = batch.requests
         request.record_rejected_attempt(code, message)
@@ -136,7 +134,7 @@ class LeaderRequests:
         else:
             self._replies.fail(request, code, message)
 
-    def _pack_admin_request(self, request: PendingRequest) -> bytes:
+    def _pack_admin_request(self, request: PendingOperation) -> bytes:
         """Encode a request for the leader.
 
         Raises:
@@ -144,7 +142,6 @@ class LeaderRequests:
                 committed, because every member has to be able to parse it.
         """
         op = request.op
-        assert op is not None
         if isinstance(op, OperationWithAddresses):
             op = replace(
                 op,

@@ -33,8 +33,9 @@ from dkv_actors.core.messages.messages import (
 from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.context import GatewayContext
-from dkv_actors.gateway.pending import PendingRequest, Rejection, RequestTracker
+from dkv_actors.gateway.pending import RequestTracker
 from dkv_actors.gateway.replies import SLOW_CLIENT_MESSAGE, ReplySender
+from dkv_actors.gateway.requests import PendingOperation, Rejection
 
 
 class _TailPoll(NamedTuple):
@@ -81,13 +82,13 @@ class LocalRequests:
         self.cluster_id = b""  # Empty until the state machine reports the id.
         # Responses that are the same for every client, by operation name. `flush` clears them.
         self._response_cache: dict[str, bytes] = {}
-        self._tail_polls: dict[PendingRequest, _TailPoll] = {}
-        self._queried_tail: PendingRequest | None = None  # The poll whose query is in flight.
+        self._tail_polls: dict[PendingOperation, _TailPoll] = {}
+        self._queried_tail: PendingOperation | None = None  # The poll whose query is in flight.
         self._applied_index = 0  # As last reported by the state machine.
         self._awaited_index: int | None = None  # The index of the outstanding `AwaitApplied`.
-        self._status_requests: list[PendingRequest] = []
+        self._status_requests: list[PendingOperation] = []
 
-    def add(self, request: PendingRequest) -> None:
+    def add(self, request: PendingOperation) -> None:
         """Reply to a request, or queue it for `flush`."""
         self.due_us = 0
         principal = request.principal
@@ -150,7 +151,7 @@ class LocalRequests:
         self.peer_list = msg
 
     # -- Tailing the log ---------------------------------------------------------------------------
-    def _add_tail(self, request: PendingRequest, op: ops.Tail) -> None:
+    def _add_tail(self, request: PendingOperation, op: ops.Tail) -> None:
         query = TailQuery(
             after=op.after or None,
             limit=op.limit,
@@ -170,7 +171,6 @@ class LocalRequests:
     def _check_tails(self) -> None:
         self.due_us = NEVER_US
         awaited_indexes = []
-        # `fail_expired` returns the requests that have not expired.
         for request in self._replies.fail_expired(list(self._tail_polls)):
             poll = self._tail_polls[request]
             after = poll.query.after
@@ -256,7 +256,7 @@ class LocalRequests:
             self._replies.complete(request, response)
         self._status_requests.clear()
 
-    def _reply_from_cache(self, request: PendingRequest, build: Callable[[], object]) -> None:
+    def _reply_from_cache(self, request: PendingOperation, build: Callable[[], object]) -> None:
         name = request.kind.name
         if name not in self._response_cache:
             self._response_cache[name] = pack_response(0, (build(),))

@@ -8,8 +8,8 @@ it sends *progress notices*, like HTTP's "102 Processing". docs/protocol.md spec
 
 from dkv._limits import KIB, NEVER_US, PROGRESS_NOTICE_INTERVAL_US
 from dkv_actors.gateway.context import GatewayContext
-from dkv_actors.gateway.pending import PendingRequest
 from dkv_actors.gateway.replies import ReplySender
+from dkv_actors.gateway.requests import PendingRequest
 
 _CHEAP_COPY_BYTES = 64 * KIB
 

@@ -24,7 +24,8 @@ from dkv_actors.core.messages.messages import (
     Refused,
 )
 from dkv_actors.gateway.context import GatewayContext
-from dkv_actors.gateway.pending import Rejection, parse_leader_code
+from dkv_actors.gateway.pending import parse_leader_code
+from dkv_actors.gateway.requests import Rejection
 
 _READ_TTL_US = 5 * SECOND
 _PACKED_GET = pack((ops.Get(PROBE_KEY).to_wire(),))
@@ -74,13 +75,12 @@ class ReadinessProbe:
                 client=b"",
                 deadline_us=context.now.us + _READ_TTL_US,
                 ops=_PACKED_GET,
-                caller=TRUSTED_CALLER,  # The identity of insecure mode, which has the admin role.
+                caller=TRUSTED_CALLER,
             )
             context.outbox.append(
                 (Local.STATE_MACHINE, Read(batch=msg.batch, index=msg.index, reads=(read,)))
             )
         elif isinstance(msg, Refused):
-            # `RULES` holds the standard message for each error code.
             self.result = self.result._replace(error=RULES[parse_leader_code(msg.code)].message)
         elif msg.responses:  # A read that has timed out has no responses.
             self.result = self.result._replace(error="")

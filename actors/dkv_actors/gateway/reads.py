@@ -16,14 +16,18 @@ the state proves too old, it executes the operation again.
 All other reads wait for the index. Their responses may be large, and a buffered response does not
 count toward the memory limit for replies. Followers never speculate, because their state would
 often prove too old.
+
+Besides clients' reads, the gateway has two of its own: `_ReadBarrier` and `_TxnRead`.
 """
 
-from collections.abc import Callable
-
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dkv._errors import Code
+from dkv._packing import pack
 from dkv._protocol import ops
+from dkv._protocol.schema import RawOp
+from dkv_actors.core.kv.reads.txn import FILL
 from dkv_actors.core.messages.address import CONSENSUS, STATE_MACHINE
 from dkv_actors.core.messages.messages import (
     CancelReads,
@@ -38,12 +42,11 @@ from dkv_actors.gateway.pending import (
     RECHECK_INTERVAL_US,
     TRANSIENT_CODES,
     PendingBatch,
-    PendingRequest,
-    Rejection,
     RequestTracker,
 )
 from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.gateway.replies import ReplySender
+from dkv_actors.gateway.requests import ClientRequest, PendingRequest, PendingWrite, Rejection
 from dkv_actors.gateway.watches import ClientWatches
 
 _CONNECTION_BUSY = Rejection(
@@ -51,6 +54,73 @@ _CONNECTION_BUSY = Rejection(
     "too many large or slow reads are in flight on this connection; wait for their responses, or "
     "request less data at a time",
 )
+_BARRIER_TIMED_OUT = Rejection(
+    Code.NOT_READY, "this node timed out while catching up with the leader"
+)
+# The state machine reports its progress only by answering a read. This one is cheap and has no key.
+_BARRIER_PAYLOAD = pack((ops.Hash().to_wire(),))
+
+
+class _ReadBarrier(PendingRequest):
+    """A linearizable read that must complete before `blocked` is authorized.
+
+    The result of the read is irrelevant. Once it arrives, this node has applied all earlier
+    entries, such as permission changes. Until then, the barrier takes the capacity of the blocked
+    request. If it fails, its error becomes the reply, and the client tries another node.
+    """
+
+    def __init__(self, blocked: ClientRequest, now_us: int, timeout_us: int) -> None:
+        super().__init__(
+            blocked.reply_to,
+            blocked.principal,
+            # As a read, it is reported as "not applied" and is no failed write, whatever it blocks.
+            replace(blocked.kind, route="read"),
+            blocked.op_names,
+            _BARRIER_PAYLOAD,
+            blocked.weight,
+            received_us=now_us,
+            deadline_us=min(blocked.deadline_us, now_us + timeout_us),
+        )
+        self.op_count = 1
+        self.cost = blocked.cost
+        self.rejection = blocked.rejection if blocked.rejected_attempts else _BARRIER_TIMED_OUT
+        self.blocked = blocked
+
+    def unpack_ops(self) -> tuple[RawOp, ...]:
+        return self.blocked.unpack_ops()
+
+
+class _TxnRead(PendingRequest):
+    """Fills the results of its reads into the response of a transaction that has been applied.
+
+    Applying a transaction does not execute its reads, because only the node that replies needs
+    their results. This request takes the capacity of the write, and sends its reply.
+    """
+
+    def __init__(self, write: PendingWrite, response: bytes) -> None:
+        self._raw_ops = write.unpack_ops()
+        body = ops.Txn.from_wire(self._raw_ops[0]).body
+        super().__init__(
+            write.reply_to,
+            write.principal,
+            write.kind,
+            write.op_names,
+            pack(((FILL, body, response),)),
+            write.weight,
+            write.received_us,
+            write.deadline_us,
+        )
+        self.size = write.size
+        self.cost = write.cost
+        self.sent_us = write.sent_us
+        self.ready_us = write.ready_us
+
+    @property
+    def is_definitely_unapplied(self) -> bool:
+        return False
+
+    def unpack_ops(self) -> tuple[RawOp, ...]:
+        return self._raw_ops
 
 
 class _Execution(Struct):
@@ -70,11 +140,8 @@ class _Execution(Struct):
 class ClientReads:
     """Batches reads, obtains their read index, and has the state machine execute them.
 
-    The callback `dispatch` resumes a request whose read barrier has completed. A barrier is a
-    linearizable read that only serves to bring this node's state up to date.
-
-    `watches` and `probe` (the check behind /readyz) send reads of their own, so responses to
-    unknown batches are passed on to them. `tracker` holds the open (unanswered) requests.
+    `watches` and `probe` send reads of their own, so responses to unknown batches are passed on to
+    them.
     """
 
     def __init__(
@@ -85,7 +152,6 @@ class ClientReads:
         replies: ReplySender,
         watches: ClientWatches,
         probe: ReadinessProbe,
-        dispatch: Callable[[PendingRequest], None],
     ) -> None:
         self._node = node
         self._context = context
@@ -93,7 +159,6 @@ class ClientReads:
         self._replies = replies
         self._watches = watches
         self._probe = probe
-        self._dispatch = dispatch
         self._linearizable_reads: list[PendingRequest] = []
         self._local_reads: list[PendingRequest] = []
         self._executions: dict[int, _Execution] = {}  # Keyed by batch number.
@@ -105,9 +170,19 @@ class ClientReads:
         self._linearizable_reads.append(request)
 
     def add_local(self, request: PendingRequest) -> None:
-        """Queue a serializable read, or the reads of a transaction that this node has applied."""
+        """Queue a read that needs no read index."""
         self._tracker.open(request)
         self._local_reads.append(request)
+
+    def add_barrier(self, request: ClientRequest) -> None:
+        """Resume a request once this node has applied all entries that are committed by now."""
+        # By then a node that is cut off has noticed, and has stopped its progress notices.
+        timeout_us = self._context.timing.election_us_max
+        self.add_linearizable(_ReadBarrier(request, self._context.now.us, timeout_us))
+
+    def add_txn_read(self, write: PendingWrite, response: bytes) -> None:
+        """Execute the reads of a transaction that was applied with this response, and reply."""
+        self.add_local(_TxnRead(write, response))
 
     def drop_clients(self, clients: set[bytes]) -> None:
         """Cancel the reads of closed connections."""
@@ -135,14 +210,14 @@ class ClientReads:
         number = self._tracker.add_sent_batch(self, requests, context.now.us)
         context.outbox.append((CONSENSUS, ReadIndex(number)))
         first = requests[0]
-        is_single_get = (
-            len(requests) == 1 and first.kind is ops.Get.kind and len(first.op_names) == 1
-        )
+        is_single_get = len(requests) == 1 and len(first.op_names) == 1 and first.kind.is_speculated
         if is_single_get and first.attempts == 1 and context.cluster.leader == self._node:
             self._execute_speculatively(number, requests)
         self._linearizable_reads = []
 
-    def retry(self, number: int, _batch: PendingBatch, requests: list[PendingRequest]) -> None:
+    def retry(
+        self, number: int, _batch: PendingBatch[PendingRequest], requests: list[PendingRequest]
+    ) -> None:
         """Move requests that have not received a read index into the next batch."""
         self._tracker.pop_batch(number)
         self._linearizable_reads += requests
@@ -173,7 +248,7 @@ class ClientReads:
         elif requests := [request for request in batch.requests if not request.done]:
             self._execute(msg.batch, requests, msg.index)
 
-    def handle_rejection(self, batch: PendingBatch, code: Code) -> None:
+    def handle_rejection(self, batch: PendingBatch[PendingRequest], code: Code) -> None:
         """Retry the batch soon if there was no leader. Otherwise fail it."""
         requests = [request for request in batch.requests if not request.done]
         for request in requests:
@@ -207,11 +282,10 @@ class ClientReads:
                 self._replies.give_up(request)
             elif msg.applied_index < read_index:
                 self._execute(self._tracker.next_batch_number(), [request], read_index)
-            elif request.blocked_request is not None:
-                # This read was a barrier, so resume the request that waited for it.
+            elif type(request) is _ReadBarrier:
                 self._tracker.close(request)
-                request.blocked_request.has_passed_barrier = True
-                self._dispatch(request.blocked_request)
+                request.blocked.has_passed_barrier = True
+                self._context.resumed.append(request.blocked)
             elif msg.remaining_gets and position == msg.indexes[-1]:
                 # The last response covers only some of its request's `get` operations. The results
                 # of the others follow in later messages.
@@ -239,8 +313,8 @@ class ClientReads:
                 request.client,
                 request.deadline_us,
                 request.payload,
-                request.principal.caller,  # Whose permissions apply.
-                request.charged_principal,  # Whose resource limits apply.
+                request.principal.caller,
+                request.charged_principal,
             )
             for request in requests
         ]

@@ -28,8 +28,15 @@ from dkv_actors.gateway.admission import STALE_LEVEL_MESSAGE, Admission, Rejecte
 from dkv_actors.gateway.audit import AuditLog
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.error_messages import explain_write_error
-from dkv_actors.gateway.pending import PendingRequest, ReplyAddress, RequestTracker
+from dkv_actors.gateway.pending import RequestT, RequestTracker
 from dkv_actors.gateway.request_stats import RequestStats
+from dkv_actors.gateway.requests import (
+    PendingOperation,
+    PendingRequest,
+    PendingWrite,
+    ReplyAddress,
+    SerializableRead,
+)
 
 MAX_REPLY_FRAME_BYTES = 256 * KIB  # A larger reply is sent in a frame of its own.
 _MAX_REPLIES_PER_FRAME = 1_000
@@ -44,8 +51,7 @@ class ReplySender:
     """Replies to requests, and records their outcomes in the statistics and the audit log.
 
     `complete` and `fail` also close the request in the tracker. `reply` and `reject` are for
-    requests that are not open there. `admission` is the component that validates and authorizes
-    incoming requests.
+    requests that are not open there.
     """
 
     def __init__(
@@ -110,7 +116,7 @@ class ReplySender:
             # The client sees nothing of a frame until all of it has arrived.
             self.notify_of_progress(request, reply_bytes=len(response))
         reply = pack_reply(request.reply_to.message_id, request.reply_to.op_index, response)
-        if request.is_serializable:
+        if type(request) is SerializableRead:
             lag_ms = None
             if self._leader_contact_us is not None:
                 lag_ms = (self._context.now.us - self._leader_contact_us) // MS
@@ -134,7 +140,7 @@ class ReplySender:
         codes = {failure.op_index: Code(failure.code) for failure in response.errors}
         self._stats.record(request, self._context, Code.OK, codes)
         admission = self._admission
-        writes = request.unpack_writes()
+        writes = request.unpack_ops() if isinstance(request, PendingWrite) else ()
         errors: list[ErrorMap] = []
         for failure in response.errors:
             assert failure.op_index is not None
@@ -176,6 +182,7 @@ class ReplySender:
             )
         elif (
             code is Code.UNSUPPORTED
+            and isinstance(request, PendingOperation)
             and isinstance(request.op, ops.ReadTxn)
             and self._admission.may_be_supported(request.op)
         ):
@@ -204,7 +211,7 @@ class ReplySender:
         """Reject all operations of a request. See `build_error` for the arguments."""
         self._stats.record(request, self._context, code)
         if code is Code.DENIED:
-            raw_op = request.raw_op or request.unpack_writes()[0]
+            raw_op = request.unpack_ops()[0]
             self._audit.record_denial(request.principal.name, request.reply_to, raw_op, message)
         error = build_error(code, message, applied, self._context.cluster.leader)
         self._buffer_rejection(request.reply_to, len(request.op_names), error, revision, **details)
@@ -220,11 +227,14 @@ class ReplySender:
 
     def give_up(self, request: PendingRequest) -> None:
         """Fail an open request whose deadline has passed, or that must not be retried."""
-        # `attempts` counts how often the request has been submitted to Raft.
-        if request.kind.route == "write" and not request.attempts and self._context.cluster.leader:
+        if (
+            isinstance(request, PendingWrite)
+            and not request.attempts
+            and self._context.cluster.leader
+        ):
             # The request spent all of its time queued behind other writes.
             self.fail(request, Code.BUSY, "")
-        elif not request.kind.is_mutation or request.is_definitely_unapplied:
+        elif request.is_definitely_unapplied:
             code = request.rejection.code
             message = request.rejection.message
             missing_members = self._context.cluster.waiting_for
@@ -239,7 +249,7 @@ class ReplySender:
                 "unknown",
             )
 
-    def fail_expired(self, requests: list[PendingRequest]) -> list[PendingRequest]:
+    def fail_expired(self, requests: list[RequestT]) -> list[RequestT]:
         """Fail the requests whose deadline has passed, and return those that are still open."""
         now_us = self._context.now.us
         open_requests = []

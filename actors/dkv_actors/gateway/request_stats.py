@@ -11,7 +11,7 @@ from dkv._limits import MS, NEVER_US, SECOND
 from dkv._protocol.ops import OPERATIONS, UNKNOWN_OPERATION
 from dkv_actors.core.counters import Histogram
 from dkv_actors.gateway.context import GatewayContext
-from dkv_actors.gateway.pending import PendingRequest
+from dkv_actors.gateway.requests import PendingRequest
 
 ROUTES = ("write", "read", "leader", "local")
 _CONSENSUS_FAILURES = (Code.TIMEOUT, Code.NO_LEADER, Code.NOT_LEADER)
@@ -107,8 +107,6 @@ class RequestStats:
 
 def _format_stages(request: PendingRequest, now_us: int) -> str:
     """Describe how long the request's last attempt spent in each stage that it reached."""
-    # `sent_us` is when the gateway passed the request to Raft, and `ready_us` is when it was
-    # committed or got its read index. Both are 0 until then.
     if not request.sent_us:
         return f"{_format_ms(now_us - request.received_us)} at the gateway"
     gateway_stage = f"{_format_ms(request.sent_us - request.received_us)} at the gateway"

@@ -6,16 +6,13 @@ lags that far behind. Such a node would stay silent while keys change, so the cl
 A poll with a credit may get several responses. All but the last are called pushes.
 
 A poll is not linearizable, so this node may not yet know a permission that the client has just been
-granted. A denied poll is therefore retried once, after a read barrier: a linearizable read that
-brings this node's permissions up to date. After a push, a retry would repeat events, so it is left
-to the client, which has the current cursor.
+granted. A denied poll is therefore retried once, after a read barrier. After a push, a retry would
+repeat events, so it is left to the client, which has the current cursor.
 
 A poll whose cursor is ahead of this node is also retried after a barrier. Usually the node merely
 lags. But the barrier began after the cursor was issued, so if the cursor is still ahead afterwards,
 the cluster has lost committed entries: its data was rolled back.
 """
-
-from collections.abc import Callable
 
 from dkv._errors import Code
 from dkv._limits import KIB, MS, NEVER_US, SECOND
@@ -33,9 +30,10 @@ from dkv_actors.core.messages.address import Local
 from dkv_actors.core.messages.messages import AwaitChanges, CancelReads, ReadResponse, WatchPush
 from dkv_actors.core.unsent import UnsentResponses
 from dkv_actors.gateway.context import GatewayContext
-from dkv_actors.gateway.pending import PendingRequest, Rejection, RequestTracker
+from dkv_actors.gateway.pending import RequestTracker
 from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
 from dkv_actors.gateway.replies import SLOW_CLIENT_MESSAGE, ReplySender
+from dkv_actors.gateway.requests import PendingOperation, Rejection, WatchPoll
 
 # A node cancels its watches if it has no leader for this long, or for two election timeouts if that
 # is longer.
@@ -51,20 +49,8 @@ _CERTIFICATE_EXPIRED = Rejection(
 )
 
 
-def is_watch_poll(request: PendingRequest) -> bool:
-    """Return whether a request is a watch with a starting point.
-
-    A watch without one only fetches the current position, and runs as a linearizable read.
-    """
-    op = request.op
-    return type(op) is ops.Watch and bool(op.revision or op.cursor)
-
-
 class ClientWatches:
     """The watch polls that wait at this node.
-
-    The callback `dispatch` runs a read barrier for a poll that was denied or is ahead of this node,
-    and then rejects the poll or passes it to `add` again.
 
     Attributes:
         polls: The waiting polls, by batch number: the id under which the state machine receives
@@ -78,15 +64,13 @@ class ClientWatches:
         tracker: RequestTracker,
         replies: ReplySender,
         unsent: UnsentResponses,
-        dispatch: Callable[[PendingRequest], None],
     ) -> None:
-        self.polls: dict[int, PendingRequest] = {}
+        self.polls: dict[int, WatchPoll] = {}
         self.deadline = NEVER_US
         self._context = context
         self._tracker = tracker
         self._replies = replies
         self._unsent = unsent
-        self._dispatch = dispatch
         # The batch number of each poll, by connection and message id.
         self._batch_numbers: dict[tuple[bytes, int], int] = {}
         self._limiter = ClientLimiter(
@@ -106,9 +90,8 @@ class ClientWatches:
         lifetime_us = max(WATCH_LEADERLESS_US, self._context.timing.election_us_max)
         self._stale_at_us = self._context.now.us + lifetime_us
 
-    def add(self, request: PendingRequest) -> None:
+    def add(self, request: WatchPoll) -> None:
         """Send a poll to the state machine, unless this node is stale or has too many polls."""
-        assert isinstance(request.op, ops.Watch)
         now_us = self._context.now.us
         if now_us >= self._stale_at_us:
             self._replies.reject(request, _NODE_IS_STALE.code, _NODE_IS_STALE.message)
@@ -132,9 +115,8 @@ class ClientWatches:
         )
         self._context.outbox.append((Local.STATE_MACHINE, msg))
 
-    def _find_exceeded_limit(self, request: PendingRequest) -> str:
+    def _find_exceeded_limit(self, request: WatchPoll) -> str:
         """Return an error message if there is no room for a poll, and "" otherwise."""
-        # This is the user or certificate name whose limits the poll counts against.
         name = request.charged_principal
         # The etcd port cannot move to another node, and all its watches depend on a single poll.
         is_etcd_port = request.principal is ETCD_PORT_PRINCIPAL
@@ -171,16 +153,16 @@ class ClientWatches:
             self._replies.reject(request, Code.BUSY, SLOW_CLIENT_MESSAGE)
         elif code == Code.DENIED and not request.was_denied and not request.has_pushed:
             request.was_denied = True
-            self._dispatch(request)
+            self._context.resumed.append(request)
         elif code == Code.FUTURE_REVISION and not request.has_passed_barrier:
             request.was_ahead = True
-            self._dispatch(request)
+            self._context.resumed.append(request)
         elif code == Code.FUTURE_REVISION:
             self._replies.reject(request, Code.COMPACTED, ROLLED_BACK_MESSAGE)
         else:
             self._replies.reply(request, response)
 
-    def cancel_watch(self, request: PendingRequest, op: ops.WatchCancel) -> None:
+    def cancel_watch(self, request: PendingOperation, op: ops.WatchCancel) -> None:
         """Cancel a poll at the client's request. The poll itself gets no reply."""
         batch = self._batch_numbers.get((request.client, op.id))
         if batch is not None:
@@ -219,7 +201,7 @@ class ClientWatches:
         if rejection is not None:
             self._replies.reject(request, rejection.code, rejection.message)
 
-    def _remove(self, batch: int) -> PendingRequest:
+    def _remove(self, batch: int) -> WatchPoll:
         request = self.polls.pop(batch)
         self._cancellations.pop(batch, None)
         self._batch_numbers.pop((request.client, request.reply_to.message_id), None)
@@ -227,6 +209,6 @@ class ClientWatches:
         return request
 
 
-def _poll_cost(request: PendingRequest) -> int:
+def _poll_cost(request: WatchPoll) -> int:
     """Return how many watches a poll counts as. Long keys count extra, for their memory."""
     return 1 + request.size // KIB

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from dkv._limits import KIB, MS, NEVER_US
 from dkv_actors.core.messages.entries import MAX_COMMANDS_PER_ENTRY
-from dkv_actors.gateway.pending import BYTES_PER_COST_UNIT, PendingRequest
+from dkv_actors.gateway.requests import BYTES_PER_COST_UNIT, PendingWrite
 
 MIN_WINDOW = 288  # Enough to have two 1 MiB values in flight.
 MAX_WINDOW = 2 * MAX_COMMANDS_PER_ENTRY
@@ -47,7 +47,7 @@ class ProposalWindow:
 
     def __init__(self, queueing_us: int) -> None:
         self._queueing_us = queueing_us
-        self.admitted: list[PendingRequest] = []
+        self.admitted: list[PendingWrite] = []
         self.batches: dict[int, _Batch] = {}
         self._cost = 0
         self._size = 0
@@ -67,14 +67,14 @@ class ProposalWindow:
         byte_room = (self._max_bytes - self._size) // BYTES_PER_COST_UNIT
         return min(self._max_cost - self._cost, byte_room)
 
-    def admit(self, request: PendingRequest) -> int:
+    def admit(self, request: PendingWrite) -> int:
         """Add a write to the next batch, and return its cost."""
         self.admitted.append(request)
         self._cost += request.cost
         self._size += request.size
         return request.cost
 
-    def take_admitted(self) -> list[PendingRequest]:
+    def take_admitted(self) -> list[PendingWrite]:
         """Remove and return the admitted writes."""
         requests = self.admitted
         self.admitted = []

@@ -7,13 +7,11 @@
    batch was lost: in a new term, or when the leader reports that it has not arrived. No timer
    repeats a batch, because copies would swamp a slow link. Other writes are never retried.
 4. A write that times out is reported as "not applied" only if all its proposals were rejected.
-5. A request that did not fit into its entry's budget (`dkv_actors.core.kv.entry_budget`) is
-proposed again as
-   the first of a batch. It then has a whole budget, so at least one more operation finishes.
+5. A request that did not fit into its entry's budget is proposed again as the first of a batch. It
+   then has a whole budget, so at least one more operation finishes.
 
 Batches are pipelined within a `ProposalWindow`. Further writes wait in a `FairQueue` rather than in
-the Raft log, where they would delay every client. The queue gives an equal share to each principal
-(user or certificate name), and a request uses the share of its `charged_principal`.
+the Raft log, where they would delay every client. The queue gives each principal an equal share.
 
 Lease renewals join the same queue, ahead of their principal's other writes. While many connections
 renew, they linger first, so that they share entries.
@@ -21,8 +19,6 @@ renew, they linger first, so that they share entries.
 
 from dkv._errors import Code
 from dkv._limits import MS, NEVER_US, VERSION_METADATA_BYTES
-from dkv._protocol.ops import OPERATIONS
-from dkv._protocol.schema import BuiltInRole
 from dkv_actors.core.counters import Counters
 from dkv_actors.core.kv.response import has_errors, is_rejection, is_unfinished
 from dkv_actors.core.messages.address import CONSENSUS
@@ -34,11 +30,11 @@ from dkv_actors.gateway.pending import (
     RECHECK_INTERVAL_US,
     TRANSIENT_CODES,
     PendingBatch,
-    PendingRequest,
     RequestTracker,
 )
 from dkv_actors.gateway.reads import ClientReads
 from dkv_actors.gateway.replies import ReplySender
+from dkv_actors.gateway.requests import PendingWrite
 from dkv_actors.gateway.window import LIGHT_LOAD_OPERATIONS, ProposalWindow
 
 # Under load, a batch waits for those in flight, but at most this long after the previous proposal.
@@ -46,21 +42,11 @@ BATCH_LINGER_US = 10 * MS
 # A renewal waits until this long after the previous ones, which assumes a TTL of seconds. It does
 # not if its connection has just had one answered: that client may be renewing many leases in turn.
 RENEWAL_LINGER_US = 50 * MS
-# Other writes, such as renewals and compactions, reserve no disk space.
-_KEY_WRITES = frozenset(
-    name
-    for name, kind in OPERATIONS.items()
-    if kind.is_sequenced and kind.role is BuiltInRole.WRITER
-)
 
 
-def _writes_keys(request: PendingRequest) -> bool:
-    return not _KEY_WRITES.isdisjoint(request.op_names)
-
-
-def _disk_needs(request: PendingRequest) -> tuple[bool, bool, int]:
+def _disk_needs(request: PendingWrite) -> tuple[bool, bool, int]:
     """Return a value that is equal for requests that a low disk treats alike."""
-    return request.flags.needs_space, _writes_keys(request), request.flags.implicit_bytes
+    return request.flags.needs_space, request.writes_keys, request.flags.implicit_bytes
 
 
 class ClientWrites:
@@ -84,15 +70,15 @@ class ClientWrites:
         self._replies = replies
         self._reads = reads
         self._counters = counters
-        self._renewals: list[PendingRequest] = []
+        self._renewals: list[PendingWrite] = []
         self._window = ProposalWindow(queueing_us=context.timing.heartbeat_us)
-        self._queue: FairQueue[PendingRequest] = FairQueue(self._window.admit)
+        self._queue: FairQueue[PendingWrite] = FairQueue(self._window.admit)
         self._linger_until_us = 0
         self._next_renewals_us = 0
         self._renewed_us: dict[bytes, int] = {}  # When each connection's last renewal was answered.
         self._next_expiry_check_us = 0
 
-    def add(self, request: PendingRequest) -> None:
+    def add(self, request: PendingWrite) -> None:
         """Queue a request to be proposed."""
         self._tracker.open(request)
         self.has_unproposed = True
@@ -109,7 +95,7 @@ class ClientWrites:
         else:
             self._enqueue(request, is_urgent=False)
 
-    def _is_duplicate(self, request: PendingRequest) -> bool:
+    def _is_duplicate(self, request: PendingWrite) -> bool:
         """Return whether a client's earlier attempt at the same writes is still open at this node.
 
         The request then waits for that attempt's response, and is proposed only if there is none.
@@ -128,14 +114,14 @@ class ClientWrites:
             if request.client in clients and not request.done:
                 self._tracker.close(request)
 
-    def _enqueue(self, request: PendingRequest, is_urgent: bool) -> None:
+    def _enqueue(self, request: PendingWrite, is_urgent: bool) -> None:
         self.has_unproposed = True
         # The queue keeps the order within a `Flow`: one connection's urgent or regular requests.
         self._queue.add(
             Flow(request.client, is_urgent), request.charged_principal, request, request.cost
         )
 
-    def list_unproposed(self) -> list[PendingRequest]:
+    def list_unproposed(self) -> list[PendingWrite]:
         """Return the requests that wait to be proposed."""
         return self._renewals + self._window.admitted + self._queue.items()
 
@@ -169,7 +155,9 @@ class ClientWrites:
         self.has_unproposed = bool(window.admitted or self._renewals or self._queue.flows)
         return due_us if self.has_unproposed else NEVER_US
 
-    def retry(self, _number: int, batch: PendingBatch, requests: list[PendingRequest]) -> None:
+    def retry(
+        self, _number: int, batch: PendingBatch[PendingWrite], requests: list[PendingWrite]
+    ) -> None:
         """Queue the retryable requests again. The others wait until their deadline."""
         if all(map(self._is_duplicate, requests)):
             self._tracker.schedule(batch, self._context.now.us + RECHECK_INTERVAL_US)
@@ -209,7 +197,7 @@ class ClientWrites:
             if not request.done:
                 self._window.admit(request)
 
-    def _propose(self, requests: list[PendingRequest]) -> None:
+    def _propose(self, requests: list[PendingWrite]) -> None:
         """Propose the requests that are still open, in as many batches as necessary.
 
         A batch stays within the limits of a log entry, unless it has only one request. Writes that
@@ -218,7 +206,7 @@ class ClientWrites:
         requests = self._replies.fail_expired(requests)
         while requests:
             disk_needs = _disk_needs(requests[0])
-            batch: list[PendingRequest] = []
+            batch: list[PendingWrite] = []
             remainder = []
             is_full = False
             cost = 0
@@ -239,7 +227,7 @@ class ClientWrites:
             self._send_batch(batch, cost, size)
             requests = remainder
 
-    def _send_batch(self, requests: list[PendingRequest], cost: int, size: int) -> None:
+    def _send_batch(self, requests: list[PendingWrite], cost: int, size: int) -> None:
         now_us = self._context.now.us
         number = self._tracker.add_sent_batch(self, requests, now_us)
         self._window.add_batch(number, cost, size, now_us)
@@ -248,7 +236,7 @@ class ClientWrites:
         deadline_us = 0
         # The requests of an entry share one budget for implicit writes.
         max_write_bytes = requests[0].flags.implicit_bytes
-        writes_keys = _writes_keys(requests[0])
+        writes_keys = requests[0].writes_keys
         for request in requests:
             payloads.append(request.payload)
             op_count += request.op_count
@@ -276,7 +264,7 @@ class ClientWrites:
         """Reply to the requests of an applied batch, and to the clients' retries of them."""
         now_us = self._context.now.us
         self._window.record_applied(msg.batch, now_us, has_backlog=bool(self._queue.flows))
-        batch = self._tracker.pop_batch(msg.batch)
+        batch = self._tracker.pop_batch(msg.batch, self)
         if batch is None:
             return
         # A write in a session has the same deduplication key as the client's retries of it.
@@ -298,7 +286,7 @@ class ClientWrites:
                 for duplicate in list(by_dedup_key[request.dedup_key]):
                     self._complete(duplicate, response)
 
-    def _defer(self, request: PendingRequest) -> None:
+    def _defer(self, request: PendingWrite) -> None:
         """Queue a request again, behind other clients' writes, because its entry was full."""
         if request.op_count == 1:  # No operation preceded the deferred one.
             request.record_rejected_attempt(Code.BUSY)
@@ -306,7 +294,7 @@ class ClientWrites:
             request.is_deferred = True
             self._enqueue(request, is_urgent=True)
 
-    def handle_rejection(self, batch: PendingBatch, code: Code) -> None:
+    def handle_rejection(self, batch: PendingBatch[PendingWrite], code: Code) -> None:
         """Retry or fail the requests of a batch that the consensus actor has rejected.
 
         A retryable request is retried if there was no leader. It is also retried if an earlier
@@ -326,10 +314,9 @@ class ClientWrites:
             retry_us = self._context.now.us + RECHECK_INTERVAL_US
             self._tracker.add_batch(self, retries, retry_us)
 
-    def _complete(self, request: PendingRequest, response: bytes) -> None:
+    def _complete(self, request: PendingWrite, response: bytes) -> None:
         if request.flags.reads and not has_errors(response):
-            # Replicas skip the reads of a transaction. Only this node executes them, afterwards.
             self._tracker.close(request)
-            self._reads.add_local(request.create_txn_read(response))
+            self._reads.add_txn_read(request, response)
         else:
             self._replies.complete(request, response)

@@ -23,7 +23,7 @@ from dkv_actors.core.raft import (
     turn,
 )
 from dkv_actors.core.raft import reads as read_index
-from dkv_actors.gateway import admission, pending
+from dkv_actors.gateway import admission, requests
 from dkv_actors.gateway.reads import ClientReads
 from dkv_actors.log import log
 from dkv_actors.runtime.storage import start_checks
@@ -636,7 +636,7 @@ CATALOGUE = (
         fault_profiles.RETRIES,
         (
             Edit(
-                pending.PendingRequest,
+                requests.PendingWrite,
                 "__init__",
                 "message.first_sequence, digest)",
                 "message.first_sequence, len(raw_ops))",
@@ -652,8 +652,8 @@ CATALOGUE = (
                 admission.Admission,
                 "_admit_session_writes",
                 "self.validator.parse(message.ops[0])",
-                "return PendingRequest(reply_to, principal, message, ops.Put.kind, "
-                "message.ops, None, _DEFAULT_FLAGS, now_us)",
+                "return PendingWrite(reply_to, principal, message, ops.Put.kind, "
+                "message.ops, WriteFlags(), now_us)",
             ),
         ),
     ),
@@ -703,7 +703,7 @@ CATALOGUE = (
         fault_profiles.RETRIES,
         (
             Edit(
-                pending.PendingRequest,
+                requests.PendingRequest,
                 "is_definitely_unapplied",
                 "self.attempts == self.rejected_attempts",
                 "True",

@@ -8,7 +8,7 @@ from dkv_actors.core.kv import access
 from dkv_actors.core.kv.access import changes, permissions
 from dkv_actors.core.kv.reads import list_leases, txn
 from dkv_actors.core.kv.state import State
-from dkv_actors.gateway import gateway
+from dkv_actors.gateway import authorization
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.permissions import test_bypass_attempts as bypasses
@@ -75,7 +75,7 @@ PERMISSIONS = (
         lambda _seed: test_revocation.test_lagging_follower_does_not_serve_former_admin(),
         (
             Edit(
-                gateway,
+                authorization,
                 "_needs_barrier",
                 "request.principal is not ANONYMOUS_ADMIN",
                 "request.principal.role",
@@ -86,7 +86,7 @@ PERMISSIONS = (
         "stale_denial",
         "A lagging node denies a write that a new role permits.",
         lambda _seed: test_revocation.test_lagging_follower_does_not_deny_new_writer(),
-        (Edit(gateway, "_needs_barrier", "return True", "return False"),),
+        (Edit(authorization, "_needs_barrier", "return True", "return False"),),
     ),
     Mutant(
         "read_role_writes",

@@ -22,7 +22,7 @@ from dkv_actors.core.limits import MAX_CLIENT_FRAME_BYTES
 from dkv_actors.core.messages.address import Instant
 from dkv_actors.core.messages.messages import FromClient
 from dkv_actors.gateway.admission import Admission, RejectedRequest
-from dkv_actors.gateway.pending import PendingRequest
+from dkv_actors.gateway.requests import PendingRequest
 from tests.support.work import count_lines
 from tests.system.conformance.vectors import TXN_BODY, load_vectors
 

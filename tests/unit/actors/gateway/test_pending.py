@@ -13,7 +13,7 @@ from dkv._protocol.ops import OPERATIONS, operation
 from dkv._protocol.schema import RawOp
 from dkv_actors.core.limits import MAX_REQUESTS_PER_CONNECTION, MAX_REQUESTS_PER_PRINCIPAL
 from dkv_actors.core.messages.messages import Propose
-from dkv_actors.gateway.pending import BYTES_PER_COST_UNIT
+from dkv_actors.gateway.requests import BYTES_PER_COST_UNIT
 from dkv_actors.gateway.window import MAX_WINDOW
 from tests.support.actors.gateway_harness import GatewayHarness
 
