@@ -641,6 +641,8 @@ CATALOGUE = (
                 "message.first_sequence, digest)",
                 "message.first_sequence, len(raw_ops))",
             ),
+            # An edited method is compiled outside its class, where `super` needs arguments.
+            Edit(requests.PendingWrite, "__init__", "super()", "super(PendingWrite, self)"),
         ),
     ),
     Mutant(
