@@ -55,6 +55,7 @@ MAX_MESSAGE_BYTES = 256 * KIB  # Applies to messages with more than one operatio
 # this size, not counting the keys that it deletes. The client's batching stays below this limit.
 MAX_CONDITION_BYTES = 128 * KIB
 CLIENT_WINDOW_BYTES = 16 * MIB  # A client with more bytes in flight may get the error `busy`.
+MAX_UNAUTHENTICATED_MESSAGE_BYTES = 16 * KIB
 DEFAULT_REQUEST_TTL_MS = 5_000
 MAX_REQUEST_TTL_MS = 600_000
 # A client resends a request when it has heard nothing of it for three of these intervals.

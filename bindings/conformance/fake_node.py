@@ -12,7 +12,12 @@ from bindings.conformance import transcript
 from bindings.conformance.fake_keys import OperationRejectedError
 from bindings.conformance.fake_store import FakeStore, MessageRejectedError
 from dkv._errors import CODE_BY_NAME, RULES
-from dkv._limits import MAX_MESSAGE_BYTES, SEQUENCE_WINDOW, RequestLimits
+from dkv._limits import (
+    MAX_MESSAGE_BYTES,
+    MAX_UNAUTHENTICATED_MESSAGE_BYTES,
+    SEQUENCE_WINDOW,
+    RequestLimits,
+)
 from dkv._protocol.errors import InvalidRequestError
 from dkv._protocol.frames import RequestMessage, UnreadableFrameError, read_message
 from dkv._protocol.ops import OPERATIONS, named_arguments
@@ -23,7 +28,6 @@ from dkv._release import CURRENT_RELEASE
 from dkv._security.armor import decode_pem
 from dkv._security.certificate import CERTIFICATE_PEM_LABEL, Certificate
 from dkv._security.errors import CorruptFileError
-from dkv_actors.gateway.admission import MAX_UNAUTHENTICATED_MESSAGE_BYTES
 
 # Accept every operation that the current release supports.
 _VALIDATOR = Validator(RequestLimits(), CURRENT_RELEASE.level)

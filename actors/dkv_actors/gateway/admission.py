@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from dkv._errors import Code
 from dkv._ids import NOBODY
-from dkv._limits import INT_MAX, KIB, SEQUENCE_WINDOW, RequestLimits
+from dkv._limits import INT_MAX, MAX_UNAUTHENTICATED_MESSAGE_BYTES, SEQUENCE_WINDOW, RequestLimits
 from dkv._protocol import ops
 from dkv._protocol.errors import FeatureLevelError, InvalidRequestError
 from dkv._protocol.frames import (
@@ -57,8 +57,6 @@ from dkv_actors.gateway.requests import (
     SerializableRead,
     WatchPoll,
 )
-
-MAX_UNAUTHENTICATED_MESSAGE_BYTES = 16 * KIB
 
 # Verifies a certificate, given its text, the connection's CURVE key (Z85) and the Unix time in
 # seconds. It returns the certificate's owner, or raises `InvalidRequestError`.

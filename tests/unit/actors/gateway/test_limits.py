@@ -7,13 +7,12 @@ whether the request was applied.
 import pytest
 
 from dkv._errors import Code
-from dkv._limits import SECOND
+from dkv._limits import MAX_UNAUTHENTICATED_MESSAGE_BYTES, SECOND
 from dkv._packing import pack
 from dkv._protocol.frames import read_replies
 from dkv_actors.core.kv.response import OperationFailure
 from dkv_actors.core.limits import MAX_CONNECTIONS
 from dkv_actors.core.messages.messages import Applied, Stop, Stopped
-from dkv_actors.gateway.admission import MAX_UNAUTHENTICATED_MESSAGE_BYTES
 from tests.support.actors.gateway_harness import GatewayHarness
 
 PUT = ("put", b"k", b"v")
