@@ -4,11 +4,11 @@ The health endpoints check the parts of the node that can hang, such as the even
 writer. All parts are vital except the child process for the etcd API, which the node can restart.
 
     /metrics   Prometheus metrics.
-    /livez     Succeeds if no vital part is stalled (see `dkv_actors.core.health`), and throughout
-    startup. /readyz    Succeeds if no part is stalled and a linearizable read works. /health
-    Like /readyz, but with etcd's parameters and format (see
-    `dkv_actors.runtime.process.etcd_probes`). ?exclude=  Skips a check. ?verbose   Lists the
-    individual checks even if all of them pass.
+    /livez     Succeeds if no vital part is stalled, and throughout startup.
+    /readyz    Succeeds if no part is stalled and a linearizable read works.
+    /health    Like /readyz, but with etcd's parameters and format.
+    ?exclude=  Skips a check.
+    ?verbose   Lists the individual checks even if all of them pass.
 
 The port is unauthenticated, so a client must not be able to slow down the node or other clients.
 One thread serves all connections without blocking. Each connection carries a single GET request,
