@@ -5,7 +5,7 @@ const MAX_LCS_CELLS = 4_000_000
 const CONTEXT_LINES = 3
 
 // Return [sign, line] pairs. The sign is '-' (removed), '+' (added), ' ' (unchanged) or '…' (elided).
-export function diffLines (before, after) {
+export function diffLines(before, after) {
   const [a, b] = [before, after].map(text => (text ? text.split('\n') : []))
   const minLength = Math.min(a.length, b.length)
   let head = 0
@@ -15,14 +15,14 @@ export function diffLines (before, after) {
   return elideUnchanged([
     ...withSign(' ', a.slice(0, head)),
     ...diffByLcs(a.slice(head, a.length - tail), b.slice(head, b.length - tail)),
-    ...withSign(' ', a.slice(a.length - tail))
+    ...withSign(' ', a.slice(a.length - tail)),
   ])
 }
 
 const withSign = (sign, lines) => lines.map(line => [sign, line])
 
 // Diff by longest common subsequence (LCS). common[i][j] is the LCS length of a.slice(i) and b.slice(j).
-function diffByLcs (a, b) {
+function diffByLcs(a, b) {
   const edits = []
   let i = 0
   let j = 0
@@ -43,10 +43,12 @@ function diffByLcs (a, b) {
   return [...edits, ...withSign('-', a.slice(i)), ...withSign('+', b.slice(j))]
 }
 
-function elideUnchanged (lines) {
+function elideUnchanged(lines) {
   const result = []
   lines.forEach((line, index) => {
-    const isNearChange = lines.slice(Math.max(0, index - CONTEXT_LINES), index + CONTEXT_LINES + 1).some(([sign]) => sign !== ' ')
+    const isNearChange = lines
+      .slice(Math.max(0, index - CONTEXT_LINES), index + CONTEXT_LINES + 1)
+      .some(([sign]) => sign !== ' ')
     if (isNearChange) result.push(line)
     else if (result.at(-1)?.[0] !== '…') result.push(['…', ''])
   })

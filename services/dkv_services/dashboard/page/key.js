@@ -8,7 +8,15 @@ import { $, button, createElement, detailsList, headerRow, link, row, setText, u
 import { fetchJson } from './requests.js'
 import { findRevision, treeRoute, treeUrl } from './tree.js'
 import { formatValue, highlightJson } from './values.js'
-import { bytesFromJson, formatDateTime, formatDuration, formatKey, formatNumber, formatSize, toBase64Url } from './format.js'
+import {
+  bytesFromJson,
+  formatDateTime,
+  formatDuration,
+  formatKey,
+  formatNumber,
+  formatSize,
+  toBase64Url,
+} from './format.js'
 import { resetWriteControls, updateWriteControls } from './writes.js'
 
 // Browsers are slow to lay out long texts, so the rest is shown only on request.
@@ -20,7 +28,7 @@ const narrowScreen = matchMedia('(max-width: 46rem)')
 let selection = { key: null } // The selected key and its loaded data. Replaced when the selection changes.
 let isLoading = false
 
-export async function renderKey () {
+export async function renderKey() {
   const route = treeRoute()
   if (route.key !== selection.key) selectKey(route)
   const signature = [route.revision, route.against, findRevision(route.key) ?? selection.revision].join()
@@ -40,16 +48,16 @@ export async function renderKey () {
 }
 
 // Make the next render reload the key, for example after a reconnect or a permission change.
-export function invalidateKey () {
+export function invalidateKey() {
   selection.signature = null
 }
 
-function reload () {
+function reload() {
   invalidateKey()
   renderKey()
 }
 
-function selectKey ({ key }) {
+function selectKey({ key }) {
   selection = { key, versions: [], token: '' }
   $('keys-view').classList.toggle('has-key', Boolean(key))
   $('key').hidden = !key
@@ -62,7 +70,7 @@ function selectKey ({ key }) {
   if (key && narrowScreen.matches) $('key-name').focus() // On a narrow screen, the panel replaces the tree.
 }
 
-function showError (error) {
+function showError(error) {
   setText($('key-error'), error.message)
   $('key-content').hidden = true
   $('key-history').hidden = true
@@ -75,20 +83,25 @@ const buildQuery = (key, parameters) => new URLSearchParams({ key: toBase64Url(k
 const fetchHistory = (key, token) => fetchJson(`api/history?${buildQuery(key, { token })}`)
 
 // Return the key as of `revision` (default: the latest), or null if the key did not exist.
-async function fetchVersion (key, revision) {
+async function fetchVersion(key, revision) {
   const response = await fetchJson(`api/key?${buildQuery(key, revision ? { revision } : {})}`)
   return response.found ? { ...response, value: bytesFromJson({ base64: response.value }) } : null
 }
 
 // An old version may have been compacted. That error is returned, so the rest can still be shown.
-async function fetchKeyData ({ key, revision, against }) {
+async function fetchKeyData({ key, revision, against }) {
   let errorMessage = ''
-  function fetchOldVersion (oldRevision) {
+  function fetchOldVersion(oldRevision) {
     if (!oldRevision) return undefined
-    return fetchVersion(key, oldRevision).catch(error => { errorMessage = error.message })
+    return fetchVersion(key, oldRevision).catch(error => {
+      errorMessage = error.message
+    })
   }
   const [latestVersion, historyPage, requestedVersion, baseVersion] = await Promise.all([
-    fetchVersion(key), fetchHistory(key, ''), fetchOldVersion(revision), fetchOldVersion(against)
+    fetchVersion(key),
+    fetchHistory(key, ''),
+    fetchOldVersion(revision),
+    fetchOldVersion(against),
   ])
   const displayedVersion = requestedVersion === undefined ? latestVersion : requestedVersion
   return { latestVersion, historyPage, displayedVersion, baseVersion, errorMessage }
@@ -96,7 +109,7 @@ async function fetchKeyData ({ key, revision, against }) {
 
 // Rendering
 
-function renderPanel (route, { latestVersion, historyPage, displayedVersion, baseVersion, errorMessage }) {
+function renderPanel(route, { latestVersion, historyPage, displayedVersion, baseVersion, errorMessage }) {
   const isOld = displayedVersion?.revision !== latestVersion?.revision
   if (selection.versions[0]?.revision !== historyPage.versions[0]?.revision) Object.assign(selection, historyPage)
   setText($('key-error'), errorMessage)
@@ -104,7 +117,9 @@ function renderPanel (route, { latestVersion, historyPage, displayedVersion, bas
   const latestUrl = treeUrl({ ...route, revision: '', against: '' })
   const notes = isOld
     ? [createElement('p.note', ['You are viewing an older version. ', link('View the latest version', latestUrl)])]
-    : latestVersion ? [] : [createElement('p.note', selection.versions.length ? 'This key was deleted.' : 'Key not found.')]
+    : latestVersion
+      ? []
+      : [createElement('p.note', selection.versions.length ? 'This key was deleted.' : 'Key not found.')]
   updateChildren($('key-details'), [...notes, ...(displayedVersion ? [versionDetails(displayedVersion)] : [])])
   $('key-content').hidden = !displayedVersion
   const valueSignature = [displayedVersion?.revision, baseVersion?.revision, baseVersion === null].join()
@@ -118,34 +133,46 @@ function renderPanel (route, { latestVersion, historyPage, displayedVersion, bas
   updateWriteControls(latestVersion, isOld ? displayedVersion : null)
 }
 
-function versionDetails ({ revision, version, create_revision: createRevision, author, timestamp_ms: writtenAt, value, lease }) {
+function versionDetails({
+  revision,
+  version,
+  create_revision: createRevision,
+  author,
+  timestamp_ms: writtenAt,
+  value,
+  lease,
+}) {
   const leaseNote = lease?.ttl_ms ? ` (owner ${lease.owner || 'none'}, TTL ${formatDuration(lease.ttl_ms)})` : ''
   return detailsList([
-    ['Revision', formatNumber(revision)], ['Version', `${formatNumber(version)} (created at revision ${formatNumber(createRevision)})`],
-    ['Size', formatSize(value.length)], ['Author', author || '–'], ['Modified', formatDateTime(writtenAt)],
-    ['Lease', lease ? [createElement('code', lease.id), leaseNote] : 'None']
+    ['Revision', formatNumber(revision)],
+    ['Version', `${formatNumber(version)} (created at revision ${formatNumber(createRevision)})`],
+    ['Size', formatSize(value.length)],
+    ['Author', author || '–'],
+    ['Modified', formatDateTime(writtenAt)],
+    ['Lease', lease ? [createElement('code', lease.id), leaseNote] : 'None'],
   ])
 }
 
 const asText = value => formatValue(value, narrowScreen.matches ? 8 : 16)
 const codeBox = (kind, children) => createElement(`pre.${kind}`, children, { tabIndex: 0 })
 
-function renderValue (displayedVersion, limit = INITIAL_CHARACTER_LIMIT) {
+function renderValue(displayedVersion, limit = INITIAL_CHARACTER_LIMIT) {
   const { kind, text } = asText(displayedVersion.value)
   const visibleText = text.slice(0, limit)
-  const parts = kind === 'JSON' && visibleText.length <= INITIAL_CHARACTER_LIMIT
-    ? [...highlightJson(visibleText)].map(([style, token]) => (style ? createElement(`span.${style}`, token) : token))
-    : visibleText
+  const parts =
+    kind === 'JSON' && visibleText.length <= INITIAL_CHARACTER_LIMIT
+      ? [...highlightJson(visibleText)].map(([style, token]) => (style ? createElement(`span.${style}`, token) : token))
+      : visibleText
   $('key-title').replaceChildren('Value ', createElement('span.tag', kind))
   $('key-value').replaceChildren(
     text ? codeBox(kind, parts) : createElement('p.muted', 'The value is empty.'),
     visibleText === text
       ? ''
-      : button(`Show all ${formatSize(displayedVersion.value.length)}`, () => renderValue(displayedVersion, Infinity))
+      : button(`Show all ${formatSize(displayedVersion.value.length)}`, () => renderValue(displayedVersion, Infinity)),
   )
 }
 
-function renderDiff (displayedVersion, baseVersion, limit = INITIAL_DIFF_LINE_LIMIT) {
+function renderDiff(displayedVersion, baseVersion, limit = INITIAL_DIFF_LINE_LIMIT) {
   const isBaseNewer = baseVersion?.revision > displayedVersion.revision
   const before = isBaseNewer ? displayedVersion : baseVersion
   const after = isBaseNewer ? baseVersion : displayedVersion
@@ -154,28 +181,36 @@ function renderDiff (displayedVersion, baseVersion, limit = INITIAL_DIFF_LINE_LI
   const diffBox = codeBox('difference', [])
   for (const [sign, line] of lines.slice(0, limit)) diffBox.append(createElement(tags[sign], `${sign} ${line}\n`))
   const isSame = before?.value.length === after.value.length && before.value.every((b, i) => b === after.value[i])
-  const message = isSame ? 'The values are identical.' : before ? 'The values differ only in whitespace.' : 'The value is empty.'
+  const message = isSame
+    ? 'The values are identical.'
+    : before
+      ? 'The values differ only in whitespace.'
+      : 'The value is empty.'
   $('key-title').textContent = before
     ? `Changes from revision ${formatNumber(before.revision)} to ${formatNumber(after.revision)}`
     : `Value added at revision ${formatNumber(after.revision)}`
   $('key-value').replaceChildren(
     lines.some(([sign]) => sign === '-' || sign === '+') ? diffBox : createElement('p.muted', message),
     lines.length > limit
-      ? button(`Show all ${formatNumber(lines.length)} lines`, () => renderDiff(displayedVersion, baseVersion, Infinity))
-      : ''
+      ? button(`Show all ${formatNumber(lines.length)} lines`, () =>
+          renderDiff(displayedVersion, baseVersion, Infinity),
+        )
+      : '',
   )
 }
 
-function renderHistory () {
+function renderHistory() {
   const route = treeRoute()
   const { versions, token, displayedVersion } = selection
   $('key-history').hidden = !versions.length
   updateChildren($('key-versions'), [
     headerRow(['Revision', 'Operation', 'Author', 'Time', createElement('span.visually-hidden', 'Changes')]),
-    ...versions.map((item, i) => versionRow(item, versions[i + 1], route))
+    ...versions.map((item, i) => versionRow(item, versions[i + 1], route)),
   ])
   updateChildren($('key-older'), [
-    token ? button('Show older versions', loadOlderVersions) : createElement('p.muted', 'No older versions are available.')
+    token
+      ? button('Show older versions', loadOlderVersions)
+      : createElement('p.muted', 'No older versions are available.'),
   ])
   const otherRevisions = versions
     .filter(item => item.size !== null && item.revision !== displayedVersion?.revision)
@@ -187,21 +222,23 @@ function renderHistory () {
   $('key-against').parentElement.hidden = !otherRevisions.length
 }
 
-function versionRow ({ revision, timestamp_ms: writtenAt, author, size, lease }, before, route) {
+function versionRow({ revision, timestamp_ms: writtenAt, author, size, lease }, before, route) {
   const authorAndTime = [author || '–', formatDateTime(writtenAt)]
   if (size === null) {
     const cause = lease ? `lease ${author ? 'revoked' : 'expired'}` : 'delete'
     return row([formatNumber(revision), cause, ...authorAndTime, ''])
   }
   const element = row([
-    link(formatNumber(revision), treeUrl({ ...route, revision, against: '' })), `put ${formatSize(size)}`, ...authorAndTime,
-    before ? link('Changes', treeUrl({ ...route, revision, against: before.revision })) : ''
+    link(formatNumber(revision), treeUrl({ ...route, revision, against: '' })),
+    `put ${formatSize(size)}`,
+    ...authorAndTime,
+    before ? link('Changes', treeUrl({ ...route, revision, against: before.revision })) : '',
   ])
   if (revision === selection.displayedVersion?.revision) element.ariaCurrent = 'true'
   return element
 }
 
-async function loadOlderVersions () {
+async function loadOlderVersions() {
   const { key, token } = selection
   try {
     const page = await fetchHistory(key, token)
@@ -215,5 +252,10 @@ async function loadOlderVersions () {
   }
 }
 
-$('key-against').addEventListener('change', ({ target }) => location.assign(treeUrl({ ...treeRoute(), against: target.value })))
-$('key-versions').addEventListener('click', ({ target }) => target.href && $('key-details').scrollIntoView({ block: 'nearest' }))
+$('key-against').addEventListener('change', ({ target }) =>
+  location.assign(treeUrl({ ...treeRoute(), against: target.value })),
+)
+$('key-versions').addEventListener(
+  'click',
+  ({ target }) => target.href && $('key-details').scrollIntoView({ block: 'nearest' }),
+)

@@ -3,8 +3,24 @@
 
 import { setText } from './elements.js'
 import { fetchJson } from './requests.js'
-import { countRecentlySkipped, countRowsAfter, isCertificateRejected, isNonAdmin, MAX_ROWS, parseLogRow, store } from './store.js'
-import { escapeBytes, formatDateTime, formatLatency, formatNumber, formatSize, formatTime, pluralize } from './format.js'
+import {
+  countRecentlySkipped,
+  countRowsAfter,
+  isCertificateRejected,
+  isNonAdmin,
+  MAX_ROWS,
+  parseLogRow,
+  store,
+} from './store.js'
+import {
+  escapeBytes,
+  formatDateTime,
+  formatLatency,
+  formatNumber,
+  formatSize,
+  formatTime,
+  pluralize,
+} from './format.js'
 
 const MAX_PAUSED_ROWS = 20_000
 const FETCH_BATCH_SIZE = 500
@@ -13,7 +29,7 @@ const DIGIT_WIDTH_REM = 0.57
 const OVERSCAN_ROWS = 4 // Extra rows rendered above and below the viewport.
 
 export class LogView {
-  constructor (elements, { filter, onOpen }) {
+  constructor(elements, { filter, onOpen }) {
     Object.assign(this, elements, { filter, onOpen })
     this.pool = []
     this.pausedRows = null // A snapshot of the rows while paused, oldest first.
@@ -27,12 +43,16 @@ export class LogView {
     new ResizeObserver(() => this.measure()).observe(this.rows)
   }
 
-  get list () { return this.pausedRows ?? store.rows }
-  rowAt (fromTop) { return this.list[this.list.length - 1 - fromTop] }
+  get list() {
+    return this.pausedRows ?? store.rows
+  }
+  rowAt(fromTop) {
+    return this.list[this.list.length - 1 - fromTop]
+  }
 
   // Pausing and scrolling
 
-  pause () {
+  pause() {
     if (this.pausedRows) return
     this.pausedRows = store.rows.slice()
     this.endMessage = ''
@@ -41,7 +61,7 @@ export class LogView {
     this.render()
   }
 
-  resume () {
+  resume() {
     this.pausedRows = null
     this.focusedIndex = 0
     this.rows.scrollTop = 0
@@ -50,14 +70,14 @@ export class LogView {
     this.render()
   }
 
-  onScroll () {
+  onScroll() {
     if (this.rows.scrollTop > 2) this.pause()
     this.render()
     const distanceToBottom = this.rows.scrollHeight - this.rows.scrollTop - this.rows.clientHeight
     if (this.pausedRows && distanceToBottom < 10 * this.rowHeight) this.fetchOlder()
   }
 
-  async fetchOlder () {
+  async fetchOlder() {
     const snapshot = this.pausedRows
     if (this.isFetching || this.endMessage || !snapshot.length) return
     if (snapshot.length >= MAX_PAUSED_ROWS) {
@@ -67,7 +87,10 @@ export class LogView {
     this.isFetching = true
     const first = snapshot[0]
     const query = new URLSearchParams({
-      ...this.filter(), before: first.index, position: first.position, limit: FETCH_BATCH_SIZE
+      ...this.filter(),
+      before: first.index,
+      position: first.position,
+      limit: FETCH_BATCH_SIZE,
     })
     try {
       const { rows, end } = await fetchJson(`api/log?${query}`)
@@ -83,10 +106,15 @@ export class LogView {
 
   // Keyboard and mouse
 
-  onKeyDown (event) {
+  onKeyDown(event) {
     const page = Math.max(1, Math.floor(this.rows.clientHeight / this.rowHeight) - 1)
     const steps = {
-      ArrowDown: 1, ArrowUp: -1, PageDown: page, PageUp: -page, Home: -Infinity, End: Infinity
+      ArrowDown: 1,
+      ArrowUp: -1,
+      PageDown: page,
+      PageUp: -page,
+      Home: -Infinity,
+      End: Infinity,
     }
     if (event.key in steps) {
       this.focusRow(this.focusedIndex + steps[event.key])
@@ -99,18 +127,19 @@ export class LogView {
     event.preventDefault()
   }
 
-  focusRow (fromTop) {
+  focusRow(fromTop) {
     this.pause()
     this.focusedIndex = Math.max(0, Math.min(this.list.length - 1, fromTop))
     const top = this.focusedIndex * this.rowHeight
     const viewportHeight = this.rows.clientHeight
     if (top < this.rows.scrollTop) this.rows.scrollTop = top
-    else if (top + this.rowHeight > this.rows.scrollTop + viewportHeight) this.rows.scrollTop = top + this.rowHeight - viewportHeight
+    else if (top + this.rowHeight > this.rows.scrollTop + viewportHeight)
+      this.rows.scrollTop = top + this.rowHeight - viewportHeight
     this.render()
     this.pool.find(p => p.fromTop === this.focusedIndex)?.element.focus({ preventScroll: true })
   }
 
-  onClick (event) {
+  onClick(event) {
     const element = event.target.closest('.row')
     const row = this.pool.find(p => p.element === element)?.row
     if (!row) return
@@ -122,7 +151,7 @@ export class LogView {
 
   // Rendering
 
-  measure () {
+  measure() {
     if (!this.rows.clientHeight) return // The log is hidden.
     const probe = this.pool[0] ?? this.addToPool()
     this.rowHeight = probe.element.offsetHeight || 30
@@ -133,7 +162,7 @@ export class LogView {
     this.render()
   }
 
-  addToPool () {
+  addToPool() {
     const element = document.createElement('div')
     element.className = 'row'
     element.role = 'row'
@@ -150,7 +179,7 @@ export class LogView {
     return slot
   }
 
-  render () {
+  render() {
     if (!this.rowHeight) return this.measure()
     const total = this.list.length
     const totalHeight = `${total * this.rowHeight}px`
@@ -167,7 +196,7 @@ export class LogView {
   }
 
   // Revisions can have 15 digits. Reserve only the width that is needed, and leave the rest to keys.
-  fitNumberColumns () {
+  fitNumberColumns() {
     for (const column of ['index', 'revision']) {
       const largest = this.list.findLast(row => row[column])?.[column] ?? 0
       const characters = Math.max(MIN_NUMBER_CHARACTERS, formatNumber(largest).length)
@@ -175,7 +204,7 @@ export class LogView {
     }
   }
 
-  renderRow (slot, fromTop, row) {
+  renderRow(slot, fromTop, row) {
     const { element, cells } = slot
     slot.row = row
     slot.fromTop = row ? fromTop : -1
@@ -202,37 +231,38 @@ export class LogView {
     this.renderReplicationMarks(cells.marks, row)
   }
 
-  renderReplicationMarks (cell, row) {
+  renderReplicationMarks(cell, row) {
     const names = store.nodes.map(n => n.name)
     while (cell.children.length < names.length) cell.append(document.createElement('i'))
     while (cell.children.length > names.length) cell.lastChild.remove()
-    const label = names.map((name, i) => {
-      const [persistedIndex, appliedIndex] = store.logProgress[name] ?? [0, 0]
-      const state = row.index <= appliedIndex ? 'applied' : row.index <= persistedIndex ? 'persisted' : ''
-      const style = `mark ${state}`
-      if (cell.children[i].className !== style) cell.children[i].className = style
-      return `${name}: ${state || 'pending'}`
-    }).join(', ')
+    const label = names
+      .map((name, i) => {
+        const [persistedIndex, appliedIndex] = store.logProgress[name] ?? [0, 0]
+        const state = row.index <= appliedIndex ? 'applied' : row.index <= persistedIndex ? 'persisted' : ''
+        const style = `mark ${state}`
+        if (cell.children[i].className !== style) cell.children[i].className = style
+        return `${name}: ${state || 'pending'}`
+      })
+      .join(', ')
     if (cell.title !== label) {
       cell.title = label
       cell.ariaLabel = label
     }
   }
 
-  renderFooter () {
+  renderFooter() {
     const names = store.nodes.map(n => n.name).join(', ')
     setText(this.names, names && `Node order: ${names}`)
     this.table.style.setProperty('--marks', `${Math.max(3.25, store.nodes.length * 0.9 + 0.3)}rem`)
     setText(this.status, this.statusMessage())
   }
 
-  statusMessage () {
+  statusMessage() {
     if (isNonAdmin()) return 'Viewing the log requires the admin role.'
-    if (isCertificateRejected() && !this.list.length) return "Cannot load the log: the dashboard's certificate was rejected."
+    if (isCertificateRejected() && !this.list.length)
+      return "Cannot load the log: the dashboard's certificate was rejected."
     const skipped = countRecentlySkipped()
-    const skippedNote = skipped
-      ? ` (skipped ${pluralize(skipped, 'row', 'rows')} to keep up with the write rate)`
-      : ''
+    const skippedNote = skipped ? ` (skipped ${pluralize(skipped, 'row', 'rows')} to keep up with the write rate)` : ''
     if (!this.pausedRows) {
       const { prefix, author, all } = this.filter()
       if (!this.list.length && !store.isLogLoaded) return 'Loading the log…'
@@ -241,7 +271,10 @@ export class LogView {
       return `Live${skippedNote}`
     }
     const newerCount = countRowsAfter(this.pausedRows.at(-1)?.index ?? 0)
-    const newerNote = newerCount < MAX_ROWS ? pluralize(newerCount, 'new row', 'new rows') : `more than ${formatNumber(MAX_ROWS)} new rows`
+    const newerNote =
+      newerCount < MAX_ROWS
+        ? pluralize(newerCount, 'new row', 'new rows')
+        : `more than ${formatNumber(MAX_ROWS)} new rows`
     return `Paused${newerCount ? ` (${newerNote})` : ''}. ${this.endMessage}`
   }
 }

@@ -22,7 +22,7 @@ const RETRY_MS = 1_000
 const prefersDark = matchMedia('(prefers-color-scheme: dark)')
 const isDark = () => (document.documentElement.dataset.theme ?? (prefersDark.matches ? 'dark' : 'light')) === 'dark'
 
-function updateThemeButton () {
+function updateThemeButton() {
   $('theme').textContent = isDark() ? 'Light theme' : 'Dark theme'
 }
 
@@ -40,19 +40,22 @@ updateThemeButton()
 
 // Components
 
-function logFilter () {
+function logFilter() {
   const { prefix, author, all } = currentRoute()
   return { prefix: toBase64Url(prefix), author, ...(all && { all }) }
 }
 
-const log = new LogView({
-  table: document.querySelector('.table'),
-  rows: $('rows'),
-  container: $('row-container'),
-  button: $('pause'),
-  status: $('log-status'),
-  names: $('legend-nodes')
-}, { filter: logFilter, onOpen: showEntry })
+const log = new LogView(
+  {
+    table: document.querySelector('.table'),
+    rows: $('rows'),
+    container: $('row-container'),
+    button: $('pause'),
+    status: $('log-status'),
+    names: $('legend-nodes'),
+  },
+  { filter: logFilter, onOpen: showEntry },
+)
 const renderPlots = createPlots({ rate: $('plot-rate'), latency: $('plot-latency'), lag: $('plot-lag') })
 const timeline = { list: $('terms'), status: $('terms-status'), from: $('terms-from') }
 
@@ -61,13 +64,14 @@ const timeline = { list: $('terms'), status: $('terms-status'), from: $('terms-f
 let connectionError = ''
 
 // Return [message, isUnhealthy].
-function describeHealth () {
+function describeHealth() {
   const { nodes } = store
   const downNames = nodes.filter(n => !n.up).map(n => n.name)
   const leader = store.terms.at(-1)?.leader
   const rejectingNode = nodes.find(n => n.denied)
   if (connectionError) return ['Disconnected', true]
-  if (rejectingNode) return [`${rejectingNode.name} rejected the dashboard's certificate: ${rejectingNode.denied}`, true]
+  if (rejectingNode)
+    return [`${rejectingNode.name} rejected the dashboard's certificate: ${rejectingNode.denied}`, true]
   if (!nodes.length) return ['Connecting to the cluster…', false]
   if (downNames.length === nodes.length) return ['All nodes are unreachable', true]
   const unhealthyNames = nodes.filter(n => n.up && n.problem).map(n => n.name)
@@ -80,14 +84,14 @@ function describeHealth () {
   return [parts.join(' · '), !leader || healthyCount < nodes.length]
 }
 
-function renderHealth () {
+function renderHealth() {
   const [message, isUnhealthy] = describeHealth()
   setText($('health-status'), message)
   $('health').classList.toggle('has-error', isUnhealthy)
 }
 
 // The cluster name comes first in the title, so that it remains visible in a narrow tab.
-function renderTitle () {
+function renderTitle() {
   // The default cluster token would only repeat the product name.
   const name = store.clusterName === 'dkv' ? '' : escapeBytes(store.clusterName)
   const viewName = $('views').querySelector('[aria-current]').textContent
@@ -100,7 +104,7 @@ function renderTitle () {
 const dirty = { nodes: true, terms: true, samples: true, leases: true, access: true, tree: true }
 let isRenderScheduled = false
 
-function scheduleRender () {
+function scheduleRender() {
   if (isRenderScheduled) return
   isRenderScheduled = true
   requestAnimationFrame(() => {
@@ -129,7 +133,7 @@ let stream = null
 let wasAuthenticated = false
 const redirectToLogin = () => location.replace(`enter${location.hash}`)
 
-async function connect () {
+async function connect() {
   stream?.abort()
   const newStream = Object.assign(new AbortController(), { query: streamQuery() })
   stream = newStream
@@ -141,7 +145,8 @@ async function connect () {
     }
   } catch (error) {
     if (error.status === 401 && !wasAuthenticated) return redirectToLogin()
-    if (error.status === 401) message = 'The dashboard was restarted with a new secret. Open the new login link to continue.'
+    if (error.status === 401)
+      message = 'The dashboard was restarted with a new secret. Open the new login link to continue.'
     else if (error.status) message += ` ${error.message}`
     newStream.abort()
   }
@@ -150,7 +155,7 @@ async function connect () {
   setTimeout(() => stream === newStream && connect(), RETRY_MS)
 }
 
-function handleUpdate (update) {
+function handleUpdate(update) {
   wasAuthenticated = true
   if (connectionError || (update.tree && update.tree.problem !== store.tree.problem)) invalidateKey()
   setConnectionError('')
@@ -162,7 +167,7 @@ function handleUpdate (update) {
   scheduleRender()
 }
 
-function setConnectionError (message) {
+function setConnectionError(message) {
   connectionError = message
   $('error').hidden = !message
   setText($('error'), message)
@@ -171,13 +176,13 @@ function setConnectionError (message) {
 
 // Navigation
 
-function streamQuery () {
+function streamQuery() {
   if (currentRoute().view !== 'keys') return String(new URLSearchParams(logFilter()))
   const { prefix, from } = treeRoute()
   return String(new URLSearchParams({ tree: toBase64Url(prefix), start: toBase64Url(from) }))
 }
 
-function showView () {
+function showView() {
   const { view, prefix, author, all } = currentRoute()
   for (const tab of $('views').children) {
     const isShown = tab.hash === `#${view}`

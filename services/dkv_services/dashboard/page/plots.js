@@ -8,7 +8,7 @@ const SPAN_S = 300
 const MIN_AXIS_MAX = 10 // Otherwise a harmless lag of one entry would fill the plot.
 
 class Plot {
-  constructor (figure, title, formatValue, lines) {
+  constructor(figure, title, formatValue, lines) {
     this.formatValue = formatValue
     const caption = document.createElement('figcaption')
     const name = document.createElement('h2')
@@ -33,23 +33,25 @@ class Plot {
     const axis = document.createElement('p')
     axis.className = 'axis'
     axis.ariaHidden = 'true'
-    axis.append(...['5 min ago', 'now'].map(text => {
-      const span = document.createElement('span')
-      span.textContent = text
-      return span
-    }))
+    axis.append(
+      ...['5 min ago', 'now'].map(text => {
+        const span = document.createElement('span')
+        span.textContent = text
+        return span
+      }),
+    )
     figure.append(caption, area, axis)
     this.title = title
   }
 
-  add (name, attributes) {
+  add(name, attributes) {
     const element = document.createElementNS(SVG, name)
     for (const [key, value] of Object.entries(attributes)) element.setAttribute(key, value)
     this.svg.append(element)
     return element
   }
 
-  render (readingParts) {
+  render(readingParts) {
     const { samples } = store
     const now = samples.at(-1)?.time ?? 0
     const allSeries = this.lines.map(l => l.series)
@@ -65,19 +67,19 @@ class Plot {
 }
 
 // The smallest of 1, 2, 5, 10, 20, … that is at least n.
-function roundUpAxis (n) {
+function roundUpAxis(n) {
   const step = 10 ** Math.floor(Math.log10(n))
   return [1, 2, 5, 10].map(m => m * step).find(m => m >= n)
 }
 
 const isPlotted = (sample, series, now) => Boolean(sample) && sample[series] !== null && sample.time >= now - SPAN_S
 
-function position (sample, series, now, axisMax) {
-  return [(SPAN_S - (now - sample.time)).toFixed(1), (100 - 100 * sample[series] / axisMax).toFixed(1)]
+function position(sample, series, now, axisMax) {
+  return [(SPAN_S - (now - sample.time)).toFixed(1), (100 - (100 * sample[series]) / axisMax).toFixed(1)]
 }
 
 // A sample between two gaps is not part of any line. Draw it as a tiny segment with round caps.
-function buildDots (samples, series, now, axisMax) {
+function buildDots(samples, series, now, axisMax) {
   const hasPoint = i => isPlotted(samples[i], series, now)
   return samples
     .filter((_sample, i) => hasPoint(i) && !hasPoint(i - 1) && !hasPoint(i + 1))
@@ -86,7 +88,7 @@ function buildDots (samples, series, now, axisMax) {
 }
 
 // Return the SVG path of one series. Missing values leave gaps, and a filled path extends down to 0.
-function buildPath (samples, series, now, axisMax, filled) {
+function buildPath(samples, series, now, axisMax, filled) {
   let path = ''
   let previousX = null
   for (const sample of samples) {
@@ -103,17 +105,26 @@ function buildPath (samples, series, now, axisMax, filled) {
   return filled && previousX !== null ? `${path}L${previousX} 100Z` : path
 }
 
-function small (text) {
+function small(text) {
   const element = document.createElement('small')
   element.textContent = text
   return element
 }
 
-export function createPlots (figures) {
-  const ratePlot = new Plot(figures.rate, 'Write throughput', formatNumber, [['rate', 'fill'], ['rate', 'solid']])
-  const latencyPlot = new Plot(figures.latency, 'Write latency', formatLatency, [['p99', 'dashed'], ['p50', 'solid']])
-  const lagPlot = new Plot(figures.lag, 'Replication lag', formatNumber, [['lag', 'fill'], ['lag', 'solid']])
-  return function renderPlots () {
+export function createPlots(figures) {
+  const ratePlot = new Plot(figures.rate, 'Write throughput', formatNumber, [
+    ['rate', 'fill'],
+    ['rate', 'solid'],
+  ])
+  const latencyPlot = new Plot(figures.latency, 'Write latency', formatLatency, [
+    ['p99', 'dashed'],
+    ['p50', 'solid'],
+  ])
+  const lagPlot = new Plot(figures.lag, 'Replication lag', formatNumber, [
+    ['lag', 'fill'],
+    ['lag', 'solid'],
+  ])
+  return function renderPlots() {
     const { rate, p50 = null, p99, lag } = store.samples.at(-1) ?? {}
     ratePlot.render([formatNumber(rate), small(' ops/s')])
     latencyPlot.render(p50 === null ? ['–'] : [formatLatency(p50), small(` p50 · ${formatLatency(p99)} p99`)])
@@ -121,7 +132,7 @@ export function createPlots (figures) {
   }
 }
 
-function lagDetail () {
+function lagDetail() {
   const laggingNodes = store.nodes.filter(n => n.up && n.lag_entries > 0).sort((a, b) => b.lag_entries - a.lag_entries)
   const downCount = store.nodes.filter(n => !n.up).length
   if (laggingNodes.length) return ` (${laggingNodes[0].name})`

@@ -11,7 +11,7 @@ const STORAGE_KEY = `dkv-secret ${new URL('.', location).pathname}`
 let secretFromUrl = new URLSearchParams(location.hash.slice(1)).get('secret')
 if (secretFromUrl !== null) history.replaceState(null, '', './')
 
-export function saveSecret (secret) {
+export function saveSecret(secret) {
   try {
     localStorage.setItem(STORAGE_KEY, secret)
     secretFromUrl = null
@@ -20,7 +20,7 @@ export function saveSecret (secret) {
   }
 }
 
-export function getSecret () {
+export function getSecret() {
   try {
     return secretFromUrl || localStorage.getItem(STORAGE_KEY)
   } catch {
@@ -28,20 +28,22 @@ export function getSecret () {
   }
 }
 
-function formatErrorMessage (message) {
+function formatErrorMessage(message) {
   const capitalized = message.replace(/^[a-z]+ /, word => word[0].toUpperCase() + word.slice(1))
   return capitalized.replace(/\.?$/, '.')
 }
 
 // On failure, throw an error with a message for the user and the HTTP `status`, if there is one.
-async function request (url, options = {}) {
+async function request(url, options = {}) {
   const headers = { ...options.headers, 'X-Dkv-Secret': encodeURIComponent(getSecret() ?? '') }
   const response = await fetch(url, { ...options, headers, redirect: 'error' }).catch(() => {
     throw new Error('Cannot reach the dashboard server.')
   })
   if (!response.ok) {
     const { message } = await response.json().catch(() => ({})) // A proxy's error pages are not JSON.
-    const error = new Error(message ? formatErrorMessage(message) : `Request failed with HTTP status ${response.status}.`)
+    const error = new Error(
+      message ? formatErrorMessage(message) : `Request failed with HTTP status ${response.status}.`,
+    )
     throw Object.assign(error, { status: response.status })
   }
   if (secretFromUrl) saveSecret(secretFromUrl)
@@ -51,7 +53,7 @@ async function request (url, options = {}) {
 export const fetchJson = async (url, options) => (await request(url, options)).json()
 
 // Yield server-sent events. The built-in EventSource cannot send the authentication header.
-export async function * streamEvents (url, signal) {
+export async function* streamEvents(url, signal) {
   const reader = (await request(url, { signal })).body.pipeThrough(new TextDecoderStream()).getReader()
   let buffer = ''
   for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {

@@ -7,7 +7,7 @@ const VIEWS = ['cluster', 'keys', 'leases', 'access']
 const KEY_PARAMETERS = ['prefix', 'from', 'key'] // In the URL, these are escaped with `formatKey`.
 
 // Return the view and its parameters. A missing parameter is an empty string.
-export function currentRoute () {
+export function currentRoute() {
   const [, view, query] = location.hash.match(/^#?([^?]*)\??(.*)/s)
   const searchParams = new URLSearchParams(query)
   const route = { view: VIEWS.includes(view) ? view : VIEWS[0] }
@@ -16,10 +16,13 @@ export function currentRoute () {
   return route
 }
 
-export function routeUrl ({ view, ...parameters }) {
-  const query = Object.entries(parameters).filter(([, value]) => value).map(([name, value]) => (
-    `${name}=${encodeURIComponent(KEY_PARAMETERS.includes(name) ? formatKey(value) : value).replaceAll('%2F', '/')}`
-  ))
+export function routeUrl({ view, ...parameters }) {
+  const query = Object.entries(parameters)
+    .filter(([, value]) => value)
+    .map(
+      ([name, value]) =>
+        `${name}=${encodeURIComponent(KEY_PARAMETERS.includes(name) ? formatKey(value) : value).replaceAll('%2F', '/')}`,
+    )
   return `#${view}${query.length ? '?' : ''}${query.join('&')}`
 }
 

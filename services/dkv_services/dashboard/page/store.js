@@ -19,12 +19,21 @@ export const store = {
   samples: [], // Plot samples, oldest first.
   terms: [], // LeaderPeriod objects.
   clockOffsetMs: 0, // The server's clock minus the browser's clock.
-  token: '' // The CSRF token. Empty if writes are disabled.
+  token: '', // The CSRF token. Empty if writes are disabled.
 }
 
-export function applyUpdate (update) {
-  if (update.whole) { // The first update of a stream replaces the previous state.
-    Object.assign(store, { clusterName: '', rows: [], samples: [], skipped: 0, leases: {}, access: {}, isLogLoaded: false })
+export function applyUpdate(update) {
+  if (update.whole) {
+    // The first update of a stream replaces the previous state.
+    Object.assign(store, {
+      clusterName: '',
+      rows: [],
+      samples: [],
+      skipped: 0,
+      leases: {},
+      access: {},
+      isLogLoaded: false,
+    })
     store.token = update.token
   }
   store.clockOffsetMs = update.now - Date.now()
@@ -46,17 +55,30 @@ export const isCertificateRejected = () => store.nodes.some(n => n.denied)
 // Only admins may read the log, so a denial shows that the dashboard's user is not one.
 export const isNonAdmin = () => store.nodes.some(n => n.up && n.is_log_denied)
 
-export function parseLogRow ([index, term, position, op, key, author, revision, size, proposedAt, latencyMs, errorCode, detail]) {
+export function parseLogRow([
+  index,
+  term,
+  position,
+  op,
+  key,
+  author,
+  revision,
+  size,
+  proposedAt,
+  latencyMs,
+  errorCode,
+  detail,
+]) {
   return { index, term, position, op, key, author, revision, size, proposedAt, latencyMs, errorCode, detail }
 }
 
-function addRows (rows) {
+function addRows(rows) {
   for (const row of rows) store.rows.push(parseLogRow(row))
   // Trim in batches, to amortize the cost of copying.
   if (store.rows.length > MAX_ROWS * 1.25) store.rows = store.rows.slice(-MAX_ROWS)
 }
 
-function recordSkipped (count) {
+function recordSkipped(count) {
   const isRecent = Date.now() - store.skippedAt < SKIPPED_NOTICE_MS
   store.skipped = count + (isRecent ? store.skipped : 0)
   store.skippedAt = Date.now()
@@ -67,7 +89,7 @@ export const countRecentlySkipped = () => (Date.now() - store.skippedAt < SKIPPE
 // Count the rows whose log index is greater than `index`.
 export const countRowsAfter = index => store.rows.length - lowerBound(index + 1)
 
-function lowerBound (index) {
+function lowerBound(index) {
   let low = 0
   let high = store.rows.length
   while (low < high) {
@@ -78,7 +100,7 @@ function lowerBound (index) {
   return low
 }
 
-function addSamples (samples) {
+function addSamples(samples) {
   for (const [time, rate, p50, p99, lag] of samples) store.samples.push({ time, rate, p50, p99, lag })
   if (store.samples.length > MAX_SAMPLES) store.samples.splice(0, store.samples.length - MAX_SAMPLES)
 }

@@ -7,7 +7,7 @@ import { keyFromJson } from './format.js'
 // A row is an array of cells. A cell is an array of parts: strings, [label, key] pairs, which become
 // links to keys, and { tag, parts } objects, which become elements. The first `idColumns`
 // cells identify a row.
-export function updateTable (body, rows, idColumns = 1) {
+export function updateTable(body, rows, idColumns = 1) {
   const rowIds = rows.map(cells => JSON.stringify(cells.slice(0, idColumns)))
   for (const row of [...body.rows]) if (!rowIds.includes(row.rowId)) row.remove()
   rows.forEach((cells, index) => {
@@ -18,7 +18,7 @@ export function updateTable (body, rows, idColumns = 1) {
   while (body.rows.length > rows.length) body.deleteRow(-1)
 }
 
-function updateCell (cell, parts) {
+function updateCell(cell, parts) {
   const contentJson = JSON.stringify(parts)
   if (cell.contentJson === contentJson) return
   cell.contentJson = contentJson
@@ -26,7 +26,7 @@ function updateCell (cell, parts) {
   cell.title = [...cell.childNodes].map(child => child.textContent).join(' ')
 }
 
-function renderPart (part) {
+function renderPart(part) {
   if (typeof part === 'string') return part
   if (Array.isArray(part)) return link(part[0], keyUrl(keyFromJson(part[1])))
   return createElement(part.tag, part.parts.map(renderPart))

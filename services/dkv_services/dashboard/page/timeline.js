@@ -7,7 +7,7 @@ const MAX_WINDOW_MS = 10 * 60_000
 const MIN_WINDOW_MS = 30_000
 const MIN_LABEL_FRACTION = 0.06 // A segment narrower than this fraction of the timeline has no label.
 
-export function renderTimeline ({ list, status, from }) {
+export function renderTimeline({ list, status, from }) {
   const now = Date.now() + store.clockOffsetMs
   const first = store.terms[0]?.since ?? now
   const span = Math.min(MAX_WINDOW_MS, Math.max(MIN_WINDOW_MS, now - first))
@@ -23,7 +23,7 @@ export function renderTimeline ({ list, status, from }) {
   status.textContent = summarize(now, windowStart)
 }
 
-function updateSegment (item, period, duration, span) {
+function updateSegment(item, period, duration, span) {
   const label = period.leader ? `${period.leader} · term ${period.term}` : 'No leader'
   const flexGrow = String(Math.max(duration, 1))
   if (item.style.flexGrow !== flexGrow) item.style.flexGrow = flexGrow
@@ -34,7 +34,7 @@ function updateSegment (item, period, duration, span) {
   item.textContent = label
 }
 
-function summarize (now, windowStart) {
+function summarize(now, windowStart) {
   const current = store.terms.at(-1)
   if (!current) return 'No data yet'
   const duration = formatDuration(now - current.since)

@@ -15,7 +15,7 @@ export const parentFolder = name => name.slice(0, name.lastIndexOf('/') + 1)
 
 // Return the current route, adjusted so that its page can contain the selected key.
 // The page starts at the key `prefix + from`.
-export function treeRoute () {
+export function treeRoute() {
   const { prefix: requestedPrefix, from, key, revision, against } = currentRoute()
   const prefix = requestedPrefix || parentFolder(key)
   const isKeyInFolder = !key || (key.startsWith(prefix) && parentFolder(key) === parentFolder(prefix))
@@ -25,7 +25,7 @@ export function treeRoute () {
 }
 
 // Omit the prefix from the URL if the key implies it.
-export function treeUrl (route) {
+export function treeUrl(route) {
   const isPrefixImplied = route.key && route.prefix === parentFolder(route.key)
   return routeUrl({ ...route, prefix: isPrefixImplied ? '' : route.prefix })
 }
@@ -33,24 +33,28 @@ export function treeUrl (route) {
 const folderUrl = prefix => routeUrl({ view: 'keys', prefix })
 
 // Return a key's revision according to the tree: 0 if the key does not exist, undefined if unknown.
-export function findRevision (key) {
+export function findRevision(key) {
   const { rows, next } = store.tree
   if (!rows || (next && key >= atob(next))) return undefined
   return rows.find(([name, revision]) => revision && atob(name) === key)?.[1] ?? 0
 }
 
-export function renderTree () {
+export function renderTree() {
   const route = treeRoute()
   const { rows, next, problem: errorMessage } = store.tree
   if (document.activeElement !== $('tree-prefix')) $('tree-prefix').value = formatKey(route.prefix)
   $('tree').ariaBusy = String(!rows && !errorMessage)
   if (!rows && !errorMessage) return // Keep the old rows while the new page loads.
-  if (next && route.key >= atob(next)) return location.replace(treeUrl({ ...route, from: route.key.slice(route.prefix.length) }))
+  if (next && route.key >= atob(next))
+    return location.replace(treeUrl({ ...route, from: route.key.slice(route.prefix.length) }))
   const path = ancestorItems(parentFolder(route.prefix))
   const isNewPage = $('tree').pageUrl !== treeUrl({ ...route, key: '', revision: '', against: '' })
   $('tree').pageUrl = treeUrl({ ...route, key: '', revision: '', against: '' })
   updateChildren($('tree-path'), path)
-  updateChildren($('tree-rows'), (rows ?? []).map(row => treeItem(row, route)))
+  updateChildren(
+    $('tree-rows'),
+    (rows ?? []).map(row => treeItem(row, route)),
+  )
   $('tree-rows').style.setProperty('--depth', path.length)
   renderPagination(route)
   setText($('tree-status'), errorMessage ?? statusMessage(route))
@@ -61,48 +65,61 @@ export function renderTree () {
   if (isNewPage) wantsFocus = false
 }
 
-function ancestorItems (folder) {
+function ancestorItems(folder) {
   const names = folder.match(/[^/]*\//g) ?? []
   const from = Math.max(0, names.length - MAX_ANCESTORS_SHOWN)
-  const steps = names.slice(from).map((name, i) => (
-    [(from && !i ? '…/' : '') + formatKey(name), names.slice(0, from + i + 1).join('')]
-  ))
+  const steps = names
+    .slice(from)
+    .map((name, i) => [(from && !i ? '…/' : '') + formatKey(name), names.slice(0, from + i + 1).join('')])
   return [['All keys', ''], ...steps].map(([text, prefix]) => {
     const anchor = link(createElement('span.name', text), folderUrl(prefix))
     return createElement('li.open', Object.assign(anchor, { tabIndex: prefix ? -1 : 0 }))
   })
 }
 
-function treeItem ([encodedName, revision, isLeased], route) {
+function treeItem([encodedName, revision, isLeased], route) {
   const fullName = atob(encodedName)
   const name = formatKey(fullName.slice(parentFolder(route.prefix).length))
   const label = name ? createElement('span.name', name) : createElement('span.name.muted', '(same as prefix)')
   const anchor = revision
-    ? link([label, isLeased ? createElement('span.tag', 'lease') : '', revisionLabel(revision)],
-      treeUrl({ ...route, key: fullName, revision: '', against: '' }))
+    ? link(
+        [label, isLeased ? createElement('span.tag', 'lease') : '', revisionLabel(revision)],
+        treeUrl({ ...route, key: fullName, revision: '', against: '' }),
+      )
     : link(label, folderUrl(fullName))
   Object.assign(anchor, { tabIndex: -1, title: formatKey(fullName) })
   if (revision && fullName === route.key) anchor.ariaCurrent = 'true'
   return createElement(revision ? 'li.leaf' : 'li.folder', anchor)
 }
 
-function revisionLabel (revision) {
+function revisionLabel(revision) {
   return createElement('span.revision', [createElement('span.visually-hidden', 'revision '), formatNumber(revision)])
 }
 
-function renderPagination ({ prefix, from }) {
+function renderPagination({ prefix, from }) {
   const urlFrom = start => routeUrl({ view: 'keys', prefix, from: start })
   const next = store.tree.next && urlFrom(atob(store.tree.next).slice(prefix.length))
-  const pages = [['First', from && urlFrom('')], ['Previous', previousPageUrls.get(urlFrom(from))], ['Next', next]]
-  updateChildren($('tree-pages'), pages.filter(([, url]) => url).map(([text, url]) => createElement('a.button', text, { href: url })))
+  const pages = [
+    ['First', from && urlFrom('')],
+    ['Previous', previousPageUrls.get(urlFrom(from))],
+    ['Next', next],
+  ]
+  updateChildren(
+    $('tree-pages'),
+    pages.filter(([, url]) => url).map(([text, url]) => createElement('a.button', text, { href: url })),
+  )
 }
 
-function statusMessage ({ prefix, from }) {
+function statusMessage({ prefix, from }) {
   const { rows, next, partial } = store.tree
   const grantsNote = partial ? ' Showing only keys that the dashboard user can read.' : ''
-  if (!rows.length) return (from ? 'No more keys.' : prefix ? 'No keys match this prefix.' : 'No keys found.') + grantsNote
+  if (!rows.length)
+    return (from ? 'No more keys.' : prefix ? 'No keys match this prefix.' : 'No keys found.') + grantsNote
   const keys = rows.filter(([, revision]) => revision).length
-  const parts = [keys < rows.length && pluralize(rows.length - keys, 'prefix', 'prefixes'), keys && pluralize(keys, 'key', 'keys')]
+  const parts = [
+    keys < rows.length && pluralize(rows.length - keys, 'prefix', 'prefixes'),
+    keys && pluralize(keys, 'key', 'keys'),
+  ]
   return `${parts.filter(Boolean).join(' and ')}${next || from ? ' on this page' : ''}.${grantsNote}`
 }
 
@@ -121,7 +138,9 @@ $('tree').addEventListener('keydown', event => {
   else return
   event.preventDefault()
 })
-$('tree').addEventListener('click', event => { wantsFocus = !event.target.closest('.leaf') })
+$('tree').addEventListener('click', event => {
+  wantsFocus = !event.target.closest('.leaf')
+})
 
 $('tree-pages').addEventListener('click', ({ target }) => {
   const { prefix, from } = treeRoute()

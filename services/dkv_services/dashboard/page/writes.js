@@ -17,14 +17,14 @@ let olderVersion = null // The older version on display, if any.
 let expectedRevision = null // Null while no form is open.
 let keyToCreate = null // The editor opens as soon as this key is known not to exist.
 
-export function resetWriteControls (selectedKey) {
+export function resetWriteControls(selectedKey) {
   key = selectedKey
   closeForm()
   showOutcome('')
   for (const id of ['edit', 'delete', 'revert']) $(id).hidden = true
 }
 
-export function updateWriteControls (latest, older) {
+export function updateWriteControls(latest, older) {
   latestVersion = latest
   olderVersion = older
   $('edit').textContent = latest ? 'Edit' : 'Create'
@@ -37,7 +37,7 @@ export function updateWriteControls (latest, older) {
   keyToCreate = null
 }
 
-function openEditor () {
+function openEditor() {
   const { isHex, text, parse } = prepareForEditing(latestVersion?.value ?? new Uint8Array())
   const area = createElement('textarea', [], { value: text, rows: 12, spellcheck: false, autocapitalize: 'off' })
   const label = createElement('label', [isHex ? 'New value (hexadecimal)' : 'New value', area])
@@ -75,7 +75,7 @@ $('revert').addEventListener('click', () => {
 
 // `buildRequest` receives the button that was pressed. It returns the API endpoint and the fields of
 // the request body, or null to keep the form open without writing.
-function openForm (kind, content, action, buildRequest) {
+function openForm(kind, content, action, buildRequest) {
   expectedRevision = latestVersion?.revision ?? 0
   const submit = createElement(kind === 'deleting' ? 'button.danger' : 'button.primary', action)
   const cancel = button('Cancel', () => finish(''))
@@ -105,38 +105,42 @@ function openForm (kind, content, action, buildRequest) {
   submit.focus()
 }
 
-async function write (endpoint, fields) {
+async function write(endpoint, fields) {
   const { revision } = await fetchJson(`api/${endpoint}`, {
     method: 'POST',
     headers: { 'Content-Type': 'application/json', 'X-Dkv-Token': store.token },
-    body: JSON.stringify({ key: toBase64Url(key), expected: expectedRevision, ...fields })
+    body: JSON.stringify({ key: toBase64Url(key), expected: expectedRevision, ...fields }),
   }).catch(error => {
     if (error.status < 500 || error.status === 503) throw error // The write definitely had no effect.
-    throw new Error(`${error.message} The change may or may not have been applied; check the key's history. It is safe to retry.`)
+    throw new Error(
+      `${error.message} The change may or may not have been applied; check the key's history. It is safe to retry.`,
+    )
   })
   return revision ? `Saved as revision ${formatNumber(revision)}.` : 'Deleted.'
 }
 
-function closeForm () {
+function closeForm() {
   expectedRevision = null
   $('key-form').replaceChildren()
   $('key').classList.remove('conflict')
 }
 
-function finish (message) {
+function finish(message) {
   closeForm()
   showOutcome(message)
   $('key-name').focus()
 }
 
-function showOutcome (message, style = 'note') {
+function showOutcome(message, style = 'note') {
   setText($('key-outcome'), message)
   $('key-outcome').className = style
 }
 
 // Creating a key
 
-$('new-name').addEventListener('focus', ({ target }) => { target.value ||= formatKey(treeRoute().prefix) })
+$('new-name').addEventListener('focus', ({ target }) => {
+  target.value ||= formatKey(treeRoute().prefix)
+})
 $('new-key').addEventListener('submit', event => {
   event.preventDefault()
   keyToCreate = parseKey($('new-name').value)
