@@ -1,9 +1,9 @@
 // The Access view: users, roles and revocations. Also shows the banner for non-admin certificates.
 
 import { $ } from './elements.js'
+import { formatDateTime, formatNumber } from './format.js'
 import { isCertificateRejected, isNonAdmin, store } from './store.js'
 import { updateTable } from './tables.js'
-import { formatDateTime, formatNumber } from './format.js'
 
 export function renderAccess() {
   const { revoked = [], problem: errorMessage, revoked_count: revokedCount } = store.access

@@ -1,9 +1,9 @@
 // The dialog for a log row: the command's details, and when each node processed the log entry.
 
 import { $, createElement, detailsList, headerRow, link, row, updateChildren } from './elements.js'
+import { escapeBytes, formatDate, formatLatency, formatNumber, formatSize, formatTime, keyFromJson } from './format.js'
 import { fetchJson } from './requests.js'
 import { keyUrl } from './route.js'
-import { escapeBytes, formatDate, formatLatency, formatNumber, formatSize, formatTime, keyFromJson } from './format.js'
 
 const POLL_INTERVAL_MS = 1_000
 const dialog = $('entry')

@@ -5,9 +5,6 @@
 
 import { diffLines } from './diff.js'
 import { $, button, createElement, detailsList, headerRow, link, row, setText, updateChildren } from './elements.js'
-import { fetchJson } from './requests.js'
-import { findRevision, treeRoute, treeUrl } from './tree.js'
-import { formatValue, highlightJson } from './values.js'
 import {
   bytesFromJson,
   formatDateTime,
@@ -17,6 +14,9 @@ import {
   formatSize,
   toBase64Url,
 } from './format.js'
+import { fetchJson } from './requests.js'
+import { findRevision, treeRoute, treeUrl } from './tree.js'
+import { formatValue, highlightJson } from './values.js'
 import { resetWriteControls, updateWriteControls } from './writes.js'
 
 // Browsers are slow to lay out long texts, so the rest is shown only on request.

@@ -1,9 +1,9 @@
 // The Leases view: the tables of locks and leases.
 
 import { $ } from './elements.js'
+import { escapeBytes, formatDuration, formatNumber, formatSize } from './format.js'
 import { isNonAdmin, store } from './store.js'
 import { updateTable } from './tables.js'
-import { escapeBytes, formatDuration, formatNumber, formatSize } from './format.js'
 
 export function renderLeases() {
   const { rows = [], locks = [], problem: errorMessage, more_leases: moreLeases, more_locks: moreLocks } = store.leases

@@ -2,6 +2,15 @@
 // The list is virtualized: a small pool of elements is reused for the visible rows.
 
 import { setText } from './elements.js'
+import {
+  escapeBytes,
+  formatDateTime,
+  formatLatency,
+  formatNumber,
+  formatSize,
+  formatTime,
+  pluralize,
+} from './format.js'
 import { fetchJson } from './requests.js'
 import {
   countRecentlySkipped,
@@ -12,15 +21,6 @@ import {
   parseLogRow,
   store,
 } from './store.js'
-import {
-  escapeBytes,
-  formatDateTime,
-  formatLatency,
-  formatNumber,
-  formatSize,
-  formatTime,
-  pluralize,
-} from './format.js'
 
 const MAX_PAUSED_ROWS = 20_000
 const FETCH_BATCH_SIZE = 500

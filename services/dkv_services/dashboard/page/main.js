@@ -3,6 +3,7 @@
 import { renderAccess } from './access.js'
 import { $, setText } from './elements.js'
 import { showEntry } from './entry.js'
+import { escapeBytes, formatKey, parseKey, pluralize, toBase64Url } from './format.js'
 import { invalidateKey, renderKey } from './key.js'
 import { renderLeases } from './leases.js'
 import { LogView } from './log.js'
@@ -13,7 +14,6 @@ import { currentRoute, replaceRoute } from './route.js'
 import { applyUpdate, isCertificateRejected, isNonAdmin, store } from './store.js'
 import { renderTimeline } from './timeline.js'
 import { renderTree, treeRoute } from './tree.js'
-import { escapeBytes, formatKey, parseKey, pluralize, toBase64Url } from './format.js'
 
 const RETRY_MS = 1_000
 

@@ -1,8 +1,8 @@
 // A card for each node: role and health first, then an overview, Raft statistics and actor utilisation.
 
 import { createElement, setText, updateChildren } from './elements.js'
-import { store } from './store.js'
 import { formatDate, formatDateTime, formatNumber, formatSize, pluralize } from './format.js'
+import { store } from './store.js'
 
 const ACTORS = ['Gateway', 'Consensus', 'Log writer', 'State machine'] // In the order of `NodeSummary.actors`.
 const DAY_MS = 86_400_000

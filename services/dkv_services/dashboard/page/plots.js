@@ -1,7 +1,7 @@
 // The plots of the last five minutes: throughput, latency and lag.
 
-import { store } from './store.js'
 import { formatLatency, formatNumber, pluralize } from './format.js'
+import { store } from './store.js'
 
 const SVG = 'http://www.w3.org/2000/svg'
 const SPAN_S = 300

@@ -1,8 +1,8 @@
 // Update a table body in place. Unchanged cells are kept, which preserves focus and text selection.
 
 import { createElement, link } from './elements.js'
-import { keyUrl } from './route.js'
 import { keyFromJson } from './format.js'
+import { keyUrl } from './route.js'
 
 // A row is an array of cells. A cell is an array of parts: strings, [label, key] pairs, which become
 // links to keys, and { tag, parts } objects, which become elements. The first `idColumns`

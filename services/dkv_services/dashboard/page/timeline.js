@@ -1,7 +1,7 @@
 // The leader timeline, with a segment for each leader's term and for each period without a leader.
 
-import { store } from './store.js'
 import { formatDuration, pluralize } from './format.js'
+import { store } from './store.js'
 
 const MAX_WINDOW_MS = 10 * 60_000
 const MIN_WINDOW_MS = 30_000

@@ -3,9 +3,9 @@
 // The page always covers the selected key, so updates of the tree also reveal changes to that key.
 
 import { $, createElement, link, setText, updateChildren } from './elements.js'
+import { formatKey, formatNumber, parseKey, pluralize } from './format.js'
 import { currentRoute, replaceRoute, routeUrl } from './route.js'
 import { store } from './store.js'
-import { formatKey, formatNumber, parseKey, pluralize } from './format.js'
 
 const MAX_ANCESTORS_SHOWN = 6 // A key may be nested thousands of levels deep.
 const previousPageUrls = new Map() // By page URL. The cluster can only list keys forwards.

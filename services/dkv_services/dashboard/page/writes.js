@@ -4,12 +4,12 @@
 // change therefore makes the write fail, even if the page already shows the newer value.
 
 import { $, button, createElement, setText } from './elements.js'
+import { formatKey, formatNumber, parseKey, toBase64Url, toBinaryString } from './format.js'
 import { fetchJson } from './requests.js'
 import { keyUrl } from './route.js'
 import { store } from './store.js'
 import { treeRoute, treeUrl } from './tree.js'
 import { findJsonError, prepareForEditing } from './values.js'
-import { formatKey, formatNumber, parseKey, toBase64Url, toBinaryString } from './format.js'
 
 let key = ''
 let latestVersion = null // Null if the key does not exist.
