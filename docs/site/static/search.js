@@ -1,5 +1,6 @@
 // The search page. Pagefind scores the sections that search_index.py has indexed.
 // This is not a module, because browsers would not run one from a file: URL, even to show an error.
+// biome-ignore lint/suspicious/noRedundantUseStrict: Biome takes every file for a module.
 'use strict'
 
 const MAX_WORDS = 30
@@ -104,6 +105,7 @@ function pageScore(sections) {
 
 /** Return the matching pages, best first. Each page is a list of sections, best first. */
 async function searchPages(query) {
+  // biome-ignore lint/correctness/noUnresolvedImports: `make docs` generates this file.
   const pagefind = await import('../pagefind/pagefind.js')
   await pagefind.options({ ranking: RANKING })
   const typed = keywords(query).slice(0, MAX_WORDS)

@@ -46,6 +46,8 @@ export function updateChildren(parent, children) {
     else if (!oldChild.isEqualNode(child)) oldChild.replaceWith(child)
   })
   while (parent.children.length > children.length) parent.lastChild.remove()
-  if (focusedHref)
-    [...parent.querySelectorAll('a')].find(anchor => anchor.href === focusedHref)?.focus({ preventScroll: true })
+  if (focusedHref) {
+    const anchors = [...parent.querySelectorAll('a')]
+    anchors.find(anchor => anchor.href === focusedHref)?.focus({ preventScroll: true })
+  }
 }

@@ -132,9 +132,11 @@ export class LogView {
     this.focusedIndex = Math.max(0, Math.min(this.list.length - 1, fromTop))
     const top = this.focusedIndex * this.rowHeight
     const viewportHeight = this.rows.clientHeight
-    if (top < this.rows.scrollTop) this.rows.scrollTop = top
-    else if (top + this.rowHeight > this.rows.scrollTop + viewportHeight)
+    if (top < this.rows.scrollTop) {
+      this.rows.scrollTop = top
+    } else if (top + this.rowHeight > this.rows.scrollTop + viewportHeight) {
       this.rows.scrollTop = top + this.rowHeight - viewportHeight
+    }
     this.render()
     this.pool.find(p => p.fromTop === this.focusedIndex)?.element.focus({ preventScroll: true })
   }
@@ -259,8 +261,9 @@ export class LogView {
 
   statusMessage() {
     if (isNonAdmin()) return 'Viewing the log requires the admin role.'
-    if (isCertificateRejected() && !this.list.length)
+    if (isCertificateRejected() && !this.list.length) {
       return "Cannot load the log: the dashboard's certificate was rejected."
+    }
     const skipped = countRecentlySkipped()
     const skippedNote = skipped ? ` (skipped ${pluralize(skipped, 'row', 'rows')} to keep up with the write rate)` : ''
     if (!this.pausedRows) {

@@ -70,8 +70,9 @@ function describeHealth() {
   const leader = store.terms.at(-1)?.leader
   const rejectingNode = nodes.find(n => n.denied)
   if (connectionError) return ['Disconnected', true]
-  if (rejectingNode)
+  if (rejectingNode) {
     return [`${rejectingNode.name} rejected the dashboard's certificate: ${rejectingNode.denied}`, true]
+  }
   if (!nodes.length) return ['Connecting to the cluster…', false]
   if (downNames.length === nodes.length) return ['All nodes are unreachable', true]
   const unhealthyNames = nodes.filter(n => n.up && n.problem).map(n => n.name)
@@ -145,9 +146,11 @@ async function connect() {
     }
   } catch (error) {
     if (error.status === 401 && !wasAuthenticated) return redirectToLogin()
-    if (error.status === 401)
+    if (error.status === 401) {
       message = 'The dashboard was restarted with a new secret. Open the new login link to continue.'
-    else if (error.status) message += ` ${error.message}`
+    } else if (error.status) {
+      message += ` ${error.message}`
+    }
     newStream.abort()
   }
   if (stream !== newStream) return

@@ -11,7 +11,7 @@ const cards = []
 export function renderNodes(root) {
   while (cards.length > store.nodes.length) cards.pop().element.remove()
   while (cards.length < store.nodes.length) cards.push(appendCard(root))
-  store.nodes.forEach((node, i) => updateCard(cards[i], node))
+  for (const [i, node] of store.nodes.entries()) updateCard(cards[i], node)
 }
 
 function appendCard(root) {

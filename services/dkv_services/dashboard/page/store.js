@@ -23,8 +23,8 @@ export const store = {
 }
 
 export function applyUpdate(update) {
+  // The first update of a stream replaces the previous state.
   if (update.whole) {
-    // The first update of a stream replaces the previous state.
     Object.assign(store, {
       clusterName: '',
       rows: [],

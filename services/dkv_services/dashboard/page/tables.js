@@ -13,7 +13,7 @@ export function updateTable(body, rows, idColumns = 1) {
   rows.forEach((cells, index) => {
     const row = body.rows[index]?.rowId === rowIds[index] ? body.rows[index] : body.insertRow(index)
     row.rowId = rowIds[index]
-    cells.forEach((parts, i) => updateCell(row.cells[i] ?? row.insertCell(), parts))
+    for (const [i, parts] of cells.entries()) updateCell(row.cells[i] ?? row.insertCell(), parts)
   })
   while (body.rows.length > rows.length) body.deleteRow(-1)
 }

@@ -45,8 +45,9 @@ export function renderTree() {
   if (document.activeElement !== $('tree-prefix')) $('tree-prefix').value = formatKey(route.prefix)
   $('tree').ariaBusy = String(!rows && !errorMessage)
   if (!rows && !errorMessage) return // Keep the old rows while the new page loads.
-  if (next && route.key >= atob(next))
+  if (next && route.key >= atob(next)) {
     return location.replace(treeUrl({ ...route, from: route.key.slice(route.prefix.length) }))
+  }
   const path = ancestorItems(parentFolder(route.prefix))
   const isNewPage = $('tree').pageUrl !== treeUrl({ ...route, key: '', revision: '', against: '' })
   $('tree').pageUrl = treeUrl({ ...route, key: '', revision: '', against: '' })
@@ -113,8 +114,9 @@ function renderPagination({ prefix, from }) {
 function statusMessage({ prefix, from }) {
   const { rows, next, partial } = store.tree
   const grantsNote = partial ? ' Showing only keys that the dashboard user can read.' : ''
-  if (!rows.length)
+  if (!rows.length) {
     return (from ? 'No more keys.' : prefix ? 'No keys match this prefix.' : 'No keys found.') + grantsNote
+  }
   const keys = rows.filter(([, revision]) => revision).length
   const parts = [
     keys < rows.length && pluralize(rows.length - keys, 'prefix', 'prefixes'),

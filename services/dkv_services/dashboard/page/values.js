@@ -8,6 +8,7 @@ const JSON_TOKENS = /"[^"\\]*(?:\\.[^"\\]*)*"?|[{[]\s*[}\]]|[{}[\],:]|[^\s{}[\],
 
 function plainText(value) {
   const text = decodeUtf8(value)
+  // biome-ignore lint/suspicious/noControlCharactersInRegex: They are what marks a value as binary.
   return text === null || /[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]/.test(text) ? null : text
 }
 
