@@ -19,6 +19,12 @@ repos:
         language: system
         files: ^(dkv|actors|services|cli)/.*\.py$
         pass_filenames: false
+      - id: javascript
+        name: JavaScript
+        entry: make -s check-javascript
+        language: system
+        types: [javascript]
+        pass_filenames: false
       - id: links
         name: links and tables
         entry: .venv/bin/python -m pytest tests/unit/project/test_markdown.py

@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # The programs that .ci/run installs for the tests. Debian 12's own etcd is too old.
 TOOLS := $(CURDIR)/build/tools
-export PATH := $(TOOLS)/etcd/bin:$(PATH):$(TOOLS)/helm/bin:$(TOOLS)/weed/bin
+export PATH := $(TOOLS)/etcd/bin:$(PATH):$(TOOLS)/biome/bin:$(TOOLS)/helm/bin:$(TOOLS)/weed/bin
 
 # A target that depends on $(INSTALLED)-NAME gets dkv and the packages of requirements/NAME.txt.
 INSTALLED := $(VENV)/.installed
@@ -25,7 +25,7 @@ GROUPS := test docs dev plots release build audit
 .PHONY: compose-up compose-restore compose-rotate compose-down
 .PHONY: bindings docs docs-serve screenshots
 .PHONY: bench bench-check bench-scale bench-tail bench-backup bench-links bench-api-server bench-plots wheel
-.PHONY: check-docs check-types check-workflows check-generated packages pins audit
+.PHONY: check-docs check-javascript check-types check-workflows check-generated packages pins audit
 .PHONY: regenerate regenerate-proto regenerate-manifest
 
 FROM ?= 1
@@ -178,7 +178,7 @@ POSIX_ONLY := $(addprefix dkv_actors/runtime/,net/ process/ storage/) bindings/c
 	$(addprefix dkv_services/,local/ restore/ admin/supervisor/guard) \
 	$(addprefix dkv/_host/,child_start group_signals parent_death)
 
-check: $(INSTALLED)-dev check-workflows  ## Check formatting, lint, types, import rules, links, the site and the chart.
+check: $(INSTALLED)-dev check-javascript check-workflows  ## Check formatting, lint, types, import rules, links, the site and the chart.
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports --no-cache
@@ -192,6 +192,10 @@ check-types: $(INSTALLED)-dev
 	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent \
 		$(POSIX_ONLY:%=--exclude %)
 	$(BIN)/mypy examples/fastapi_service
+
+check-javascript:
+	@if command -v biome >/dev/null; then biome check --error-on-warnings; \
+		else echo "Skipping the JavaScript checks because Biome is not installed."; fi
 
 check-docs: $(INSTALLED)-dev
 	$(PYTEST) tests/unit/project/test_markdown.py
@@ -243,6 +247,8 @@ audit: $(INSTALLED)-audit  ## Check the pinned dependencies in requirements/ for
 format: $(INSTALLED)-dev  ## Format the code.
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
+	@if command -v biome >/dev/null; then biome check --write; \
+		else echo "Skipping the JavaScript because Biome is not installed."; fi
 
 # The source code comes first, because the later steps import it.
 regenerate: $(INSTALLED)-dev  ## Update all generated code, tables, manifests and golden files (a minute).

@@ -45,7 +45,7 @@ jobs:
       - uses: azure/setup-helm@v5
         with:
           version: v4.2.0
-      # .ci/run installs SeaweedFS with micromamba.
+      # .ci/run installs SeaweedFS and Biome with micromamba.
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
