@@ -1,1 +1,1 @@
-"""Build operations, send them as frames, and read their results."""
+"""Build operations, send them to a real or simulated node, and read their results."""
